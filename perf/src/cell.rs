@@ -192,35 +192,36 @@ pub(crate) async fn measure<W: Work>(
     Ok(cell)
 }
 
-/// Watches a load that is under way for `window`.
+/// Watches a load that is under way for `window`. Every request that is due in it counts, however late its answer is.
 ///
 /// # Errors
 /// If nothing is answered, or the server is gone.
 pub(crate) async fn observe(load: &Load, server: &Watched, window: Duration) -> Result<Cell, String> {
+    // Within the window the generator reads no file and no histogram: requests would have its latency, not the server's.
+    let empty: Vec<Latency> = (0..SLICES).map(|_| Latency::new()).collect();
     let before = Moment::take(server, load).await?;
-    let (mut latency, mut slices) = (Latency::new(), Vec::new());
-    let (mut last, mut operations, mut cpu) = (before.at, before.operations, before.server.cpu_nanos());
-    for _ in 0..SLICES {
-        load.recorder.resume();
+    let mut parts: Vec<(Slice, Latency)> = Vec::new();
+    let (mut last, mut operations, mut cpu) = (before.at, before.operations, server.cpu_nanos());
+    load.recorder.resume();
+    for next in empty {
         executor::sleep(window / SLICES).await;
-        // What is answered while the generator reads files would have its latency, not the server's.
-        let part = load.recorder.pause();
-        let (now, count) = (executor::now(), load.recorder.operations.get());
-        let spent = server.sample()?.cpu_nanos();
+        let (now, count, spent) = (executor::now(), load.recorder.operations.get(), server.cpu_nanos());
         let answered = (count - operations) as f64;
-        slices.push(Slice {
+        let slice = Slice {
             operations_per_second: answered / now.since(last).as_secs_f64(),
-            p99: part.quantile(0.99),
             cpu_micros: spent.saturating_sub(cpu) as f64 / 1000.0 / answered.max(1.0),
-        });
-        progress(&slices);
-        latency.merge(&part);
+            ..Slice::default()
+        };
+        parts.push((slice, load.recorder.cut(next)));
+        progress(&parts);
         (last, operations, cpu) = (now, count, spent);
         if load.has_failed() {
             break;
         }
     }
+    let mut latency = load.stragglers().await?;
     let after = Moment::take(server, load).await?;
+    parts.iter().for_each(|(_, part)| latency.merge(part));
     if after.operations == before.operations || latency.count() == 0 {
         return Err("nothing was answered while it was measured".into());
     }
@@ -228,7 +229,7 @@ pub(crate) async fn observe(load: &Load, server: &Watched, window: Duration) -> 
     cell.offered_per_second = load.pace.offered();
     cell.latency = latency.summary();
     cell.tail = latency.tail();
-    cell.slices = slices;
+    cell.slices = parts.iter().map(|(slice, part)| Slice { p99: part.quantile(0.99), ..*slice }).collect();
     Ok(cell)
 }
 
@@ -312,12 +313,41 @@ impl Cell {
 }
 
 /// A bar with the rate and the latency of now, where somebody may be watching.
-fn progress(slices: &[Slice]) {
+fn progress(slices: &[(Slice, Latency)]) {
     let mut out = std::io::stderr();
-    if let (Some(slice), true) = (slices.last(), out.is_terminal()) {
+    if let (Some((slice, latency)), true) = (slices.last(), out.is_terminal()) {
         let (done, open) = ("█".repeat(slices.len()), "░".repeat(SLICES as usize - slices.len()));
         let end = if open.is_empty() { "\r\x1b[K" } else { "" };
+        let (rate, p99) = (slice.operations_per_second, latency.quantile(0.99));
         // If nobody can be told, nobody is.
-        let _ = write!(out, "\r{done}{open} {:>9.0}/s  p99 {:>7.0} µs {end}", slice.operations_per_second, slice.p99);
+        let _ = write!(out, "\r{done}{open} {rate:>9.0}/s  p99 {p99:>7.0} µs {end}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::load::Done;
+
+    struct Slow(Duration);
+
+    impl Work for Slow {
+        async fn once(&mut self) -> Result<Done, String> {
+            executor::sleep(self.0).await;
+            Ok(Done::now(1))
+        }
+    }
+
+    #[test]
+    fn a_stall_that_outlasts_the_window_is_in_its_latencies() {
+        let sim = executor::sim::Sim::new(1, Default::default());
+        let node = sim.add_node("generator", [10, 0, 0, 1].into());
+        let watch = async {
+            let load = Load::start([1, 300].map(|millis| Slow(Duration::from_millis(millis))).into(), Pace::Closed);
+            executor::sleep(Duration::from_millis(260)).await;
+            observe(&load, &Watched::default(), Duration::from_millis(80)).await
+        };
+        let cell = sim.block_on(node, watch, Duration::from_secs(10)).expect("in time").expect("nothing fails");
+        assert!(cell.latency.max >= 300_000.0 && cell.latency.p50 < 2000.0, "{:?}", cell.latency);
     }
 }

@@ -48,8 +48,11 @@ impl Done {
 pub(crate) struct Recorder {
     pub(crate) operations: Cell<u64>,
     pub(crate) retries: Cell<u64>,
-    /// Latencies count for requests that were due from this moment on.
+    /// Latencies count for requests that were due from this moment on, and before that one.
     since: Cell<Instant>,
+    until: Cell<Instant>,
+    /// When the request was due that each worker waits for.
+    under_way: Vec<Cell<Instant>>,
     latency: RefCell<Latency>,
     is_stopping: Cell<bool>,
 }
@@ -57,11 +60,13 @@ pub(crate) struct Recorder {
 const NEVER: Instant = Instant(u64::MAX);
 
 impl Recorder {
-    fn new() -> Recorder {
+    fn new(workers: usize) -> Recorder {
         Recorder {
             operations: Cell::new(0),
             retries: Cell::new(0),
             since: Cell::new(NEVER),
+            until: Cell::new(NEVER),
+            under_way: vec![Cell::new(NEVER); workers],
             latency: RefCell::new(Latency::new()),
             is_stopping: Cell::new(false),
         }
@@ -70,6 +75,16 @@ impl Recorder {
     /// Latencies count from now on.
     pub(crate) fn resume(&self) {
         self.since.set(executor::now());
+        self.until.set(NEVER);
+    }
+
+    /// Goes on counting in `next`, and returns what was counted so far. It takes no time that requests would notice.
+    pub(crate) fn cut(&self, next: Latency) -> Latency {
+        self.latency.replace(next)
+    }
+
+    fn counts(&self, due: Instant) -> bool {
+        (self.since.get()..self.until.get()).contains(&due)
     }
 
     /// Latencies do not count: the generator has something else to do, and they would be its own. Returns those since
@@ -82,7 +97,7 @@ impl Recorder {
     fn done(&self, done: &Done, due: Instant) {
         self.operations.set(self.operations.get() + done.operations);
         self.retries.set(self.retries.get() + done.retries);
-        if due >= self.since.get() {
+        if self.counts(due) {
             self.latency.borrow_mut().record(done.at.since(due), done.operations);
         }
     }
@@ -98,15 +113,18 @@ pub(crate) struct Load {
 impl Load {
     /// Sets all of `workers` to work.
     pub(crate) fn start<W: Work>(workers: Vec<W>, pace: Pace) -> Load {
-        let (recorder, pace) = (Rc::new(Recorder::new()), Rc::new(pace));
-        let running = workers.into_iter().map(|mut worker| {
+        let (recorder, pace) = (Rc::new(Recorder::new(workers.len())), Rc::new(pace));
+        let running = workers.into_iter().enumerate().map(|(number, mut worker)| {
             let (recorder, pace) = (Rc::clone(&recorder), Rc::clone(&pace));
             executor::spawn_local(Class::Foreground, async move {
                 // Asked before the turn as well: nobody wakes those who begin to wait after the end.
                 while !recorder.is_stopping.get() {
                     let due = pace.turn().await;
                     if !recorder.is_stopping.get() {
-                        recorder.done(&worker.once().await?, due);
+                        recorder.under_way[number].set(due);
+                        let done = worker.once().await;
+                        recorder.under_way[number].set(NEVER);
+                        recorder.done(&done?, due);
                     }
                 }
                 Ok(())
@@ -114,6 +132,22 @@ impl Load {
         });
         let running = running.collect();
         Load { recorder, pace, running }
+    }
+
+    /// As [`Recorder::pause`], once all that is due by now has its answer: those that are still under way are the slowest.
+    ///
+    /// # Errors
+    /// If that takes longer than 20 s.
+    pub(crate) async fn stragglers(&self) -> Result<Latency, String> {
+        let (recorder, end) = (&self.recorder, executor::now());
+        recorder.until.set(end);
+        while recorder.under_way.iter().any(|due| due.get() < end) {
+            if executor::now().since(end) > DRAIN_TIME {
+                return Err(unanswered());
+            }
+            executor::sleep(Duration::from_millis(1)).await;
+        }
+        Ok(recorder.pause())
     }
 
     /// Whether a worker has ended, which it does by itself only if something failed.
@@ -135,8 +169,12 @@ impl Load {
             Ok(())
         };
         let ended = executor::timeout(DRAIN_TIME, all).await;
-        ended.map_err(|_| format!("requests unanswered after {} s", DRAIN_TIME.as_secs()))?
+        ended.map_err(|_| unanswered())?
     }
+}
+
+fn unanswered() -> String {
+    format!("requests unanswered after {} s", DRAIN_TIME.as_secs())
 }
 
 /// Does every piece of `work` once, all at the same time.

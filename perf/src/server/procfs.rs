@@ -120,6 +120,18 @@ impl ProcSample {
     }
 }
 
+/// CPU time of a process in nanoseconds, 0 if it is gone. Two system calls, where [`ProcSample::read`] reads two files a thread.
+pub(crate) fn process_cpu_nanos(pid: u32) -> u64 {
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: both are valid places for the results.
+    unsafe {
+        if libc::clock_getcpuclockid(pid.cast_signed(), &raw mut clock) == 0 {
+            libc::clock_gettime(clock, &raw mut time);
+        }
+    }
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
 /// CPU time of the calling thread in nanoseconds.
 pub(crate) fn thread_cpu_nanos() -> u64 {
     first_number(&fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default())
