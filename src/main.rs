@@ -11,7 +11,7 @@ use clap::{Parser, Subcommand};
 
 /// Requests are many small allocations, and glibc's own takes a third of a read's CPU (docs/performance.md).
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: executor::Counting<mimalloc::MiMalloc> = executor::Counting(mimalloc::MiMalloc);
 
 #[derive(Parser)]
 #[command(name = "basalt", version, about = "A distributed, transactional key-value store that speaks TiKV's protocol")]

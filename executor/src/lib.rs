@@ -17,6 +17,7 @@
 //! It never: decides what a task does, retries an operation, or hides a failed sync.
 
 mod affinity;
+mod allocations;
 mod buf;
 mod config;
 mod context;
@@ -45,6 +46,7 @@ mod uring;
 mod watchdog;
 
 pub use affinity::behind_cores;
+pub use allocations::{Counting, allocations};
 pub use buf::{ALIGNMENT, AlignedBuf};
 pub use config::{Class, CoresConfig, Io, IoChoice, IoKind, UnknownIo};
 pub use context::{core, cores, io_kind, metrics, with_rng};

@@ -111,6 +111,10 @@ pub(crate) struct PerOperation {
     /// System calls, counted in a window of their own; where that is not allowed, `read` and `write` calls alone.
     pub(crate) system_calls: f64,
     pub(crate) are_calls_exact: bool,
+    /// Those of `io_uring_enter` among them.
+    pub(crate) ring_calls: f64,
+    /// Of Rust code on the cores.
+    pub(crate) allocations: f64,
     pub(crate) socket_reads: f64,
     pub(crate) socket_writes: f64,
     pub(crate) received_bytes: f64,
@@ -177,9 +181,10 @@ pub(crate) async fn measure<W: Work>(
         executor::sleep(settings.warm_up).await;
         let mut cell = observe(&load, watched, settings.window).await?;
         if cell.offered_per_second.is_none()
-            && let Some(calls) = calls_per_operation(&watched.pids, &load).await
+            && let Some([calls, ring_calls]) = calls_per_operation(&watched.pids, &load).await
         {
             cell.per_operation.system_calls = calls;
+            cell.per_operation.ring_calls = ring_calls;
             cell.per_operation.are_calls_exact = true;
         }
         Ok(cell)
@@ -233,14 +238,16 @@ pub(crate) async fn observe(load: &Load, server: &Watched, window: Duration) -> 
     Ok(cell)
 }
 
-/// The server's system calls for one operation, while the load goes on and nothing else is measured.
-async fn calls_per_operation(pids: &[u32], load: &Load) -> Option<f64> {
-    let mut counter = SyscallCounter::open(pids)?;
-    let operations = &load.recorder.operations;
-    let (calls, before) = (counter.count(), operations.get());
+/// The server's system calls for one operation, and those of `io_uring_enter` among them, while the load goes on and nothing else
+/// is measured.
+async fn calls_per_operation(pids: &[u32], load: &Load) -> Option<[f64; 2]> {
+    let mut counters = [SyscallCounter::open(pids)?, SyscallCounter::open_for(pids, libc::SYS_io_uring_enter)?];
+    let mut look = || (counters.each_mut().map(SyscallCounter::count), load.recorder.operations.get());
+    let (calls, operations) = look();
     executor::sleep(CALLS_WINDOW).await;
-    let (calls, done) = (counter.count() - calls, operations.get() - before);
-    (done > 0).then(|| calls as f64 / done as f64)
+    let (calls_after, operations_after) = look();
+    let done = operations_after - operations;
+    (done > 0).then(|| [0, 1].map(|at| (calls_after[at] - calls[at]) as f64 / done as f64))
 }
 
 fn summarize(before: &Moment, after: &Moment) -> Cell {
@@ -264,6 +271,8 @@ fn summarize(before: &Moment, after: &Moment) -> Cell {
             context_switches: each((server.switches_voluntary + server.switches_forced) as f64),
             system_calls: each((server.read_calls + server.write_calls) as f64),
             are_calls_exact: false,
+            ring_calls: 0.0,
+            allocations: counter("basalt_core_allocations_total"),
             socket_reads: counter("basalt_net_socket_reads_total"),
             socket_writes: counter("basalt_net_socket_writes_total"),
             received_bytes: counter("basalt_net_received_bytes_total"),

@@ -183,6 +183,8 @@ impl Report {
             "kernel µs",
             "switches",
             "calls",
+            "ring calls",
+            "allocations",
             "socket reads",
             "socket writes",
             "received",
@@ -190,6 +192,7 @@ impl Report {
             "durable writes",
             "log bytes",
             "disk bytes",
+            "MiB resident",
         ];
         let mut table = Table::new(&head, 2);
         for cell in &self.cells {
@@ -199,6 +202,8 @@ impl Report {
                 each.system_micros,
                 each.context_switches,
                 each.system_calls,
+                each.ring_calls,
+                each.allocations,
                 each.socket_reads,
                 each.socket_writes,
                 each.received_bytes,
@@ -206,6 +211,7 @@ impl Report {
                 each.durable_writes,
                 each.log_bytes,
                 each.device_bytes,
+                cell.server_resident_bytes as f64 / f64::from(1 << 20),
             ];
             let mut row = vec![cell.server.clone(), cell.path.clone(), cell.load()];
             row.extend(numbers.map(short));
@@ -301,7 +307,7 @@ Closed loop; load is operations in flight, batched ones 32 to a message. CPU: 10
 that belong to neither. G: the generator is the limit, the server could do more. !: others disturb.\n";
 const CALL_LEGEND: &str = "An operation is a call of its own, however many keys it has.\n";
 const DISTANCE_LEGEND: &str = "\
-The limit is what the pieces allow that were measured in this run (perf/src/limits.rs has the formulas); η is the measured\n\
+The limit is what the pieces allow that were measured in this run (formulas: perf/src/report/limits.rs); η is the measured\n\
 share of it; least is the CPU time of the pieces.\n";
 const REPLICA_LEGEND: &str = "\
 Three processes, whose work is counted together; one of them leads. A put is answered once two of the three logs have it.\n";
@@ -336,8 +342,8 @@ newest, E: scans,\nF: half read-modify-write.\n";
 const PEER_LEGEND: &str = "Each on the server's CPU, one after another; etcd makes every put durable, as we do.\n";
 const WORK_LEGEND: &str = "\
 CPU and switches are those of all threads of the server. calls: system calls, counted by the kernel's trace point in a\n\
-window of their own; where tracing is not allowed, read and write calls alone. disk bytes: what /proc counts as sent to a\n\
-disk.\n";
+window of their own; where tracing is not allowed, read and write calls alone. ring calls: io_uring_enter among them.\n\
+allocations: of Rust code on the cores. disk bytes: what /proc counts as sent to a disk.\n";
 
 pub(super) fn percent(cpus: f64) -> String {
     format!("{:.0}%", cpus * 100.0)

@@ -58,15 +58,16 @@ fn server() -> Server {
     Server::new(router, Some(page), ServerConfig::default(), metrics)
 }
 
-/// `/metrics`: the two counters that a node has too.
+/// `/metrics`: counters that a node has too.
 struct Page(Rc<NetMetrics>);
 
 impl HttpHandler for Page {
     fn handle(&self, _request: HttpRequest) -> LocalFuture<HttpResponse> {
         let text = format!(
-            "basalt_net_socket_reads_total {}\nbasalt_net_socket_writes_total {}\n",
+            "basalt_net_socket_reads_total {}\nbasalt_net_socket_writes_total {}\nbasalt_core_allocations_total {}\n",
             self.0.socket_reads_total.get(),
-            self.0.socket_writes_total.get()
+            self.0.socket_writes_total.get(),
+            executor::allocations()
         );
         Box::pin(std::future::ready(HttpResponse::text(200, text)))
     }

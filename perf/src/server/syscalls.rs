@@ -4,9 +4,10 @@
 //! It wants the right to trace (root, or `perf_event_paranoid` below 1 and a readable tracefs); without it there is no
 //! count. While it counts, every call of the processes takes a little longer, so it is not done while time is measured.
 
+use std::ffi::CString;
 use std::fs;
 use std::io::{self, Read as _};
-use std::os::fd::FromRawFd as _;
+use std::os::fd::{AsRawFd as _, FromRawFd as _};
 
 /// Where tracefs may be mounted.
 const IDS: [&str; 2] = [
@@ -17,6 +18,8 @@ const IDS: [&str; 2] = [
 /// `PERF_TYPE_TRACEPOINT` and `PERF_FLAG_FD_CLOEXEC`.
 const TYPE_TRACE_POINT: u32 = 2;
 const FLAG_CLOSE_ON_EXEC: libc::c_ulong = 8;
+/// `PERF_EVENT_IOC_SET_FILTER`.
+const SET_FILTER: libc::Ioctl = libc::_IOW::<*const libc::c_char>(b'$' as u32, 6);
 
 /// The first version of `struct perf_event_attr`, which every kernel takes.
 #[repr(C)]
@@ -49,6 +52,14 @@ impl SyscallCounter {
             }
         }
         (!events.is_empty()).then_some(SyscallCounter(events))
+    }
+
+    /// The same for the call with this number alone.
+    pub(crate) fn open_for(pids: &[u32], call: libc::c_long) -> Option<SyscallCounter> {
+        let (counter, filter) = (SyscallCounter::open(pids)?, CString::new(format!("id == {call}")).ok()?);
+        // SAFETY: the descriptor is open, and the text lives until the call returns.
+        let narrow = |event: &fs::File| unsafe { libc::ioctl(event.as_raw_fd(), SET_FILTER, filter.as_ptr()) } == 0;
+        counter.0.iter().all(narrow).then_some(counter)
     }
 
     /// Calls since [`open`](SyscallCounter::open).
@@ -92,10 +103,12 @@ mod tests {
             eprintln!("system calls cannot be counted here");
             return;
         };
-        let before = counter.count();
+        let mut of_another = SyscallCounter::open_for(&[std::process::id()], libc::SYS_reboot).expect("as allowed");
+        let (before, others) = (counter.count(), of_another.count());
         for _ in 0..100 {
             fs::metadata("/proc/self").expect("it is there");
         }
         assert!(counter.count() - before >= 100);
+        assert_eq!(of_another.count(), others);
     }
 }

@@ -269,6 +269,7 @@ pub(super) fn metrics_text<E: Engine>(host: &CoreHost<E>, net: &NetMetrics, serv
 }
 
 fn core_lines(line: &mut impl FnMut(&str, &str, u64)) {
+    line("basalt_core_allocations_total", "", executor::allocations());
     let metrics = executor::metrics();
     for class in executor::Class::ALL {
         let label = format!(",class=\"{}\"", class.name());
