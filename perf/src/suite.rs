@@ -20,7 +20,9 @@ use crate::work::ycsb::{self, Parameters, Records, YcsbWork};
 
 /// Operations in flight of the cells of each raw path.
 pub(crate) const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
-/// The same with several replicas.
+/// Commands in a message of the echo, besides the usual 32.
+const OTHER_BATCHES: [usize; 3] = [1, 8, 128];
+/// Operations in flight with several replicas.
 const REPLICATED_IN_FLIGHT: [usize; 3] = [16, 64, 256];
 /// Nodes that have a replica each, where there are several.
 pub(crate) const REPLICAS: usize = 3;
@@ -43,7 +45,7 @@ const CARRIAGES: [Carriage; 2] = [Carriage::Unary, Carriage::Batched];
 /// Operations in flight at which a server gives all that it has.
 pub(crate) const MANY: usize = 256;
 
-const RAW_PATHS: [(RawOperation, Carriage); 4] = [
+pub(crate) const RAW_PATHS: [(RawOperation, Carriage); 4] = [
     (RawOperation::Get, Carriage::Unary),
     (RawOperation::Get, Carriage::Batched),
     (RawOperation::Put, Carriage::Unary),
@@ -100,14 +102,22 @@ pub(crate) async fn echo(
         for in_flight in IN_FLIGHT {
             let path = format!("echo, {}", carriage.name());
             let name = Name { section: Section::Raw, server, path: &path, in_flight };
-            let crew = EchoWork::crew(connections, carriage, in_flight);
+            let crew = EchoWork::crew(connections, carriage, raw::spread(carriage, in_flight));
             cells.push(cell::measure(name, watched, crew, Pace::Closed, settings).await?);
         }
+    }
+    for commands in OTHER_BATCHES {
+        connections.iter().for_each(|connection| connection.look(|http| http.batch = commands));
+        let path = format!("echo, {commands} to a message");
+        let name = Name { section: Section::Raw, server, path: &path, in_flight: MANY };
+        let crew = EchoWork::crew(connections, Carriage::Batched, (MANY / commands, commands));
+        cells.push(cell::measure(name, watched, crew, Pace::Closed, settings).await?);
     }
     Ok(cells)
 }
 
-fn raw_path((operation, carriage): (RawOperation, Carriage)) -> String {
+/// The name of a path in tables.
+pub(crate) fn raw_path((operation, carriage): (RawOperation, Carriage)) -> String {
     format!("raw {}, {}", operation.name(), carriage.name())
 }
 

@@ -14,7 +14,7 @@ use crate::client::deframe::Deframer;
 use crate::client::frames::{self, Frame, RequestHeads, WINDOW_DEFAULT, kind};
 use crate::client::pump::{Connection, Protocol, Waiting};
 
-/// Commands of one message at most.
+/// Commands of one message at most, unless a connection is told otherwise.
 pub(crate) const BATCH: usize = 32;
 /// Bytes received after which the server is given as many to send again; far below the window.
 const WINDOW_STEP: u32 = 8 << 20;
@@ -40,6 +40,8 @@ pub(crate) struct Http2 {
     batch_stream: Option<u32>,
     /// Commands that leave with the next write.
     gathered: Vec<Command>,
+    /// Commands of one message at most.
+    pub(crate) batch: usize,
     next_command: u64,
     /// Groups of commands by the number of their first.
     groups: BTreeMap<u64, (usize, Waiting<Vec<Command>>)>,
@@ -70,6 +72,7 @@ impl Http2 {
             batch_path,
             batch_stream: None,
             gathered: Vec::new(),
+            batch: BATCH,
             next_command: 0,
             groups: BTreeMap::new(),
             answers: Deframer::default(),
@@ -261,7 +264,7 @@ impl Protocol for Http2 {
             let stream = self.batch_stream.unwrap_or_else(|| self.open_stream(self.batch_path));
             self.batch_stream = Some(stream);
             let gathered = std::mem::take(&mut self.gathered);
-            for message in gathered.chunks(BATCH) {
+            for message in gathered.chunks(self.batch) {
                 self.send(stream, shallow::encode_batch_request(message), false);
             }
         }

@@ -6,17 +6,20 @@ use std::time::Duration;
 use base::Prng;
 
 use crate::cell::{self, Cell, Name, Section};
+use crate::client::http2::BATCH;
 use crate::client::tikv::Carriage;
 use crate::load::pace::Pace;
 use crate::parts::{Found, Run, on_a_node};
 use crate::server::cluster::ClusterConfig;
 use crate::server::watched::Watched;
-use crate::suite::{MANY, Subject};
+use crate::suite::{MANY, RAW_PATHS, Subject, raw_path};
 use crate::work::raw::{self, RawOperation, RawWork};
 
 /// Shards, one for each core, and how many connections there are to them in turn.
 const SHARDS: usize = 4;
-const CONNECTIONS: [usize; 3] = [1, 4, 64];
+pub(crate) const CONNECTIONS: [usize; 3] = [1, 4, 64];
+/// Operations in flight there: a message for each of the most connections.
+pub(crate) const OVER_CONNECTIONS: usize = CONNECTIONS[2] * BATCH;
 /// Regions of the keys, so that each shard has some.
 const REGIONS: u64 = 8;
 /// Regions that have not moved for so long stay where they are: the node looks every second.
@@ -27,9 +30,14 @@ const SETTLE_LOOKS: u32 = 10;
 /// The numbers of cores that are measured, each on a node of its own.
 pub(crate) const CORES: [usize; 3] = [1, 2, SHARDS];
 
-/// The name of a cell.
-pub(crate) fn path(cores: usize, operation: RawOperation) -> String {
-    format!("{}: raw {}", counted(cores, "core"), operation.name())
+/// The name of a cell with one core or two.
+pub(crate) fn path(cores: usize, way: (RawOperation, Carriage)) -> String {
+    format!("{}: {}", counted(cores, "core"), raw_path(way))
+}
+
+/// The name of a cell with so many connections to four.
+pub(crate) fn path_over(connections: usize, operation: RawOperation) -> String {
+    format!("{}, {}", path(SHARDS, (operation, Carriage::Batched)), counted(connections, "connection"))
 }
 
 /// `1 core`, `2 cores`.
@@ -54,15 +62,21 @@ async fn against(subject: &Subject, cores: usize, note: &str, found: &mut Found)
     if cores > 1 {
         settle(&subject.watched).await?;
     }
+    raw::read_all(&subject.client, subject.settings.keys).await?;
+    let mut keep = |cell| found.cells.push(Cell { note: note.to_owned(), ..cell });
     if cores != SHARDS {
-        found.cells.extend(cells(subject, |operation| path(cores, operation), note).await?);
+        for way in RAW_PATHS {
+            keep(measure(subject, &path(cores, way), way, MANY).await?);
+        }
         return Ok(());
     }
-    for connections in CONNECTIONS {
-        let client = Rc::new(subject.client.with_connections(connections));
-        let subject = Subject { client, ..subject.clone() };
-        let path = |operation| format!("{}, {}", path(cores, operation), counted(connections, "connection"));
-        found.cells.extend(cells(&subject, path, note).await?);
+    // All gets first: puts leave the caches cold for whoever comes next.
+    for operation in [RawOperation::Get, RawOperation::Put] {
+        for connections in CONNECTIONS {
+            let client = Rc::new(subject.client.with_connections(connections));
+            let (subject, path) = (Subject { client, ..subject.clone() }, path_over(connections, operation));
+            keep(measure(&subject, &path, (operation, Carriage::Batched), OVER_CONNECTIONS).await?);
+        }
     }
     Ok(())
 }
@@ -81,18 +95,17 @@ async fn settle(node: &Watched) -> Result<(), String> {
     Ok(())
 }
 
-/// Unary gets and puts in closed loops.
-async fn cells(subject: &Subject, path: impl Fn(RawOperation) -> String, note: &str) -> Result<Vec<Cell>, String> {
-    let (mut cells, mut prng) = (Vec::new(), Prng::new(subject.settings.seed));
-    for operation in [RawOperation::Get, RawOperation::Put] {
-        let way = (operation, Carriage::Unary);
-        let crew = RawWork::crew(&subject.client, way, (MANY, 1), subject.settings.keys, &mut prng);
-        let path = path(operation);
-        let name = Name { section: Section::Cores, server: &subject.name, path: &path, in_flight: MANY };
-        let cell = cell::measure(name, &subject.watched, crew, Pace::Closed, &subject.settings).await?;
-        cells.push(Cell { note: note.to_owned(), ..cell });
-    }
-    Ok(cells)
+/// A closed loop.
+async fn measure(
+    subject: &Subject,
+    path: &str,
+    way: (RawOperation, Carriage),
+    in_flight: usize,
+) -> Result<Cell, String> {
+    let (size, mut prng) = (raw::spread(way.1, in_flight), Prng::new(subject.settings.seed));
+    let crew = RawWork::crew(&subject.client, way, size, subject.settings.keys, &mut prng);
+    let name = Name { section: Section::Cores, server: &subject.name, path, in_flight };
+    cell::measure(name, &subject.watched, crew, Pace::Closed, &subject.settings).await
 }
 
 /// Who has to share a CPU with whom. The generator has the last one.

@@ -8,7 +8,7 @@ use crate::report::Report;
 use crate::report::limits::Pieces;
 use crate::report::table::short;
 use crate::server::empty::EmptyNode;
-use crate::suite::MANY;
+use crate::suite::{MANY, RAW_PATHS};
 use crate::work::raw::RawOperation;
 use crate::work::txn::Kind;
 
@@ -69,6 +69,18 @@ fn of_an_empty_node(empty: &EmptyNode) -> [Aim; 3] {
     ]
 }
 
+fn at_least(bound: f64) -> (f64, bool) {
+    (bound, true)
+}
+
+fn at_most(bound: f64) -> (f64, bool) {
+    (bound, false)
+}
+
+fn ratio(one: Option<f64>, other: Option<f64>) -> Option<f64> {
+    Some(one? / other?)
+}
+
 struct Look<'a> {
     report: &'a Report,
     server: &'a str,
@@ -77,10 +89,9 @@ struct Look<'a> {
 impl Look<'_> {
     fn all(&self) -> Vec<Aim> {
         let (get, put) = (Kind::Get.name(), Kind::OnePhase.name());
-        let at_least = |bound| (bound, true);
-        let at_most = |bound| (bound, false);
         let aims = [
             ("batched raw get: η", self.eta("raw get, batched"), at_least(0.85)),
+            ("batched raw get: operations/s", self.rate("raw get, batched"), at_least(250_000.0)),
             ("unary raw get: η", self.eta("raw get, unary"), at_least(0.75)),
             ("unary raw get: CPU / (echo + RocksDB's get)", self.get_over_floor(), at_most(1.5)),
             ("batched raw put: η", self.eta("raw put, batched"), at_least(0.75)),
@@ -90,8 +101,6 @@ impl Look<'_> {
             ("killed with unflushed data: seconds to the first answer", self.restart(), at_most(3.0)),
             ("steady load: spread of operations/s, %", self.steady_spread(), at_most(STEADY_SPREAD_MAX)),
             ("steady load: growth of memory, %", self.steady_growth(), at_most(STEADY_GROWTH_MAX)),
-            ("2 cores: CPU for a raw get / 1 core's", self.second_core(RawOperation::Get), at_most(1.1)),
-            ("2 cores: CPU for a raw put / 1 core's", self.second_core(RawOperation::Put), at_most(1.1)),
             ("one raw get: p50 / echo's", self.over_echo(|latency| latency.p50), at_most(1.5)),
             ("one raw get: p99 / echo's", self.over_echo(|latency| latency.p99), at_most(2.0)),
             ("one raw put: p50 / its floor", self.put_over_floor(), at_most(1.3)),
@@ -107,8 +116,9 @@ impl Look<'_> {
             ("1PC: CPU / raw put's", self.cpu_ratio(put, "raw put, unary"), at_most(2.0)),
             ("async commit: p50 / 2PC's", self.commit_ratio(), at_most(0.6)),
         ];
-        let aims = aims.into_iter().filter_map(|(what, measured, (bound, is_floor))| {
-            Some(Aim { what: what.into(), server: self.server.into(), measured: measured?, bound, is_floor })
+        let aims = aims.into_iter().map(|(what, measured, bound)| (what.to_owned(), measured, bound));
+        let aims = aims.chain(self.of_cores()).filter_map(|(what, measured, (bound, is_floor))| {
+            Some(Aim { what, server: self.server.into(), measured: measured?, bound, is_floor })
         });
         aims.collect()
     }
@@ -150,9 +160,21 @@ impl Look<'_> {
         (found.whole_millis.count() > 0).then(|| found.whole_millis.quantile(0.99) / 1000.0)
     }
 
-    fn second_core(&self, operation: RawOperation) -> Option<f64> {
-        let cpu = |many| self.cell(&cores::path(many, operation), MANY).map(|cell| cell.per_operation.cpu_micros);
-        Some(cpu(2)? / cpu(1)?)
+    /// What a second core costs, and what few connections to four do.
+    fn of_cores(&self) -> Vec<(String, Option<f64>, (f64, bool))> {
+        let mut aims = Vec::new();
+        for way in RAW_PATHS {
+            let cpu = |many| self.cell(&cores::path(many, way), MANY).map(|cell| cell.per_operation.cpu_micros);
+            aims.push((format!("{}: CPU / 1 core's", cores::path(2, way)), ratio(cpu(2), cpu(1)), at_most(1.1)));
+        }
+        let [few @ .., most] = cores::CONNECTIONS;
+        for operation in [RawOperation::Get, RawOperation::Put] {
+            let path = |connections| cores::path_over(connections, operation);
+            let rate = |many| self.cell(&path(many), cores::OVER_CONNECTIONS).map(|cell| cell.operations_per_second);
+            let what = |few| format!("{}: rate / that of {most}", path(few));
+            aims.extend(few.map(|few| (what(few), ratio(rate(few), rate(most)), at_least(0.8))));
+        }
+        aims
     }
 
     fn restart(&self) -> Option<f64> {

@@ -80,7 +80,7 @@ mod tests {
     use crate::client::tikv::Carriage;
     use crate::load::Work as _;
     use crate::server::metrics::Counters;
-    use crate::work::raw::EchoWork;
+    use crate::work::raw::{EchoWork, spread};
 
     #[test]
     fn the_generator_and_our_server_understand_each_other() {
@@ -98,7 +98,7 @@ mod tests {
             let connections = Http2::connect(address, None, net::echo::STREAM, 2).await?;
             let mut operations = Vec::new();
             for carriage in [Carriage::Unary, Carriage::Batched] {
-                for mut worker in EchoWork::crew(&connections, carriage, 64) {
+                for mut worker in EchoWork::crew(&connections, carriage, spread(carriage, 64)) {
                     for _ in 0..10 {
                         operations.push(worker.once().await?.operations);
                     }

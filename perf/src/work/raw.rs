@@ -153,6 +153,18 @@ pub(crate) async fn write_all(
     load::all(loaders).await
 }
 
+/// Reads the keys with the numbers `0..count`, so that what is measured next finds them cached.
+///
+/// # Errors
+/// What the server complains about.
+pub(crate) async fn read_all(client: &Tikv, count: u64) -> Result<(), String> {
+    let get = |number| (key(RAW, number), RawGetRequest { key: key(RAW, number), ..Default::default() });
+    for first in (0..count).step_by(8 * BATCH) {
+        client.ask_all(0, (first..count.min(first + 8 * BATCH as u64)).map(get).collect()).await?;
+    }
+    Ok(())
+}
+
 /// Cuts the range of the keys with the numbers `0..count`, which is one region, into `pieces` of them, or one for each key.
 ///
 /// # Errors
@@ -176,9 +188,12 @@ pub(crate) struct EchoWork {
 }
 
 impl EchoWork {
-    /// Workers for `in_flight` operations.
-    pub(crate) fn crew(connections: &[Rc<GrpcConnection>], carriage: Carriage, in_flight: usize) -> Vec<EchoWork> {
-        let (workers, operations) = spread(carriage, in_flight);
+    /// So many workers, with so many operations each.
+    pub(crate) fn crew(
+        connections: &[Rc<GrpcConnection>],
+        carriage: Carriage,
+        (workers, operations): (usize, usize),
+    ) -> Vec<EchoWork> {
         let request = RawGetRequest { context: Some(like_a_clients()), key: key(RAW, 1), ..Default::default() };
         let commands = vec![(tag::RAW_GET, rpc::encode(&request)); operations];
         let worker = |number: usize| EchoWork {
