@@ -8,7 +8,7 @@ use executor::{IoChoice, run_one};
 
 use crate::calibrate::{self, rocks};
 use crate::cell::Settings;
-use crate::parts::{self, Found, Part, Run, cores, mixed, replicas, restart, steady};
+use crate::parts::{self, Found, Part, Run, cores, mixed, pairs, replicas, restart, steady};
 use crate::report::{Machine, Report, page};
 use crate::server::child::Folder;
 use crate::server::cpus::Cpus;
@@ -36,9 +36,12 @@ pub(crate) struct BenchArgs {
     html: Option<PathBuf>,
     /// Measure a running cluster with this placement driver (`host:port`, several with commas) instead of nodes that are
     /// started: ours, or any that speaks TiKV's protocol. It keeps the keys: `benchkey…`, `txnkey-…`, `user…`. The
-    /// parts `replicas`, `mixed`, `restart`, `steady` and `cores` are left out.
+    /// parts that need nodes of their own are left out.
     #[arg(long, value_delimiter = ',')]
     pd: Vec<String>,
+    /// The placement driver of a running TiKV cluster, which is measured in turn with a node of ours. It keeps the keys `benchkey…`.
+    #[arg(long, value_delimiter = ',', value_name = "PD", conflicts_with = "pd")]
+    tikv: Vec<String>,
     /// I/O backends of the servers, in turn. The first gets all parts, the others echo and raw.
     #[arg(long, value_delimiter = ',', default_value = "uring,epoll")]
     io: Vec<IoChoice>,
@@ -120,6 +123,7 @@ fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration), S
         ycsb: workloads(args)?,
         allow_buffered: args.allow_buffered,
         security,
+        tikv: args.tikv.clone(),
         steady_seconds: args.steady.unwrap_or(if args.quick { 20 } else { 120 }),
         kills: args.kills.unwrap_or(if args.quick { 2 } else { 30 }),
     };
@@ -191,12 +195,19 @@ fn keep(report: &mut Report, found: Found) -> Result<(), String> {
     report.failovers.extend(found.failovers);
     report.restarts.extend(found.restarts);
     report.steady_loads.extend(found.steady_loads);
+    report.pairs.extend(found.pairs);
     found.failure.map_or(Ok(()), Err)
 }
 
 /// Parts whose nodes are started in a way of their own. One that fails does not keep the others from being measured.
 fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<(), String> {
     let mut results = Vec::new();
+    if run.has(Part::Peers) {
+        for peer in PEERS.into_iter().filter(|peer| !peer.is_there()) {
+            report.note(format!("{} is left out: {} is not installed", peer.name, peer.program));
+        }
+        results.push(apart(run, io, report, pairs::run));
+    }
     if run.has(Part::Replicas) {
         results.push(apart(run, io, report, replicas::run));
     }
@@ -239,16 +250,6 @@ fn alone(run: &Run, idle: Duration, report: &mut Report) -> Result<(), String> {
             let Settings { keys, window, seed, .. } = run.settings;
             rocks::measure(&run.folder.join("rocks"), run.cpus, keys, window, seed).await
         })?;
-    }
-    for peer in PEERS.into_iter().filter(|_| run.has(Part::Peers)) {
-        if !peer.is_there() {
-            report.note(format!("{} is not installed", peer.program));
-            continue;
-        }
-        let run = run.clone();
-        report.cells.extend(run_one(IoChoice::Epoll, move || async move {
-            peer.measure(&run.folder.join(peer.name), run.cpus, &run.settings).await
-        })?);
     }
     if run.has(Part::Empty) {
         eprintln!("empty node");

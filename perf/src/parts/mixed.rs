@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::Prng;
 use base::codec::memcomparable;
 use bytes::Bytes;
-use proto::kvrpcpb::{RawPutRequest, RawScanRequest, ScanRequest};
+use proto::kvrpcpb::{RawScanRequest, ScanRequest};
 
 use crate::cell::Cell;
 use crate::client::tikv::{Carriage, Tikv};
@@ -17,7 +17,7 @@ use crate::parts::{Found, Run, on_a_node};
 use crate::server::cluster::ClusterConfig;
 use crate::suite::{MANY, OPEN_IN_FLIGHT, Subject};
 use crate::work::data::{RAW, Values, key};
-use crate::work::raw::{RawOperation, RawWork};
+use crate::work::raw::{self, RawOperation, RawWork};
 use crate::work::txn::{self, Kind, TxnWork};
 
 /// What stands behind the comma in the name of a cell that others are held against.
@@ -170,9 +170,8 @@ impl Work for Overwrite {
     async fn once(&mut self) -> Result<Done, String> {
         let key = key(LARGE, self.prng.below(LARGE_KEYS));
         let value = self.values.value(&mut self.prng, LARGE_BYTES);
-        let request = RawPutRequest { key: key.clone(), value, ..RawPutRequest::default() };
-        let answer = self.client.ask((0, Carriage::Unary), &key, request).await?;
+        raw::put(&self.client, (0, Carriage::Unary), key, value).await?;
         executor::sleep(LARGE_PAUSE).await;
-        if answer.error.is_empty() { Ok(Done::now(LARGE_BYTES as u64)) } else { Err(answer.error) }
+        Ok(Done::now(LARGE_BYTES as u64))
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod cores;
 pub(crate) mod failover;
 pub(crate) mod mixed;
+pub(crate) mod pairs;
 pub(crate) mod replicas;
 pub(crate) mod restart;
 pub(crate) mod steady;
@@ -15,6 +16,7 @@ use crate::cell::{Cell, Settings};
 use crate::client::http2::Http2;
 use crate::client::tikv::{Tikv, address};
 use crate::parts::failover::Failover;
+use crate::parts::pairs::Pairs;
 use crate::parts::restart::Restart;
 use crate::parts::steady::SteadyLoad;
 use crate::server::child::{Child, Folder};
@@ -53,7 +55,7 @@ pub(crate) enum Part {
     Steady,
     /// Two cores beside one, and different numbers of connections to four shards.
     Cores,
-    /// etcd and Redis, where they are installed.
+    /// In turn with etcd and Redis, where they are installed, and with the cluster of `--tikv`.
     Peers,
     /// A node without work.
     Empty,
@@ -73,6 +75,8 @@ pub(crate) struct Run {
     pub(crate) steady_seconds: u64,
     /// How often the node that leads most is killed.
     pub(crate) kills: u32,
+    /// The placement driver of a cluster to compare ours with, if there is one.
+    pub(crate) tikv: Vec<String>,
 }
 
 impl Run {
@@ -104,6 +108,7 @@ pub(crate) struct Found {
     pub(crate) failovers: Vec<Failover>,
     pub(crate) restarts: Vec<Restart>,
     pub(crate) steady_loads: Vec<SteadyLoad>,
+    pub(crate) pairs: Vec<Pairs>,
     pub(crate) failure: Option<String>,
 }
 
@@ -159,15 +164,19 @@ async fn on_a_node(
 /// A cluster that runs already.
 pub(crate) async fn elsewhere(run: Run, pd: Vec<String>) -> Result<Found, String> {
     run.cpus.pin_to_generator();
-    let tls = run.security.clone().load().map_err(|error| error.to_string())?;
-    let client = Rc::new(Tikv::connect(&pd, tls.clone(), run.settings.connections).await?);
-    let status = client.status_address(&key(RAW, 0)).await.ok();
-    let watched = Watched { status: status.into_iter().collect(), pids: Vec::new(), tls };
-    let driver = Watched::default();
-    let subject = Subject { name: "cluster".into(), watched, driver, client, settings: run.settings };
+    let subject = running(&run, "cluster", &pd).await?;
     let mut found = Found::default();
     found.failure = against(&run, &subject, true, &mut found).await.err();
     Ok(found)
+}
+
+/// The cluster whose placement driver is one of `pd`.
+async fn running(run: &Run, name: &str, pd: &[String]) -> Result<Subject, String> {
+    let tls = run.security.clone().load().map_err(|error| error.to_string())?;
+    let client = Rc::new(Tikv::connect(pd, tls.clone(), run.settings.connections).await?);
+    let status = client.status_address(&key(RAW, 0)).await.ok();
+    let watched = Watched { status: status.into_iter().collect(), pids: Vec::new(), tls };
+    Ok(Subject { name: name.into(), watched, driver: Watched::default(), client, settings: run.settings })
 }
 
 async fn against(run: &Run, subject: &Subject, is_first: bool, found: &mut Found) -> Result<(), String> {

@@ -18,6 +18,7 @@ use crate::calibrate::rocks::RocksCell;
 use crate::cell::{Cell, Settings};
 use crate::parts::failover::Failover;
 use crate::parts::mixed;
+use crate::parts::pairs::Pairs;
 use crate::parts::restart::Restart;
 use crate::parts::steady::SteadyLoad;
 use crate::report::limits::Pieces;
@@ -88,6 +89,7 @@ pub(crate) struct Report {
     pub(crate) failovers: Vec<Failover>,
     pub(crate) restarts: Vec<Restart>,
     pub(crate) steady_loads: Vec<SteadyLoad>,
+    pub(crate) pairs: Vec<Pairs>,
     pub(crate) rocks: Vec<RocksCell>,
     pub(crate) empty: Option<EmptyNode>,
 }

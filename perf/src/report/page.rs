@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use crate::cell::{Cell, Section};
 use crate::parts::failover::Failover;
+use crate::parts::pairs::Pairs;
 use crate::parts::steady::{SLOT_SECONDS, Slot};
 use crate::report::Report;
 use crate::report::clusters::slots;
@@ -89,15 +90,13 @@ fn plots(report: &Report) -> Vec<(&'static str, String)> {
         ("Steady load over time: operations/s", steady(report, |slot| slot.operations_per_second)),
         ("The same: p99, µs", steady(report, |slot| slot.p99)),
         ("The same: resident memory, MiB", steady(report, Slot::resident_mebibytes)),
-        ("Beside others, 64 in flight: operations/s", {
-            let ours = in_section(Section::Raw, Some(TXN_MANY))
-                .filter(|cell| cell.path.ends_with("unary") && !cell.path.starts_with("echo"));
-            let peers = in_section(Section::Peers, None);
-            let has_peers = peers.clone().next().is_some();
-            let rate = |cell: &Cell| (named(cell), cell.operations_per_second);
-            plot::bars(&ours.chain(peers).filter(|_| has_peers).map(rate).collect::<Vec<_>>(), false)
-        }),
+        ("Our rate over that of others, 64 in flight", plot::bars(&beside(report), true)),
     ]
+}
+
+fn beside(report: &Report) -> Vec<(String, f64)> {
+    let bar = |pairs: &Pairs| Some((named(&pairs.0.first()?[1]), pairs.ratio(|cell| cell.operations_per_second)?[1]));
+    report.pairs.iter().filter_map(bar).collect()
 }
 
 fn gaps(report: &Report) -> Vec<(String, f64)> {

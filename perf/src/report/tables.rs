@@ -45,7 +45,7 @@ impl Report {
             ("What a transaction costs the server", self.transactions(), TXN_LEGEND),
             ("Timestamps (µs)", rates(&self.section(Section::Timestamps)), TIMESTAMP_LEGEND),
             ("YCSB (µs)", rates(&self.section(Section::Ycsb)), YCSB_LEGEND),
-            ("Others, beside ours (µs)", self.peers(), PEER_LEGEND),
+            ("Others, in turn with ours", self.peers(), PEER_LEGEND),
             ("The server's work for an operation", self.work(), WORK_LEGEND),
             ("Bare RocksDB, write-ahead log off, one thread", self.engine(), ""),
             ("The machine's pieces, before and after", self.machine_pieces(), ""),
@@ -164,14 +164,26 @@ impl Report {
     }
 
     fn peers(&self) -> Table {
-        let peers = self.section(Section::Peers);
-        let Some(in_flight) = peers.first().map(|cell| cell.in_flight) else {
-            return Table::default();
-        };
-        let is_ours = |cell: &&Cell| {
-            cell.section == Section::Raw && cell.in_flight == in_flight && !cell.path.starts_with("echo")
-        };
-        rates(&self.cells.iter().filter(is_ours).chain(peers).collect::<Vec<_>>())
+        let mut table = Table::new(&["other", "ours", "", "theirs", "ours", "ours / theirs", "spread", "limit"], 3);
+        for pairs in &self.pairs {
+            let Some([ours, theirs]) = pairs.0.first() else { continue };
+            let mut row = |figure: &str, of: fn(&Cell) -> f64, limit: Option<f64>| {
+                let Some([least, median, most]) = pairs.ratio(of).map(|ratios| ratios.map(short)) else { return };
+                let number = |value: f64| if value < 1000.0 { short(value) } else { grouped(value) };
+                let [of_ours, of_theirs] = pairs.medians(of).map(number);
+                let mut row = vec![theirs.server.clone(), ours.server.clone(), format!("{}: {figure}", ours.path)];
+                row.extend([of_theirs, of_ours, median, format!("{least} to {most}")]);
+                row.extend(limit.map(number));
+                table.row(row);
+            };
+            let limit = ours.server.split_once(", ").and_then(|(server, carriage)| {
+                self.pieces().limit(self.cell(server, &format!("raw {}, {carriage}", ours.path), ours.in_flight)?)
+            });
+            row("ops/s", |cell| cell.operations_per_second, limit.as_ref().map(|limit| limit.operations_per_second));
+            row("CPU µs", |cell| cell.per_operation.cpu_micros, limit.as_ref().map(|limit| limit.cpu_micros()));
+            row("p99 µs", |cell| cell.latency.p99, None);
+        }
+        table
     }
 
     fn work(&self) -> Table {
@@ -339,7 +351,9 @@ const TIMESTAMP_LEGEND: &str = "\
 All who wait share a request on one stream, as in clients. The server is the placement driver.\n";
 const YCSB_LEGEND: &str = "64 in flight, sent together as clients of TiKV do. A: half updates, B: 5%, C: reads, D: reads of the \
 newest, E: scans,\nF: half read-modify-write.\n";
-const PEER_LEGEND: &str = "Each on the server's CPU, one after another; etcd makes every put durable, as we do.\n";
+const PEER_LEGEND: &str = "\
+Five pairs in turn, 64 in flight over 10,000 keys, each server on the same CPU (but for a cluster that was named). Medians, and the\n\
+least and greatest ratio of a pair. etcd makes every put durable, as we do. limit: of this machine, for our path.\n";
 const WORK_LEGEND: &str = "\
 CPU and switches are those of all threads of the server. calls: system calls, counted by the kernel's trace point in a\n\
 window of their own; where tracing is not allowed, read and write calls alone. ring calls: io_uring_enter among them.\n\

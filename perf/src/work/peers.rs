@@ -9,19 +9,22 @@ use std::time::Duration;
 use base::Prng;
 use bytes::Bytes;
 use proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use proto::kvrpcpb::RawGetRequest;
 use proto::rpc;
 
 use crate::cell::{self, Cell, Name, Section, Settings};
 use crate::client::http2::{self, GrpcConnection, Http2};
 use crate::client::pump::Connection;
 use crate::client::redis::{self, RedisConnection, Resp};
+use crate::client::tikv::{Carriage, Tikv};
 use crate::load::pace::Pace;
 use crate::load::{self, Done, Work};
 use crate::server::child::Child;
 use crate::server::cpus::Cpus;
 use crate::server::watched::Watched;
+use crate::suite::Subject;
 use crate::work::data::{RAW, VALUE_BYTES, Values, key};
-use crate::work::raw::RawOperation;
+use crate::work::raw::{self, RawOperation};
 
 /// Requests at a time.
 const IN_FLIGHT: usize = 64;
@@ -37,19 +40,22 @@ pub(crate) struct Peer {
     /// Its name in tables, and that of its program.
     pub(crate) name: &'static str,
     pub(crate) program: &'static str,
+    /// How ours is asked beside it: etcd takes a call for each request, Redis takes all that are ready in one piece.
+    pub(crate) carriage: Carriage,
     /// Redis: what it does with its log.
     log: &'static [&'static str],
 }
 
 /// All that are known here.
 pub(crate) const PEERS: [Peer; 3] = [
-    Peer { name: "etcd", program: "etcd", log: &[] },
+    Peer { name: "etcd", program: "etcd", carriage: Carriage::Unary, log: &[] },
     Peer {
         name: "redis, each write durable",
         program: "redis-server",
+        carriage: Carriage::Batched,
         log: &["--appendonly", "yes", "--appendfsync", "always"],
     },
-    Peer { name: "redis, no log", program: "redis-server", log: &["--appendonly", "no"] },
+    Peer { name: "redis, no log", program: "redis-server", carriage: Carriage::Batched, log: &["--appendonly", "no"] },
 ];
 
 impl Peer {
@@ -59,11 +65,16 @@ impl Peer {
         std::env::split_paths(&paths).any(|folder| folder.join(self.program).is_file())
     }
 
-    /// Starts it in `folder` and measures gets and puts.
+    /// Starts it in `folder`, on the server's CPU.
     ///
     /// # Errors
     /// Why it does not start or answer.
-    pub(crate) async fn measure(&self, folder: &Path, cpus: Cpus, settings: &Settings) -> Result<Vec<Cell>, String> {
+    pub(crate) async fn launch(
+        &self,
+        folder: &Path,
+        cpus: Cpus,
+        connections: usize,
+    ) -> Result<(Child, Contender), String> {
         std::fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
         let (address, other) = (free_address()?, free_address()?);
         cpus.pin_to_server();
@@ -71,15 +82,11 @@ impl Peer {
         cpus.pin_to_generator();
         let child = child?;
         let watched = Watched { pids: vec![child.id()], ..Watched::default() };
-        let result = if self.program == "etcd" {
-            let connections = patiently(|| connect_etcd(address, settings.connections)).await?;
-            self.cells(&connections, &watched, settings).await
-        } else {
-            let connections = patiently(|| connect_redis(address, settings.connections)).await?;
-            self.cells(&connections, &watched, settings).await
+        let lines = match self.program {
+            "etcd" => patiently(|| connect_etcd(address, connections)).await?,
+            _ => patiently(|| connect_redis(address, connections)).await?,
         };
-        child.stop().await;
-        result
+        Ok((child, Contender { name: self.name.to_owned(), watched, lines }))
     }
 
     fn start(&self, folder: &Path, address: SocketAddr, other: SocketAddr) -> Result<Child, String> {
@@ -98,40 +105,51 @@ impl Peer {
         let arguments = if self.program == "etcd" { etcd.concat() } else { [&redis.concat()[..], self.log].concat() };
         Child::other(self.program, &arguments, &log)
     }
+}
 
-    async fn cells<S: Store>(
-        &self,
-        connections: &[S],
-        watched: &Watched,
-        settings: &Settings,
-    ) -> Result<Vec<Cell>, String> {
+/// A server that runs, ours or another, and the ways to it.
+pub(crate) struct Contender {
+    pub(crate) name: String,
+    watched: Watched,
+    lines: Vec<Line>,
+}
+
+impl Contender {
+    /// A cluster that speaks TiKV's protocol.
+    pub(crate) fn of(subject: &Subject, carriage: Carriage) -> Contender {
+        let line = |number| Line::Tikv(Rc::clone(&subject.client), (number, carriage));
+        let lines = (0..subject.settings.connections).map(line).collect();
+        Contender { name: format!("{}, {}", subject.name, carriage.name()), watched: subject.watched.clone(), lines }
+    }
+
+    /// Writes each key once.
+    ///
+    /// # Errors
+    /// What the server complains about.
+    pub(crate) async fn load(&self, settings: &Settings) -> Result<(), String> {
+        let fill = async |(first, mut work): (u64, LineWork)| {
+            for number in (first..work.keys).step_by(IN_FLIGHT) {
+                work.on(number).await?;
+            }
+            Ok(())
+        };
+        load::all((0..).zip(self.crew(RawOperation::Put, settings)).map(fill)).await
+    }
+
+    /// Gets or puts in a closed loop.
+    ///
+    /// # Errors
+    /// What the server complains about.
+    pub(crate) async fn measure(&self, operation: RawOperation, settings: &Settings) -> Result<Cell, String> {
+        let name = Name { section: Section::Peers, server: &self.name, path: operation.name(), in_flight: IN_FLIGHT };
+        cell::measure(name, &self.watched, self.crew(operation, settings), Pace::Closed, settings).await
+    }
+
+    fn crew(&self, operation: RawOperation, settings: &Settings) -> Vec<LineWork> {
         let (mut prng, keys) = (Prng::new(settings.seed), settings.keys.min(KEYS_MAX));
         let values = Values::new(&mut prng);
-        load::all((0..IN_FLIGHT).map(|number| {
-            let (store, values, mut prng) =
-                (connections[number % connections.len()].clone(), values.clone(), prng.fork());
-            async move {
-                for at in (number as u64..keys).step_by(IN_FLIGHT) {
-                    store.put(key(RAW, at), values.value(&mut prng, VALUE_BYTES)).await?;
-                }
-                Ok(())
-            }
-        }))
-        .await?;
-        let mut cells = Vec::new();
-        for (operation, path) in [(RawOperation::Get, "get"), (RawOperation::Put, "put")] {
-            let worker = |number: usize| StoreWork {
-                store: connections[number % connections.len()].clone(),
-                operation,
-                keys,
-                values: values.clone(),
-                prng: prng.fork(),
-            };
-            let crew = (0..IN_FLIGHT).map(worker).collect();
-            let name = Name { section: Section::Peers, server: self.name, path, in_flight: IN_FLIGHT };
-            cells.push(cell::measure(name, watched, crew, Pace::Closed, settings).await?);
-        }
-        Ok(cells)
+        let worker = |line| LineWork { line, operation, keys, values: values.clone(), prng: prng.fork() };
+        self.lines.iter().cycle().take(IN_FLIGHT).cloned().map(worker).collect()
     }
 }
 
@@ -154,70 +172,82 @@ async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> Re
     Err(last)
 }
 
-/// A connection to a key-value store.
-trait Store: Clone + 'static {
-    /// Returns how long the value is.
-    fn get(&self, key: Bytes) -> impl Future<Output = Result<usize, String>>;
-    fn put(&self, key: Bytes, value: Bytes) -> impl Future<Output = Result<(), String>>;
-}
-
-async fn connect_etcd(address: SocketAddr, count: usize) -> Result<Vec<Rc<GrpcConnection>>, String> {
+async fn connect_etcd(address: SocketAddr, count: usize) -> Result<Vec<Line>, String> {
     // It has no method for commands that travel together, and none is called.
-    let connections = Http2::connect(address, None, "", count).await?;
-    connections[0].get(key(RAW, 0)).await.map(|_| connections)
+    let lines: Vec<Line> = Http2::connect(address, None, "", count).await?.into_iter().map(Line::Etcd).collect();
+    lines[0].get(key(RAW, 0)).await.map(|_| lines)
 }
 
-impl Store for Rc<GrpcConnection> {
-    async fn get(&self, key: Bytes) -> Result<usize, String> {
-        let request = rpc::encode(&RangeRequest { key, ..Default::default() });
-        let answer = http2::call(self, "/etcdserverpb.KV/Range", request).await?;
-        let answer = rpc::decode::<RangeResponse>(answer).map_err(|status| status.to_string())?;
-        Ok(answer.kvs.first().map_or(0, |pair| pair.value.len()))
-    }
-
-    async fn put(&self, key: Bytes, value: Bytes) -> Result<(), String> {
-        let request = rpc::encode(&PutRequest { key, value, ..Default::default() });
-        http2::call(self, "/etcdserverpb.KV/Put", request).await.map(drop)
-    }
-}
-
-async fn connect_redis(address: SocketAddr, count: usize) -> Result<Vec<Rc<RedisConnection>>, String> {
-    let mut connections = Vec::with_capacity(count);
+async fn connect_redis(address: SocketAddr, count: usize) -> Result<Vec<Line>, String> {
+    let mut lines = Vec::with_capacity(count);
     for _ in 0..count {
-        connections.push(Rc::new(Connection::open(address, None, Resp::default()).await?));
+        lines.push(Line::Redis(Rc::new(Connection::open(address, None, Resp::default()).await?)));
     }
-    Ok(connections)
+    Ok(lines)
 }
 
-impl Store for Rc<RedisConnection> {
+/// A connection to a key-value store.
+#[derive(Clone)]
+enum Line {
+    Etcd(Rc<GrpcConnection>),
+    Redis(Rc<RedisConnection>),
+    Tikv(Rc<Tikv>, (usize, Carriage)),
+}
+
+impl Line {
+    /// Returns how long the value is.
     async fn get(&self, key: Bytes) -> Result<usize, String> {
-        Ok(redis::command(self, &[b"GET", &key]).await?.unwrap_or(0))
+        match self {
+            Line::Etcd(connection) => {
+                let request = rpc::encode(&RangeRequest { key, ..Default::default() });
+                let answer = http2::call(connection, "/etcdserverpb.KV/Range", request).await?;
+                let answer = rpc::decode::<RangeResponse>(answer).map_err(|status| status.to_string())?;
+                Ok(answer.kvs.first().map_or(0, |pair| pair.value.len()))
+            }
+            Line::Redis(connection) => Ok(redis::command(connection, &[b"GET", &key]).await?.unwrap_or(0)),
+            Line::Tikv(client, way) => {
+                let request = RawGetRequest { key: key.clone(), ..Default::default() };
+                Ok(client.ask(*way, &key, request).await?.value.len())
+            }
+        }
     }
 
     async fn put(&self, key: Bytes, value: Bytes) -> Result<(), String> {
-        redis::command(self, &[b"SET", &key, &value]).await.map(drop)
+        match self {
+            Line::Etcd(connection) => {
+                let request = rpc::encode(&PutRequest { key, value, ..Default::default() });
+                http2::call(connection, "/etcdserverpb.KV/Put", request).await.map(drop)
+            }
+            Line::Redis(connection) => redis::command(connection, &[b"SET", &key, &value]).await.map(drop),
+            Line::Tikv(client, way) => raw::put(client, *way, key, value).await,
+        }
     }
 }
 
-struct StoreWork<S> {
-    store: S,
+struct LineWork {
+    line: Line,
     operation: RawOperation,
     keys: u64,
     values: Values,
     prng: Prng,
 }
 
-impl<S: Store> Work for StoreWork<S> {
-    async fn once(&mut self) -> Result<Done, String> {
-        let key = key(RAW, self.prng.below(self.keys));
+impl LineWork {
+    async fn on(&mut self, number: u64) -> Result<(), String> {
+        let key = key(RAW, number);
         match self.operation {
-            RawOperation::Get => {
-                if self.store.get(key).await? != VALUE_BYTES {
-                    return Err("a get without its value".into());
-                }
-            }
-            RawOperation::Put => self.store.put(key, self.values.value(&mut self.prng, VALUE_BYTES)).await?,
+            RawOperation::Get => match self.line.get(key).await? {
+                VALUE_BYTES => Ok(()),
+                _ => Err("a get without its value".into()),
+            },
+            RawOperation::Put => self.line.put(key, self.values.value(&mut self.prng, VALUE_BYTES)).await,
         }
-        Ok(Done::now(1))
+    }
+}
+
+impl Work for LineWork {
+    async fn once(&mut self) -> Result<Done, String> {
+        let number = self.prng.below(self.keys);
+        self.on(number).await.map(|()| Done::now(1))
     }
 }

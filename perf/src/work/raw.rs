@@ -118,6 +118,15 @@ impl Work for RawWork {
     }
 }
 
+/// Writes one key.
+///
+/// # Errors
+/// What the server complains about.
+pub(crate) async fn put(client: &Tikv, way: (usize, Carriage), key: Bytes, value: Bytes) -> Result<(), String> {
+    let answer = client.ask(way, &key, RawPutRequest { key: key.clone(), value, ..Default::default() }).await?;
+    if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
+}
+
 /// Messages of puts in flight while keys are loaded.
 const LOADERS: u64 = 8;
 
