@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-/// Names the file during whose existence [`LogFault::Hang`] and [`LogFault::Fail`] happen.
+/// Names the file during whose existence [`LogFault::Hang`], [`LogFault::Fail`] and [`LogFault::Slow`] happen.
 const SWITCH: &str = "BASALT_PLANT_WHILE";
 /// How often a log write that hangs looks whether it is to go on.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
@@ -27,6 +27,8 @@ pub enum LogFault {
     Hang,
     /// They fail meanwhile.
     Fail,
+    /// Each takes as many milliseconds longer as that file says.
+    Slow,
 }
 
 static PLANTED: AtomicU8 = AtomicU8::new(LogFault::None as u8);
@@ -45,7 +47,7 @@ impl LogFault {
             LogFault::NoSync | LogFault::LateSync => {
                 tracing::error!(fault = ?self, "a fault is planted: this process loses acknowledged writes on purpose");
             }
-            LogFault::Hang | LogFault::Fail => {
+            LogFault::Hang | LogFault::Fail | LogFault::Slow => {
                 tracing::error!(fault = ?self, file = ?switch(), "a fault is planted: its log fails on purpose");
             }
         }
@@ -58,6 +60,7 @@ impl LogFault {
             fault if fault == LogFault::LateSync as u8 => LogFault::LateSync,
             fault if fault == LogFault::Hang as u8 => LogFault::Hang,
             fault if fault == LogFault::Fail as u8 => LogFault::Fail,
+            fault if fault == LogFault::Slow as u8 => LogFault::Slow,
             _ => LogFault::None,
         }
     }
@@ -76,6 +79,11 @@ impl LogFault {
                 Ok(())
             }
             LogFault::Fail if is_on() => Err(io::Error::other("a planted failure of the disk")),
+            LogFault::Slow => {
+                let millis = switch().and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
+                millis.map(Duration::from_millis).into_iter().for_each(std::thread::sleep);
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
@@ -91,7 +99,8 @@ impl std::str::FromStr for LogFault {
             "late-sync" => Ok(LogFault::LateSync),
             "hang" => Ok(LogFault::Hang),
             "fail" => Ok(LogFault::Fail),
-            other => Err(format!("`{other}` is none of the faults none, no-sync, late-sync, hang and fail")),
+            "slow" => Ok(LogFault::Slow),
+            other => Err(format!("`{other}` is none of the faults none, no-sync, late-sync, hang, fail and slow")),
         }
     }
 }

@@ -180,7 +180,9 @@ impl LogFile {
                     add(&core.metrics.log_durable_total, 1);
                 }
                 let sync = match LogFault::planted() {
-                    LogFault::None | LogFault::Hang | LogFault::Fail => durable && file.sync == LogSync::Fdatasync,
+                    LogFault::None | LogFault::Hang | LogFault::Fail | LogFault::Slow => {
+                        durable && file.sync == LogSync::Fdatasync
+                    }
                     LogFault::NoSync => false,
                     LogFault::LateSync => durable,
                 };

@@ -8,7 +8,7 @@ use executor::{IoChoice, run_one};
 
 use crate::calibrate::{self, rocks};
 use crate::cell::Settings;
-use crate::parts::{self, Found, Part, Run, cores, mixed, pairs, replicas, restart, steady};
+use crate::parts::{self, Found, Part, Run, cores, mixed, pairs, replicas, restart, steady, trouble};
 use crate::report::{Machine, Report, page};
 use crate::server::child::Folder;
 use crate::server::cpus::Cpus;
@@ -210,6 +210,9 @@ fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<(), String
     }
     if run.has(Part::Replicas) {
         results.push(apart(run, io, report, replicas::run));
+    }
+    if run.has(Part::Trouble) {
+        results.push(apart(run, io, report, trouble::run));
     }
     if run.has(Part::Mixed) {
         results.push(apart(run, io, report, mixed::raw));

@@ -41,6 +41,8 @@ pub(crate) enum Section {
     Cores,
     /// Short requests at a fixed rate, alone and beside other work.
     Mixed,
+    /// Puts at a fixed rate while something happens to the cluster.
+    Trouble,
     Transactions,
     /// What the placement driver gives.
     Timestamps,

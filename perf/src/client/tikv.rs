@@ -253,7 +253,7 @@ impl Tikv {
     }
 
     /// A region is elsewhere, or not ready: the next look asks the placement driver.
-    async fn mislaid(&self, key: &[u8]) {
+    pub(crate) async fn mislaid(&self, key: &[u8]) {
         self.take_place(key);
         executor::sleep(PAUSE).await;
     }

@@ -7,6 +7,7 @@ pub(crate) mod pairs;
 pub(crate) mod replicas;
 pub(crate) mod restart;
 pub(crate) mod steady;
+pub(crate) mod trouble;
 
 use std::path::Path;
 use std::rc::Rc;
@@ -47,6 +48,8 @@ pub(crate) enum Part {
     Rocks,
     /// Three nodes with a replica each: raw get and put, and how long ranges cannot be written when their leader is killed.
     Replicas,
+    /// Puts while two nodes join one, while a disk is slow, and while a node stands still.
+    Trouble,
     /// Point reads and small transactions at half load: alone, and beside full scans and compactions.
     Mixed,
     /// A node that is killed with unflushed data, and started again.

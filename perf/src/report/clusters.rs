@@ -1,5 +1,6 @@
 //! Tables of what happens to nodes: when they are killed, and under a load that goes on.
 
+use crate::cell::Section;
 use crate::parts::failover::Failover;
 use crate::parts::steady::{SLOT_SECONDS, Slot};
 use crate::report::Report;
@@ -44,6 +45,20 @@ impl Report {
             for (slot, count) in slots(found) {
                 table.row(vec![found.server.clone(), slot, count.to_string(), "▪".repeat(count)]);
             }
+        }
+        table
+    }
+
+    /// One line for each thing that happened to a cluster while it was written to.
+    pub(super) fn trouble(&self) -> Table {
+        let mut table = Table::new(&["server", "while", "seconds", "puts", "p50", "p90", "p99", "max", ""], 2);
+        table.text_last();
+        for cell in self.section(Section::Trouble) {
+            let (latency, puts) = (&cell.latency, grouped(cell.operations as f64));
+            let mut row = vec![cell.server.clone(), cell.path.clone(), short(cell.seconds), puts];
+            row.extend([latency.p50, latency.p90, latency.p99, latency.max].map(|micros| short(micros / 1000.0)));
+            row.push(cell.note.clone());
+            table.row(row);
         }
         table
     }

@@ -12,7 +12,7 @@ const GENERATOR_LIMIT: f64 = 0.95;
 const DISTURBANCE: f64 = 0.1;
 
 impl Report {
-    fn section(&self, section: Section) -> Vec<&Cell> {
+    pub(super) fn section(&self, section: Section) -> Vec<&Cell> {
         self.cells.iter().filter(|cell| cell.section == section).collect()
     }
 
@@ -35,6 +35,7 @@ impl Report {
                 FAILOVER_LEGEND,
             ),
             ("Kills by the time until every range was writable", self.gaps(), ""),
+            ("Puts while something happens to the cluster (ms)", self.trouble(), TROUBLE_LEGEND),
             ("A node that was killed, and started again", self.restart(), RESTART_LEGEND),
             ("Under a steady load", self.steady(), STEADY_LEGEND),
             ("More cores, and more connections (µs)", rates(&self.section(Section::Cores)), CORES_LEGEND),
@@ -207,7 +208,7 @@ impl Report {
             "MiB resident",
         ];
         let mut table = Table::new(&head, 2);
-        for cell in &self.cells {
+        for cell in self.cells.iter().filter(|cell| cell.section != Section::Trouble) {
             let each = &cell.per_operation;
             let numbers = [
                 each.cpu_micros,
@@ -327,6 +328,9 @@ const FAILOVER_LEGEND: &str = "\
 kill -9 of the node that leads most of 24 ranges, each of which is written all the time: from the kill to the acknowledgement\n\
 of the first write that began after it. Afterwards every acknowledged write is looked for, and all replicas are compared in\n\
 full. Usual timers; all processes share one CPU.\n";
+const TROUBLE_LEGEND: &str = "\
+400 puts a second to 24 regions, from when each was due until it was acknowledged; one without an answer is made again after 400 ms.\n\
+The node is the one that leads most of three. Joining ends when all have every region and lead their share, without store limits.\n";
 const RESTART_LEGEND: &str = "\
 kill -9 after half a minute of puts, or with 256 MiB of log that no flush covers. Counted from the start of the process.\n";
 const STEADY_LEGEND: &str = "\

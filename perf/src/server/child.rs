@@ -84,6 +84,7 @@ impl Child {
             .stdout(Stdio::piped())
             .stderr(File::create(log).map_err(text)?)
             .env("BASALT_LOG", "warn")
+            .env("BASALT_PLANT_WHILE", switch(log))
             .spawn()
             .map_err(text)?;
         let output = process.stdout.take().ok_or("a child without standard output")?;
@@ -132,6 +133,15 @@ impl Child {
         self.process.id()
     }
 
+    /// Lets it stand still (SIGSTOP) for a while.
+    pub(crate) async fn pause(&self, time: Duration) {
+        // SAFETY: no memory is involved, and nobody else has the number of a child that was not waited for.
+        let signal = |signal| unsafe { libc::kill(self.id().cast_signed(), signal) };
+        signal(libc::SIGSTOP);
+        executor::sleep(time).await;
+        signal(libc::SIGCONT);
+    }
+
     /// Asks it to stop and waits until it has; kills it if that takes too long.
     pub(crate) async fn stop(mut self) {
         executor::terminate(self.process.id());
@@ -152,6 +162,11 @@ impl Child {
             waited += POLL;
         }
     }
+}
+
+/// The file that switches a fault on, if one is planted in the child that logs to `log`.
+pub(crate) fn switch(log: &Path) -> PathBuf {
+    log.with_extension("fault")
 }
 
 /// A child that was not stopped, because something failed, ends now.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::client::tikv::{Tikv, address};
-use crate::server::child::Child;
+use crate::server::child::{self, Child};
 use crate::server::cluster::ClusterConfig;
 use crate::server::cpus::Cpus;
 use crate::server::watched::Watched;
@@ -21,6 +21,9 @@ const LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// How long the placement driver may take to answer.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
+
+/// Flags of a node whose disk can be made slow.
+pub(crate) const MAY_BE_SLOW: &[&str] = &["--plant", "slow"];
 
 /// See the module. All processes share the server's CPU, and end with this value.
 pub(crate) struct Fleet<'a> {
@@ -35,6 +38,7 @@ pub(crate) struct Fleet<'a> {
 /// A node over all its lives: each has the same folder and addresses.
 struct Member {
     folder: PathBuf,
+    flags: &'static [&'static str],
     address: SocketAddr,
     status: SocketAddr,
     store_id: u64,
@@ -53,18 +57,21 @@ impl<'a> Fleet<'a> {
         cpus.pin_to_generator();
         let dev = dev?;
         let pd = dev.ready["pd"].as_str().unwrap_or_default().to_owned();
-        let member = |number| Member {
-            folder: config.folder.join(format!("node-{number}")),
-            address: ANY_PORT,
-            status: ANY_PORT,
-            store_id: 0,
-            child: None,
-        };
-        let mut fleet = Fleet { config, cpus, dev, pd, members: (1..=nodes).map(member).collect() };
-        for number in 0..nodes {
-            fleet.launch(number).await?;
+        let mut fleet = Fleet { config, cpus, dev, pd, members: Vec::new() };
+        for _ in 0..nodes {
+            fleet.add(&[]).await?;
         }
         Ok(fleet)
+    }
+
+    /// Starts one more node, which has `flags` besides the usual ones.
+    ///
+    /// # Errors
+    /// Why it does not serve.
+    pub(crate) async fn add(&mut self, flags: &'static [&'static str]) -> Result<(), String> {
+        let folder = self.config.folder.join(format!("node-{}", self.members.len() + 1));
+        self.members.push(Member { folder, flags, address: ANY_PORT, status: ANY_PORT, store_id: 0, child: None });
+        self.launch(self.members.len() - 1).await
     }
 
     /// Starts a node that does not run, and waits until it serves.
@@ -77,6 +84,7 @@ impl<'a> Fleet<'a> {
         let folder = member.folder.display().to_string();
         let mut arguments = vec!["serve", "--die-with-parent", "--no-pin", "--idle-spin-us", "0", "--pd", &self.pd];
         arguments.extend(["--addr", &address_text, "--status-addr", &status, "--data-dir", &folder]);
+        arguments.extend(member.flags);
         let of_nodes = self.config.of_nodes()?;
         arguments.extend(of_nodes.iter().map(String::as_str));
         // The generator may be at work meanwhile, so it leaves its CPU for no longer than this takes.
@@ -96,6 +104,44 @@ impl<'a> Fleet<'a> {
         if let Some(child) = self.members[number].child.take() {
             child.kill().await;
         }
+    }
+
+    /// Lets a node stand still for `time`.
+    pub(crate) async fn pause(&self, number: usize, time: Duration) {
+        if let Some(child) = &self.members[number].child {
+            child.pause(time).await;
+        }
+    }
+
+    /// For `time`, each log write of a node that [`MAY_BE_SLOW`] takes `millis` longer.
+    ///
+    /// # Errors
+    /// If the node cannot be told.
+    pub(crate) async fn slow_down(&self, number: usize, millis: u64, time: Duration) -> Result<(), String> {
+        let switch = child::switch(&self.members[number].folder);
+        let text = |error| format!("{}: {error}", switch.display());
+        std::fs::write(&switch, millis.to_string()).map_err(text)?;
+        executor::sleep(time).await;
+        std::fs::remove_file(&switch).map_err(text)
+    }
+
+    /// How many regions each node leads.
+    ///
+    /// # Errors
+    /// If the placement driver does not say.
+    pub(crate) async fn leaders(&self) -> Result<Vec<usize>, String> {
+        let list = self.ask("GET", "/pd/api/v1/regions", "").await?;
+        let regions = list["regions"].as_array().map_or(&[][..], Vec::as_slice);
+        let led = |store: u64| regions.iter().filter(|region| region["leader"]["store_id"] == store).count();
+        Ok(self.stores().into_iter().map(led).collect())
+    }
+
+    /// Lets stores take replicas as fast as they can: by default each gets a few a minute.
+    ///
+    /// # Errors
+    /// If the placement driver refuses.
+    pub(crate) async fn lift_store_limits(&self) -> Result<(), String> {
+        self.ask("POST", "/pd/api/v1/stores/limit", "{\"rate\": 2000, \"type\": \"add-peer\"}").await.map(drop)
     }
 
     /// The store of each node.
