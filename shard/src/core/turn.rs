@@ -148,7 +148,9 @@ impl<E: Engine> Shard<E> {
             self.wait(log).await?;
             let inputs: Vec<Input> = {
                 let mut inbox = self.inbox.borrow_mut();
-                let count = inbox.len().min(INPUTS_PER_TURN);
+                // What was held back for files returns to the inbox, and nothing behind them may overtake it.
+                let files = inbox.iter().take(INPUTS_PER_TURN).position(|input| matches!(input, Input::FilesTaken(_)));
+                let count = files.map_or(inbox.len().min(INPUTS_PER_TURN), |at| at + 1);
                 inbox.drain(..count).collect()
             };
             if !inputs.is_empty() {
