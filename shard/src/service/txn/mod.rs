@@ -147,7 +147,7 @@ impl<E: Engine> Request<E> {
         let service = self.service.clone();
         service.memory.allow(&service.host, options.ts).await?;
         let beside = match (context.stale_read, context.replica_read) {
-            (true, _) => self.view_of_past(context, options).await?,
+            (true, _) => self.view_of_past(context, options, ranges).await?,
             (false, true) => self.view_beside_leader(context, options, ranges()).await?,
             (false, false) => None,
         };

@@ -24,7 +24,7 @@ use super::replica::ask_leader;
 use crate::core::{RegionRead, Shard};
 use crate::engine::Engine;
 use crate::service::TikvService;
-use crate::service::raw::{Outcome, Request};
+use crate::service::raw::{Outcome, Refusal, Request};
 
 /// How often safe timestamps move on.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -41,11 +41,12 @@ pub(crate) struct StaleReads {
 }
 
 impl<E: Engine> Request<E> {
-    /// A view for a stale read; `None` at the leader, which reads as always.
+    /// A view for a stale read of `ranges`; `None` at the leader, which reads as always.
     pub(super) async fn view_of_past(
         &mut self,
         context: &Context,
         options: &ReadOptions,
+        ranges: impl FnOnce() -> Vec<kv::KeyRange>,
     ) -> Outcome<Option<RegionRead<E>>> {
         let shard = self.shard(context)?;
         let region = RegionId(context.region_id);
@@ -60,7 +61,7 @@ impl<E: Engine> Request<E> {
             return Ok(Some(shard.read_applied(context, 0, options.ts).await?));
         }
         let Some(leader) = leader? else { return Ok(None) };
-        let index = ask_leader(&shard, leader, context, options.ts, vec![kv::KeyRange::default()]).await?;
+        let index = ask_leader(&shard, leader, context, options.ts, ranges()).await?;
         Ok(Some(shard.read_applied(context, index, options.ts).await?))
     }
 }
@@ -137,7 +138,15 @@ async fn move_on<E: Engine>(service: &Rc<TikvService<E>>) -> bool {
 async fn move_one_on<E: Engine>(shard: &Rc<Shard<E>>, region: RegionId, ts: TimeStamp) -> Outcome<()> {
     let Some((context, version)) = shard.context_of(region) else { return Ok(()) };
     let Some(leader) = shard.leader_beside(&context)? else { return Ok(()) };
-    let index = ask_leader(shard, leader, &context, ts, vec![kv::KeyRange::default()]).await?;
+    let ask = || ask_leader(shard, leader, &context, ts, vec![kv::KeyRange::default()]);
+    let index = match ask().await {
+        // A busy region always has a commit on its way. Those that begin after the first question lie above `ts`.
+        Err(Refusal::Key(_)) => {
+            executor::sleep(PERIOD / 10).await;
+            ask().await?
+        }
+        answer => answer?,
+    };
     shard.set_safe_ts(region, version, index, ts).await?;
     Ok(())
 }

@@ -14,7 +14,7 @@ use checkers::txn::{Fate, Read, Scan, Txn};
 use executor::Class;
 use proto::kvrpcpb as kv;
 
-use super::requests::{Lost, Requests, encode, part_end};
+use super::requests::{Lost, Requests, STALE_FROM, encode, part_end};
 use super::resolve::Settled;
 
 /// How long a transaction tries one thing.
@@ -398,7 +398,7 @@ impl Requests {
             }
             let keys: Vec<Bytes> = left.iter().cloned().collect();
             let keys = self.by_region(&keys).await?.swap_remove(0);
-            let replica = anywhere.then(|| self.below(60));
+            let replica = anywhere.then(|| self.below(2 * STALE_FROM));
             let locks = match self.read_once(&keys, ts, replica, &passes).await {
                 Err(_) => {
                     self.pause(50).await;

@@ -268,6 +268,9 @@ fn refused(status: Status) -> Lost {
     Lost::Refused(status.message)
 }
 
+/// Replicas of this number or a higher one are asked for a stale read. Every count of peers divides it.
+pub(super) const STALE_FROM: u64 = 60;
+
 async fn attempt<C: RegionCommand>(
     client: &Client,
     place: CachedRegion,
@@ -285,7 +288,8 @@ async fn attempt<C: RegionCommand>(
     context.region_id = place.region.id;
     context.region_epoch = place.region.region_epoch;
     context.peer = Some(peer);
-    context.replica_read = replica.is_some();
+    context.replica_read = replica.is_some_and(|replica| replica < STALE_FROM);
+    context.stale_read = replica.is_some_and(|replica| replica >= STALE_FROM);
     context.is_retry_request = is_retry;
     match command.send(&to, client::call(ATTEMPT)).await {
         Err(status) => {
