@@ -105,6 +105,8 @@ pub struct Config {
     pub gc: GcConfig,
     /// `pessimistic-txn.pipelined`, `in-memory`, `in-memory-peer-size-limit` and `in-memory-instance-size-limit`.
     pub pessimistic: PessimisticConfig,
+    /// `resolved-ts.advance-ts-interval`: at least 100 ms, or 0s for never.
+    pub resolve_every: Duration,
     /// `gc.enable-compaction-filter`.
     pub gc_in_compactions: bool,
     /// `raftstore.capacity` and `storage.reserve-space`.
@@ -140,6 +142,7 @@ impl Default for Config {
             snapshots: SnapshotConfig::default(),
             gc: GcConfig::default(),
             pessimistic: PessimisticConfig::default(),
+            resolve_every: shard.resolve_every,
             gc_in_compactions: true,
             disk: shard::node::DiskConfig::default(),
             labels: Vec::new(),
@@ -245,6 +248,7 @@ impl Config {
             "pessimistic-txn.in-memory" => self.pessimistic.in_memory = flag(key, value)?,
             "pessimistic-txn.in-memory-peer-size-limit" => self.pessimistic.region_bytes_max = size(key, value)?,
             "pessimistic-txn.in-memory-instance-size-limit" => self.pessimistic.node_bytes_max = size(key, value)?,
+            "resolved-ts.advance-ts-interval" => self.resolve_every = span(key, value)?,
             "gc.enable-compaction-filter" => self.gc_in_compactions = flag(key, value)?,
             "basalt.gc-life-time" => self.gc.life = span(key, value)?,
             "basalt.gc-poll-interval" => self.gc.poll = span(key, value)?,
@@ -286,6 +290,9 @@ impl Config {
         }
         if self.gc.poll < Duration::from_millis(100) {
             return Err("basalt.gc-poll-interval must be at least 100ms".into());
+        }
+        if !self.resolve_every.is_zero() && self.resolve_every < Duration::from_millis(100) {
+            return Err("resolved-ts.advance-ts-interval must be at least 100ms, or 0s for never".into());
         }
         if self.log_stall.is_zero() {
             return Err("basalt.log-stall must not be 0".into());
@@ -338,6 +345,7 @@ impl Config {
             flush_at_bytes: self.replay_cap / 2,
             entry_max_bytes: self.raft_entry_max_size,
             log_stall: self.log_stall,
+            resolve_every: self.resolve_every,
             gc: self.gc,
             pessimistic: self.pessimistic,
             versioned_raw_keys: self.api() == ApiMode::V2,
@@ -386,6 +394,7 @@ impl Config {
                 "in-memory-peer-size-limit": kib(self.pessimistic.region_bytes_max),
                 "in-memory-instance-size-limit": kib(self.pessimistic.node_bytes_max),
             },
+            "resolved-ts": { "advance-ts-interval": format!("{}ms", self.resolve_every.as_millis()) },
             "gc": { "enable-compaction-filter": self.gc_in_compactions },
             "basalt": {
                 "gc-life-time": format!("{}ms", self.gc.life.as_millis()),

@@ -100,7 +100,7 @@ def test_locks_are_found_whatever_the_version(client, version):
     assert not answer.HasField("error") and not answer.HasField("region_error")
 
 
-def test_a_store_of_which_nobody_reads_the_past_has_no_safe_timestamp(client):
+def test_a_store_that_has_resolved_nothing_has_no_safe_timestamp(client):
     assert client.store.ask(kv.StoreSafeTSRequest()) == kv.StoreSafeTSResponse()
 
 

@@ -158,6 +158,12 @@ def test_stores_tell_up_to_when_they_read_the_past_alone(cluster, place, client,
         wait_for("a safe timestamp", lambda: told() > now, 20)
 
 
+def test_followers_have_no_past_of_raw_keys(cluster, place, key):
+    for peer in beside(cluster, place, stale_read=True):
+        error = region_error(peer.ask(kv.RawGetRequest(key=key)), "data_is_not_ready").data_is_not_ready
+        assert error == errorpb.DataIsNotReady(region_id=place.region.id, peer_id=peer.context.peer.id)
+
+
 def test_followers_tell_of_locks(cluster, place, client, key):
     assert is_empty(client.ask(prewrite(10, put(key))))
     for peer in beside(cluster, place, replica_read=True):

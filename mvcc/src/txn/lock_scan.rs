@@ -117,6 +117,11 @@ impl LockScan {
         self.locks.len()
     }
 
+    /// Gives away the stored locks that were found so far. They count for the limit no more.
+    pub fn drain(&mut self) -> impl Iterator<Item = Lock> {
+        self.locks.drain(..).map(|(_, lock)| lock)
+    }
+
     /// What was found, by client's key and in order.
     pub fn into_locks(self) -> Vec<(Bytes, Lock)> {
         if self.beside.is_empty() {

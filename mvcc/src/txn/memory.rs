@@ -86,6 +86,11 @@ impl MemoryLocks {
         }
     }
 
+    /// When the oldest transaction began that has a lock here in the encoded keys `[start, end)`.
+    pub fn oldest(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+        self.inside(start, end).map(|(_, lock)| lock.start_ts).min()
+    }
+
     fn inside<'a>(&'a self, start: &[u8], end: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Lock)> {
         let from = Bytes::copy_from_slice(start);
         self.locks.range(from..).take_while(move |(key, _)| end.is_empty() || key.as_ref() < end)

@@ -58,6 +58,9 @@ pub struct ShardConfig {
     pub raft: raftstore::RaftConfig,
     /// How garbage is collected.
     pub gc: GcConfig,
+    /// Time between two rounds in which leaders resolve their regions (`resolved-ts.advance-ts-interval`); zero: there are none.
+    /// TiKV's, by which TiDB's patience goes.
+    pub resolve_every: Duration,
     /// Where pessimistic locks are kept.
     pub pessimistic: PessimisticConfig,
     /// Memory for rows that were read lately, in bytes; 0 keeps none (`basalt.row-cache`, for all shards of a node).
@@ -129,6 +132,7 @@ impl Default for ShardConfig {
             tick: Duration::from_millis(100),
             raft: raftstore::RaftConfig::default(),
             gc: GcConfig::default(),
+            resolve_every: Duration::from_secs(20),
             pessimistic: PessimisticConfig::default(),
             row_bytes: 8 << 20,
             merges: true,

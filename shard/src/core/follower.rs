@@ -22,6 +22,12 @@ use super::planted::PlantedFault;
 use super::shard::{RegionRead, Shard};
 use crate::engine::Engine;
 
+impl PeerState {
+    fn safe_ts(&self) -> Option<TimeStamp> {
+        self.safe_ts.filter(|(version, _)| *version == self.meta.version()).map(|(_, ts)| ts)
+    }
+}
+
 impl<E: Engine> Shard<E> {
     /// As [`read`](Shard::read), at any voter or learner: one that does not lead asks its leader up to where it must
     /// have applied the log, and waits for that. A leader waits for its lease, if it has none.
@@ -119,22 +125,24 @@ impl<E: Engine> Shard<E> {
 
     /// Up to which timestamp our peer of `region` may serve reads alone; zero if there is none.
     pub(crate) fn safe_ts(&self, region: RegionId) -> TimeStamp {
-        let peers = self.peers.borrow();
-        let safe =
-            peers.get(&region).and_then(|peer| peer.safe_ts.filter(|(version, _)| *version == peer.meta.version()));
-        safe.map_or(TimeStamp::ZERO, |(_, ts)| ts)
+        self.peers.borrow().get(&region).and_then(PeerState::safe_ts).unwrap_or_default()
     }
 
-    /// The same of a peer that follows, if its region has keys of encoded `[start, end)`; `None` if there is none.
-    pub(crate) fn safe_ts_within(&self, region: RegionId, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
-        {
-            let peers = self.peers.borrow();
-            let held = &peers.get(&region).filter(|peer| !peer.leads())?.meta.region;
-            if !base::keys::overlaps(&held.start_key, &held.end_key, start, end) {
-                return None;
-            }
-        }
-        Some(self.safe_ts(region)).filter(|ts| !ts.is_zero())
+    /// The lowest one of the peers that have keys of encoded `[start, end)`; `None` if none has any. Cost: a look at all peers.
+    pub(crate) fn least_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+        let is_inside = |peer: &&PeerState| {
+            base::keys::overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key, start, end)
+        };
+        self.peers.borrow().values().filter(is_inside).filter_map(PeerState::safe_ts).min()
+    }
+
+    /// What this store says of a region that it cannot resolve: its peer's safe timestamp, or zero. `None` of a follower that has
+    /// not heard of one yet: its leader's store answers for it.
+    pub(crate) fn last_resolved(&self, region: RegionId) -> Option<TimeStamp> {
+        let peers = self.peers.borrow();
+        let Some(peer) = peers.get(&region) else { return Some(TimeStamp::ZERO) };
+        let follows = peer.leader.is_some() && !peer.leads();
+        peer.safe_ts().or((!follows).then_some(TimeStamp::ZERO))
     }
 
     /// Its leader has said so, for when the log is applied up to `index` and the region has this `version` still: with

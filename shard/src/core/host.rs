@@ -18,7 +18,7 @@ use super::disk::{DiskGauge, DiskUsage};
 use super::error::RegionError;
 use super::latches::Latches;
 use super::lines::Lines;
-use super::mail::{Answered, Control, CoreMail, PeerView, RegionReport, RemoteRequest, Route, reply};
+use super::mail::{Answered, Control, CoreMail, PeerView, RegionReport, RemoteRequest, Reply, Route, reply};
 use super::outbox::Outbox;
 use super::shard::{Outlet, Shard};
 use crate::engine::Engine;
@@ -252,6 +252,21 @@ impl<E: Engine> CoreHost<E> {
     /// Sends a control message. It arrives behind all that this core has sent there before, be it full or not.
     pub fn control(&self, core: CoreId, control: Control) {
         self.outbox(core).send(CoreMail::Control(Box::new(control)));
+    }
+
+    /// The answers of all cores to one question; `None` if one of them is closing.
+    pub(crate) async fn ask_all<T: Send + 'static>(&self, question: impl Fn(Reply<T>) -> Control) -> Option<Vec<T>> {
+        let ask = |core| {
+            let (reply, answer) = reply();
+            self.control(CoreId(core), question(reply));
+            answer
+        };
+        let asked: Vec<_> = (0..self.node.mail.len()).map(|core| ask(core as u16)).collect();
+        let mut answers = Vec::with_capacity(asked.len());
+        for answer in asked {
+            answers.push(answer.wait().await?);
+        }
+        Some(answers)
     }
 
     /// As [`control`](Self::control), for what may be lost, and whose number others decide on: it is lost if there is no room.

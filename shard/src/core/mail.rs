@@ -212,6 +212,13 @@ pub enum Control {
         /// The lowest of their timestamps; `None` if no peer has one.
         reply: Reply<Option<TimeStamp>>,
     },
+    /// To every core: resolve the regions that it leads.
+    Resolve {
+        /// A timestamp that the placement driver has just given out.
+        fresh: TimeStamp,
+        /// Up to when all of its regions are resolved; zero if that is not known.
+        reply: Reply<TimeStamp>,
+    },
     /// To every core: which of these leaders do its peers follow?
     CheckLeaders {
         /// Each with its region, its term, and up to when it says that nothing will change any more.

@@ -135,11 +135,13 @@ pub enum PlantedFault {
     ReadBeforeWritten,
     /// A pessimistic lock in memory is remembered though a stored one has taken its place.
     ReplacedLockRemembered,
+    /// A follower takes its leader's resolved timestamp over before it has applied as much.
+    SafeBeforeApplied,
 }
 
 impl PlantedFault {
     /// All of them.
-    pub const ALL: [PlantedFault; 65] = [
+    pub const ALL: [PlantedFault; 66] = [
         PlantedFault::AnswerBeforeLog,
         PlantedFault::NoSync,
         PlantedFault::ForgetTail,
@@ -205,6 +207,7 @@ impl PlantedFault {
         PlantedFault::SecondariesForgotten,
         PlantedFault::ReadBeforeWritten,
         PlantedFault::ReplacedLockRemembered,
+        PlantedFault::SafeBeforeApplied,
     ];
 }
 

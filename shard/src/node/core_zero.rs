@@ -20,7 +20,7 @@ use super::pd_events::PdEvents;
 use super::traffic::Traffic;
 use super::{
     DRAIN_GRACE, DRAIN_LIMIT, EngineSource, FromCore, Node, NodeError, NodeIdent, NodeReady, ToCore, disk, gc_worker,
-    leave, safe_point, status,
+    leave, resolved, safe_point, status,
 };
 use crate::core::directory::{Claim, Directory, MoveTicket, Occupied, Placement, Tombstone, Tombstones, bury};
 use crate::core::{
@@ -179,6 +179,7 @@ async fn do_duties<S: EngineSource>(
         executor::spawn_local(Class::Background, report_splits(zero.clone())),
         executor::spawn_local(Class::Background, disk::watch(node.clone(), zero.clone())),
         executor::spawn_local(Class::Background, safe_point::watch(node.clone(), zero.clone())),
+        executor::spawn_local(Class::Background, resolved::advance(zero.clone(), node.config.shard.resolve_every)),
         executor::spawn_local(
             Class::Background,
             gc_worker::run(zero.clone(), node.config.api, node.config.shard.gc.life),

@@ -96,6 +96,10 @@ pub(super) fn read<S: EngineSource>(
             Control::DestroyRange { start, end, reply } => destroy_range::begin(&handler_host, start, end, reply),
             Control::TxnStatus(told) => service.note_fates(&told),
             Control::SafeTs { start, end, reply } => reply.send(service.least_safe_ts(&start, &end)),
+            Control::Resolve { fresh, reply } => {
+                let service = service.clone();
+                executor::spawn_local(Class::Background, async move { reply.send(service.resolve(fresh).await) });
+            }
             Control::CheckLeaders { leaders, reply } => reply.send(service.confirm_leaders(&leaders)),
             Control::SafePoint(safe_point) => {
                 handler_host.shards().iter().for_each(|shard| shard.raise_safe_point(safe_point));

@@ -23,6 +23,7 @@ mod leaderless;
 mod leave;
 mod letters;
 mod pd_events;
+mod resolved;
 mod safe_point;
 mod status;
 mod together;

@@ -66,6 +66,11 @@ impl TxnMemory {
         self.locks.borrow().check_scan_lock(start, end, max)
     }
 
+    /// When the oldest transaction began whose locks are on their way to the encoded keys `[start, end)`.
+    pub(crate) fn oldest(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+        self.locks.borrow().oldest(start, end)
+    }
+
     /// The highest timestamp that anybody read at.
     pub(crate) fn max_ts(&self) -> TimeStamp {
         self.locks.borrow().max_ts()

@@ -37,7 +37,7 @@ use mvcc::txn::Fates;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 use proto::{kvrpcpb, shallow};
 
-use crate::core::{Answered, Control, CoreHost, RegionError, RemoteRequest, Reply, reply};
+use crate::core::{Answered, Control, CoreHost, RegionError, RemoteRequest, Reply};
 use crate::engine::Engine;
 use clock::CausalClock;
 pub use forward::Forwarding;
@@ -182,7 +182,7 @@ impl<E: Engine> TikvService<E> {
         self.ask_all(question).await?.into_iter().collect()
     }
 
-    /// Up to when this store's peers read a range without their leaders, as far as they are read in the past; 0: none is.
+    /// Up to when this store's peers read a range without their leaders; 0: none of them knows yet.
     async fn store_safe_ts(&self, range: kvrpcpb::KeyRange) -> Result<u64, String> {
         let kvrpcpb::KeyRange { start_key, end_key } = range;
         let question = |reply| Control::SafeTs { start: start_key.clone(), end: end_key.clone(), reply };
@@ -203,17 +203,7 @@ impl<E: Engine> TikvService<E> {
 
     /// The answers of all cores to one question.
     async fn ask_all<T: Send + 'static>(&self, question: impl Fn(Reply<T>) -> Control) -> Result<Vec<T>, String> {
-        let ask = |core| {
-            let (reply, answer) = reply();
-            self.host.control(CoreId(core), question(reply));
-            answer
-        };
-        let asked: Vec<_> = (0..self.host.node.mail.len()).map(|core| ask(core as u16)).collect();
-        let mut answers = Vec::with_capacity(asked.len());
-        for answer in asked {
-            answers.push(answer.wait().await.ok_or("TiKV is Closing")?);
-        }
-        Ok(answers)
+        self.host.ask_all(question).await.ok_or_else(|| "TiKV is Closing".into())
     }
 
     /// Refuses a request that bears another cluster's id.
@@ -269,6 +259,9 @@ impl<E: Engine> Service for ServiceHandle<E> {
                 let safe_ts = service.store_safe_ts(range).await.map_err(Status::unavailable)?;
                 Ok(kvrpcpb::StoreSafeTsResponse { safe_ts }.encode_to_vec().into())
             }),
+            "CheckLeader" if raft::is_of_another(service.host.node.cluster, &cx) => {
+                refuse(Status::invalid_argument(WRONG_CLUSTER))
+            }
             "CheckLeader" => Box::pin(async move {
                 let request = kvrpcpb::CheckLeaderRequest::decode(request)
                     .map_err(|error| Status::internal(format!("request: {error}")))?;

@@ -2,7 +2,7 @@
 
 use mvcc::raw::{ScanState, Step};
 use mvcc::txn::command::Flashback;
-use mvcc::txn::{LockScan, Scan, TxnError};
+use mvcc::txn::{LockScan, Scan, TimeStamp, TxnError};
 use mvcc::{ReadError, ReadView};
 
 /// A scan under way that holds no view.
@@ -72,6 +72,29 @@ impl Walk for LockScan {
 
 /// What a found lock takes, roughly.
 const LOCK_BYTES: u64 = 512;
+
+/// A search for the oldest transaction that has prewritten something. It keeps no locks.
+pub(super) struct OldestLock {
+    pub(super) scan: LockScan,
+    pub(super) start_ts: TimeStamp,
+}
+
+impl Walk for OldestLock {
+    fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
+        let step = self.scan.step(view, entries as u64);
+        let prewritten = self.scan.drain().filter(|lock| !lock.is_pessimistic());
+        self.start_ts = prewritten.fold(self.start_ts, |oldest, lock| oldest.min(lock.start_ts));
+        step
+    }
+
+    fn bytes(&self) -> u64 {
+        0
+    }
+
+    fn stepped(&self) -> u64 {
+        self.scan.stepped()
+    }
+}
 
 impl Walk for mvcc::txn::command::StartTsSearch {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {

@@ -57,6 +57,9 @@ def dev(folder: Path, nodes: int = 1, config: str = "", cores: int = 1, keeps_da
     """A cluster on free ports; what it says of itself when it is ready. Of the folder its log stays, and its data if
     the next one there is to go on with them."""
     folder.mkdir(parents=True, exist_ok=True)
+    if "[resolved-ts]" not in config:
+        # Each round raises `max_ts`, of which tests know the very number.
+        config += '\n[resolved-ts]\nadvance-ts-interval = "0s"\n'
     (folder / "node.toml").write_text(config)
     log = folder / "log"
     command = [os.fspath(binary()), "dev", "--die-with-parent", "--pd-port", "0", "--allow-buffered"]

@@ -18,7 +18,7 @@ use super::{orders, watch};
 use crate::client::Fate;
 
 /// The mistakes that have a story.
-pub const STORIES: [PlantedFault; 15] = [
+pub const STORIES: [PlantedFault; 16] = [
     PlantedFault::LeaseByOneClock,
     PlantedFault::HardStateRecycled,
     PlantedFault::SplitBeforeRecord,
@@ -34,6 +34,7 @@ pub const STORIES: [PlantedFault; 15] = [
     PlantedFault::MissingSecondaryMayCome,
     PlantedFault::ReadBeforeWritten,
     PlantedFault::ReplacedLockRemembered,
+    PlantedFault::SafeBeforeApplied,
 ];
 
 /// Events of one story that are cut short.
@@ -59,6 +60,9 @@ impl World {
             node.config.shard.region_max_keys = u64::MAX;
             // Larger ones are applied by helpers, which some stories have hang.
             node.config.shard.entry_cut_bytes = if mistake == PlantedFault::TxnCutApart { 100 } else { 32 << 10 };
+            if mistake == PlantedFault::SafeBeforeApplied {
+                node.config.shard.resolve_every = SOON;
+            }
         }
         match mistake {
             PlantedFault::LeaseByOneClock => self.suspend_a_leader(),

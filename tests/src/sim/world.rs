@@ -115,6 +115,8 @@ impl World {
             config.shard.replay_batch_bytes = odd_replay(seed);
             config.mailbox_letters = odd_mail(seed);
         }
+        // A round raises `max_ts`, which would hide the mistakes that calm stories are about.
+        config.shard.resolve_every = if is_quiet { Duration::ZERO } else { odd_rounds(seed, plan.txn) };
         if plan.only == Some(Fault::RestartBehindCut) {
             // A start takes the same time whatever the ticks are: longer ones leave a lease the time to outlive it. Messages
             // that come late let the moment pass.
@@ -716,6 +718,12 @@ fn odd_moves(seed: u64) -> u64 {
 /// A replay in many batches, a few or one. Drawn apart, too.
 fn odd_replay(seed: u64) -> usize {
     [500, 20_000, 32 << 20][Prng::new(base::hash::fold(seed, 0xBA7C)).below(3) as usize]
+}
+
+/// Regions are resolved as seldom as usual or, under transactions, all the time. Drawn apart, too.
+fn odd_rounds(seed: u64, txn: bool) -> Duration {
+    let choice = if txn { Prng::new(base::hash::fold(seed, 0x4E50)).below(3) } else { 0 };
+    Duration::from_millis([20_000, 3000, 500][choice as usize])
 }
 
 /// Mailboxes that are often full, now and then, or never. Drawn apart, too.

@@ -254,6 +254,7 @@ fn statuses_of_grpc() {
             call.close();
             assert_eq!(call.end().await, *expected, "{headers:?}");
         }
+        assert_eq!(node.tikv.bytes("/tikvpb.Tikv/CheckLeader", &[], cases[0].0).await, Err(refused));
         // A deadline that has passed when the request comes.
         let body = prost::Message::encode_to_vec(&get);
         match node.tikv.bytes("/tikvpb.Tikv/RawGet", &body, &[("grpc-timeout", "1n")]).await {
@@ -287,7 +288,8 @@ async fn the_harmless_calls(node: &Node) {
     let feedback = answer.health_feedback.expect("feedback");
     assert_eq!((feedback.store_id, feedback.slow_score), (node.cluster.store_id, 1));
     let answer: kv::StoreSafeTsResponse = node.tikv.tikv("GetStoreSafeTS", &kv::StoreSafeTsRequest::default()).await;
-    assert_eq!(answer.safe_ts, 0);
+    let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_millis() as u64;
+    assert!(answer.safe_ts >> 18 <= now, "0 before the first round, and never ahead: {}", answer.safe_ts);
     let context = Some(node.context(b"k").await);
     let request = kv::ReadIndexRequest { context: context.clone(), ..Default::default() };
     let answer: kv::ReadIndexResponse = node.tikv.tikv("ReadIndex", &request).await;

@@ -397,8 +397,17 @@ fn a_store_takes_over_what_a_leader_says_to_be_past() {
 }
 
 #[test]
-fn the_past_is_read_without_the_leader() {
-    let mut fleet = Fleet::replicated(3, 1, "");
+fn the_past_is_read_without_the_leader_where_it_was_read_before() {
+    read_the_past_alone("0s", true);
+}
+
+#[test]
+fn the_past_is_read_without_the_leader_as_far_as_that_has_resolved() {
+    read_the_past_alone("200ms", false);
+}
+
+fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
+    let mut fleet = Fleet::replicated(3, 1, &format!("[resolved-ts]\nadvance-ts-interval = \"{resolve_every}\"\n"));
     let key = bytes("past");
     let (place, peer, now) = on_a_runtime(async {
         let client = Client { clients: Clients::connect(&fleet).await, dead: None };
@@ -410,17 +419,16 @@ fn the_past_is_read_without_the_leader() {
         let peer = place.followers().next().expect("a follower");
         let context = Context { replica_read: false, stale_read: true, ..place.context(peer) };
         // The first reads ask the leader, and have the region's safe timestamp move on.
-        let mut now = 0;
-        for round in 0.. {
+        for round in (0..).take_while(|_| reads_before) {
             assert!(round < TRIES, "no stale read is served");
             let answer = client.get(peer, context.clone(), &key, 40).await;
             if answer.region_error.is_none() {
                 assert_eq!((answer.error, answer.value), (None, bytes("new")));
-                now = client.clients.timestamp().await;
                 break;
             }
             tokio::time::sleep(PAUSE).await;
         }
+        let now = client.clients.timestamp().await;
         // The next one or two beats bring it above that.
         for round in 0.. {
             assert!(round < TRIES, "the safe timestamp stays");

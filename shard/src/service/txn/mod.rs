@@ -16,6 +16,7 @@ mod pipelined;
 mod planted;
 mod read;
 mod replica;
+mod resolved;
 mod stale;
 mod write;
 

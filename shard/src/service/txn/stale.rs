@@ -7,8 +7,7 @@
 //!
 //! A peer that begins to follow anew (a restart, a split, a merge, a move) has none.
 //!
-//! TiKV's leaders keep the lowest start timestamp of all locks and publish it to the other stores by CheckLeader. Ours send
-//! none, but a store takes over what such a call says.
+//! Without any reader it moves on as well, but seldom, and no further than the oldest lock: by what leaders tell (`resolved.rs`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -67,12 +66,9 @@ impl<E: Engine> Request<E> {
 }
 
 impl<E: Engine> TikvService<E> {
-    /// The lowest safe timestamp of this core's peers that follow, have keys of encoded `[start, end)`, and are read in the past:
-    /// those of others stand still.
+    /// The lowest safe timestamp of this core's peers that have keys of encoded `[start, end)`.
     pub(crate) fn least_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
-        let wanted = self.stale.wanted.borrow();
-        let of = |region: &RegionId| self.host.local(*region).ok()?.safe_ts_within(*region, start, end);
-        wanted.keys().filter_map(of).min()
+        self.host.shards().iter().filter_map(|shard| shard.least_safe_ts(start, end)).min()
     }
 
     /// The regions of `leaders` whose peers on this core see the same leader in the same term and epoch. Those take over up to when

@@ -12,7 +12,7 @@ use proto::kvrpcpb::prewrite_request::PessimisticAction;
 use shard::core::PlantedFault;
 use shard::engine::twin::TwinFaults;
 
-use super::requests::{Lost, Mishaps, Requests};
+use super::requests::{Lost, Mishaps, Requests, STALE_FROM};
 use crate::sim::world::{PD_IP, PD_PORT, RECOVERY_LIMIT, World};
 
 /// How often a story is told that waits for the right moment.
@@ -41,6 +41,7 @@ impl World {
             PlantedFault::MissingSecondaryMayCome => self.look_for_a_secondary(&requests),
             PlantedFault::ReadBeforeWritten => self.read_at_replicas(&requests),
             PlantedFault::ReplacedLockRemembered => self.lock_twice(&requests),
+            PlantedFault::SafeBeforeApplied => self.read_the_past_behind_a_slow_disk(&requests),
             _ => panic!("{mistake:?} has no story"),
         }
     }
@@ -189,6 +190,30 @@ impl World {
             });
             let missing = answers.iter().any(|answer| answer.not_found);
             assert!(!missing, "seed {}: a replica does not read what was written before", self.seed);
+        }
+    }
+
+    /// A follower hears up to when its region is resolved while its disk keeps it from applying what has committed before.
+    fn read_the_past_behind_a_slow_disk(&mut self, requests: &Rc<Requests>) {
+        for number in 0..TIMES {
+            let follower = (self.must_lead().at + 1) % self.nodes.len();
+            let follower = self.nodes[follower].sim;
+            self.sim.disk(follower).slow(HANG);
+            let (key, start_ts, requests) = (key(number), self.timestamp(requests), requests.clone());
+            let answers = self.told(async move {
+                commit(&requests, &at_once(slice::from_ref(&key), start_ts)).await?;
+                let get = kv::GetRequest { key, version: requests.timestamp().await?, ..Default::default() };
+                executor::sleep(HANG / 4).await;
+                let mut answers = Vec::new();
+                for replica in STALE_FROM..STALE_FROM + 3 {
+                    answers.extend(requests.once(&get.key, &get, Some(replica), false).await);
+                }
+                Ok(answers)
+            });
+            let missing = answers.iter().any(|answer| answer.not_found);
+            assert!(!missing, "seed {}: a stale read does not find what was written before", self.seed);
+            self.sim.disk(follower).slow(Duration::ZERO);
+            self.sim.run_for(2 * HANG);
         }
     }
 
