@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use base::{ClusterId, CoreId, Instant, PeerId, RegionId, ShardId, StoreId, TokenBucket};
 use bytes::Bytes;
 use executor::{Class, MailReceiver, MailSender};
-use futures_channel::oneshot;
 use proto::rpc::LocalFuture;
 use proto::{metapb, pdpb, raft_serverpb};
+use slab::Slab;
 
 use super::directory::Tombstone;
 use super::disk::{DiskGauge, DiskUsage};
@@ -66,6 +66,8 @@ pub enum ApiMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overloaded;
 
+type OnAnswer = Box<dyn FnOnce(Answered)>;
+
 /// One core's state. See the module's text.
 pub struct CoreHost<E: Engine> {
     /// Which core.
@@ -76,8 +78,8 @@ pub struct CoreHost<E: Engine> {
     outboxes: Vec<Rc<Outbox>>,
     shards: RefCell<BTreeMap<ShardId, Rc<Shard<E>>>>,
     routes: RefCell<BTreeMap<RegionId, ShardId>>,
-    waiting: RefCell<BTreeMap<u64, oneshot::Sender<Answered>>>,
-    next_token: Cell<u64>,
+    /// Requests that other cores have yet to answer, by their tokens.
+    waiting: RefCell<Slab<OnAnswer>>,
     next_name: Cell<u64>,
     /// What keeps its transactions from writing to the same keys at once.
     pub(crate) latches: Rc<Latches>,
@@ -90,12 +92,11 @@ impl<E: Engine> CoreHost<E> {
     pub fn new(core: CoreId, node: Arc<NodeShared>) -> Rc<CoreHost<E>> {
         Rc::new(CoreHost {
             core,
-            outboxes: node.mail.iter().cloned().map(Outbox::new).collect(),
+            outboxes: node.mail.iter().map(|mail| Outbox::new(core, mail.clone())).collect(),
             node,
             shards: RefCell::default(),
             routes: RefCell::default(),
             waiting: RefCell::default(),
-            next_token: Cell::new(0),
             next_name: Cell::new(0),
             latches: Rc::default(),
             clock_life: Cell::new(0),
@@ -191,61 +192,34 @@ impl<E: Engine> CoreHost<E> {
         }
     }
 
-    /// Asks another core for the answer to one encoded request.
+    /// Asks another core for the answer to one encoded request, which `then` is given. The host keeps that meanwhile, so it must not
+    /// keep the host.
     ///
     /// # Errors
-    /// [`Overloaded`] if the other core's mailbox is full: nothing was sent.
+    /// [`Overloaded`] if the other core's mailbox is full or closed: nothing was sent.
     pub fn ask(
         &self,
         core: CoreId,
-        tag: u32,
-        body: Bytes,
+        (tag, body): (u32, Bytes),
         arrived: Instant,
         deadline: Option<Instant>,
-    ) -> Result<oneshot::Receiver<Answered>, Overloaded> {
-        let (token, answer) = self.expect_answer();
-        let request = RemoteRequest { token, tag, deadline, arrived, body };
-        self.send_requests(core, vec![request]).map(|()| answer)
+        then: impl FnOnce(Answered) + 'static,
+    ) -> Result<(), Overloaded> {
+        let outbox = Some(self.outbox(core)).filter(|outbox| outbox.is_open()).ok_or(Overloaded)?;
+        let token = self.waiting.borrow_mut().insert(Box::new(then)) as u64;
+        outbox.request(RemoteRequest { token, tag, deadline, arrived, body });
+        Ok(())
     }
 
-    /// A token for a request that will be sent with [`CoreHost::send_requests`], and the place of its answer.
-    pub fn expect_answer(&self) -> (u64, oneshot::Receiver<Answered>) {
-        let token = self.next_token.get();
-        self.next_token.set(token + 1);
-        let (sender, receiver) = oneshot::channel();
-        self.waiting.borrow_mut().insert(token, sender);
-        (token, receiver)
-    }
-
-    /// Sends requests to another core in one letter.
-    ///
-    /// # Errors
-    /// [`Overloaded`] if its mailbox is full: none was sent, and their tokens are void.
-    pub fn send_requests(&self, core: CoreId, requests: Vec<RemoteRequest>) -> Result<(), Overloaded> {
-        let letter = CoreMail::Requests { from: self.core, requests };
-        self.outbox(core).try_send(letter).map_err(|refused| {
-            if let CoreMail::Requests { requests, .. } = refused {
-                let mut waiting = self.waiting.borrow_mut();
-                requests.iter().for_each(|request| {
-                    waiting.remove(&request.token);
-                });
-            }
-            Overloaded
-        })
-    }
-
-    /// Answers requests of another core.
-    pub fn reply(&self, to: CoreId, replies: Vec<(u64, Answered)>) {
-        self.outbox(to).send(CoreMail::Replies(replies));
+    /// Answers a request of another core, once: its token is used again.
+    pub fn reply(&self, to: CoreId, token: u64, answer: Answered) {
+        self.outbox(to).reply(token, answer);
     }
 
     fn take_replies(&self, replies: Vec<(u64, Answered)>) {
-        let mut waiting = self.waiting.borrow_mut();
-        for (token, body) in replies {
-            if let Some(sender) = waiting.remove(&token) {
-                // A receiver that is gone gave up waiting.
-                let _ = sender.send(body);
-            }
+        for (token, answer) in replies {
+            let then = self.waiting.borrow_mut().remove(token as usize);
+            then(answer);
         }
     }
 

@@ -26,7 +26,7 @@ use proto::{kvrpcpb, tikvpb};
 use super::ledger::count;
 use super::puts::{self, Together};
 use super::{TikvService, command, errors, refusal};
-use crate::core::{Answered, RegionError, RemoteRequest};
+use crate::core::{Answered, RegionError};
 use crate::engine::Engine;
 
 /// Commands of one stream that may be in flight.
@@ -120,13 +120,11 @@ async fn read<E: Engine>(stream: &Rc<Stream<E>>, inbound: &mut Box<dyn RawInboun
 fn start<E: Engine>(stream: &Rc<Stream<E>>, commands: Vec<Command>) -> Result<(), Status> {
     let arrived = executor::now();
     let service = &stream.service;
-    let cores = service.host.node.mail.len();
     // Before any of them is started: a message for another cluster ends the stream, and nothing of it is done.
     for command in commands.iter().filter(|command| command::is_served(command.tag)) {
         service.check_cluster(&command.body)?;
     }
     let mut here = Vec::with_capacity(commands.len());
-    let mut elsewhere: Vec<Vec<Command>> = vec![Vec::new(); cores];
     stream.in_flight.set(stream.in_flight.get() + commands.len());
     for command in commands {
         if command.tag == tag::PESSIMISTIC_LOCK {
@@ -155,15 +153,12 @@ fn start<E: Engine>(stream: &Rc<Stream<E>>, commands: Vec<Command>) -> Result<()
         if core == service.host.core {
             here.push(command);
         } else {
-            elsewhere[usize::from(core.0)].push(command);
+            start_there(stream, core, command, arrived);
         }
     }
     let (groups, alone) = puts::gather(here, |command| (command.tag == tag::RAW_PUT).then_some(&command.body));
     groups.into_iter().for_each(|puts| start_puts(stream, puts, arrived));
     alone.into_iter().for_each(|command| start_here(stream, command, arrived));
-    for (core, commands) in elsewhere.into_iter().enumerate().filter(|(_, commands)| !commands.is_empty()) {
-        start_there(stream, base::CoreId(core as u16), commands, arrived);
-    }
     Ok(())
 }
 
@@ -219,33 +214,16 @@ fn start_puts<E: Engine>(stream: &Rc<Stream<E>>, puts: Together<Command>, arrive
     });
 }
 
-fn start_there<E: Engine>(stream: &Rc<Stream<E>>, core: base::CoreId, commands: Vec<Command>, arrived: Instant) {
-    let host = &stream.service.host;
-    let mut requests = Vec::with_capacity(commands.len());
-    let mut expected = Vec::with_capacity(commands.len());
-    for command in commands {
-        count(&stream.service.metrics.hops);
-        let (token, answer) = host.expect_answer();
-        requests.push(RemoteRequest { token, tag: command.tag, deadline: None, arrived, body: command.body.clone() });
-        expected.push((command, answer));
-    }
-    if host.send_requests(core, requests).is_err() {
-        for (command, _) in expected {
-            again(stream, command, arrived);
+fn start_there<E: Engine>(stream: &Rc<Stream<E>>, core: base::CoreId, command: Command, arrived: Instant) {
+    count(&stream.service.metrics.hops);
+    let (weak, kept) = (Rc::downgrade(stream), command.clone());
+    let then = move |answered| {
+        if let Some(stream) = weak.upgrade() {
+            finish(&stream, kept, answered, arrived);
         }
-        return;
-    }
-    for (command, answer) in expected {
-        let stream = stream.clone();
-        executor::spawn_local(Class::Foreground, async move {
-            match answer.await {
-                Ok(answered) => finish(&stream, command, answered, arrived),
-                Err(_closing) => {
-                    let error = errors::region_error(RegionError::Closing);
-                    stream.answer(command.id, command.tag, refusal(&error));
-                }
-            }
-        });
+    };
+    if stream.service.host.ask(core, (command.tag, command.body.clone()), arrived, None, then).is_err() {
+        again(stream, command, arrived);
     }
 }
 

@@ -33,6 +33,7 @@ use std::time::Duration;
 use base::{CoreId, Instant, RegionId};
 use bytes::Bytes;
 use executor::Class;
+use futures_channel::oneshot;
 use mvcc::txn::Fates;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 use proto::{kvrpcpb, shallow};
@@ -130,9 +131,11 @@ impl<E: Engine> TikvService<E> {
                 self.execute(tag, body.clone(), arrived, deadline).await
             } else {
                 count(&self.metrics.hops);
-                match self.host.ask(core, tag, body.clone(), arrived, deadline) {
+                let (give, answer) = oneshot::channel();
+                // The client may have hung up.
+                match self.host.ask(core, (tag, body.clone()), arrived, deadline, |answer| drop(give.send(answer))) {
                     // A core that is gone answers nothing more.
-                    Ok(answer) => answer.await.map_err(|_| Status::unavailable("TiKV is Closing"))?,
+                    Ok(()) => answer.await.map_err(|_| Status::unavailable("TiKV is Closing"))?,
                     Err(_full) => {
                         is_full = true;
                         Answered::Moving(region)
@@ -325,7 +328,7 @@ impl<E: Engine> Service for ServiceHandle<E> {
 /// The service as `net` takes it.
 pub struct ServiceHandle<E: Engine>(pub Rc<TikvService<E>>);
 
-/// Serves requests that another core sent. Those that end at once are answered in one letter.
+/// Serves requests that another core sent.
 pub fn serve_remote<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, requests: Vec<RemoteRequest>) {
     let is_put = |request: &RemoteRequest| request.tag == shallow::tag::RAW_PUT && request.deadline.is_none();
     let (groups, alone) = puts::gather(requests, |request| is_put(request).then_some(&request.body));
@@ -335,8 +338,9 @@ pub fn serve_remote<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, reque
             let arrived = puts.requests[0].arrived;
             match service.put_together(&puts, |request| &request.body, arrived).await {
                 Some(answer) => {
-                    let answer = |request: &RemoteRequest| (request.token, Answered::Bytes(answer.clone()));
-                    service.host.reply(from, puts.requests.iter().map(answer).collect());
+                    for request in &puts.requests {
+                        service.host.reply(from, request.token, Answered::Bytes(answer.clone()));
+                    }
                 }
                 None => serve_each(&service, from, puts.requests),
             }
@@ -347,22 +351,18 @@ pub fn serve_remote<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, reque
 
 fn serve_each<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, requests: Vec<RemoteRequest>) {
     use futures_util::FutureExt as _;
-    let mut ready = Vec::new();
     for request in requests {
         let RemoteRequest { token, tag, deadline, arrived, body } = request;
         let mut work = service.execute(tag, body, arrived, deadline);
         match (&mut work).now_or_never() {
-            Some(answer) => ready.push((token, answer)),
+            Some(answer) => service.host.reply(from, token, answer),
             None => {
                 let service = service.clone();
                 executor::spawn_local(Class::Foreground, async move {
                     let answer = work.await;
-                    service.host.reply(from, vec![(token, answer)]);
+                    service.host.reply(from, token, answer);
                 });
             }
         }
-    }
-    if !ready.is_empty() {
-        service.host.reply(from, ready);
     }
 }

@@ -15,13 +15,13 @@ use shard::engine::twin::TwinEngine;
 const LETTERS: u64 = 300;
 const OTHER: CoreId = CoreId(1);
 
-/// The number that the test has given a letter.
-fn number(letter: CoreMail) -> u64 {
+/// The numbers that the test has given to what is in a letter.
+fn numbers(letter: CoreMail) -> Vec<u64> {
     match letter {
-        CoreMail::Replies(replies) => replies[0].0,
+        CoreMail::Replies(replies) => replies.iter().map(|(token, _)| *token).collect(),
         CoreMail::Control(control) => match *control {
-            Control::SafePoint(number) => number,
-            Control::Raft(letter) => letter.region_id,
+            Control::SafePoint(number) => vec![number],
+            Control::Raft(letter) => vec![letter.region_id],
             _ => unreachable!("nobody has sent it"),
         },
         _ => unreachable!("nobody has sent it"),
@@ -38,7 +38,7 @@ async fn exchange(mut prng: Prng) -> (Vec<u64>, Vec<u64>) {
     let reader = executor::spawn_local(Class::Foreground, async move {
         while book.borrow().last() != Some(&LETTERS) {
             let letter = mail.recv().await.expect("the host has a sender");
-            book.borrow_mut().push(number(letter));
+            book.borrow_mut().extend(numbers(letter));
             if pauses.one_in(3) {
                 executor::sleep(Duration::from_micros(pauses.below(50))).await;
             }
@@ -52,7 +52,7 @@ async fn exchange(mut prng: Prng) -> (Vec<u64>, Vec<u64>) {
                 host.deliver(Box::new(RaftMessage { region_id: number, ..Default::default() }));
                 continue;
             }
-            1 => host.reply(OTHER, vec![(number, Answered::Moving(RegionId(1)))]),
+            1 => host.reply(OTHER, number, Answered::Moving(RegionId(1))),
             _ => host.control(OTHER, Control::SafePoint(number)),
         }
         due.push(number);
@@ -62,6 +62,26 @@ async fn exchange(mut prng: Prng) -> (Vec<u64>, Vec<u64>) {
     }
     reader.await;
     (due, arrived.take())
+}
+
+#[test]
+fn requests_of_one_moment_share_a_letter_and_none_waits_behind_a_full_mailbox() {
+    let sim = Sim::new(1, SimConfig::default());
+    let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
+    let story = async {
+        let ((own, _own_mail), (sender, mut mail)) = (mailbox(1), mailbox(1));
+        let host: Rc<CoreHost<TwinEngine>> = CoreHost::new(CoreId(0), crate::node(StoreId(1), vec![own, sender]));
+        let ask = || host.ask(OTHER, Default::default(), executor::now(), None, drop);
+        for count in [3, 2] {
+            (0..count).for_each(|_| ask().expect("nothing waits"));
+            executor::sleep(Duration::from_secs(1)).await;
+        }
+        assert!(ask().is_err(), "the second letter waits for room");
+        for count in [3, 2] {
+            assert!(matches!(mail.recv().await, Some(CoreMail::Requests { requests, .. }) if requests.len() == count));
+        }
+    };
+    sim.block_on(node, story, Duration::from_secs(10)).expect("all letters arrive");
 }
 
 /// Only raft messages may be lost.
