@@ -348,6 +348,17 @@ impl Input {
     }
 }
 
+/// The last input of the inbox but for writes to other regions, if it is a write to `region`.
+fn last_write(inbox: &mut VecDeque<Input>, region: RegionId) -> Option<(&mut Body, &mut Replies)> {
+    /// Where more regions than these are written at once, few writes of a turn have one in common.
+    const LOOKS_BACK: usize = 32;
+    let mut writes = inbox.iter_mut().rev().take(LOOKS_BACK).map_while(|input| match input {
+        Input::Propose { region, body: body @ Body::Write { .. }, replies } => Some((*region, body, replies)),
+        _ => None,
+    });
+    writes.find(|(of, ..)| *of == region).map(|(_, body, replies)| (body, replies))
+}
+
 /// One RocksDB, one raft log, and the peers in them. See the module's text.
 pub struct Shard<E: Engine> {
     /// Which.
@@ -635,8 +646,7 @@ impl<E: Engine> Shard<E> {
     pub(crate) fn propose(&self, region: RegionId, body: Body) -> oneshot::Receiver<Result<Done, RegionError>> {
         let (reply, answer) = oneshot::channel();
         let count = |bytes| self.inbox_bytes.set(self.inbox_bytes.get() + bytes);
-        if let Some(Input::Propose { region: before, body: waiting, replies }) = self.inbox.borrow_mut().back_mut()
-            && *before == region
+        if let Some((waiting, replies)) = last_write(&mut self.inbox.borrow_mut(), region)
             // A quarter of what is written to the engine at a time: the first of them does not wait for long.
             && let Some(more) = waiting.join(&body, self.config.entry_cut_bytes / 4)
         {
