@@ -52,6 +52,13 @@ fn context() -> kvrpcpb::Context {
     kvrpcpb::Context { region_id: region.id, region_epoch: region.region_epoch, ..Default::default() }
 }
 
+async fn start(engine: TwinEngine, config: ShardConfig, seed: u64) -> Rc<Shard<TwinEngine>> {
+    let log = LogConfig { segment_bytes: 64 << 10, ..LogConfig::default() };
+    let (log_dir, snap_dir) = (Path::new("/log"), Path::new("/snap"));
+    let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, Rc::new(Alone), seed).await;
+    opened.expect("it opens").start(&[]).await.expect("it starts")
+}
+
 /// What was committed: of each key by commit timestamp, `None` is a removal.
 #[derive(Default)]
 struct Truth {
@@ -133,11 +140,7 @@ impl Life {
             gc: GcConfig { bytes_per_second: 0, ..GcConfig::default() },
             ..ShardConfig::default()
         };
-        let log = LogConfig { segment_bytes: 64 << 10, ..LogConfig::default() };
-        let (engine, seed) = (self.engine.clone(), self.prng.next_u64());
-        let (log_dir, snap_dir) = (Path::new("/log"), Path::new("/snap"));
-        let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, Rc::new(Alone), seed).await;
-        let shard = opened.expect("it opens").start(&[]).await.expect("it starts");
+        let shard = start(self.engine.clone(), config, self.prng.next_u64()).await;
         self.shard = Some(shard.clone());
         if shard.region_by_id(REGION).is_none() {
             shard.create(region()).await.expect("it is not there");
@@ -293,4 +296,36 @@ fn a_collector_that_drops_what_lives_is_found() {
     });
     let found = found.count();
     assert!(found >= 8, "only {found} of 10");
+}
+
+#[test]
+fn the_region_whose_reads_step_over_most_is_collected_first() {
+    const NAMES: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
+    let story = async |read: usize| {
+        let engine = TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default()).expect("the disk is free");
+        let shard = start(engine.clone(), ShardConfig::default(), 1).await;
+        let place = |at: usize, ts| key::versioned(&key::encode(NAMES[at]), TimeStamp(ts));
+        for at in 0..3 {
+            let (id, start_key, end_key) = (10 + at as u64, key::encode(NAMES[at]), key::encode(NAMES[at + 1]));
+            shard.create(metapb::Region { id, start_key, end_key, ..region() }).await.expect("it is not there");
+            executor::sleep(Duration::from_secs(1)).await;
+            let record = |ts| WriteRecord::new(WriteKind::Put, TimeStamp(ts - 1), Some("v".into())).encode();
+            let versions = [10, 20].map(|ts| Modify::Put { cf: Cf::Write, key: place(at, ts), value: record(ts) });
+            let context = kvrpcpb::Context { region_id: id, ..context() };
+            shard.write(&context, versions.into(), true, None).await.expect("it leads");
+        }
+        shard.note_stepped(RegionId(10 + read as u64), 100, 1);
+        shard.raise_safe_point(30);
+        while shard.metrics.gc_deleted_total.get() == 0 {
+            executor::sleep(Duration::from_micros(1)).await;
+        }
+        let is_gone =
+            |at: &usize| engine.get(Cf::Write, &base::keys::data_key(&place(*at, 10)), Tier::Disk) == Ok(None);
+        (0..3).filter(is_gone).collect::<Vec<_>>()
+    };
+    for read in 0..3 {
+        let sim = Sim::new(1, SimConfig::default());
+        let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
+        assert_eq!(sim.block_on(node, async move { story(read).await }, LIMIT), Some(vec![read]));
+    }
 }

@@ -107,9 +107,11 @@ fn links_that_are_cut_flap_or_are_slow_cost_no_write_and_no_read_is_stale() {
         longest(&probes, "after links that flapped").await;
         settle().await;
 
+        let believers = probes.believers().await;
         let at = leader();
         networks.slow(at, "512kbit");
-        tokio::time::sleep(Duration::from_secs(5)).await;
+        let (reads, _) = believers.read().await;
+        assert!(reads >= READS_MIN, "{reads} reads behind a slow link");
         longest(&probes, "a leader behind a slow link").await;
         networks.restore(at);
         settle().await;

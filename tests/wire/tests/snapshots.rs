@@ -296,3 +296,27 @@ fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
     });
     fleet.compare();
 }
+
+/// Our stores send batches; others may send one message at a time.
+#[test]
+fn a_message_of_the_plain_raft_stream_reaches_its_peer() {
+    let fleet = Fleet::replicated(3, 1, CONFIG);
+    let (region, store_id) = (fleet.regions().remove(0), fleet.members[0].store_id);
+    let peer = region["peers"].as_array().into_iter().flatten().find(|peer| peer["store_id"] == store_id);
+    let id = peer.and_then(|peer| peer["id"].as_u64()).expect("a peer");
+    let removal = RaftMessage {
+        region_id: region["id"].as_u64().expect("an id"),
+        from_peer: Some(Peer::default()),
+        to_peer: Some(Peer { id, store_id, ..Peer::default() }),
+        region_epoch: Some(proto::metapb::RegionEpoch { conf_ver: 1000, version: 1 }),
+        is_tombstone: true,
+        ..RaftMessage::default()
+    };
+    let is_told = || fleet.node_log(0).contains("this peer is no member any more");
+    assert!(!is_told());
+    on_a_runtime(async {
+        let store = Rpc::connect(fleet.members[0].address.parse().expect("an address")).await;
+        store.bytes("/tikvpb.Tikv/Raft", &removal.encode_to_vec(), &[]).await.expect("it is taken");
+    });
+    wait_for("the peer to hear of it", is_told);
+}
