@@ -45,21 +45,34 @@ fn rest(fleet: &Fleet, empty_bytes: u64) {
         (sum(fleet, sent) - messages) / REST.as_secs(),
         (busy() - cpu).as_millis() / (REST.as_millis() / 100),
     );
+    let each = |name| sum(fleet, name) / (3 * regions);
+    println!(
+        "  of a replica's bytes {} are in memtables and {} cached entries; the rest are raft's and the node's tables, and buffers",
+        each("basalt_shard_memtable_bytes"),
+        each("basalt_shard_entry_cache_bytes"),
+    );
+}
+
+/// Writes each of `keys` once, by a new client.
+fn write(fleet: &Fleet, keys: std::ops::Range<u32>) {
+    const BATCH: usize = 200;
+    let pair = |i| KvPair(format!("key-{i:08}").into_bytes().into(), b"value".to_vec());
+    super::on_a_runtime(async {
+        let (raw, begun) = (client(&fleet.pd).await, Instant::now());
+        for first in keys.clone().step_by(BATCH) {
+            while let Err(error) = raw.batch_put((first..keys.end).take(BATCH).map(pair)).await {
+                println!("the client gave a batch up after {:.1?}", begun.elapsed());
+                assert!(begun.elapsed() < PATIENCE, "{error}");
+            }
+        }
+    });
 }
 
 /// Writes `keys` again and again: a region that was cut into ten is looked at again when it is written to.
 fn grow(fleet: &Fleet, keys: std::ops::Range<u32>, regions: usize) {
-    let all: Vec<u32> = keys.collect();
     let begun = Instant::now();
     loop {
-        super::on_a_runtime(async {
-            let raw = client(&fleet.pd).await;
-            for some in all.chunks(200) {
-                let pairs: Vec<KvPair> =
-                    some.iter().map(|i| KvPair(format!("key-{i:08}").into_bytes().into(), b"value".to_vec())).collect();
-                raw.batch_put(pairs).await.expect("a batch put");
-            }
-        });
+        write(fleet, keys.clone());
         std::thread::sleep(Duration::from_secs(1));
         let found = fleet.regions().len();
         if found >= regions {
@@ -82,10 +95,21 @@ pub(crate) fn run(regions: u32) {
         std::thread::sleep(Duration::from_secs(20));
         rest(&fleet, empty);
     }
+    restart(&mut fleet, made);
+}
+
+/// Kills a node, and starts it at once.
+fn restart(fleet: &mut Fleet, keys: u32) {
+    let (regions, logged) = (fleet.regions().len(), fleet.metric(1, "basalt_shard_log_unflushed_bytes"));
     let begun = Instant::now();
     fleet.kill(1);
+    let dead = begun.elapsed();
     fleet.launch(1);
-    println!("killed and ready again after {:?}", begun.elapsed());
-    fleet.wait_for_replicas(3);
-    println!("no replica is behind, as their leaders report, after {:?}", begun.elapsed());
+    let ready = begun.elapsed();
+    println!("killed: gone after {dead:.0?}; {} KiB of log replayed, and ready after {ready:.0?}", logged >> 10);
+    write(fleet, 0..keys);
+    println!("a new client has written to all {regions} regions after {:.1?}", begun.elapsed());
+    let calm = Instant::now();
+    write(fleet, 0..keys);
+    println!("without a kill that takes it {:.1?}", calm.elapsed());
 }
