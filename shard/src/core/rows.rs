@@ -22,7 +22,7 @@ use crate::engine::{BatchOp, Engine, EngineSnapshot as _, WriteBatch, WriteError
 
 /// Longer values stay in the engine: to copy one takes as long as to find it.
 const VALUE_BYTES_MAX: usize = 16 << 10;
-/// Of so many rows that reads have found in the engine one is kept.
+/// Of so many rows that reads have found in the engine one is kept, once others have to go for it.
 const KEPT_ONE_IN: u64 = 4;
 /// What a row takes besides key and value: two allocations, and its place in the cache.
 const ROW_BYTES: usize = 192;
@@ -71,6 +71,11 @@ impl Rows {
     /// What they take, those that do not count any more included.
     pub(crate) fn bytes(&self) -> u64 {
         self.cache.weight()
+    }
+
+    /// Whether rows can be added without pushing any out. The last eighth is left to those that are asked for often.
+    fn has_room(&self) -> bool {
+        self.bytes() < self.cache.capacity() / 8 * 7
     }
 
     fn find(&self, sequence: u64, kind: KeyKind, key: &[u8]) -> Option<Row> {
@@ -146,12 +151,14 @@ impl<E: Engine> Shard<E> {
         Some(row)
     }
 
-    /// Keeps what `read` has found for the next one, some of the times: a key that is asked for once should cost little, and
-    /// one that is asked for often is found soon all the same.
+    /// Keeps what `read` has found for the next one. Without room only some of the times: a key that is asked for once should cost
+    /// little, and one that is asked for often is found soon all the same.
     pub(crate) fn keep_row(&self, read: &RegionRead<E>, kind: KeyKind, key: &[u8], row: &Row) {
         add(&self.metrics.row_misses_total, 1);
-        if read.shard == self.id && self.metrics.row_misses_total.get().is_multiple_of(KEPT_ONE_IN) {
-            self.rows.borrow_mut().keep(read.snapshot.sequence(), kind, key, row);
+        let mut rows = self.rows.borrow_mut();
+        let is_kept = rows.has_room() || self.metrics.row_misses_total.get().is_multiple_of(KEPT_ONE_IN);
+        if read.shard == self.id && is_kept {
+            rows.keep(read.snapshot.sequence(), kind, key, row);
         }
     }
 
@@ -346,10 +353,12 @@ mod tests {
     #[test]
     fn room_is_bounded() {
         let mut rows = Rows::new(10_000, false, 1);
+        assert!(rows.has_room());
         for key in 0..1000_u32 {
             rows.keep(1, KeyKind::Raw, &key.to_be_bytes(), &row("value"));
         }
         assert!((1000..=10_000).contains(&rows.bytes()), "{}", rows.bytes());
+        assert!(!rows.has_room());
         let mut none = Rows::new(0, false, 1);
         none.keep(1, KeyKind::Raw, b"a", &row("one"));
         assert_eq!((none.bytes(), none.find(1, KeyKind::Raw, b"a")), (0, None));
