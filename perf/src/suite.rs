@@ -134,13 +134,15 @@ impl Subject {
         Name { section, server: &self.name, path, in_flight }
     }
 
-    /// Writes the keys of the raw paths.
+    /// Writes the keys of the raw paths, and reads each once.
     ///
     /// # Errors
     /// What the server complains about, as for all parts.
     pub(crate) async fn load_raw(&self) -> Result<(), String> {
         eprintln!("{}: loading {} keys", self.name, self.settings.keys);
-        raw::write_all(&self.client, self.settings.keys, VALUE_BYTES, |number| key(RAW, number), &mut self.prng()).await
+        raw::write_all(&self.client, self.settings.keys, VALUE_BYTES, |number| key(RAW, number), &mut self.prng())
+            .await?;
+        raw::read_all(&self.client, self.settings.keys).await
     }
 
     /// Raw get and put in closed loops.

@@ -296,7 +296,8 @@ fn unexpected() -> String {
     "somebody else wrote a key that one worker alone writes".into()
 }
 
-/// Gives the keys two regions of their own, and writes `keys` of them into each. Returns a timestamp after that.
+/// Gives the keys two regions of their own, writes `keys` of them into each, and reads once those that are read later, as
+/// is done with raw ones. Returns the timestamp of that.
 ///
 /// # Errors
 /// What the server complains about.
@@ -313,5 +314,11 @@ pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Re
     if region(SIDE_A).await? == region(SIDE_B).await? {
         return Err("the keys of transactions did not get two regions".into());
     }
-    client.timestamp().await
+    let version = client.timestamp().await?;
+    for first in (0..keys).step_by(LOAD_KEYS as usize) {
+        let keys = (first..keys.min(first + LOAD_KEYS)).map(|number| key(SIDE_A, number)).collect();
+        let request = BatchGetRequest { keys, version, ..Default::default() };
+        client.ask((0, Carriage::Unary), &memcomparable(&key(SIDE_A, first)), request).await?;
+    }
+    Ok(version)
 }
