@@ -191,6 +191,11 @@ impl Directory {
         self.regions.iter().map(|(region, placement)| (*region, placement.shard))
     }
 
+    /// All regions with their versions.
+    pub fn versions(&self) -> impl Iterator<Item = (RegionId, u64)> + '_ {
+        self.regions.iter().map(|(region, placement)| (*region, placement.version))
+    }
+
     /// Records a region's new range, or a region born on `placement.shard`. Older versions are ignored.
     /// A region that is being moved keeps its source until the move completes.
     pub fn update(&mut self, region: RegionId, placement: Placement) {

@@ -17,6 +17,7 @@ use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
 use super::error::RegionError;
+use super::mail::Resolved;
 use super::peer::{PeerState, check_store};
 use super::planted::PlantedFault;
 use super::shard::{RegionRead, Shard};
@@ -24,7 +25,20 @@ use crate::engine::Engine;
 
 impl PeerState {
     fn safe_ts(&self) -> Option<TimeStamp> {
-        self.safe_ts.filter(|(version, _)| *version == self.meta.version()).map(|(_, ts)| ts)
+        self.if_current(self.safe_ts)
+    }
+
+    pub(super) fn resolved_ts(&self) -> Option<TimeStamp> {
+        self.if_current(self.resolved_ts)
+    }
+
+    /// What was resolved of a region before its split is so of each part.
+    pub(super) fn inherit(&mut self, resolved_ts: Option<TimeStamp>) {
+        self.resolved_ts = resolved_ts.map(|ts| (self.meta.version(), ts));
+    }
+
+    fn if_current(&self, held: Option<(u64, TimeStamp)>) -> Option<TimeStamp> {
+        held.filter(|(version, _)| *version == self.meta.version()).map(|(_, ts)| ts)
     }
 }
 
@@ -136,13 +150,28 @@ impl<E: Engine> Shard<E> {
         self.peers.borrow().values().filter(is_inside).filter_map(PeerState::safe_ts).min()
     }
 
-    /// What this store says of a region that it cannot resolve: its peer's safe timestamp, or zero. `None` of a follower that has
-    /// not heard of one yet: its leader's store answers for it.
-    pub(crate) fn last_resolved(&self, region: RegionId) -> Option<TimeStamp> {
+    /// Up to when nothing commits any more, of the regions of which that is known here, by region and version.
+    pub(crate) fn resolved(&self) -> Resolved {
         let peers = self.peers.borrow();
-        let Some(peer) = peers.get(&region) else { return Some(TimeStamp::ZERO) };
-        let follows = peer.leader.is_some() && !peer.leads();
-        peer.safe_ts().or((!follows).then_some(TimeStamp::ZERO))
+        peers.iter().filter_map(|(id, peer)| Some(((*id, peer.meta.version()), peer.resolved_ts()?))).collect()
+    }
+
+    /// As [`set_safe_ts`](Self::set_safe_ts), of a timestamp that no lock is below.
+    ///
+    /// # Errors
+    /// The same.
+    pub(crate) async fn set_resolved_ts(
+        &self,
+        region: RegionId,
+        version: u64,
+        index: u64,
+        ts: TimeStamp,
+    ) -> Result<(), RegionError> {
+        self.set_safe_ts(region, version, index, ts).await?;
+        if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
+            peer.resolved_ts = peer.resolved_ts.max(Some((version, ts)));
+        }
+        Ok(())
     }
 
     /// Its leader has said so, for when the log is applied up to `index` and the region has this `version` still: with

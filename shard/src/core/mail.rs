@@ -1,5 +1,6 @@
 //! What cores of a node say to each other.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,9 @@ use super::records::{ApplyingRecord, HomeRecord};
 use super::work::RegionWork;
 use crate::engine::EncodedBatch;
 use crate::log::LogEntry;
+
+/// Resolved timestamps, by region and its version.
+pub type Resolved = BTreeMap<(RegionId, u64), TimeStamp>;
 
 /// One letter in a core's mailbox.
 pub enum CoreMail {
@@ -216,8 +220,8 @@ pub enum Control {
     Resolve {
         /// A timestamp that the placement driver has just given out.
         fresh: TimeStamp,
-        /// Up to when all of its regions are resolved; zero if that is not known.
-        reply: Reply<TimeStamp>,
+        /// What is known of its regions afterwards, of those that others lead as well.
+        reply: Reply<Resolved>,
     },
     /// To every core: which of these leaders do its peers follow?
     CheckLeaders {

@@ -65,7 +65,7 @@ pub(crate) use lines::CLUSTER;
 pub use lines::{LineFaults, Lines};
 pub use mail::{
     Answer, Answered, Control, CoreMail, MoveError, PeerView, RegionDescription, RegionReport, RemoteRequest, Reply,
-    Route, ShardDescription, reply,
+    Resolved, Route, ShardDescription, reply,
 };
 pub(crate) use peer::check_store;
 pub use peer::{Done, hex};

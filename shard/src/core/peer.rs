@@ -146,6 +146,8 @@ pub(crate) struct PeerState {
     pub(crate) away: Away,
     /// Up to which timestamp it may serve reads alone while the region has this version.
     pub(crate) safe_ts: Option<(u64, TimeStamp)>,
+    /// Up to which one nothing commits any more, likewise. A safe one may be above locks, this one is not.
+    pub(crate) resolved_ts: Option<(u64, TimeStamp)>,
     /// What was written since its data began to be copied to another shard.
     pub(crate) noted: Noted,
     /// What the last split here made of the region, this peer's part left out: for clients with the epoch of before.
@@ -195,6 +197,7 @@ impl PeerState {
             erasures: 0,
             away: Away::default(),
             safe_ts: None,
+            resolved_ts: None,
             noted: None,
             split_off: Vec::new(),
         }

@@ -7,6 +7,7 @@ use base::{Instant, PeerId, RegionId, StoreId};
 use executor::{Class, Task};
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
+use mvcc::txn::TimeStamp;
 use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::Entry;
 use raftstore::{Committed, Effect, Input as RaftInput, RejectReason};
@@ -691,7 +692,9 @@ impl<E: Engine> Shard<E> {
     ) {
         let event = self.next_event();
         let record = SplitRecord { index, regions: regions.clone() };
+        let resolved_ts = peer.resolved_ts();
         let children = apply_split(&mut peer.meta, regions.clone(), self.store, &mut pass.batch);
+        peer.inherit(resolved_ts);
         let starts = children.iter().map(|child| start_effect(child, first_state())).collect();
         turn.records.push(lifecycle(event, LifecycleKind::Split, &peer.meta, starts, &record));
         peer.raft.set_region((*peer.meta.region).clone());
@@ -703,7 +706,7 @@ impl<E: Engine> Shard<E> {
         add(&self.metrics.splits_total, 1);
         pass.splits.push((peer.leads(), regions, peer.meta.approximate_bytes));
         let leads = peer.leads();
-        pass.children.extend(children.into_iter().map(|child| (child, leads)));
+        pass.children.extend(children.into_iter().map(|child| (child, leads, resolved_ts)));
     }
 
     /// Writes the pass's batch, answers those who waited for it, and wakes the children of its splits.
@@ -755,9 +758,10 @@ impl<E: Engine> Shard<E> {
                 self.report(peer);
             }
         }
-        for (child, leads) in pass.children.drain(..) {
+        for (child, leads, resolved_ts) in pass.children.drain(..) {
             let region = child.region_id();
-            let child = self.fresh_peer(child, log);
+            let mut child = self.fresh_peer(child, log);
+            child.inherit(resolved_ts);
             tracing::debug!(%region, leads, "born of a split");
             if leads && !child.raft.is_sole_voter() {
                 self.campaign_again(&child);
@@ -913,8 +917,8 @@ struct Pass<B> {
     persisted: Instant,
     touched: BTreeSet<RegionId>,
     answers: Vec<(Waiter, Result<Done, RegionError>)>,
-    /// With whether the parent leads.
-    children: Vec<(PeerMeta, bool)>,
+    /// With whether the parent leads, and up to when it was resolved.
+    children: Vec<(PeerMeta, bool, Option<TimeStamp>)>,
     members_changed: Vec<RegionId>,
     /// With the index of the entry that asks for it, and its safe point.
     hashes: Vec<(RegionId, u64, u64)>,

@@ -21,7 +21,7 @@ use proto::kvrpcpb::{self as kv, Context};
 use proto::rpc::CallContext;
 use proto::tikvpb::TikvClient;
 
-use crate::core::{PlantedFault, RegionRead, Shard};
+use crate::core::{PlantedFault, RegionRead, Resolved, Shard};
 use crate::engine::Engine;
 use crate::service::TikvService;
 use crate::service::ledger::Ledger;
@@ -34,23 +34,17 @@ const REGIONS_AT_ONCE: usize = 64;
 const TELL_WAIT: Duration = Duration::from_secs(1);
 
 impl<E: Engine> TikvService<E> {
-    /// Resolves the regions that this core leads, up to `fresh` at most, and tells their other peers. Returns up to when all regions
-    /// here are resolved, as far as this core answers for them; zero if nothing is known of one.
+    /// Resolves the regions that this core leads, up to `fresh` at most, and tells their other peers. Returns what is known then of
+    /// all regions here.
     ///
     /// Cost for each region that it leads: a lease, and a scan of its locks.
-    pub(crate) async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> TimeStamp {
-        let mut least = fresh;
+    pub(crate) async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> Resolved {
         for shard in self.host.shards() {
             let regions: Vec<RegionId> = shard.peers.borrow().keys().copied().collect();
             for some in regions.chunks(REGIONS_AT_ONCE) {
                 let mut news: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
                 let resolved = join_all(some.iter().map(|region| self.resolve_one(&shard, *region, fresh))).await;
-                for (region, resolved) in some.iter().zip(resolved) {
-                    let Some((ts, info, others)) = resolved else {
-                        least = least.min(shard.last_resolved(*region).unwrap_or(fresh));
-                        continue;
-                    };
-                    least = least.min(ts);
+                for (info, others) in resolved.into_iter().flatten() {
                     others.into_iter().for_each(|store| news.entry(store).or_default().push(info));
                 }
                 for (store, regions) in news {
@@ -59,19 +53,19 @@ impl<E: Engine> TikvService<E> {
                 executor::yield_now().await;
             }
         }
-        least
+        self.host.shards().iter().flat_map(|shard| shard.resolved()).collect()
     }
 
-    /// Up to when a region is resolved, what others are told, and who they are. `None` unless it is served here.
+    /// Resolves a region: what others are told, and who they are. `None` unless it is served here.
     async fn resolve_one(
         self: &Rc<Self>,
         shard: &Shard<E>,
         region: RegionId,
         fresh: TimeStamp,
-    ) -> Option<(TimeStamp, kv::LeaderInfo, Vec<StoreId>)> {
+    ) -> Option<(kv::LeaderInfo, Vec<StoreId>)> {
         let (context, version) = shard.context_of(region)?;
         let (read, ts) = Request::new(self.clone(), None, Ledger::default()).oldest_lock(&context, fresh).await.ok()?;
-        shard.set_safe_ts(region, version, read.applied_index, ts).await.ok()?;
+        shard.set_resolved_ts(region, version, read.applied_index, ts).await.ok()?;
         let applied_index =
             if shard.config.is_planted(PlantedFault::SafeBeforeApplied) { 0 } else { read.applied_index };
         let info = kv::LeaderInfo {
@@ -82,7 +76,7 @@ impl<E: Engine> TikvService<E> {
             read_state: Some(kv::ReadState { applied_index, safe_ts: ts.0 }),
         };
         let stores = read.region.peers.iter().map(|peer| StoreId(peer.store_id));
-        Some((ts, info, stores.filter(|store| *store != shard.store).collect()))
+        Some((info, stores.filter(|store| *store != shard.store).collect()))
     }
 }
 

@@ -83,7 +83,7 @@ impl<E: Engine> TikvService<E> {
                 executor::spawn_local(Class::Background, async move {
                     // One that is far ahead of the placement driver's is no leader's. What fails comes again with its next word.
                     if !ts.is_max() && service.memory.allow(&service.host, ts).await.is_ok() {
-                        let _ = shard.set_safe_ts(region, version, applied_index, ts).await;
+                        let _ = shard.set_resolved_ts(region, version, applied_index, ts).await;
                     }
                 });
             }
