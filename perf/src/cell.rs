@@ -226,8 +226,12 @@ pub(crate) async fn observe(load: &Load, server: &Watched, window: Duration) -> 
             break;
         }
     }
-    let mut latency = load.stragglers().await?;
+    let stragglers = load.stragglers().await?;
     let after = Moment::take(server, load).await?;
+    if let Some((_, last)) = parts.last_mut() {
+        last.merge(&stragglers);
+    }
+    let mut latency = Latency::new();
     parts.iter().for_each(|(_, part)| latency.merge(part));
     if after.operations == before.operations || latency.count() == 0 {
         return Err("nothing was answered while it was measured".into());
