@@ -182,9 +182,7 @@ pub(crate) async fn measure<W: Work>(
     let observed = pace.keep(async {
         executor::sleep(settings.warm_up).await;
         let mut cell = observe(&load, watched, settings.window).await?;
-        if cell.offered_per_second.is_none()
-            && let Some([calls, ring_calls]) = calls_per_operation(&watched.pids, &load).await
-        {
+        if let Some([calls, ring_calls]) = calls_per_operation(&watched.pids, &load).await {
             cell.per_operation.system_calls = calls;
             cell.per_operation.ring_calls = ring_calls;
             cell.per_operation.are_calls_exact = true;
