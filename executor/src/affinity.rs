@@ -75,6 +75,15 @@ pub fn behind_cores<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Lets a core run that waits for the calling helper's CPU. For long work, every tenth of a millisecond or so: the kernel would
+/// leave it the CPU for milliseconds at a time, and half of it in all. Beside a core that is never idle the work goes on with what it
+/// does between two calls for each of the core's time slices.
+///
+/// Cost: a system call.
+pub fn give_way() {
+    std::thread::yield_now();
+}
+
 /// Where the threads of a process run.
 #[derive(Debug)]
 pub(crate) struct Plan {

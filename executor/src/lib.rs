@@ -45,7 +45,7 @@ mod time;
 mod uring;
 mod watchdog;
 
-pub use affinity::behind_cores;
+pub use affinity::{behind_cores, give_way};
 pub use allocations::{Counting, allocations};
 pub use buf::{ALIGNMENT, AlignedBuf};
 pub use config::{Class, CoresConfig, Io, IoChoice, IoKind, UnknownIo};

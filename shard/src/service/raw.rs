@@ -576,6 +576,7 @@ impl<E: Engine> Request<E> {
                     if step == Step::Done || scan.bytes() >= enough {
                         return Ok::<_, ReadError>((scan, step));
                     }
+                    executor::give_way();
                 }
                 Ok((scan, Step::More))
             };
@@ -674,6 +675,7 @@ impl<E: Engine> Request<E> {
                     if step == Step::Done {
                         return Ok::<_, ReadError>(sum);
                     }
+                    executor::give_way();
                 }
             };
             let part = executor::blocking(Class::Scan, work).await?;
