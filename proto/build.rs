@@ -28,6 +28,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     prost_build::Config::new()
         .bytes(["."])
         .btree_map(["."])
+        // A scan has thousands of pairs, and an error, which hardly any has, is many times the size of the rest.
+        .boxed(".kvrpcpb.KvPair.error")
         .service_generator(Box::new(services::Generator))
         .compile_fds(descriptors)?;
     Ok(())

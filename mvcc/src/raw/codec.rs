@@ -72,14 +72,12 @@ impl RawMode {
         }
     }
 
-    /// The first place after all versions of the key that begins with `prefix`.
-    pub(crate) fn after(self, prefix: &[u8]) -> Vec<u8> {
-        let mut out = prefix.to_vec();
+    /// Behind a key's prefix: the first place after all of its versions.
+    pub(crate) fn past_versions(self) -> &'static [u8] {
         match self {
-            RawMode::V1 | RawMode::V1Ttl => out.push(0),
-            RawMode::V2 => out.extend([0xFF; TIMESTAMP_BYTES + 1]),
+            RawMode::V1 | RawMode::V1Ttl => &[0],
+            RawMode::V2 => &[0xFF; TIMESTAMP_BYTES + 1],
         }
-        out
     }
 
     /// The part of an engine key that all versions of its key share.
@@ -91,11 +89,11 @@ impl RawMode {
     }
 
     /// The client's key behind an engine key; `None` if it is not one of this format.
-    pub fn decode_key(self, stored: &Bytes) -> Option<Bytes> {
+    pub fn decode_key(self, stored: Bytes) -> Option<Bytes> {
         match self {
-            RawMode::V1 | RawMode::V1Ttl => Some(stored.clone()),
+            RawMode::V1 | RawMode::V1Ttl => Some(stored),
             RawMode::V2 => {
-                let (key, used) = decode_memcomparable(stored).ok()?;
+                let (key, used) = decode_memcomparable(&stored).ok()?;
                 (stored.len() == used + TIMESTAMP_BYTES).then(|| key.into())
             }
         }
@@ -132,7 +130,7 @@ impl RawMode {
     ///
     /// # Errors
     /// [`ValueError`] if it is too short for this format or has flags that we do not know.
-    pub fn decode_value(self, stored: &Bytes) -> Result<RawValue, ValueError> {
+    pub fn decode_value(self, mut stored: Bytes) -> Result<RawValue, ValueError> {
         let error = ValueError(stored.len());
         let expiry = |end: usize| -> Result<(usize, u64), ValueError> {
             let at = end.checked_sub(8).ok_or(error)?;
@@ -159,7 +157,8 @@ impl RawMode {
                 }
             }
         };
-        Ok(RawValue { value: stored.slice(..end), expires, deleted })
+        stored.truncate(end);
+        Ok(RawValue { value: stored, expires, deleted })
     }
 }
 
@@ -187,16 +186,16 @@ mod tests {
         let value = Bytes::from_static(b"value");
         for mode in [RawMode::V1, RawMode::V1Ttl, RawMode::V2] {
             for expires in [0, 7] {
-                let decoded = mode.decode_value(&mode.encode_value(&value, expires)).expect("ours");
+                let decoded = mode.decode_value(mode.encode_value(&value, expires)).expect("ours");
                 let expires = if mode.has_ttl() { expires } else { 0 };
                 assert_eq!(decoded, RawValue { value: value.clone(), expires, deleted: false });
             }
         }
-        assert!(RawMode::V2.decode_value(&RawMode::tombstone()).expect("ours").deleted);
-        assert!(RawMode::V1Ttl.decode_value(&Bytes::from_static(b"short")).is_err());
-        assert!(RawMode::V2.decode_value(&Bytes::new()).is_err());
-        assert!(RawMode::V2.decode_value(&Bytes::from_static(&[1])).is_err());
-        assert!(RawMode::V2.decode_value(&Bytes::from_static(&[4])).is_err());
+        assert!(RawMode::V2.decode_value(RawMode::tombstone()).expect("ours").deleted);
+        assert!(RawMode::V1Ttl.decode_value(Bytes::from_static(b"short")).is_err());
+        assert!(RawMode::V2.decode_value(Bytes::new()).is_err());
+        assert!(RawMode::V2.decode_value(Bytes::from_static(&[1])).is_err());
+        assert!(RawMode::V2.decode_value(Bytes::from_static(&[4])).is_err());
     }
 
     #[test]

@@ -28,17 +28,17 @@ pub fn get(view: &impl ReadView, reader: RawReader, key: &[u8]) -> Result<Option
         RawMode::V1 | RawMode::V1Ttl => view.get(cf, key)?,
         RawMode::V2 => {
             let prefix = mode.prefix(key);
-            let mut cursor = view.cursor(cf, &prefix, &mode.after(&prefix))?;
+            let mut cursor = view.cursor(cf, &prefix, &[&prefix, mode.past_versions()].concat())?;
             cursor.seek(&prefix)?;
             cursor.next_entry()?.map(|(_, value)| value)
         }
     };
     let Some(stored) = stored else { return Ok(None) };
-    let value = decode(mode, &stored)?;
+    let value = decode(mode, stored)?;
     Ok(value.is_alive(now).then_some(value))
 }
 
-fn decode(mode: RawMode, stored: &Bytes) -> Result<RawValue, ReadError> {
+fn decode(mode: RawMode, stored: Bytes) -> Result<RawValue, ReadError> {
     mode.decode_value(stored).map_err(|error| ReadError::Failed(error.to_string()))
 }
 
@@ -134,23 +134,22 @@ impl ScanState {
     fn forward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
         let mode = self.reader.mode;
         let enough = self.bytes + STEP_BYTES;
-        let mut last: Option<Vec<u8>> = None;
         cursor.seek(&self.lower)?;
         for _ in 0..entries {
             let Some((key, stored)) = cursor.next_entry()? else { return Ok(true) };
             self.stepped += 1;
-            let prefix = mode.version_prefix(&key);
             // The first version of a key is its newest one; the others do not count.
-            if last.as_deref() == Some(prefix) {
+            if key < self.lower {
                 continue;
             }
-            let Some(name) = mode.decode_key(&key) else {
-                self.lower = [key.as_ref(), &[0]].concat();
+            key[..].clone_into(&mut self.lower);
+            let Some(name) = mode.decode_key(key) else {
+                self.lower.push(0);
                 continue;
             };
-            self.lower = mode.after(prefix);
-            last = Some(prefix.to_vec());
-            self.take(name, &stored)?;
+            self.lower.truncate(mode.version_prefix(&self.lower).len());
+            self.lower.extend(mode.past_versions());
+            self.take(name, stored)?;
             if self.pairs.len() >= self.options.limit {
                 return Ok(true);
             }
@@ -172,9 +171,9 @@ impl ScanState {
             };
             if !same
                 && let Some((key, stored)) = self.held.take()
-                && let Some(name) = mode.decode_key(&key)
+                && let Some(name) = mode.decode_key(key)
             {
-                self.take(name, &stored)?;
+                self.take(name, stored)?;
                 if self.pairs.len() >= self.options.limit {
                     return Ok(true);
                 }
@@ -186,16 +185,16 @@ impl ScanState {
             self.stepped += 1;
             if key.is_empty() {
                 // Nothing is below, and as a bound it would mean infinity.
-                mode.decode_key(&key).map_or(Ok(()), |name| self.take(name, &stored))?;
+                mode.decode_key(key).map_or(Ok(()), |name| self.take(name, stored))?;
                 return Ok(true);
             }
-            self.upper = key.to_vec();
+            key[..].clone_into(&mut self.upper);
             self.held = Some((key, stored));
         }
         Ok(false)
     }
 
-    fn take(&mut self, key: Bytes, stored: &Bytes) -> Result<(), ReadError> {
+    fn take(&mut self, key: Bytes, stored: Bytes) -> Result<(), ReadError> {
         let RawReader { mode, now, .. } = self.reader;
         let mut value = decode(mode, stored)?;
         if value.is_alive(now) {

@@ -242,7 +242,7 @@ impl Scan {
                 kv::KvPair { key: user_key, value, ..Default::default() }
             }
             Err(error @ TxnError::KeyIsLocked(_)) => {
-                kv::KvPair { error: Some(error.key_error()), ..Default::default() }
+                kv::KvPair { error: Some(Box::new(error.key_error())), ..Default::default() }
             }
             Err(error) => return Err(error),
         };

@@ -123,7 +123,7 @@ refuse! {
 }
 
 fn abort(error: String) -> kv::KvPair {
-    kv::KvPair { error: Some(kv::KeyError { abort: error, ..Default::default() }), ..Default::default() }
+    kv::KvPair { error: Some(Box::new(kv::KeyError { abort: error, ..Default::default() })), ..Default::default() }
 }
 
 fn message(text: String) -> proto::errorpb::Error {
@@ -957,7 +957,7 @@ fn get_many<S: crate::engine::EngineSnapshot>(
     for keys in keys.chunks(KEYS_AT_ONCE) {
         for (key, stored) in keys.iter().zip(view.get_many(reader.cf, keys)) {
             let Some(stored) = stored? else { continue };
-            let value = reader.mode.decode_value(&stored).map_err(|error| ReadError::Failed(error.to_string()))?;
+            let value = reader.mode.decode_value(stored).map_err(|error| ReadError::Failed(error.to_string()))?;
             if value.is_alive(reader.now) {
                 bytes += key.len() + value.value.len();
                 out.push((key.clone(), value));

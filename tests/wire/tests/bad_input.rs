@@ -63,7 +63,7 @@ fn row(name: &str, method: &'static str, request: &impl Message, answer: &impl M
 
 fn abort(text: &str) -> Vec<kv::KvPair> {
     let error = kv::KeyError { abort: text.into(), ..Default::default() };
-    vec![kv::KvPair { error: Some(error), ..Default::default() }]
+    vec![kv::KvPair { error: Some(Box::new(error)), ..Default::default() }]
 }
 
 fn pair(key: &Bytes) -> kv::KvPair {

@@ -557,7 +557,7 @@ async fn batch_scans(node: &Node, context: &Context) {
     for (ranges, reverse) in wrong {
         let answer: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &request(ranges, reverse, 9)).await;
         let error = kv::KeyError { abort: "Invalid KeyRanges".into(), ..Default::default() };
-        let expected = vec![kv::KvPair { error: Some(error), ..Default::default() }];
+        let expected = vec![kv::KvPair { error: Some(Box::new(error)), ..Default::default() }];
         assert_eq!(answer, kv::RawBatchScanResponse { kvs: expected, ..Default::default() }, "{ranges:?} {reverse}");
     }
     let keys_only = kv::RawBatchScanRequest { key_only: true, ..request(&[("a", "z")], false, 2) };

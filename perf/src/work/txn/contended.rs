@@ -153,7 +153,8 @@ pub(crate) async fn check_accounts(client: &Rc<Tikv>) -> Result<(), String> {
         let place = memcomparable(&keys[0]);
         let request = BatchGetRequest { keys, version, ..Default::default() };
         let answer = client.ask((0, Carriage::Unary), &place, request).await?;
-        if let Some(error) = answer.error.as_ref().or_else(|| answer.pairs.iter().find_map(|pair| pair.error.as_ref()))
+        if let Some(error) =
+            answer.error.as_ref().or_else(|| answer.pairs.iter().find_map(|pair| pair.error.as_deref()))
         {
             return Err(format!("an account cannot be read: {error:?}"));
         }

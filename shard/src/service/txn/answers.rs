@@ -75,7 +75,7 @@ impl Refuse for kv::BroadcastTxnStatusResponse {
 
 /// A place in a list that holds an error instead of a key.
 pub(super) fn pair(error: kv::KeyError) -> kv::KvPair {
-    kv::KvPair { error: Some(error), ..Default::default() }
+    kv::KvPair { error: Some(Box::new(error)), ..Default::default() }
 }
 
 /// For answers whose error is a text.

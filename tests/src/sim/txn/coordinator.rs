@@ -449,7 +449,7 @@ impl Requests {
         }
         let (mut found, mut locks) = (BTreeMap::new(), Vec::new());
         for pair in answer.pairs {
-            match pair.error {
+            match pair.error.map(|error| *error) {
                 None => drop(found.insert(pair.key, pair.value)),
                 Some(kv::KeyError { locked: Some(lock), .. }) => locks.push(lock),
                 Some(error) => return Err(refused(error)),
@@ -498,7 +498,7 @@ impl Requests {
                 continue;
             };
             let is_full = answer.pairs.len() == SCAN_LIMIT as usize;
-            let errors = answer.error.iter().chain(answer.pairs.iter().filter_map(|pair| pair.error.as_ref()));
+            let errors = answer.error.iter().chain(answer.pairs.iter().filter_map(|pair| pair.error.as_deref()));
             let locks: Option<Vec<kv::LockInfo>> = errors.map(|error| error.locked.clone()).collect();
             let Some(locks) = locks else { return Err(Lost::Refused(format!("{:?}", answer.error))) };
             if !locks.is_empty() {
