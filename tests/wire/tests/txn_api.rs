@@ -37,12 +37,18 @@ fn with_client(cores: usize, config: &str, test: impl AsyncFnOnce(&TransactionCl
     cluster.stop();
 }
 
+/// Leaves no locks. The client commits secondaries behind its caller's back, and who waits for one of those with a pessimistic lock is
+/// told of a conflict, as by TiKV (`compat/6-transactions.md`, scenario 40); a read sees them through.
 async fn put(client: &TransactionClient, pairs: &[(&str, &str)]) -> Result<()> {
     let mut txn = client.begin_with_options(optimistic()).await?;
     for (key, value) in pairs {
         txn.put(name(key), value.as_bytes().to_vec()).await?;
     }
-    txn.commit().await.map(drop)
+    txn.commit().await?;
+    for (key, value) in pairs {
+        assert_eq!(get(client, key).await?.as_deref(), Some(*value));
+    }
+    Ok(())
 }
 
 async fn get(client: &TransactionClient, key: &str) -> Result<Option<String>> {
@@ -627,10 +633,10 @@ fn keys_are_changed_locked_and_looked_for_together() {
 }
 
 async fn many_keys(client: &TransactionClient) -> Result<()> {
-    for options in [optimistic(), pessimistic(), pessimistic().use_async_commit()] {
+    for (options, absent) in [(optimistic(), "x"), (pessimistic(), "y"), (pessimistic().use_async_commit(), "z")] {
         put(client, &[("a", "1"), ("b", "2"), ("c", "3")]).await?;
         let mut txn = client.begin_with_options(options).await?;
-        let found = txn.batch_get_for_update([name("a"), name("b"), name("z")]).await?;
+        let found = txn.batch_get_for_update([name("a"), name("b"), name(absent)]).await?;
         let mut found = pairs(found.into_iter());
         found.sort();
         assert_eq!(found, [(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), b"2".to_vec())]);
