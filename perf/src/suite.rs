@@ -190,6 +190,7 @@ impl Subject {
 
     /// The capacity of each raw path, from an estimate of each; and latencies at shares of it.
     pub(crate) async fn open(&self, estimate: impl Fn(&str) -> f64) -> Result<(Vec<Capacity>, Vec<Cell>), String> {
+        raw::read_all(&self.client, self.settings.keys).await?;
         let (mut capacities, mut cells) = (Vec::new(), Vec::new());
         for way in RAW_PATHS {
             let path = raw_path(way);
@@ -246,9 +247,13 @@ impl Subject {
         Ok(observed.is_ok_and(|cell| cell.latency.p99 <= p99_max && cell.operations_per_second >= rate * 0.99))
     }
 
-    /// Unary gets at twice the capacity `peak`, between two spells at half of it.
-    pub(crate) async fn overload(&self, peak: f64) -> Result<Overload, String> {
+    /// Unary gets at twice what a closed loop has reached just before, between two spells at half of that.
+    pub(crate) async fn overload(&self) -> Result<Overload, String> {
         let way = RAW_PATHS[0];
+        raw::read_all(&self.client, self.settings.keys).await?;
+        let name = self.name(Section::Open, "raw get at full load", OPEN_IN_FLIGHT);
+        let full = cell::measure(name, &self.watched, self.singles(way), Pace::Closed, &self.settings).await?;
+        let peak = full.operations_per_second;
         let load = Load::start(self.singles(way), Pace::open(peak / 2.0, Some(PATIENCE)));
         let (pace, window) = (Rc::clone(&load.pace), self.settings.window);
         let observed = pace.keep(async {

@@ -198,7 +198,7 @@ async fn against(run: &Run, subject: &Subject, is_first: bool, found: &mut Found
             cell.map_or(GUESS, |cell| cell.operations_per_second)
         };
         let (capacities, cells) = subject.open(&peak).await?;
-        found.overloads.push(subject.overload(peak("raw get, unary")).await?);
+        found.overloads.push(subject.overload().await?);
         found.capacities = capacities;
         found.cells.extend(cells);
     }
