@@ -127,7 +127,7 @@ impl<E: Engine> CoreHost<E> {
     }
 
     /// Takes a raft message to its peer, or to core 0 if no peer of its region is known. Messages may be lost: those
-    /// for a core that has no room for them are.
+    /// for a core that is far behind are.
     pub fn deliver(&self, letter: Box<raft_serverpb::RaftMessage>) {
         let region = RegionId(letter.region_id);
         match self.local(region) {
@@ -243,9 +243,9 @@ impl<E: Engine> CoreHost<E> {
         Some(answers)
     }
 
-    /// As [`control`](Self::control), for what may be lost, and whose number others decide on: it is lost if there is no room.
+    /// As [`control`](Self::control), for what may be lost, and whose number others decide on: it is lost if very many wait.
     pub(crate) fn hint(&self, core: CoreId, control: Control) {
-        drop(self.outbox(core).try_send(CoreMail::Control(Box::new(control))));
+        self.outbox(core).offer(CoreMail::Control(Box::new(control)));
     }
 
     fn outbox(&self, core: CoreId) -> &Rc<Outbox> {

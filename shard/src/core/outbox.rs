@@ -1,7 +1,8 @@
 //! The way from a core to the mailbox of another one, or to its own: letters arrive in the order in which they were sent.
 //!
-//! Mailboxes fill, since raft messages between cores are letters, too. What has to arrive waits here for room then, and all
-//! that is sent later goes behind it, or is refused.
+//! Mailboxes fill, since raft messages between cores are letters, too. What is sent waits here for room then, and all that is sent
+//! later goes behind it, or is refused. What may be lost waits as well, up to a bound: the heartbeats of a tick come at once and always
+//! in the same order, so that a mailbox that is full for a moment would cost the same regions theirs each time.
 //!
 //! Clients' requests and their answers gather until the tasks that are runnable have had their turn, and then share a letter: to wake
 //! another core costs more than to serve a get.
@@ -17,6 +18,8 @@ use super::mail::{Answered, CoreMail, RemoteRequest};
 
 /// Requests or answers in one letter at most: the other core serves them without a break.
 const GATHERED_MAX: usize = 128;
+/// Letters behind which none waits that may be lost: some megabytes of heartbeats, more than a core can serve in a tick.
+const WAITING_MAX: usize = 16_384;
 
 /// One core's way to one mailbox.
 pub(crate) struct Outbox {
@@ -26,7 +29,7 @@ pub(crate) struct Outbox {
     replies: RefCell<Vec<(u64, Answered)>>,
     /// A task is about to send those.
     is_gathering: Cell<bool>,
-    /// What waits for room. It has to arrive, so there is no bound but that of what there is to say: one letter of requests, answers
+    /// What waits for room. What has to arrive has no bound but that of what there is to say: one letter of requests, answers
     /// to those that were taken in, and news and orders of the node's regions.
     waiting: RefCell<VecDeque<CoreMail>>,
     /// A task sends what waits, and may hold the first of it.
@@ -78,13 +81,11 @@ impl Outbox {
         }
     }
 
-    /// Sends `letter` now.
-    ///
-    /// # Errors
-    /// Gives it back if there is no room, or if others wait for some.
-    pub(crate) fn try_send(self: &Rc<Self>, letter: CoreMail) -> Result<(), CoreMail> {
-        self.send_gathered();
-        self.try_post(letter)
+    /// As [`send`](Self::send), unless very many wait already: then `letter` is lost.
+    pub(crate) fn offer(self: &Rc<Self>, letter: CoreMail) {
+        if self.waiting.borrow().len() < WAITING_MAX {
+            self.send(letter);
+        }
     }
 
     /// Sends `letter` as soon as there is room.

@@ -28,8 +28,8 @@ fn numbers(letter: CoreMail) -> Vec<u64> {
     }
 }
 
-/// Sends letters of all kinds from one core to another; returns those that must arrive, and those that have arrived.
-async fn exchange(mut prng: Prng) -> (Vec<u64>, Vec<u64>) {
+/// Sends letters of all kinds from one core to another; returns those that have arrived.
+async fn exchange(mut prng: Prng) -> Vec<u64> {
     let (own, _own_mail) = mailbox(1);
     let (sender, mut mail) = mailbox(prng.range(1, 5) as usize);
     let host: Rc<CoreHost<TwinEngine>> = CoreHost::new(CoreId(0), crate::node(StoreId(1), vec![own, sender]));
@@ -44,24 +44,21 @@ async fn exchange(mut prng: Prng) -> (Vec<u64>, Vec<u64>) {
             }
         }
     });
-    let mut due = Vec::new();
     for number in 1..=LETTERS {
         match prng.below(3) {
-            0 if number < LETTERS => {
+            0 => {
                 host.update_routes(&[(RegionId(number), Some(ShardId(1)))]);
                 host.deliver(Box::new(RaftMessage { region_id: number, ..Default::default() }));
-                continue;
             }
             1 => host.reply(OTHER, number, Answered::Moving(RegionId(1))),
             _ => host.control(OTHER, Control::SafePoint(number)),
         }
-        due.push(number);
         if prng.one_in(2) {
             executor::sleep(Duration::from_micros(prng.below(50))).await;
         }
     }
     reader.await;
-    (due, arrived.take())
+    arrived.take()
 }
 
 #[test]
@@ -84,19 +81,34 @@ fn requests_of_one_moment_share_a_letter_and_none_waits_behind_a_full_mailbox() 
     sim.block_on(node, story, Duration::from_secs(10)).expect("all letters arrive");
 }
 
-/// Only raft messages may be lost.
 #[test]
 fn letters_of_a_core_arrive_in_the_order_in_which_they_were_sent() {
-    let mut lost = 0;
     for seed in 0..50 {
         let mut prng = Prng::new(seed);
         let sim = Sim::new(seed, SimConfig::arbitrary(&mut prng));
         let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
         let exchanged = sim.block_on(node, exchange(prng), Duration::from_secs(10));
-        let (due, arrived) = exchanged.unwrap_or_else(|| panic!("seed {seed}: letters are missing"));
-        assert!(arrived.is_sorted(), "seed {seed}: {arrived:?}");
-        assert!(due.iter().all(|number| arrived.binary_search(number).is_ok()), "seed {seed}: {arrived:?}");
-        lost += LETTERS - arrived.len() as u64;
+        assert_eq!(exchanged, Some((1..=LETTERS).collect()), "seed {seed}");
     }
-    assert!(lost > 0, "there was always room");
+}
+
+#[test]
+fn a_burst_of_raft_messages_waits_for_room_and_a_flood_is_cut_off() {
+    const BURST: u64 = 10_000;
+    let sim = Sim::new(1, SimConfig::default());
+    let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
+    let story = async {
+        let ((own, _own_mail), (sender, mut mail)) = (mailbox(1), mailbox(2));
+        let host: Rc<CoreHost<TwinEngine>> = CoreHost::new(CoreId(0), crate::node(StoreId(1), vec![own, sender]));
+        host.update_routes(&[(RegionId(1), Some(ShardId(1)))]);
+        (0..5 * BURST).for_each(|_| host.deliver(Box::new(RaftMessage { region_id: 1, ..Default::default() })));
+        host.control(OTHER, Control::SafePoint(2));
+        let mut arrived = 0;
+        while numbers(mail.recv().await.expect("the host has a sender")) == [1] {
+            arrived += 1;
+        }
+        arrived
+    };
+    let arrived = sim.block_on(node, story, Duration::from_secs(60)).expect("what has to arrive does");
+    assert!((BURST..2 * BURST).contains(&arrived), "{arrived}");
 }
