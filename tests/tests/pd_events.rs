@@ -28,6 +28,7 @@ const SOON: Duration = Duration::from_secs(30);
 struct Scene {
     sim: Sim,
     pd: SimNode,
+    node: SimNode,
     client: SimNode,
 }
 
@@ -38,7 +39,7 @@ impl Scene {
         let node = sim.add_node("node", NODE.ip());
         let client = sim.add_node("client", CLIENT);
         start_calm_node(&sim, node, config(cores));
-        let scene = Scene { sim, pd, client };
+        let scene = Scene { sim, pd, node, client };
         scene.start_pd();
         scene
     }
@@ -263,4 +264,19 @@ fn a_region_that_cannot_be_cut_stays_whole() {
     let order = format!(r#"{{"name":"split-region","region_id":{whole},"policy":"scan"}}"#);
     scene.run("the order", http(PD, "POST", "/pd/api/v1/operators", order));
     assert_eq!(scene.until_led(2)[1].start, key(4));
+}
+
+/// Lookups wait a second and a half for the first reports; those of this node come only after it has asked.
+#[test]
+fn a_node_that_starts_with_its_placement_driver_does_not_wait_for_its_own_report() {
+    let scene = Scene::new(1, 1);
+    scene.until_led(1);
+    scene.sim.kill(scene.pd);
+    scene.sim.kill(scene.node);
+    let begun = scene.sim.now();
+    scene.start_pd();
+    start_calm_node(&scene.sim, scene.node, config(1));
+    scene.until_led(1);
+    let took = scene.sim.now().since(begun);
+    assert!(took < Duration::from_secs(1), "{took:?}");
 }

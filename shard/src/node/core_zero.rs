@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{CoreId, PeerId, RegionId, ShardId, StoreId};
-use bytes::Bytes;
 use executor::{Class, MailReceiver};
 use futures_util::FutureExt as _;
 use proto::{metapb, pdpb, raft_serverpb};
@@ -398,8 +397,8 @@ impl<E: Engine> CoreZero<E> {
         if !is_first {
             return Ok(());
         }
-        let known = self.pd()?.region(Bytes::new()).await.map_err(pd_error)?;
-        if known.is_some_and(|(known, _)| known.id != region.0) {
+        let known = self.pd()?.first_region().await.map_err(pd_error)?;
+        if known.is_some_and(|known| known.id != region.0) {
             tracing::info!(%region, "another node has made the cluster's first region");
             shard.destroy(region, PeerId(peer.id)).await.map_err(|error| NodeError::Pd(error.to_string()))?;
         }

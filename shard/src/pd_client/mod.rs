@@ -161,6 +161,7 @@ headed!(
     GetGcSafePointResponse,
     GetMembersResponse,
     GetRegionResponse,
+    ScanRegionsResponse,
     GetStoreResponse,
     IsBootstrappedResponse,
     PutStoreResponse,
@@ -328,6 +329,16 @@ impl PdClient {
         let request = pdpb::GetRegionRequest { header: self.0.header(), region_key: key, need_buckets: false };
         let answer = call!(self, get_region, request).await?;
         Ok(answer.region.map(|region| (region, answer.leader)))
+    }
+
+    /// The region with the lowest keys, if the placement driver knows it. Unlike a lookup this waits for no leader's report.
+    ///
+    /// # Errors
+    /// [`PdClientError`], as all calls.
+    pub async fn first_region(&self) -> Result<Option<metapb::Region>, PdClientError> {
+        let request = pdpb::ScanRegionsRequest { header: self.0.header(), limit: 1, ..Default::default() };
+        let answer = call!(self, scan_regions, request).await?;
+        Ok(answer.region_metas.into_iter().find(|region| region.start_key.is_empty()))
     }
 
     /// The region of this id, if the placement driver knows one.
