@@ -91,6 +91,25 @@ fn a_cold_cache_says_so_and_never_that_there_is_nothing() {
 }
 
 #[test]
+fn blocks_of_replaced_files_leave_the_cache() {
+    const KEYS: u32 = 2000;
+    let (folder, cache) = (tempfile::tempdir().expect("a folder"), BlockCache::new(64 << 20));
+    let engine = RocksEngine::open(&folder.path().join("db"), &cache, &RocksOptions::default()).expect("it opens");
+    (0..KEYS).for_each(|number| put(&engine, Cf::Default, &numbered(number), &[9; 1000]));
+    engine.flush().expect("flushed");
+    assert!((0..KEYS).all(|number| get(&engine, Cf::Default, &numbered(number)).is_some()));
+    let full = cache.used_bytes();
+    assert!(full > KEYS as usize * 1000, "{full}");
+    engine.compact(Cf::Default, b"", b"").expect("compacted");
+    // A thread of RocksDB's lets go of the old file.
+    let is_empty = |_| {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        cache.used_bytes() < full / 4
+    };
+    assert!((0..3000).any(is_empty), "{} of {full} bytes stay", cache.used_bytes());
+}
+
+#[test]
 fn a_file_that_ends_in_the_next_regions_first_key_stays() {
     let folder = tempfile::tempdir().expect("a folder");
     let engine = open(folder.path());

@@ -95,7 +95,7 @@ impl RocksEngine {
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
         let garbage = Arc::new(Garbage::default());
         let database = options::database(options).map_err(engine_error)?;
-        let families = options::families(options, cache, &garbage);
+        let families = options::families(options, cache, &garbage).map_err(engine_error)?;
         let db = executor::behind_cores(|| DB::open_cf_descriptors(&database, path, families)).map_err(engine_error)?;
         let handle = Handle::new(db).ok_or_else(|| EngineError::Corruption("a column family is missing".into()))?;
         check_encoding(&handle)?;

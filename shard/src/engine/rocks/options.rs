@@ -63,7 +63,7 @@ impl Default for RocksOptions {
 
 /// Settings of the database.
 pub(super) fn database(options: &RocksOptions) -> Result<Options, Error> {
-    // The one setting that the binding has no function for. Without it the drop of the last handle would flush, on
+    // A setting that the binding has no function for. Without it the drop of the last handle would flush, on
     // whatever thread that is; `Engine::close` flushes where it is wanted.
     let mut db = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
     db.create_if_missing(true);
@@ -113,13 +113,15 @@ pub(super) fn families(
     options: &RocksOptions,
     cache: &BlockCache,
     garbage: &Arc<Garbage>,
-) -> Vec<ColumnFamilyDescriptor> {
-    let family = |cf: Cf| ColumnFamilyDescriptor::new(cf.name(), family(cf, options, cache, garbage));
+) -> Result<Vec<ColumnFamilyDescriptor>, Error> {
+    let family = |cf: Cf| Ok(ColumnFamilyDescriptor::new(cf.name(), family(cf, options, cache, garbage)?));
     Cf::ALL.into_iter().map(family).collect()
 }
 
-fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garbage>) -> Options {
-    let mut family = Options::default();
+fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garbage>) -> Result<Options, Error> {
+    // Blocks of files that a compaction has replaced leave the cache with them, for as long as one in twenty is found there. Else
+    // a node with little data that is often overwritten fills the whole cache with what nobody can read.
+    let mut family = Options::default().get_options_from_string("uncache_aggressiveness=300")?;
     family.set_block_based_table_factory(&table(cf, &cache.cache));
     family.set_write_buffer_size(options.memtable_bytes_max);
     // A stall begins when all but one wait for a flush. Ours come one at a time, so this is slack for slow disks.
@@ -166,7 +168,7 @@ fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garb
     if cf == Cf::Write && options.drops_garbage {
         family.set_compaction_filter_factory(Filters(garbage.clone()));
     }
-    family
+    Ok(family)
 }
 
 /// Makes a filter for each compaction of family `write`. RocksDB asks it on several threads at once, so it has no state of
