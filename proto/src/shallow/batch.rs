@@ -3,10 +3,10 @@
 //! A batch is `repeated Request requests = 1; repeated uint64 request_ids = 2`, a `Request` is one `oneof` of
 //! messages, and answers look the same and use the same numbers.
 
-use super::wire::{Fields, Value, varint};
+use super::wire::{Fields, Value, delimited_len, put_prefix, varint};
 use super::{ShallowError, tag};
 use crate::kvrpcpb::HealthFeedback;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use std::borrow::Cow;
@@ -20,7 +20,6 @@ pub const BATCH_COMMANDS_MAX: usize = 1 << 16;
 const PARTS: u32 = 1;
 const IDS: u32 = 2;
 const HEALTH_FEEDBACK: u32 = 4;
-const LEN: u32 = 2;
 
 /// One command of a batch, or the answer to one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +52,7 @@ pub fn batch_answers(response: &Bytes) -> Result<Vec<Command>, ShallowError> {
 
 /// Puts a `BatchCommandsRequest` together, for clients. `tag` 0 becomes a request without a command.
 pub fn encode_batch_request(commands: &[Command]) -> Bytes {
-    join(commands, 0).freeze()
+    join(commands, 0).into()
 }
 
 /// Puts a `BatchCommandsResponse` together. `tag` 0 becomes an answer without a command.
@@ -63,10 +62,9 @@ pub fn encode_batch_response(answers: &[Command], health: Option<&HealthFeedback
     let feedback_len = health.map_or(0, |health| delimited_len(HEALTH_FEEDBACK, health.encoded_len()));
     let mut out = join(answers, feedback_len);
     if let Some(health) = health {
-        encode_varint(key(HEALTH_FEEDBACK), &mut out);
-        health.encode_length_delimited(&mut out).expect("a BytesMut grows as needed");
+        prost::encoding::message::encode(HEALTH_FEEDBACK, health, &mut out);
     }
-    out.freeze()
+    out.into()
 }
 
 fn split(batch: &Bytes) -> Result<Vec<Command>, ShallowError> {
@@ -141,16 +139,16 @@ fn command(batch: &Bytes, part: &[u8]) -> Result<Command, ShallowError> {
 }
 
 /// Both kinds of batch up to their ids, with room for `extra` bytes.
-fn join(parts: &[Command], extra: usize) -> BytesMut {
+fn join(parts: &[Command], extra: usize) -> Vec<u8> {
     let ids_len: usize = parts.iter().map(|part| encoded_len_varint(part.id)).sum();
     let ids_field = if parts.is_empty() { 0 } else { delimited_len(IDS, ids_len) };
     let parts_len: usize = parts.iter().map(|part| delimited_len(PARTS, part_len(part))).sum();
-    let mut out = BytesMut::with_capacity(parts_len + ids_field + extra);
+    let mut out = Vec::with_capacity(parts_len + ids_field + extra);
     for part in parts {
         put_prefix(PARTS, part_len(part), &mut out);
         if part.tag != 0 {
             put_prefix(part.tag, part.body.len(), &mut out);
-            out.put_slice(&part.body);
+            out.extend_from_slice(&part.body);
         }
     }
     if !parts.is_empty() {
@@ -164,17 +162,4 @@ fn join(parts: &[Command], extra: usize) -> BytesMut {
 
 fn part_len(part: &Command) -> usize {
     if part.tag == 0 { 0 } else { delimited_len(part.tag, part.body.len()) }
-}
-
-fn delimited_len(field: u32, len: usize) -> usize {
-    encoded_len_varint(key(field)) + encoded_len_varint(len as u64) + len
-}
-
-fn put_prefix(field: u32, len: usize, out: &mut BytesMut) {
-    encode_varint(key(field), out);
-    encode_varint(len as u64, out);
-}
-
-fn key(field: u32) -> u64 {
-    u64::from(field << 3 | LEN)
 }

@@ -8,7 +8,7 @@
 //! malformed, so success here promises nothing about a later decode. No input makes them panic.
 
 mod batch;
-mod wire;
+pub mod wire;
 
 /// The commands of a batch: their numbers in `BatchCommandsRequest.Request.cmd`, which their answers share.
 pub mod tag {

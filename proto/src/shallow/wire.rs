@@ -1,13 +1,17 @@
 //! Protobuf's wire format, one field at a time, borrowed from the message.
+//!
+//! For the few messages of which a core reads or writes a million a second: the generated ones are hundreds of bytes long, and
+//! count a reference for each of their fields.
 
 use super::ShallowError;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 
 const GROUP_DEPTH_MAX: u32 = 100;
 const FIELD_MAX: u64 = (1 << 29) - 1;
 
 /// The value of a field, as far as its wire type tells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Value<'a> {
+pub enum Value<'a> {
     /// Wire type 0.
     Varint(u64),
     /// Wire type 2: bytes, text, a message, or packed numbers.
@@ -18,15 +22,23 @@ pub(super) enum Value<'a> {
 
 impl<'a> Value<'a> {
     /// The value of the integer `field`.
-    pub(super) fn varint(self, field: u32) -> Result<u64, ShallowError> {
+    ///
+    /// # Errors
+    /// [`ShallowError::WrongType`] if it is none.
+    #[inline]
+    pub fn varint(self, field: u32) -> Result<u64, ShallowError> {
         match self {
             Value::Varint(number) => Ok(number),
             _ => Err(ShallowError::WrongType { field }),
         }
     }
 
-    /// The bytes of the message `field`.
-    pub(super) fn message(self, field: u32) -> Result<&'a [u8], ShallowError> {
+    /// The bytes of the message, string or byte string `field`.
+    ///
+    /// # Errors
+    /// [`ShallowError::WrongType`] if it is none of these.
+    #[inline]
+    pub fn message(self, field: u32) -> Result<&'a [u8], ShallowError> {
         match self {
             Value::Bytes(bytes) => Ok(bytes),
             _ => Err(ShallowError::WrongType { field }),
@@ -35,20 +47,24 @@ impl<'a> Value<'a> {
 }
 
 /// Iterates over the fields of a message: number and value, in order. After an error it ends.
-pub(super) struct Fields<'a> {
+pub struct Fields<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Fields<'a> {
-    pub(super) fn of(message: &'a [u8]) -> Fields<'a> {
+    /// Those of an encoded message.
+    #[inline]
+    pub fn of(message: &'a [u8]) -> Fields<'a> {
         Fields { rest: message }
     }
 
+    #[inline(always)]
     fn read(&mut self) -> Result<(u32, Value<'a>), ShallowError> {
         let (field, wire_type) = self.key()?;
         Ok((field, self.value(field, wire_type, 0)?))
     }
 
+    #[inline(always)]
     fn key(&mut self) -> Result<(u32, u8), ShallowError> {
         let key = varint(&mut self.rest)?;
         match key >> 3 {
@@ -57,6 +73,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    #[inline(always)]
     fn value(&mut self, field: u32, wire_type: u8, depth: u32) -> Result<Value<'a>, ShallowError> {
         match wire_type {
             0 => Ok(Value::Varint(varint(&mut self.rest)?)),
@@ -72,6 +89,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    #[inline]
     fn take(&mut self, len: u64) -> Result<&'a [u8], ShallowError> {
         let len = usize::try_from(len).map_err(|_| ShallowError::Truncated)?;
         let (taken, rest) = self.rest.split_at_checked(len).ok_or(ShallowError::Truncated)?;
@@ -79,6 +97,7 @@ impl<'a> Fields<'a> {
         Ok(taken)
     }
 
+    #[cold]
     fn skip_group(&mut self, group: u32, depth: u32) -> Result<(), ShallowError> {
         if depth == GROUP_DEPTH_MAX {
             return Err(ShallowError::BadGroup);
@@ -95,6 +114,8 @@ impl<'a> Fields<'a> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Result<(u32, Value<'a>), ShallowError>;
 
+    // PERF: inlined with all that it calls, so that fields and errors stay in registers.
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
             return None;
@@ -108,7 +129,18 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 /// Takes a variable-length integer off the front of `bytes`.
+#[inline(always)]
 pub(super) fn varint(bytes: &mut &[u8]) -> Result<u64, ShallowError> {
+    let (number, rest) = match **bytes {
+        [low @ ..0x80, ref rest @ ..] => (u64::from(low), rest),
+        [low, high @ ..0x80, ref rest @ ..] => (u64::from(low & 0x7f) | u64::from(high) << 7, rest),
+        _ => long_varint(bytes)?,
+    };
+    *bytes = rest;
+    Ok(number)
+}
+
+fn long_varint(bytes: &[u8]) -> Result<(u64, &[u8]), ShallowError> {
     let mut number = 0;
     for (at, &byte) in bytes.iter().enumerate().take(10) {
         if at == 9 && byte > 1 {
@@ -116,11 +148,38 @@ pub(super) fn varint(bytes: &mut &[u8]) -> Result<u64, ShallowError> {
         }
         number |= u64::from(byte & 0x7f) << (7 * at);
         if byte < 0x80 {
-            *bytes = &bytes[at + 1..];
-            return Ok(number);
+            return Ok((number, &bytes[at + 1..]));
         }
     }
     Err(ShallowError::Truncated)
+}
+
+/// Bytes that `field` takes with `len` bytes in it.
+#[inline]
+pub fn delimited_len(field: u32, len: usize) -> usize {
+    key_len(field) + encoded_len_varint(len as u64) + len
+}
+
+/// Writes what stands before the `len` bytes of `field`.
+#[inline]
+pub fn put_prefix(field: u32, len: usize, out: &mut Vec<u8>) {
+    encode_key(field, WireType::LengthDelimited, out);
+    encode_varint(len as u64, out);
+}
+
+/// Bytes that [`put_bytes`] writes.
+#[inline]
+pub fn bytes_len(field: u32, bytes: &[u8]) -> usize {
+    if bytes.is_empty() { 0 } else { delimited_len(field, bytes.len()) }
+}
+
+/// Writes a string or byte string; nothing if it is empty, as proto3 wants.
+#[inline]
+pub fn put_bytes(field: u32, bytes: &[u8], out: &mut Vec<u8>) {
+    if !bytes.is_empty() {
+        put_prefix(field, bytes.len(), out);
+        out.extend_from_slice(bytes);
+    }
 }
 
 #[cfg(test)]
