@@ -1,8 +1,7 @@
 //! What stands in a raft entry: `raft_cmdpb.RaftCmdRequest`, byte for byte as TiKV writes it.
 //!
-//! Both ways go through the message tree. Writing and reading the bytes by hand, without the tree, was tried and is not
-//! faster: per write of one put of 16 + 256 bytes, 380 ns against 290 ns to encode and 340 ns against 290 ns to decode; of
-//! 32 puts, 4.6 µs against 4.1 µs and 5.3 µs against 4.5 µs (2026-07, best of 2000 rounds on a shared virtual machine).
+//! Headers and admin commands go through the generated messages. Changes of data do not: they are written from the keys and values
+//! that there are, and read as borrowed slices of the entry. The tests hold both ways against the generated messages.
 
 mod decode;
 mod encode;
@@ -13,6 +12,33 @@ use crate::eraftpb::{ConfChangeV2, Entry};
 use bytes::Bytes;
 use proto::metapb::RegionEpoch;
 use proto::raft_cmdpb::{AdminCmdType, AdminRequest, RaftRequestHeader};
+
+/// Field numbers of `raft_cmdpb`.
+mod field {
+    // RaftCmdRequest
+    pub(super) const HEADER: u32 = 1;
+    pub(super) const REQUESTS: u32 = 2;
+    pub(super) const ADMIN_REQUEST: u32 = 3;
+    // Request
+    pub(super) const CMD_TYPE: u32 = 1;
+    pub(super) const PUT: u32 = 4;
+    pub(super) const DELETE: u32 = 5;
+    pub(super) const DELETE_RANGE: u32 = 8;
+    // PutRequest, DeleteRequest and DeleteRangeRequest, as far as each goes
+    pub(super) const CF: u32 = 1;
+    pub(super) const KEY: u32 = 2;
+    pub(super) const VALUE_OR_END: u32 = 3;
+    pub(super) const NOTIFY_ONLY: u32 = 4;
+}
+
+/// The fields of a `PutRequest`, `DeleteRequest` or `DeleteRangeRequest`.
+#[derive(Default)]
+struct Body<'a> {
+    cf: &'a [u8],
+    key: &'a [u8],
+    value_or_end: &'a [u8],
+    notify_only: bool,
+}
 
 /// A column family that data commands may name. On the wire, `default` is the empty name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -34,46 +60,59 @@ impl CfName {
         }
     }
 
-    fn from_wire(name: &str) -> Option<CfName> {
+    fn from_wire(name: &[u8]) -> Option<CfName> {
         match name {
-            "" | "default" => Some(CfName::Default),
-            "lock" => Some(CfName::Lock),
-            "write" => Some(CfName::Write),
+            b"" | b"default" => Some(CfName::Default),
+            b"lock" => Some(CfName::Lock),
+            b"write" => Some(CfName::Write),
             _ => None,
         }
     }
 }
 
-/// One change of data. Keys are engine keys without their `z`.
+/// One change of data. Keys are engine keys without their `z`. `B`: bytes, owned or borrowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WriteOp {
+pub enum WriteOp<B = Bytes> {
     /// Set a key.
     Put {
         /// Family.
         cf: CfName,
         /// Key.
-        key: Bytes,
+        key: B,
         /// Value.
-        value: Bytes,
+        value: B,
     },
     /// Remove a key.
     Delete {
         /// Family.
         cf: CfName,
         /// Key.
-        key: Bytes,
+        key: B,
     },
     /// Remove all keys in `[start, end)`.
     DeleteRange {
         /// Family.
         cf: CfName,
         /// First key, inclusive.
-        start: Bytes,
+        start: B,
         /// Last key, exclusive.
-        end: Bytes,
+        end: B,
         /// Only tell observers; touch no data.
         notify_only: bool,
     },
+}
+
+impl<B: AsRef<[u8]>> WriteOp<B> {
+    /// The same change with borrowed bytes.
+    pub fn borrowed(&self) -> WriteOp<&[u8]> {
+        match self {
+            WriteOp::Put { cf, key, value } => WriteOp::Put { cf: *cf, key: key.as_ref(), value: value.as_ref() },
+            WriteOp::Delete { cf, key } => WriteOp::Delete { cf: *cf, key: key.as_ref() },
+            WriteOp::DeleteRange { cf, start, end, notify_only } => {
+                WriteOp::DeleteRange { cf: *cf, start: start.as_ref(), end: end.as_ref(), notify_only: *notify_only }
+            }
+        }
+    }
 }
 
 /// Of [`Header::flags`]: the command belongs to a flashback.
@@ -98,22 +137,22 @@ pub struct Header {
 
 /// A decoded entry.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Command {
+pub enum Command<'a> {
     /// The entry by which a leader begins its term.
     Empty,
     /// Changes of data, to be applied together.
-    Write(Write),
+    Write(Write<'a>),
     /// A change of the region itself.
     Admin(Box<Admin>),
 }
 
 /// Changes of data, to be applied together.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Write {
+pub struct Write<'a> {
     /// Who made it and for which epoch.
     pub header: Header,
     /// The changes, in order.
-    pub ops: Vec<WriteOp>,
+    pub ops: Vec<WriteOp<&'a [u8]>>,
 }
 
 /// A change of the region itself.
@@ -141,12 +180,12 @@ pub enum DecodeError {
     Unsupported(i32),
 }
 
-impl Command {
-    /// Decodes an entry. Keys and values are slices of the entry's buffer and keep it alive.
+impl Command<'_> {
+    /// Decodes an entry. Keys and values are slices of the entry's buffer.
     ///
     /// # Errors
     /// [`DecodeError`] if the entry is not a command that this release can apply.
-    pub fn decode(entry: &Entry) -> Result<Command, DecodeError> {
+    pub fn decode(entry: &Entry) -> Result<Command<'_>, DecodeError> {
         decode::entry(entry)
     }
 

@@ -84,6 +84,10 @@ fn any_op(prng: &mut Prng) -> WriteOp {
     }
 }
 
+fn write(ops: &[WriteOp]) -> Command<'_> {
+    Command::Write(Write { header: header(), ops: ops.iter().map(WriteOp::borrowed).collect() })
+}
+
 fn entry(data: impl Into<Bytes>) -> Entry {
     Entry { data: data.into(), ..Default::default() }
 }
@@ -100,8 +104,7 @@ fn writes_have_the_bytes_of_the_message_tree_and_read_back() {
             ..Default::default()
         };
         assert_eq!(bytes, tree.encode_to_vec());
-        let read = Command::decode(&entry(bytes)).expect("its own bytes");
-        assert_eq!(read, Command::Write(Write { header: header(), ops }));
+        assert_eq!(Command::decode(&entry(bytes)), Ok(write(&ops)));
     }
 }
 
@@ -117,21 +120,23 @@ fn joined_writes_are_one_with_the_changes_of_both() {
         assert_eq!(joined, EncodedWrite::new(&header(), &all));
         let other = Header { term: header().term + 1, ..header() };
         assert!(!joined.join(&EncodedWrite::new(&other, &all)));
-        let read = Command::decode(&entry(joined)).expect("its own bytes");
-        assert_eq!(read, Command::Write(Write { header: header(), ops: all }));
+        assert_eq!(Command::decode(&entry(joined)), Ok(write(&all)));
     }
 }
 
+/// Other encoders may write fields in any order, twice, or in pieces, and may know more of them.
 #[test]
-fn keys_and_values_are_slices_of_the_entry() {
-    let op = WriteOp::Put { cf: CfName::Default, key: Bytes::from_static(b"key"), value: vec![1; 5000].into() };
-    let bytes = encode_write(&header(), &[op]);
-    let Ok(Command::Write(write)) = Command::decode(&entry(bytes.clone())) else {
-        panic!("a write");
-    };
-    let WriteOp::Put { value, .. } = &write.ops[0] else { panic!("a put") };
-    let (outer, inner) = (bytes.as_ptr_range(), value.as_ptr_range());
-    assert!(outer.start <= inner.start && inner.end <= outer.end, "the value was copied");
+fn a_request_in_pieces_is_what_the_message_tree_makes_of_it() {
+    let mut prng = Prng::new(13);
+    for _ in 0..500 {
+        let unknown = [0x78, 1];
+        let pieces = [(); 3].map(|()| tree(&any_op(&mut prng)).encode_to_vec()).join(&unknown[..]);
+        let mut bytes = Vec::new();
+        prost::encoding::bytes::encode(2, &pieces, &mut bytes);
+        prost::encoding::message::encode(1, &wire_header(), &mut bytes);
+        let plain = entry(RaftCmdRequest::decode(&bytes[..]).expect("a command").encode_to_vec());
+        assert_eq!(Command::decode(&entry(bytes)), Ok(Command::decode(&plain).expect("a write")));
+    }
 }
 
 #[test]
@@ -158,7 +163,8 @@ fn admin_commands_read_back() {
         },
     ];
     for request in requests {
-        let read = Command::decode(&entry(encode_admin(&header(), request.clone())));
+        let entry = entry(encode_admin(&header(), request.clone()));
+        let read = Command::decode(&entry);
         let admin = Admin { header: header(), request, conf_change: None };
         assert_eq!(read, Ok(Command::Admin(Box::new(admin))));
     }
@@ -199,7 +205,7 @@ fn a_membership_entry_holds_its_command() {
 fn what_cannot_be_applied_is_refused_by_name() {
     let with = |requests: Vec<Request>| {
         let command = RaftCmdRequest { header: Some(wire_header()), requests, ..Default::default() };
-        Command::decode(&entry(command.encode_to_vec()))
+        Command::decode(&entry(command.encode_to_vec())).map(|command| command == write(&[]))
     };
     let kind = |kind: CmdType| Request { cmd_type: kind as i32, ..Default::default() };
     assert_eq!(Command::decode(&entry("")), Ok(Command::Empty));
@@ -207,8 +213,7 @@ fn what_cannot_be_applied_is_refused_by_name() {
     assert_eq!(with(vec![kind(CmdType::Prewrite)]), Err(DecodeError::Unsupported(6)));
     assert_eq!(with(vec![kind(CmdType::Invalid)]), Err(DecodeError::Unsupported(0)));
     let reads = with(vec![kind(CmdType::Get), kind(CmdType::Snap)]);
-    let nothing = Write { header: header(), ops: vec![] };
-    assert_eq!(reads, Ok(Command::Write(nothing)), "reads through the log change nothing");
+    assert_eq!(reads, Ok(true), "reads through the log change nothing");
     let mut put = tree(&WriteOp::Put { cf: CfName::Default, key: "k".into(), value: "v".into() });
     put.put.as_mut().expect("a put").cf = "raft".into();
     assert_eq!(with(vec![put.clone()]), Err(DecodeError::UnknownCf("raft".into())));

@@ -1,44 +1,57 @@
 //! Bytes to commands.
 
-use super::{Admin, CfName, Command, DecodeError, Header, Write, WriteOp};
+use super::{Admin, Body, CfName, Command, DecodeError, Header, Write, WriteOp, field};
 use crate::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType};
 use bytes::Bytes;
 use prost::Message;
-use proto::raft_cmdpb::{AdminCmdType, AdminRequest, CmdType, RaftCmdRequest, Request};
+use proto::raft_cmdpb::{AdminCmdType, AdminRequest, CmdType};
+use proto::shallow::ShallowError;
+use proto::shallow::wire::Fields;
 use raft_proto::ConfChangeI;
 
-pub(super) fn entry(entry: &Entry) -> Result<Command, DecodeError> {
+pub(super) fn entry(entry: &Entry) -> Result<Command<'_>, DecodeError> {
     match EntryType::try_from(entry.entry_type) {
         Ok(EntryType::EntryNormal) if entry.data.is_empty() => Ok(Command::Empty),
-        Ok(EntryType::EntryNormal) => command(entry.data.clone()),
+        Ok(EntryType::EntryNormal) => command(&entry.data),
         Ok(EntryType::EntryConfChange) => conf_change(message::<ConfChange>(entry.data.clone())?.into_v2()),
         Ok(EntryType::EntryConfChangeV2) => conf_change(message(entry.data.clone())?),
         Err(_) => Err(DecodeError::Malformed("unknown entry type")),
     }
 }
 
-/// `raft_cmdpb.RaftCmdRequest` as who looks for admin commands sees it: the decoder steps over all else.
-#[derive(Clone, PartialEq, Message)]
-struct AdminPart {
-    #[prost(message, optional, tag = "3")]
-    admin_request: Option<AdminRequest>,
-}
-
 pub(super) fn admin_type(entry: &Entry) -> Result<Option<AdminCmdType>, DecodeError> {
     if entry.entry_type != EntryType::EntryNormal as i32 {
         return Ok(None);
     }
-    let part: AdminPart = message(entry.data.clone())?;
-    Ok(part.admin_request.map(|request| request.cmd_type()))
+    let mut admin: Option<AdminRequest> = None;
+    for next in Fields::of(&entry.data) {
+        if let (field::ADMIN_REQUEST, value) = next? {
+            merge(&mut admin, value.message(field::ADMIN_REQUEST)?)?;
+        }
+    }
+    Ok(admin.map(|request| request.cmd_type()))
+}
+
+const BAD_MESSAGE: DecodeError = DecodeError::Malformed("bad message");
+
+impl From<ShallowError> for DecodeError {
+    fn from(_: ShallowError) -> DecodeError {
+        BAD_MESSAGE
+    }
 }
 
 fn message<M: Message + Default>(bytes: Bytes) -> Result<M, DecodeError> {
-    M::decode(bytes).map_err(|_| DecodeError::Malformed("bad message"))
+    M::decode(bytes).map_err(|_| BAD_MESSAGE)
+}
+
+/// A field's message may come in several pieces.
+fn merge<M: Message + Default>(message: &mut Option<M>, piece: &[u8]) -> Result<(), DecodeError> {
+    message.get_or_insert_default().merge(piece).map_err(|_| BAD_MESSAGE)
 }
 
 /// The command of a membership change stands in the change's context.
-fn conf_change(mut change: ConfChangeV2) -> Result<Command, DecodeError> {
-    match command(std::mem::take(&mut change.context))? {
+fn conf_change(mut change: ConfChangeV2) -> Result<Command<'static>, DecodeError> {
+    match command(&std::mem::take(&mut change.context))? {
         Command::Admin(mut admin) => {
             admin.conf_change = Some(change);
             Ok(Command::Admin(admin))
@@ -47,48 +60,68 @@ fn conf_change(mut change: ConfChangeV2) -> Result<Command, DecodeError> {
     }
 }
 
-fn command(bytes: Bytes) -> Result<Command, DecodeError> {
-    let command: RaftCmdRequest = message(bytes)?;
-    let header = command.header.ok_or(DecodeError::Malformed("no header"))?;
-    let header = Header::from_wire(header);
-    let mut ops = Vec::with_capacity(command.requests.len());
-    for request in command.requests {
-        ops.extend(write_op(request)?);
+fn command(bytes: &[u8]) -> Result<Command<'_>, DecodeError> {
+    let (mut header, mut ops, mut admin) = (None, Vec::new(), None);
+    for next in Fields::of(bytes) {
+        match next? {
+            (at @ field::HEADER, value) => merge(&mut header, value.message(at)?)?,
+            (at @ field::REQUESTS, value) => ops.extend(write_op(value.message(at)?)?),
+            (at @ field::ADMIN_REQUEST, value) => merge(&mut admin, value.message(at)?)?,
+            _ => {}
+        }
     }
-    match command.admin_request {
+    let header = Header::from_wire(header.ok_or(DecodeError::Malformed("no header"))?);
+    match admin {
         Some(_) if !ops.is_empty() => Err(DecodeError::Malformed("writes beside an admin command")),
         Some(request) => Ok(Command::Admin(Box::new(Admin { header, request, conf_change: None }))),
         None => Ok(Command::Write(Write { header, ops })),
     }
 }
 
-/// `None` for a read that went through the log.
-fn write_op(request: Request) -> Result<Option<WriteOp>, DecodeError> {
-    let missing = DecodeError::Malformed("a request without its body");
-    let op = match CmdType::try_from(request.cmd_type) {
-        Ok(CmdType::Put) => {
-            let put = request.put.ok_or(missing)?;
-            WriteOp::Put { cf: cf(&put.cf)?, key: put.key, value: put.value }
+/// Reads a `raft_cmdpb.Request`; `None` for a read that went through the log.
+fn write_op(request: &[u8]) -> Result<Option<WriteOp<&[u8]>>, DecodeError> {
+    let mut cmd_type = 0;
+    for next in Fields::of(request) {
+        if let (field::CMD_TYPE, value) = next? {
+            cmd_type = value.varint(field::CMD_TYPE)? as i32;
         }
-        Ok(CmdType::Delete) => {
-            let delete = request.delete.ok_or(missing)?;
-            WriteOp::Delete { cf: cf(&delete.cf)?, key: delete.key }
-        }
-        Ok(CmdType::DeleteRange) => {
-            let range = request.delete_range.ok_or(missing)?;
-            WriteOp::DeleteRange {
-                cf: cf(&range.cf)?,
-                start: range.start_key,
-                end: range.end_key,
-                notify_only: range.notify_only,
-            }
-        }
+    }
+    let kind = match CmdType::try_from(cmd_type) {
+        Ok(CmdType::Put) => field::PUT,
+        Ok(CmdType::Delete) => field::DELETE,
+        Ok(CmdType::DeleteRange) => field::DELETE_RANGE,
         Ok(CmdType::Get | CmdType::Snap | CmdType::ReadIndex) => return Ok(None),
-        _ => return Err(DecodeError::Unsupported(request.cmd_type)),
+        _ => return Err(DecodeError::Unsupported(cmd_type)),
     };
-    Ok(Some(op))
+    let Body { cf, key, value_or_end, notify_only } = body(request, kind)?;
+    let cf = CfName::from_wire(cf).ok_or_else(|| DecodeError::UnknownCf(String::from_utf8_lossy(cf).into()))?;
+    Ok(Some(match kind {
+        field::PUT => WriteOp::Put { cf, key, value: value_or_end },
+        field::DELETE => WriteOp::Delete { cf, key },
+        _ => WriteOp::DeleteRange { cf, start: key, end: value_or_end, notify_only },
+    }))
 }
 
-fn cf(name: &str) -> Result<CfName, DecodeError> {
-    CfName::from_wire(name).ok_or_else(|| DecodeError::UnknownCf(name.to_string()))
+/// What stands in the field `kind` of a request.
+fn body(request: &[u8], kind: u32) -> Result<Body<'_>, DecodeError> {
+    let mut found = None;
+    for next in Fields::of(request) {
+        let (at, piece) = next?;
+        if at != kind {
+            continue;
+        }
+        let body: &mut Body<'_> = found.get_or_insert_default();
+        for next in Fields::of(piece.message(at)?) {
+            match next? {
+                (at @ field::CF, value) => body.cf = value.message(at)?,
+                (at @ field::KEY, value) => body.key = value.message(at)?,
+                (at @ field::VALUE_OR_END, value) if kind != field::DELETE => body.value_or_end = value.message(at)?,
+                (at @ field::NOTIFY_ONLY, value) if kind == field::DELETE_RANGE => {
+                    body.notify_only = value.varint(at)? != 0;
+                }
+                _ => {}
+            }
+        }
+    }
+    found.ok_or(DecodeError::Malformed("a request without its body"))
 }

@@ -1,11 +1,11 @@
 //! Commands to bytes.
 
-use super::{Header, WriteOp};
+use super::{Body, Header, WriteOp, field};
 use bytes::Bytes;
 use prost::Message;
-use proto::raft_cmdpb::{
-    AdminRequest, CmdType, DeleteRangeRequest, DeleteRequest, PutRequest, RaftCmdRequest, Request,
-};
+use prost::encoding;
+use proto::raft_cmdpb::{AdminRequest, CmdType, RaftCmdRequest};
+use proto::shallow::wire::{bytes_len, delimited_len, put_bytes, put_prefix};
 
 /// A write as it stands in an entry, to which others can be joined as long as it is in none.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,13 +17,14 @@ pub struct EncodedWrite {
 
 impl EncodedWrite {
     /// Encodes a write. Keys and values are copied once.
-    pub fn new(header: &Header, ops: &[WriteOp]) -> EncodedWrite {
-        let header = RaftCmdRequest { header: Some(header.to_wire()), ..Default::default() };
-        let changes = RaftCmdRequest { requests: ops.iter().map(request).collect(), ..Default::default() };
-        let header_len = header.encoded_len();
-        let mut data = Vec::with_capacity(header_len + changes.encoded_len());
-        // Writing to a vector cannot fail.
-        let _ = header.encode(&mut data).and_then(|()| changes.encode(&mut data));
+    pub fn new(header: &Header, ops: &[WriteOp<impl AsRef<[u8]>>]) -> EncodedWrite {
+        let header = header.to_wire();
+        let header_len = delimited_len(field::HEADER, header.encoded_len());
+        let requests = ops.iter().map(|op| Request::of(op.borrowed()));
+        let changes_len: usize = requests.clone().map(|request| delimited_len(field::REQUESTS, request.len())).sum();
+        let mut data = Vec::with_capacity(header_len + changes_len);
+        encoding::message::encode(field::HEADER, &header, &mut data);
+        requests.for_each(|request| request.put(&mut data));
         EncodedWrite { data, header_len }
     }
 
@@ -53,7 +54,7 @@ impl From<EncodedWrite> for Bytes {
 }
 
 /// Encodes a write. Keys and values are copied once, into the answer.
-pub fn encode_write(header: &Header, ops: &[WriteOp]) -> Bytes {
+pub fn encode_write(header: &Header, ops: &[WriteOp<impl AsRef<[u8]>>]) -> Bytes {
     EncodedWrite::new(header, ops).into()
 }
 
@@ -63,26 +64,50 @@ pub fn encode_admin(header: &Header, request: AdminRequest) -> Bytes {
     command.encode_to_vec().into()
 }
 
-fn request(op: &WriteOp) -> Request {
-    let mut request = Request::default();
-    match op {
-        WriteOp::Put { cf, key, value } => {
-            request.set_cmd_type(CmdType::Put);
-            request.put = Some(PutRequest { cf: cf.on_wire().to_string(), key: key.clone(), value: value.clone() });
-        }
-        WriteOp::Delete { cf, key } => {
-            request.set_cmd_type(CmdType::Delete);
-            request.delete = Some(DeleteRequest { cf: cf.on_wire().to_string(), key: key.clone() });
-        }
-        WriteOp::DeleteRange { cf, start, end, notify_only } => {
-            request.set_cmd_type(CmdType::DeleteRange);
-            request.delete_range = Some(DeleteRangeRequest {
-                cf: cf.on_wire().to_string(),
-                start_key: start.clone(),
-                end_key: end.clone(),
-                notify_only: *notify_only,
-            });
+/// A `raft_cmdpb.Request` that changes data.
+struct Request<'a> {
+    cmd_type: i32,
+    /// The field of its body.
+    kind: u32,
+    body: Body<'a>,
+}
+
+impl<'a> Request<'a> {
+    #[inline]
+    fn of(op: WriteOp<&'a [u8]>) -> Request<'a> {
+        let (cmd_type, kind, cf, key, value_or_end, notify_only) = match op {
+            WriteOp::Put { cf, key, value } => (CmdType::Put, field::PUT, cf, key, value, false),
+            WriteOp::Delete { cf, key } => (CmdType::Delete, field::DELETE, cf, key, &[][..], false),
+            WriteOp::DeleteRange { cf, start, end, notify_only } => {
+                (CmdType::DeleteRange, field::DELETE_RANGE, cf, start, end, notify_only)
+            }
+        };
+        let body = Body { cf: cf.on_wire().as_bytes(), key, value_or_end, notify_only };
+        Request { cmd_type: cmd_type as i32, kind, body }
+    }
+
+    #[inline]
+    fn len(&self) -> usize {
+        encoding::int32::encoded_len(field::CMD_TYPE, &self.cmd_type) + delimited_len(self.kind, self.body_len())
+    }
+
+    #[inline]
+    fn body_len(&self) -> usize {
+        let Body { cf, key, value_or_end, notify_only } = self.body;
+        let flag = if notify_only { encoding::bool::encoded_len(field::NOTIFY_ONLY, &true) } else { 0 };
+        bytes_len(field::CF, cf) + bytes_len(field::KEY, key) + bytes_len(field::VALUE_OR_END, value_or_end) + flag
+    }
+
+    /// Writes it as a field of its command.
+    fn put(&self, out: &mut Vec<u8>) {
+        put_prefix(field::REQUESTS, self.len(), out);
+        encoding::int32::encode(field::CMD_TYPE, &self.cmd_type, out);
+        put_prefix(self.kind, self.body_len(), out);
+        put_bytes(field::CF, self.body.cf, out);
+        put_bytes(field::KEY, self.body.key, out);
+        put_bytes(field::VALUE_OR_END, self.body.value_or_end, out);
+        if self.body.notify_only {
+            encoding::bool::encode(field::NOTIFY_ONLY, &true, out);
         }
     }
-    request
 }

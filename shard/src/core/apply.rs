@@ -1,7 +1,6 @@
 //! Applying committed entries: each one becomes changes in a batch, or an error that every replica would meet too.
 
 use base::{RegionId, StoreId};
-use bytes::Bytes;
 use mvcc::Cf;
 use proto::metapb;
 use proto::raft_cmdpb::{AdminCmdType, AdminRequest};
@@ -131,19 +130,23 @@ pub(crate) fn check_header(meta: &PeerMeta, header: &Header, kind: CommandKind) 
 ///
 /// # Errors
 /// What every replica answers that meets its entry.
-pub(crate) fn check_changes(meta: &PeerMeta, header: &Header, ops: &[WriteOp]) -> Result<(), RegionError> {
+pub(crate) fn check_changes(
+    meta: &PeerMeta,
+    header: &Header,
+    ops: &[WriteOp<impl AsRef<[u8]>>],
+) -> Result<(), RegionError> {
     if meta.merge.is_some() {
         return Err(RegionError::Merging(meta.region_id()));
     }
     check_header(meta, header, CommandKind::Data)?;
     for op in ops {
-        let (first, last) = match op {
+        let (first, last) = match op.borrowed() {
             WriteOp::Put { key, .. } | WriteOp::Delete { key, .. } => (key, None),
             WriteOp::DeleteRange { start, end, .. } => (start, Some(end)),
         };
         let region = &meta.region;
         let begins_inside = base::keys::contains(&region.start_key, &region.end_key, first);
-        let is_past = |end: &&Bytes| !region.end_key.is_empty() && (end.is_empty() || **end > region.end_key);
+        let is_past = |end: &&[u8]| !region.end_key.is_empty() && (end.is_empty() || **end > *region.end_key);
         let outside = if begins_inside { last.filter(is_past) } else { Some(first) };
         if let Some(key) = outside {
             return Err(RegionError::KeyNotInRegion { key: key.to_vec(), region: Box::new((**region).clone()) });
@@ -152,7 +155,7 @@ pub(crate) fn check_changes(meta: &PeerMeta, header: &Header, ops: &[WriteOp]) -
     Ok(())
 }
 
-fn write_ops(ops: &[WriteOp], batch: &mut impl WriteBatch, meta: &PeerMeta) -> Applied {
+fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut impl WriteBatch, meta: &PeerMeta) -> Applied {
     let mut applied = Applied::nothing(Outcome::Done);
     let mut batch = Effects::new(batch);
     for op in ops {
@@ -171,7 +174,7 @@ fn write_ops(ops: &[WriteOp], batch: &mut impl WriteBatch, meta: &PeerMeta) -> A
             }
             WriteOp::DeleteRange { notify_only: true, .. } => {}
             WriteOp::DeleteRange { cf, start, end, .. } => {
-                let end = if end.is_empty() { &meta.region.end_key } else { end };
+                let end = if end.is_empty() { &meta.region.end_key[..] } else { end };
                 let (start, end) = data_range(start, end);
                 batch.delete_range(family(*cf), &start, &end);
             }

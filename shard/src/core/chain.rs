@@ -435,7 +435,8 @@ impl<E: Engine> Shard<E> {
 fn tampered(entry: Entry) -> Entry {
     let Ok(Command::Write(mut write)) = Command::decode(&entry) else { return entry };
     let Some(WriteOp::Put { value, .. }) = write.ops.first_mut() else { return entry };
-    *value = [&value[..], &b"!"[..]].concat().into();
+    let longer = [value, &b"!"[..]].concat();
+    *value = &longer;
     Entry { data: encode_write(&write.header, &write.ops), ..entry }
 }
 

@@ -42,7 +42,7 @@ use raftstore::epoch::{CommandKind, epoch_of};
 use raftstore::eraftpb::Entry;
 use raftstore::{Committed, Input as RaftInput};
 
-use super::apply::{check_header, epoch_not_match};
+use super::apply::{check_header, epoch_not_match, is_split_or_merge};
 use super::directory::{Merged, Tombstone};
 use super::error::RegionError;
 use super::flush::AfterFlush;
@@ -118,6 +118,10 @@ fn behind() -> RegionError {
 /// # Panics
 /// As [`super::apply::apply_entry`].
 pub(crate) fn committed_merge(meta: &PeerMeta, entry: &Entry) -> Option<raft_cmdpb::CommitMergeRequest> {
+    // Every entry comes by here, and most have changes of data that need not be decoded for this.
+    if !is_split_or_merge(entry) {
+        return None;
+    }
     let command = Command::decode(entry).expect("a committed entry is a command that a peer proposed");
     let Command::Admin(admin) = command else { return None };
     let kind = CommandKind::Admin(admin.request.cmd_type());

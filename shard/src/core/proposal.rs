@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     fn write(term: u64, bytes: usize, is_sound: bool) -> Body {
-        let op = WriteOp::Put { cf: CfName::Default, key: "k".into(), value: vec![7; bytes].into() };
+        let op: WriteOp = WriteOp::Put { cf: CfName::Default, key: "k".into(), value: vec![7; bytes].into() };
         Body::Write { data: EncodedWrite::new(&Header { term, ..Header::default() }, &[op]), is_sound }
     }
 

@@ -232,7 +232,7 @@ pub(crate) async fn follows_while_it_is_copied<S: Store>(life: Life<S>) -> Resul
         epoch: region().region_epoch.expect("it has one"),
         ..Header::default()
     };
-    let new = WriteOp::Put { cf: CfName::Default, key: "late".into(), value: "2".into() };
+    let new = WriteOp::Put { cf: CfName::Default, key: "late", value: "2" };
     let data = encode_write(&header, &[new]);
     life.shard(0).push_raft(letter(Message {
         msg_type: MessageType::MsgAppend as i32,
