@@ -5,6 +5,7 @@
 use base::codec::{DecodeError, decode_varint, encode_varint};
 use base::{PeerId, RegionId};
 use bytes::Bytes;
+use prost::encoding::encoded_len_varint;
 
 /// Raft's durable state of a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -197,9 +198,10 @@ const COPIED: u8 = 0x80;
 const EFFECT_START: u8 = 1;
 const EFFECT_END: u8 = 2;
 
-/// Appends the bytes of `record` to `out`.
-pub(crate) fn encode(record: &Record, copied: bool, out: &mut Vec<u8>) {
+/// Encodes a record. `copied`: it repeats an older one.
+pub(crate) fn encode(record: &Record, copied: bool) -> Encoded<'_> {
     let mut body = Vec::with_capacity(64);
+    let mut tail = &[][..];
     let kind = match record {
         Record::HardState { region, peer, state } => {
             varints(&mut body, &[region.0, peer.0]);
@@ -207,8 +209,8 @@ pub(crate) fn encode(record: &Record, copied: bool, out: &mut Vec<u8>) {
             HARD_STATE
         }
         Record::Entries { region, peer, first_index, entries } => {
-            varints(&mut body, &[region.0, peer.0, *first_index]);
-            encode_entries(entries, &mut body);
+            varints(&mut body, &[region.0, peer.0, *first_index, entries.len() as u64]);
+            tail = entries;
             ENTRIES
         }
         Record::Truncated { region, peer, at } => {
@@ -224,9 +226,36 @@ pub(crate) fn encode(record: &Record, copied: bool, out: &mut Vec<u8>) {
             LIFECYCLE
         }
     };
-    out.push(kind | if copied { COPIED } else { 0 });
-    encode_varint(body.len() as u64, out);
-    out.extend_from_slice(&body);
+    let body_len = body.len() + tail.iter().map(entry_len).sum::<usize>();
+    Encoded { kind: kind | if copied { COPIED } else { 0 }, body_len, head: body, tail }
+}
+
+/// A record whose length is known, so that it can be given a block before its entries are copied.
+pub(crate) struct Encoded<'a> {
+    kind: u8,
+    body_len: usize,
+    /// The body: this, and then these entries.
+    head: Vec<u8>,
+    tail: &'a [LogEntry],
+}
+
+impl Encoded<'_> {
+    /// Bytes that [`put`](Self::put) appends.
+    pub(crate) fn len(&self) -> usize {
+        1 + encoded_len_varint(self.body_len as u64) + self.body_len
+    }
+
+    /// Appends the record.
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        let end = out.len() + self.len();
+        // With room for the padding of a block, which would else have all of it copied once more.
+        out.reserve(self.len() + 3);
+        out.push(self.kind);
+        encode_varint(self.body_len as u64, out);
+        out.extend_from_slice(&self.head);
+        self.tail.iter().for_each(|entry| encode_entry(entry, out));
+        assert_eq!(out.len(), end, "a record is as long as it says");
+    }
 }
 
 fn varints(out: &mut Vec<u8>, values: &[u64]) {
@@ -245,10 +274,16 @@ fn encode_hard_state(state: &HardState, out: &mut Vec<u8>) {
 fn encode_entries(entries: &[LogEntry], out: &mut Vec<u8>) {
     out.reserve(entries.iter().map(|entry| entry.data.len() + 12).sum());
     encode_varint(entries.len() as u64, out);
-    for entry in entries {
-        encode_varint(entry.term, out);
-        bytes(out, &entry.data);
-    }
+    entries.iter().for_each(|entry| encode_entry(entry, out));
+}
+
+fn encode_entry(entry: &LogEntry, out: &mut Vec<u8>) {
+    encode_varint(entry.term, out);
+    bytes(out, &entry.data);
+}
+
+fn entry_len(entry: &LogEntry) -> usize {
+    encoded_len_varint(entry.term) + encoded_len_varint(entry.data.len() as u64) + entry.data.len()
 }
 
 fn encode_lifecycle(lifecycle: &Lifecycle, out: &mut Vec<u8>) {
@@ -424,7 +459,7 @@ mod tests {
     fn round_trip(record: Record) {
         for copied in [false, true] {
             let mut out = Vec::new();
-            encode(&record, copied, &mut out);
+            encode(&record, copied).put(&mut out);
             for cut in 0..out.len() {
                 let cut = Bytes::copy_from_slice(&out[..cut]);
                 assert!(decode_all(cut).all(|framed| framed.is_err()));
@@ -481,11 +516,12 @@ mod tests {
     fn the_bytes_of_a_record_are_the_documented_ones() {
         let mut out = Vec::new();
         let (region, peer) = (RegionId(2), PeerId(3));
-        encode(&Record::Entries { region, peer, first_index: 128, entries: vec![entry(6, b"xy")] }, false, &mut out);
+        encode(&Record::Entries { region, peer, first_index: 128, entries: vec![entry(6, b"xy")] }, false)
+            .put(&mut out);
         assert_eq!(out, [2, 9, 2, 3, 0x80, 1, 1, 6, 2, b'x', b'y'][..].to_vec());
         out.clear();
         let state = HardState { term: 6, vote: 3, commit: 1 };
-        encode(&Record::HardState { region, peer, state }, true, &mut out);
+        encode(&Record::HardState { region, peer, state }, true).put(&mut out);
         assert_eq!(out, [0x81, 5, 2, 3, 6, 3, 1]);
     }
 

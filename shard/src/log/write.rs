@@ -188,8 +188,7 @@ impl<F> State<F> {
     }
 
     fn append_whole(&mut self, record: &Record, copied: bool) -> Result<(), LogError> {
-        let mut bytes = Vec::new();
-        record::encode(record, copied, &mut bytes);
+        let bytes = record::encode(record, copied);
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(LogError::TooLarge(bytes.len()));
         }
@@ -202,13 +201,9 @@ impl<F> State<F> {
         }
         let mut open = match self.open.take() {
             Some(open) => open,
-            None => OpenBlock {
-                at: self.place(block::units_bound(bytes.len())),
-                records: Vec::with_capacity(bytes.len()),
-                count: 0,
-            },
+            None => OpenBlock { at: self.place(block::units_bound(bytes.len())), records: Vec::new(), count: 0 },
         };
-        open.records.extend_from_slice(&bytes);
+        bytes.put(&mut open.records);
         open.count += 1;
         self.index.apply(record, copied, bytes.len(), open.at);
         self.open = Some(open);
