@@ -28,26 +28,36 @@ fn add_ordered<'a>(ordered: &mut impl WriteBatch, family: &mut Vec<BatchOp<'a>>)
     let key = |op: &BatchOp<'a>| op.place().1;
     let Some(first) = family.first().map(key) else { return };
     let shared = family.iter().fold(first.len(), |len, op| shared_len(&first[..len], key(op)));
-    // Stable: of the changes of one key the last one stays last.
-    family.sort_by_cached_key(|op| (head(&key(op)[shared..]), key(op)));
-    let mut changes = family.drain(..).peekable();
-    while let Some(op) = changes.next() {
-        if changes.peek().is_none_or(|next| key(next) != key(&op)) {
-            ordered.add(op);
-        }
+    // With their numbers: of the changes of one key the last one stays last.
+    let mut order: Vec<_> = family.iter().map(|op| SortKey::of(&key(op)[shared..])).zip(0..).collect();
+    order.sort_unstable();
+    for &(_, number) in order.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last) {
+        ordered.add(family[number]);
     }
+    family.clear();
 }
 
 fn shared_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// The first bytes as a number. Most keys are ordered by it, without a look at the keys themselves, which lie far apart.
-fn head(key: &[u8]) -> u64 {
-    let mut bytes = [0; 8];
-    let len = key.len().min(bytes.len());
-    bytes[..len].copy_from_slice(&key[..len]);
-    u64::from_be_bytes(bytes)
+/// A key that is ordered as its bytes are, mostly without a look at them: they lie far apart.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey<'a> {
+    /// Its first bytes, zeros, and in the lowest byte how many there are.
+    head: u128,
+    rest: Option<&'a [u8]>,
+}
+
+impl SortKey<'_> {
+    fn of(key: &[u8]) -> SortKey<'_> {
+        const HEAD_BYTES: usize = 15;
+        let (first, rest) = key.split_at(key.len().min(HEAD_BYTES));
+        let mut head = [0; HEAD_BYTES + 1];
+        head[..first.len()].copy_from_slice(first);
+        head[HEAD_BYTES] = first.len() as u8;
+        SortKey { head: u128::from_be_bytes(head), rest: Some(rest).filter(|rest| !rest.is_empty()) }
+    }
 }
 
 #[cfg(test)]
@@ -77,6 +87,16 @@ mod tests {
         ];
         assert_eq!(in_key_order(&batch).ops().collect::<Vec<_>>(), expected);
         assert_eq!(in_key_order(&EncodedBatch::new()), EncodedBatch::new());
+    }
+
+    #[test]
+    fn sort_keys_compare_as_their_bytes_do() {
+        let keys: Vec<Vec<u8>> = (0..20)
+            .flat_map(|zeros| [&[][..], &[1], &[15], &[255, 0]].map(|end| [&vec![0; zeros], end].concat()))
+            .collect();
+        for (a, b) in keys.iter().flat_map(|a| keys.iter().map(move |b| (a, b))) {
+            assert_eq!(SortKey::of(a).cmp(&SortKey::of(b)), a.cmp(b), "{a:?} {b:?}");
+        }
     }
 
     #[test]

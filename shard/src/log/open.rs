@@ -1,7 +1,7 @@
 //! Opening a log: scan all files, link the blocks, replay the records, begin a new incarnation.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -17,9 +17,6 @@ use super::recover::{self, Linked, Seen};
 use super::runs::At;
 use super::write::{Gate, Reserve, Segment, State, Tail};
 use super::{Disk, DiskFile, Files, Index, LogConfig, LogError, RaftLog};
-
-/// Bytes of files kept in memory between the scan and the replay, so that a short log is read once.
-const KEEP_BYTES: u64 = 64 << 20;
 
 /// What the shard's engine has made durable. It is a witness, and says which entries need no replay.
 #[derive(Clone, Debug, Default)]
@@ -147,7 +144,7 @@ impl<D: Disk> RaftLog<D> {
         config: LogConfig,
         engine: &EngineState,
     ) -> Result<(RaftLog<D>, Recovered), OpenError> {
-        let mut scanned = scan(&disk, shard).await?;
+        let mut scanned = scan(&disk, shard, config.replay_cap_bytes).await?;
         let linked = recover::link(&scanned.blocks);
         let mut replay = Replay::new(engine);
         for seen in linked.chain.iter().chain(&linked.salvage) {
@@ -243,6 +240,8 @@ impl<D: Disk> RaftLog<D> {
 struct Scanned<F> {
     files: Vec<Scan<F>>,
     blocks: Vec<Seen>,
+    /// The file of the block that was replayed last.
+    replaying: Option<usize>,
 }
 
 struct Scan<F> {
@@ -250,9 +249,12 @@ struct Scan<F> {
     bytes: Option<AlignedBuf>,
 }
 
-async fn scan<D: Disk>(disk: &D, shard: ShardId) -> Result<Scanned<D::File>, OpenError> {
-    let mut scanned = Scanned { files: Vec::new(), blocks: Vec::new() };
-    let mut kept = 0;
+/// Finds the blocks of all files. Up to `keep_bytes` of those that may be needed stay in memory for the replay, which lets each go as it
+/// takes its entries out: a log within its cap is read once.
+async fn scan<D: Disk>(disk: &D, shard: ShardId, keep_bytes: u64) -> Result<Scanned<D::File>, OpenError> {
+    let mut scanned = Scanned { files: Vec::new(), blocks: Vec::new(), replaying: None };
+    // By the newest segment that a file has blocks of: spare files have old ones, or none.
+    let (mut kept, mut kept_bytes, mut oldest) = (BTreeSet::new(), 0, 0);
     for name in disk.list().await? {
         if file_number(&name).is_none() {
             continue;
@@ -266,10 +268,18 @@ async fn scan<D: Disk>(disk: &D, shard: ShardId) -> Result<Scanned<D::File>, Ope
             version,
             known: block::VERSION,
         })?;
-        kept += bytes.len() as u64;
-        let bytes = (kept <= KEEP_BYTES).then_some(bytes);
-        let segment = Segment { name, file };
-        scanned.files.push(Scan { segment, bytes });
+        scanned.files.push(Scan { segment: Segment { name, file }, bytes: Some(bytes) });
+        let headers = scanned.blocks.iter().rev().take_while(|seen| seen.file == at).map(|seen| &seen.header);
+        oldest = headers.clone().map(|header| header.oldest).fold(oldest, u64::max);
+        kept.insert((headers.map(|header| header.segment).max(), at));
+        kept_bytes += scanned.files[at].segment.file.len_bytes();
+        while let Some(&(segment, at)) = kept.first()
+            && (segment < Some(oldest) || kept_bytes > keep_bytes)
+        {
+            kept.pop_first();
+            kept_bytes -= scanned.files[at].segment.file.len_bytes();
+            scanned.files[at].bytes = None;
+        }
     }
     Ok(scanned)
 }
@@ -286,12 +296,11 @@ impl<F: DiskFile> Scanned<F> {
     /// Replays the records of one block.
     async fn replay(&mut self, shard: ShardId, seen: &Seen, replay: &mut Replay<'_>) -> Result<(), OpenError> {
         let header = &seen.header;
+        // The blocks of a file come one after the other.
+        if let Some(done) = self.replaying.replace(seen.file).filter(|before| *before != seen.file) {
+            self.files[done].bytes = None;
+        }
         if self.files[seen.file].bytes.is_none() {
-            // One at a time: the blocks of a file come one after the other.
-            let kept = self.files.iter().filter_map(|scan| scan.bytes.as_ref());
-            if kept.map(|bytes| bytes.len() as u64).sum::<u64>() > KEEP_BYTES {
-                self.files.iter_mut().for_each(|scan| scan.bytes = None);
-            }
             let bytes = read_all(&*self.files[seen.file].segment.file).await?;
             self.files[seen.file].bytes = Some(bytes);
         }
