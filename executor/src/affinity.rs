@@ -84,6 +84,21 @@ pub fn give_way() {
     std::thread::yield_now();
 }
 
+/// Tells the kernel that the calling thread works only for moments, so that it need not wait for the end of a busy core's time slice
+/// when it wakes. It gets no more of the CPU by that. Linux 6.12 and later (`sched_setattr(2)`); older ones ignore it.
+pub(crate) fn ask_for_short_slices() -> io::Result<()> {
+    /// The shortest that there is.
+    const SLICE_NANOS: u64 = 100_000;
+    let done = |result| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
+    // SAFETY: all-zero is valid for a struct of numbers.
+    let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
+    // SAFETY: `attributes` is a valid place of the given size for the result.
+    done(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) })?;
+    attributes.sched_runtime = SLICE_NANOS;
+    // SAFETY: the kernel has filled `attributes`, their size included, and only reads them.
+    done(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
+}
+
 /// Where the threads of a process run.
 #[derive(Debug)]
 pub(crate) struct Plan {

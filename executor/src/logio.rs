@@ -55,6 +55,8 @@ impl LogThread {
             FATAL.set(fatal);
             // Started from a pinned core; a thread that may not leave it works all the same.
             let _ = cpus.apply();
+            // So does one that has to wait for its CPU.
+            let _ = affinity::ask_for_short_slices();
             serve(queue);
         })?;
         Ok(LogThread { ops: Some(ops), thread: Some(thread) })
