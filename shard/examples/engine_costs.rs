@@ -119,7 +119,7 @@ fn run(keys: u64) {
         measure(&format!("multi_get of {size}, cached, per key"), 512_000, |count| {
             for _ in 0..count / size {
                 let wanted: Vec<[u8; 20]> = (0..size).map(|_| key(prng.below(keys) * 2)).collect();
-                for found in engine.multi_get(Cf::Default, &wanted, Tier::Cache) {
+                for found in engine.multi_get(Cf::Default, &wanted, Tier::Disk) {
                     assert!(found.expect("cached").is_some());
                 }
             }

@@ -140,7 +140,8 @@ impl Bench {
     fn multi_get(&mut self, keys: usize) -> Result<(), String> {
         let count = self.keys;
         let keys: Vec<_> = (0..keys).map(|_| engine_key(self.prng.below(count))).collect();
-        let found = self.engine.multi_get(Cf::Default, &keys, Tier::Cache);
+        // All is in memory, but only in this tier is it one call of RocksDB.
+        let found = self.engine.multi_get(Cf::Default, &keys, Tier::Disk);
         found.into_iter().try_for_each(check)
     }
 

@@ -77,7 +77,7 @@ impl Handle {
             Tier::Cache => &self.cache_reads,
             Tier::Disk => &self.disk_reads,
         };
-        self.multi_get_with(cf, keys, options)
+        self.multi_get_with(cf, keys, tier, options)
     }
 
     fn get_with(self: &Arc<Handle>, cf: Cf, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, ReadError> {
@@ -191,7 +191,7 @@ impl EngineSnapshot for RocksSnapshot {
     }
 
     fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
-        self.inner.handle.multi_get_with(cf, keys, self.reads(tier))
+        self.inner.handle.multi_get_with(cf, keys, tier, self.reads(tier))
     }
 
     fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
