@@ -32,6 +32,11 @@ pub trait Cursor {
     /// and again until the next seek. A fresh cursor begins at the lower bound.
     fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError>;
 
+    /// As [`next_entry`](Self::next_entry), for who copies what it needs of the key and the value by itself.
+    fn next_with<T>(&mut self, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
+        Ok(self.next_entry()?.map(|(key, value)| take(&key, &value)))
+    }
+
     /// The entry found by the last seek, then the entries before it in descending order; `None` past the first
     /// one, and again until the next seek. A fresh cursor begins below the upper bound.
     fn prev_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError>;
@@ -47,4 +52,10 @@ pub trait ReadView {
 
     /// A cursor over `[lower, upper)`; an empty `upper` means infinity.
     fn cursor(&self, cf: Cf, lower: &[u8], upper: &[u8]) -> Result<Self::Cursor, ReadError>;
+
+    /// A cursor over the write records of one encoded key, which goes forwards only and seeks only to that key at a timestamp. An
+    /// engine may leave the files out then that have none of them.
+    fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
+        self.cursor(Cf::Write, encoded, &crate::txn::key::after(encoded))
+    }
 }

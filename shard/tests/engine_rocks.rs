@@ -513,3 +513,103 @@ fn compactions_may_be_told_to_leave_garbage_alone() {
     assert_eq!(committed(&engine, "k"), [20, 10]);
     engine.close().expect("closed");
 }
+
+/// Index and filter are in memory after a flush, and the data blocks are not.
+#[test]
+fn many_keys_at_once_do_not_take_a_core_to_the_disk() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let engine = open(folder.path());
+    let keys: Vec<Vec<u8>> = (0..8).map(numbered).collect();
+    keys.iter().for_each(|key| put(&engine, Cf::Default, key, b"value"));
+    engine.flush().expect("flushed");
+    let read = |tier| engine.snapshot().multi_get(Cf::Default, &keys, tier);
+    assert_eq!(read(Tier::Cache), vec![Err(ReadError::NotCached); 8]);
+    for tier in [Tier::Disk, Tier::Cache] {
+        assert_eq!(read(tier), vec![Ok(Some(Bytes::from("value"))); 8]);
+    }
+}
+
+/// The engine's key of a transaction's, without a timestamp.
+fn encoded(number: u32) -> Vec<u8> {
+    base::keys::data_key(&key::encode(&numbered(number)))
+}
+
+#[test]
+fn a_deleted_range_that_ends_among_the_versions_of_a_key_hides_no_others() {
+    for zeros in 0..20 {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (engine, key) = (open(folder.path()), encoded(1));
+        put(&engine, Cf::Write, &key::versioned(&key, TimeStamp(5)), b"record");
+        engine.flush().expect("flushed");
+        let mut batch = engine.batch();
+        batch.delete_range(Cf::Write, b"z", &[&key[..], &[1], &vec![0; zeros]].concat());
+        engine.write(batch, WriteMode::Core).expect("written");
+        assert!(engine.snapshot().versions(&key, Tier::Disk, true).first().expect("readable").is_some(), "{zeros}");
+    }
+}
+
+#[test]
+fn a_key_without_versions_needs_no_block_of_others() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let engine = open(folder.path());
+    for number in 0..1000 {
+        put(&engine, Cf::Write, &key::versioned(&encoded(2 * number), TimeStamp(5)), b"record");
+    }
+    engine.flush().expect("flushed");
+    let snapshot = engine.snapshot();
+    let needs_disk =
+        |number| snapshot.versions(&encoded(number), Tier::Cache, true).first() == Err(ReadError::NotCached);
+    assert!((0..1000).all(|number| needs_disk(2 * number)));
+    let needless = (0..1000).filter(|number| needs_disk(2 * number + 1)).count();
+    assert!(needless < 30, "a filter errs once in a hundred times, not {needless} in a thousand");
+}
+
+/// Ingested files have no filter for versions, as those of older releases have none.
+#[test]
+fn no_filter_hides_a_version_from_anybody() {
+    const KEYS: u64 = 40;
+    fn keys_from(mut iter: impl EngineIter, place: &[u8]) -> Vec<Bytes> {
+        let copy = |found: Option<(&[u8], &[u8])>| found.map(|(key, _)| Bytes::copy_from_slice(key));
+        let first = copy(iter.seek(place).expect("readable"));
+        std::iter::successors(first, |_| copy(iter.next().expect("readable"))).collect()
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let (engine, mut prng) = (open(folder.path()), base::Prng::new(5));
+    let mut model = std::collections::BTreeSet::new();
+    let any_place = |prng: &mut base::Prng| {
+        let key = encoded(prng.below(KEYS) as u32);
+        (key::versioned(&key, TimeStamp(prng.below(8))), key)
+    };
+    for step in 0..1500 {
+        let (place, mut batch) = (any_place(&mut prng).0, engine.batch());
+        match prng.below(100) {
+            0 => engine.compact(Cf::Write, b"", b"").expect("compacted"),
+            1..6 => engine.flush().expect("flushed"),
+            6..8 => {
+                let file = table(&engine, folder.path().join(format!("{step}.sst")), &[&place]);
+                engine.ingest(Cf::Write, &[file]).expect("ingested");
+                model.insert(place);
+            }
+            8..12 => {
+                let end = any_place(&mut prng).0;
+                batch.delete_range(Cf::Write, &place, &end);
+                model.retain(|kept| !(&place..&end).contains(&kept));
+            }
+            12..35 => {
+                batch.delete(Cf::Write, &place);
+                model.remove(&place);
+            }
+            _ => {
+                batch.put(Cf::Write, &place, b"record");
+                model.insert(place);
+            }
+        }
+        engine.write(batch, WriteMode::Helper).expect("written");
+        let ((place, key), snapshot) = (any_place(&mut prng), engine.snapshot());
+        let mut expected: Vec<Bytes> = model.range(place.clone()..).cloned().collect();
+        assert_eq!(keys_from(snapshot.iter(Cf::Write, b"", b"", Tier::Disk, true), &place), expected, "step {step}");
+        expected.retain(|version| version.starts_with(&key));
+        assert_eq!(keys_from(snapshot.versions(&key, Tier::Disk, true), &place), expected, "step {step}");
+        assert_eq!(get(&engine, Cf::Write, &place).is_some(), model.contains(&place), "step {step}");
+    }
+}

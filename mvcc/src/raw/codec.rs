@@ -1,5 +1,7 @@
 //! How raw keys and values stand in the engine (`compat/5-formats.md`, 5.2 and 5.6).
 
+use std::borrow::Cow;
+
 use base::codec::{decode_memcomparable, encode_memcomparable, encode_u64_desc};
 use bytes::Bytes;
 
@@ -21,16 +23,16 @@ const TIMESTAMP_BYTES: usize = 8;
 
 /// A value as it was put.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RawValue {
+pub struct RawValue<B = Bytes> {
     /// What the client stored.
-    pub value: Bytes,
+    pub value: B,
     /// Unix seconds from which on it is gone; 0 is never.
     pub expires: u64,
     /// It stands for a removal (V2 only).
     pub deleted: bool,
 }
 
-impl RawValue {
+impl<B> RawValue<B> {
     /// True if a read at `now` (Unix seconds) finds it.
     pub fn is_alive(&self, now: u64) -> bool {
         !self.deleted && (self.expires == 0 || self.expires > now)
@@ -89,11 +91,11 @@ impl RawMode {
     }
 
     /// The client's key behind an engine key; `None` if it is not one of this format.
-    pub fn decode_key(self, stored: Bytes) -> Option<Bytes> {
+    pub fn decode_key(self, stored: &[u8]) -> Option<Cow<'_, [u8]>> {
         match self {
-            RawMode::V1 | RawMode::V1Ttl => Some(stored),
+            RawMode::V1 | RawMode::V1Ttl => Some(stored.into()),
             RawMode::V2 => {
-                let (key, used) = decode_memcomparable(&stored).ok()?;
+                let (key, used) = decode_memcomparable(stored).ok()?;
                 (stored.len() == used + TIMESTAMP_BYTES).then(|| key.into())
             }
         }
@@ -101,7 +103,7 @@ impl RawMode {
 
     /// The stored form of `value`, gone from `expires` (Unix seconds) on; 0 is never.
     pub fn encode_value(self, value: &Bytes, expires: u64) -> Bytes {
-        let mut out = Vec::with_capacity(value.len() + 9);
+        let mut out = Vec::with_capacity(if self == RawMode::V1 { 0 } else { value.len() + 9 });
         match self {
             RawMode::V1 => return value.clone(),
             RawMode::V1Ttl => {
@@ -131,6 +133,13 @@ impl RawMode {
     /// # Errors
     /// [`ValueError`] if it is too short for this format or has flags that we do not know.
     pub fn decode_value(self, mut stored: Bytes) -> Result<RawValue, ValueError> {
+        let RawValue { value, expires, deleted } = self.borrow_value(&stored)?;
+        stored.truncate(value.len());
+        Ok(RawValue { value: stored, expires, deleted })
+    }
+
+    /// The same without a count of references. The value is how `stored` begins.
+    pub(crate) fn borrow_value(self, stored: &[u8]) -> Result<RawValue<&[u8]>, ValueError> {
         let error = ValueError(stored.len());
         let expiry = |end: usize| -> Result<(usize, u64), ValueError> {
             let at = end.checked_sub(8).ok_or(error)?;
@@ -157,8 +166,7 @@ impl RawMode {
                 }
             }
         };
-        stored.truncate(end);
-        Ok(RawValue { value: stored, expires, deleted })
+        Ok(RawValue { value: &stored[..end], expires, deleted })
     }
 }
 

@@ -1,8 +1,8 @@
 //! Reads of raw keys: one key, and ranges in both directions that can stop anywhere and go on elsewhere.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
-use super::codec::{RawMode, RawValue};
+use super::codec::{RawMode, RawValue, ValueError};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// What every read needs to know.
@@ -34,12 +34,12 @@ pub fn get(view: &impl ReadView, reader: RawReader, key: &[u8]) -> Result<Option
         }
     };
     let Some(stored) = stored else { return Ok(None) };
-    let value = decode(mode, stored)?;
+    let value = mode.decode_value(stored).map_err(malformed)?;
     Ok(value.is_alive(now).then_some(value))
 }
 
-fn decode(mode: RawMode, stored: Bytes) -> Result<RawValue, ReadError> {
-    mode.decode_value(stored).map_err(|error| ReadError::Failed(error.to_string()))
+fn malformed(error: ValueError) -> ReadError {
+    ReadError::Failed(error.to_string())
 }
 
 /// A range of raw keys as a client names it, in ascending order whatever the direction.
@@ -65,6 +65,9 @@ pub struct ScanOptions {
 /// A step ends after this many bytes of keys and values, so that whoever counts memory is asked in time.
 const STEP_BYTES: u64 = 256 << 10;
 
+/// The largest allocation that pairs share.
+const CHUNK_BYTES_MAX: u64 = 16 << 10;
+
 /// Where a step of a scan ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -86,6 +89,8 @@ pub struct ScanState {
     /// Backwards, older versions come first: the newest one so far of a key that may have newer ones.
     held: Option<(Bytes, Bytes)>,
     pairs: Vec<(Bytes, RawValue)>,
+    /// Room for the next pairs, which share allocations. Each is as large as all before it, so that short scans waste little.
+    chunk: BytesMut,
     stepped: u64,
     /// Bytes of the pairs that are held.
     bytes: u64,
@@ -109,7 +114,18 @@ impl ScanState {
             (false, false) => end.min(region_end.to_vec()),
         };
         let done = options.limit == 0 || (!upper.is_empty() && lower >= upper);
-        ScanState { reader, options, lower, upper, done, held: None, pairs: Vec::new(), stepped: 0, bytes: 0 }
+        ScanState {
+            reader,
+            options,
+            lower,
+            upper,
+            done,
+            held: None,
+            pairs: Vec::new(),
+            chunk: BytesMut::new(),
+            stepped: 0,
+            bytes: 0,
+        }
     }
 
     /// Takes at most `entries` entries of the view, one at least, old versions included; fewer if they are large.
@@ -132,24 +148,11 @@ impl ScanState {
     }
 
     fn forward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
-        let mode = self.reader.mode;
         let enough = self.bytes + STEP_BYTES;
         cursor.seek(&self.lower)?;
         for _ in 0..entries {
-            let Some((key, stored)) = cursor.next_entry()? else { return Ok(true) };
-            self.stepped += 1;
-            // The first version of a key is its newest one; the others do not count.
-            if key < self.lower {
-                continue;
-            }
-            key[..].clone_into(&mut self.lower);
-            let Some(name) = mode.decode_key(key) else {
-                self.lower.push(0);
-                continue;
-            };
-            self.lower.truncate(mode.version_prefix(&self.lower).len());
-            self.lower.extend(mode.past_versions());
-            self.take(name, stored)?;
+            let Some(passed) = cursor.next_with(|key, stored| self.pass(key, stored))? else { return Ok(true) };
+            passed?;
             if self.pairs.len() >= self.options.limit {
                 return Ok(true);
             }
@@ -158,6 +161,23 @@ impl ScanState {
             }
         }
         Ok(false)
+    }
+
+    /// Goes forwards past an entry.
+    fn pass(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
+        let mode = self.reader.mode;
+        self.stepped += 1;
+        // The first version of a key is its newest one; the others do not count.
+        if *key < *self.lower {
+            return Ok(());
+        }
+        let Some(name) = mode.decode_key(key) else {
+            self.lower = [key, &[0]].concat();
+            return Ok(());
+        };
+        mode.version_prefix(key).clone_into(&mut self.lower);
+        self.lower.extend(mode.past_versions());
+        self.take(&name, stored)
     }
 
     fn backward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
@@ -171,9 +191,9 @@ impl ScanState {
             };
             if !same
                 && let Some((key, stored)) = self.held.take()
-                && let Some(name) = mode.decode_key(key)
+                && let Some(name) = mode.decode_key(&key)
             {
-                self.take(name, stored)?;
+                self.take(&name, &stored)?;
                 if self.pairs.len() >= self.options.limit {
                     return Ok(true);
                 }
@@ -185,7 +205,7 @@ impl ScanState {
             self.stepped += 1;
             if key.is_empty() {
                 // Nothing is below, and as a bound it would mean infinity.
-                mode.decode_key(key).map_or(Ok(()), |name| self.take(name, stored))?;
+                mode.decode_key(&key).map_or(Ok(()), |name| self.take(&name, &stored))?;
                 return Ok(true);
             }
             key[..].clone_into(&mut self.upper);
@@ -194,16 +214,23 @@ impl ScanState {
         Ok(false)
     }
 
-    fn take(&mut self, key: Bytes, stored: Bytes) -> Result<(), ReadError> {
-        let RawReader { mode, now, .. } = self.reader;
-        let mut value = decode(mode, stored)?;
-        if value.is_alive(now) {
-            if self.options.key_only {
-                value.value = Bytes::new();
-            }
-            self.bytes += (key.len() + value.value.len()) as u64;
-            self.pairs.push((key, value));
+    /// Keeps a copy of a pair, if it is alive.
+    fn take(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
+        let found = self.reader.mode.borrow_value(stored).map_err(malformed)?;
+        if !found.is_alive(self.reader.now) {
+            return Ok(());
         }
+        let value = if self.options.key_only { &[] } else { found.value };
+        let len = key.len() + value.len();
+        if self.chunk.capacity() < len {
+            self.chunk = BytesMut::with_capacity(len.max(self.bytes.min(CHUNK_BYTES_MAX) as usize));
+        }
+        let [key, value] = [key, value].map(|bytes| {
+            self.chunk.extend_from_slice(bytes);
+            self.chunk.split().freeze()
+        });
+        self.bytes += len as u64;
+        self.pairs.push((key, RawValue { value, expires: found.expires, deleted: false }));
         Ok(())
     }
 

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use super::TimeStamp;
 use crate::ReadError;
 
-const TS_BYTES: usize = 8;
+/// Length of the timestamp behind a key that has versions.
+pub const TS_BYTES: usize = 8;
 
 /// The encoded form of a client's key: what stands in family `lock`, and before the timestamp in the others.
 pub fn encode(user_key: &[u8]) -> Bytes {

@@ -133,7 +133,7 @@ impl<'v, V: ReadView> Reader<'v, V> {
     /// # Errors
     /// What the view said.
     pub fn versions<'r>(&'r self, encoded: &'r [u8]) -> Result<Versions<'r, 'v, V>, ReadError> {
-        let cursor = self.view.cursor(Cf::Write, encoded, &key::after(encoded))?;
+        let cursor = self.view.versions(encoded)?;
         Ok(Versions { reader: self, cursor, encoded })
     }
 

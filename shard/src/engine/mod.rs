@@ -320,6 +320,18 @@ pub trait EngineSnapshot: Clone + Send + Sync + 'static {
     /// An iterator over `[lower, upper)`; an empty bound is none. `fill_cache` says whether blocks that it reads from
     /// disk stay in the block cache; long scans say no.
     fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, fill_cache: bool) -> Self::Iter;
+
+    /// An iterator over the entries of family `write` that are `key` and a timestamp. It goes forwards only, and seeks only to such
+    /// places; for that it need not read the files that have none of them.
+    fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> Self::Iter {
+        let (lower, upper) = versions_range(key);
+        self.iter(Cf::Write, &lower, &upper, tier, fill_cache)
+    }
+}
+
+/// From the newest version that `key` can have to behind its oldest.
+fn versions_range(key: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    ([key, &[0; mvcc::txn::key::TS_BYTES]].concat(), mvcc::txn::key::after(key))
 }
 
 /// A key and its value, borrowed until the iterator moves.

@@ -79,6 +79,15 @@ impl<S: EngineSnapshot> ReadView for RegionView<S> {
         let iter = self.snapshot.iter(cf, &lower, &upper, self.tier, self.fill_cache);
         Ok(RegionCursor { iter, place: Place::Fresh })
     }
+
+    fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
+        // A bound that a client has set by a raw split may lie among the versions of a key.
+        if !keys::contains(&self.start, &self.end, encoded) || self.end.starts_with(encoded) {
+            return self.cursor(Cf::Write, encoded, &mvcc::txn::key::after(encoded));
+        }
+        let iter = with_data_key(encoded, |key| Ok(self.snapshot.versions(key, self.tier, self.fill_cache)))?;
+        Ok(RegionCursor { iter, place: Place::Fresh })
+    }
 }
 
 /// A cursor over one family of one region. See [`Cursor`].
@@ -111,7 +120,7 @@ impl<I: EngineIter> RegionCursor<I> {
         found.map(|_| ())
     }
 
-    fn step(&mut self, up: bool) -> Result<Option<(Bytes, Bytes)>, ReadError> {
+    fn step<T>(&mut self, up: bool, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
         let found = match (self.place, up) {
             (Place::At, _) => Ok(self.iter.entry()),
             (Place::End, _) => Ok(None),
@@ -123,7 +132,7 @@ impl<I: EngineIter> RegionCursor<I> {
         let found = found.map(|entry| {
             entry.map(|(key, value)| {
                 let key = keys::origin_key(key).expect("the bounds admit data keys only");
-                (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
+                take(key, value)
             })
         });
         self.place = match &found {
@@ -149,12 +158,20 @@ impl<I: EngineIter> Cursor for RegionCursor<I> {
     }
 
     fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
-        self.step(true)
+        self.step(true, copies)
+    }
+
+    fn next_with<T>(&mut self, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
+        self.step(true, take)
     }
 
     fn prev_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
-        self.step(false)
+        self.step(false, copies)
     }
+}
+
+fn copies(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
+    (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
 }
 
 /// Calls `read` with the engine's key for `key`, without an allocation for keys of common length.

@@ -6,6 +6,7 @@
 mod calls;
 mod options;
 mod owned;
+mod pace;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -104,7 +105,7 @@ impl RocksEngine {
         core_writes.set_no_slowdown(true);
         let mut helper_writes = WriteOptions::default();
         helper_writes.disable_wal(true);
-        Ok(RocksEngine {
+        let engine = RocksEngine {
             shared: Arc::new(Shared {
                 core_writes,
                 helper_writes,
@@ -118,7 +119,9 @@ impl RocksEngine {
                 path: path.to_owned(),
                 handle,
             }),
-        })
+        };
+        pace::hurry_if_behind(&engine.stats());
+        Ok(engine)
     }
 
     fn db(&self) -> &DB {
@@ -214,8 +217,11 @@ impl Engine for RocksEngine {
         });
         flushed.inspect_err(|_| {
             memtable.fetch_add(bytes, Ordering::Relaxed);
+            // Compactions may make the room that it lacks.
+            pace::hurry();
         })?;
         self.shared.flushed_sequence.fetch_max(sequence, Ordering::AcqRel);
+        pace::hurry_if_behind(&self.stats());
         Ok(())
     }
 
@@ -293,6 +299,8 @@ impl Engine for RocksEngine {
         fn bound(key: &[u8]) -> Option<&[u8]> {
             (!key.is_empty()).then_some(key)
         }
+        // Somebody waits for it.
+        pace::hurry();
         self.db().compact_range_cf_opt(
             self.shared.handle.family(cf),
             bound(start),

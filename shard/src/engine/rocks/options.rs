@@ -7,12 +7,14 @@ use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ChecksumType, ColumnFamilyDescriptor, CompactOptions,
-    CompactionDecision, DBCompressionType, Error, InfoLogger, LogLevel, Options,
+    CompactionDecision, DBCompressionType, Error, InfoLogger, LogLevel, Options, SliceTransform,
 };
 
+use super::pace::Pace;
 use crate::engine::ttl::TOMBSTONE_V2;
 use crate::engine::{Garbage, GarbageFilter, TtlFilter, Verdict};
 use mvcc::Cf;
+use mvcc::txn::key::TS_BYTES;
 
 /// The cache of uncompressed blocks that all shards of a node share.
 #[derive(Clone)]
@@ -85,6 +87,9 @@ pub(super) fn database(options: &RocksOptions) -> Result<Options, Error> {
     db.set_max_subcompactions(2);
     // Writeback in small steps, so that the raft log's syncs on the same disk do not wait behind a whole file.
     db.set_bytes_per_sync(1 << 20);
+    // A compaction cannot give way within a system call, so those are short (1 and 2 MiB by default).
+    db.set_writable_file_max_buffer_size(128 << 10);
+    db.set_compaction_readahead_size(128 << 10);
     // No thread that wakes to count.
     db.set_stats_dump_period_sec(0);
     db.set_stats_persist_period_sec(0);
@@ -156,30 +161,52 @@ fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garb
     family.set_level_zero_stop_writes_trigger(60);
     family.set_soft_pending_compaction_bytes_limit(192 << 30);
     family.set_hard_pending_compaction_bytes_limit(1024 << 30);
-    if let (Cf::Default, Some(ttl)) = (cf, options.ttl.clone().filter(TtlFilter::is_needed)) {
-        family.set_compaction_filter("basalt.ttl", move |_level: u32, key: &[u8], value: &[u8]| {
-            match ttl.judge(key, value) {
-                Verdict::Keep => CompactionDecision::Keep,
-                Verdict::Remove => CompactionDecision::Remove,
-                Verdict::Bury => CompactionDecision::Change(TOMBSTONE_V2),
-            }
-        });
+    if cf == Cf::Write {
+        family.set_prefix_extractor(without_timestamp());
     }
-    if cf == Cf::Write && options.drops_garbage {
-        family.set_compaction_filter_factory(Filters(garbage.clone()));
+    let ttl = options.ttl.clone().filter(|ttl| cf == Cf::Default && ttl.is_needed());
+    let garbage = (cf == Cf::Write && options.drops_garbage).then(|| garbage.clone());
+    if ttl.is_none() && garbage.is_none() {
+        // With a filter RocksDB rewrites all files once a month, for what it may drop.
+        family.set_periodic_compaction_seconds(0);
     }
+    family.set_compaction_filter_factory(Filters { ttl, garbage });
     Ok(family)
 }
 
-/// Makes a filter for each compaction of family `write`. RocksDB asks it on several threads at once, so it has no state of
-/// its own.
-struct Filters(Arc<Garbage>);
+/// What the versions of a key have in common. Files bear its name; the filters of those that do not are not asked.
+fn without_timestamp() -> SliceTransform {
+    SliceTransform::create(
+        "basalt.without-timestamp",
+        |key| &key[..key.len().saturating_sub(TS_BYTES)],
+        Some(is_versioned),
+    )
+}
+
+/// Whether it is `z`, one whole memcomparable key, and a timestamp. No filter may be asked for anything else: RocksDB goes on with a
+/// seek at the end of a deleted range, which may lie among the versions of a key and be of any length.
+fn is_versioned(key: &[u8]) -> bool {
+    // Eight bytes and a marker, which is 0xFF in all groups but the last.
+    let (groups, ts) = key.get(1..).unwrap_or_default().as_chunks::<9>();
+    let last = groups.iter().position(|[.., marker]| *marker != 0xFF);
+    ts.len() == TS_BYTES && last.is_some_and(|last| last + 1 == groups.len())
+}
+
+/// Makes a filter for each compaction. RocksDB asks it on several threads at once, so it has no state of its own.
+struct Filters {
+    ttl: Option<TtlFilter>,
+    garbage: Option<Arc<Garbage>>,
+}
 
 impl CompactionFilterFactory for Filters {
     type Filter = Filter;
 
     fn create(&mut self, _: CompactionFilterContext) -> Filter {
-        Filter(self.0.filter())
+        Filter {
+            pace: Pace::new(),
+            ttl: self.ttl.clone(),
+            garbage: self.garbage.as_ref().map(|garbage| garbage.filter()),
+        }
     }
 
     fn name(&self) -> &CStr {
@@ -187,11 +214,23 @@ impl CompactionFilterFactory for Filters {
     }
 }
 
-struct Filter(GarbageFilter);
+struct Filter {
+    pace: Pace,
+    ttl: Option<TtlFilter>,
+    garbage: Option<GarbageFilter>,
+}
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        if self.0.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
+        self.pace.step();
+        if self.garbage.as_mut().is_some_and(|garbage| garbage.drops(key, value)) {
+            return CompactionDecision::Remove;
+        }
+        match self.ttl.as_ref().map_or(Verdict::Keep, |ttl| ttl.judge(key, value)) {
+            Verdict::Keep => CompactionDecision::Keep,
+            Verdict::Remove => CompactionDecision::Remove,
+            Verdict::Bury => CompactionDecision::Change(TOMBSTONE_V2),
+        }
     }
 
     fn name(&self) -> &CStr {
@@ -209,16 +248,11 @@ fn table(cf: Cf, cache: &Cache) -> BlockBasedOptions {
     // level 0, which every read asks, stay.
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    match cf {
-        // Point reads. Ten bits a key: one needless block in a hundred. In the last level ribbon takes 30% less
-        // memory for more CPU when a file is built; above it bloom.
-        Cf::Default | Cf::Lock | Cf::Raft => {
-            table.set_hybrid_ribbon_filter(10.0, 1);
-            table.set_whole_key_filtering(true);
-        }
-        // Read by seeks to a key at a timestamp, which a filter of whole keys cannot answer.
-        Cf::Write => {}
-    }
+    // Ten bits a key: one needless block in a hundred. In the last level ribbon takes 30% less memory for more CPU when a file is
+    // built; above it bloom.
+    table.set_hybrid_ribbon_filter(10.0, 1);
+    // Family `write` is read by seeks to a key at a timestamp: its filters have the keys without that.
+    table.set_whole_key_filtering(cf != Cf::Write);
     table
 }
 

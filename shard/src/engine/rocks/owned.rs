@@ -13,7 +13,7 @@ use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ReadOptions, Rea
 
 use super::calls::count;
 use super::read_error;
-use crate::engine::{EngineIter, EngineSnapshot, Entry, Tier};
+use crate::engine::{EngineIter, EngineSnapshot, Entry, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
 const COPY_BELOW: usize = 4096;
@@ -92,8 +92,13 @@ impl Handle {
         self: &Arc<Handle>,
         cf: Cf,
         keys: &[K],
+        tier: Tier,
         options: &ReadOptions,
     ) -> Vec<Result<Option<Bytes>, ReadError>> {
+        if tier == Tier::Cache {
+            // MultiGet reads data blocks from the disk whatever its tier says, and in this one does not even keep them (11.8).
+            return keys.iter().map(|key| self.get_with(cf, key.as_ref(), options)).collect();
+        }
         count(|calls| &calls.gets_total, keys.len());
         let keys = keys.iter().map(AsRef::as_ref);
         forever(&self.db)
@@ -169,6 +174,19 @@ impl RocksSnapshot {
         }
     }
 
+    fn iter_with(&self, cf: Cf, mut options: ReadOptions, tier: Tier, fill_cache: bool) -> RocksIter {
+        options.fill_cache(fill_cache);
+        if tier == Tier::Cache {
+            options.set_max_skippable_internal_keys(SKIP_MAX);
+        }
+        count(|calls| &calls.iterators_total, 1);
+        let handle = &self.inner.handle;
+        RocksIter {
+            iter: forever(&handle.db).raw_iterator_cf_opt(handle.families[cf.index()], options),
+            _snapshot: self.clone(),
+        }
+    }
+
     fn reads(&self, tier: Tier) -> &ReadOptions {
         let inner = &*self.inner;
         let options = match tier {
@@ -202,16 +220,17 @@ impl EngineSnapshot for RocksSnapshot {
         if !upper.is_empty() {
             options.set_iterate_upper_bound(upper);
         }
-        options.fill_cache(fill_cache);
-        if tier == Tier::Cache {
-            options.set_max_skippable_internal_keys(SKIP_MAX);
-        }
-        count(|calls| &calls.iterators_total, 1);
-        let handle = &self.inner.handle;
-        RocksIter {
-            iter: forever(&handle.db).raw_iterator_cf_opt(handle.families[cf.index()], options),
-            _snapshot: self.clone(),
-        }
+        // Across keys: the filters of family `write` have no say.
+        options.set_total_order_seek(true);
+        self.iter_with(cf, options, tier, fill_cache)
+    }
+
+    fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
+        let mut options = read_options(tier, Some(&self.inner.snapshot));
+        let (lower, upper) = versions_range(key);
+        options.set_iterate_lower_bound(lower);
+        options.set_iterate_upper_bound(upper);
+        self.iter_with(Cf::Write, options, tier, fill_cache)
     }
 }
 
