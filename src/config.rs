@@ -92,6 +92,8 @@ pub struct Config {
     pub row_cache: Option<u64>,
     /// `basalt.replay-cap`: log that a restart may have to replay, per shard.
     pub replay_cap: u64,
+    /// `basalt.flush-min-size`: memtables at which a shard with little data flushes.
+    pub flush_min: u64,
     /// `basalt.log-stall`: how long a log write may take before leaders are given up.
     pub log_stall: Duration,
     /// `basalt.log-sync`: `auto`, `fdatasync` or `dsync`.
@@ -136,6 +138,7 @@ impl Default for Config {
             block_cache: None,
             row_cache: None,
             replay_cap: shard.replay_cap_bytes,
+            flush_min: shard.flush_bytes_min,
             log_stall: shard.log_stall,
             log_sync: "auto".into(),
             log_segment: 16 << 20,
@@ -255,6 +258,7 @@ impl Config {
             "basalt.gc-io-max-bytes-per-sec" => self.gc.bytes_per_second = bytes(key, value)?,
             "basalt.row-cache" => self.row_cache = Some(bytes(key, value)?),
             "basalt.replay-cap" => self.replay_cap = bytes(key, value)?,
+            "basalt.flush-min-size" => self.flush_min = bytes(key, value)?,
             "basalt.log-stall" => self.log_stall = span(key, value)?,
             "basalt.log-sync" => self.log_sync = text(key, value)?,
             "basalt.log-segment-size" => self.log_segment = bytes(key, value)?,
@@ -275,6 +279,9 @@ impl Config {
         }
         if self.batch_split_limit == 0 {
             return Err("coprocessor.batch-split-limit must not be 0".into());
+        }
+        if self.flush_min < 1 << 20 {
+            return Err("basalt.flush-min-size must be at least 1MiB".into());
         }
         if self.replay_cap < 4 * self.log_segment {
             return Err("basalt.replay-cap must be at least four times basalt.log-segment-size".into());
@@ -343,6 +350,7 @@ impl Config {
             batch_split_limit: usize::try_from(self.batch_split_limit).unwrap_or(usize::MAX),
             replay_cap_bytes: self.replay_cap,
             flush_at_bytes: self.replay_cap / 2,
+            flush_bytes_min: self.flush_min,
             entry_max_bytes: self.raft_entry_max_size,
             log_stall: self.log_stall,
             resolve_every: self.resolve_every,
@@ -401,6 +409,7 @@ impl Config {
                 "gc-poll-interval": format!("{}ms", self.gc.poll.as_millis()),
                 "gc-io-max-bytes-per-sec": mib(self.gc.bytes_per_second),
                 "replay-cap": mib(self.replay_cap),
+                "flush-min-size": mib(self.flush_min),
                 "log-sync": self.log_sync,
                 "log-segment-size": mib(self.log_segment),
             },

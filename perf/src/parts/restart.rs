@@ -13,11 +13,11 @@ use crate::suite::MANY;
 use crate::work::data::{RAW, VALUE_BYTES, key};
 use crate::work::raw::{self, RawOperation, RawWork};
 
-/// Log without a flush that is enough, and a cap of which that is nearly half: up to there a node does not flush.
-const UNFLUSHED_BYTES: u64 = 256 << 20;
-const SETTINGS: &str = "[basalt]\nreplay-cap = \"576MiB\"\n";
-/// The node is written to for so many windows at most: half a minute in a usual run.
-const WINDOWS: u32 = 15;
+/// Log without a flush that is enough, and settings with which a node does not flush up to there.
+pub(crate) const UNFLUSHED_BYTES: u64 = 256 << 20;
+const SETTINGS: &str = "[basalt]\nreplay-cap = \"576MiB\"\nflush-min-size = \"576MiB\"\n";
+/// The node is written to for so many windows at most: a minute in a usual run.
+const WINDOWS: u32 = 30;
 /// Looks at its log in each of them.
 const LOOKS: u32 = 20;
 

@@ -3,7 +3,7 @@
 use crate::calibrate::rocks;
 use crate::cell::{Cell, Section};
 use crate::parts::steady::SteadyLoad;
-use crate::parts::{cores, mixed};
+use crate::parts::{cores, mixed, restart};
 use crate::report::Report;
 use crate::report::limits::Pieces;
 use crate::report::table::short;
@@ -178,7 +178,9 @@ impl Look<'_> {
     }
 
     fn restart(&self) -> Option<f64> {
-        self.report.restarts.iter().find(|found| found.server == self.server).map(|found| found.answer_seconds)
+        let found = self.report.restarts.iter().find(|found| found.server == self.server)?;
+        // With less to replay it proves nothing.
+        (found.unflushed_bytes >= restart::UNFLUSHED_BYTES).then_some(found.answer_seconds)
     }
 
     fn steady(&self) -> Option<&SteadyLoad> {

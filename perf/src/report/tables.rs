@@ -332,7 +332,7 @@ const TROUBLE_LEGEND: &str = "\
 400 puts a second to 24 regions, from when each was due until it was acknowledged; one without an answer is made again after 400 ms.\n\
 The node is the one that leads most of three. Joining ends when all have every region and lead their share, without store limits.\n";
 const RESTART_LEGEND: &str = "\
-kill -9 after half a minute of puts, or with 256 MiB of log that no flush covers. Counted from the start of the process.\n";
+kill -9 after a minute of puts, or with 256 MiB of log that no flush covers. Counted from the start of the process.\n";
 const STEADY_LEGEND: &str = "\
 Raw gets and puts, as many of each, in an open loop at half of what a closed loop reaches; those that find no free one of 512\n\
 clients within 100 ms are given up. Spread: standard deviation over mean of slots of ten seconds. Growth: from the second\n\

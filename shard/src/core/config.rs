@@ -33,6 +33,10 @@ pub struct ShardConfig {
     /// A flush is due once this much of the log is not covered by one: half the cap, so that the other half has room
     /// while the flush runs.
     pub flush_at_bytes: u64,
+    /// It is due sooner in a shard with little data: once the memtables have a quarter of what the files have, and at least this much
+    /// (`basalt.flush-min-size`). Large memtables save compactions only where there is much to rewrite, and in small ones the
+    /// processor's cache helps: a put took a fifth less CPU with 16 MiB than with 128, flushes included (15 MiB of data, 2026-12).
+    pub flush_bytes_min: u64,
     /// A flush is due this long after the oldest write that none covers, so that an idle shard's log becomes free.
     pub flush_age: Duration,
     /// A region with at least so many bytes is copied to another shard while its peer goes on. A smaller one is frozen for its
@@ -121,6 +125,7 @@ impl Default for ShardConfig {
             replay_cap_bytes: 256 << 20,
             replay_batch_bytes: 32 << 20,
             flush_at_bytes: 128 << 20,
+            flush_bytes_min: 16 << 20,
             flush_age: Duration::from_secs(600),
             copy_ahead_bytes: 2 << 20,
             entry_max_bytes: 8 << 20,

@@ -28,6 +28,16 @@ const SOONER: u32 = 8;
 /// A region, our peer of it, and up to where that one is applied.
 pub(crate) type FlushMark = (RegionId, base::PeerId, u64);
 
+/// Why a flush begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FlushFor {
+    /// The log is long or old, or somebody waits: the log lets go of what it covers.
+    Log,
+    /// Only to keep the memtables small. Where peers have others in their groups the log keeps its entries: a follower that has
+    /// paused, or has just taken a snapshot, would else find them gone so much sooner, and might never catch up.
+    Memtables,
+}
+
 /// What goes on once a flush has made durable all that was applied before it began.
 pub(crate) enum AfterFlush {
     /// Somebody is told.
@@ -71,8 +81,8 @@ impl<E: Engine> Shard<E> {
         self.metrics.log_bytes.set(log.size_bytes());
         self.metrics.log_unflushed_bytes.set(log.unflushed_bytes());
         self.metrics.inbox_bytes.set(self.inbox_bytes.get() as u64);
-        if self.flush_is_due(turn, log) && turn.may_flush() {
-            self.start_flush(turn, log);
+        if let Some(why) = self.flush_due(turn, log).filter(|_| turn.may_flush()) {
+            self.start_flush(why, turn, log);
         }
         self.maintain_log(turn, log);
         if log.is_overgrown()
@@ -90,7 +100,7 @@ impl<E: Engine> Shard<E> {
                 self.step(input, turn, log).await?;
             }
             if !turn.after_flush.is_empty() && turn.may_flush() {
-                self.start_flush(turn, log);
+                self.start_flush(FlushFor::Log, turn, log);
             }
         }
         Ok(())
@@ -112,12 +122,16 @@ impl<E: Engine> Shard<E> {
         }));
     }
 
-    fn flush_is_due(&self, turn: &Turn, log: &RaftLog) -> bool {
+    fn flush_due(&self, turn: &Turn, log: &RaftLog) -> Option<FlushFor> {
         let sooner = if self.outlet.disk() > DiskUsage::Normal { SOONER } else { 1 };
         let age = self.config.flush_age / sooner;
         let is_old = turn.oldest_unflushed.is_some_and(|oldest| executor::now().since(oldest) > age);
         let is_much = log.unflushed_bytes() >= self.config.flush_at_bytes / u64::from(sooner);
-        is_much || is_old || !turn.after_flush.is_empty() || turn.next_flush.is_some()
+        if is_much || is_old || !turn.after_flush.is_empty() || turn.next_flush.is_some() {
+            return Some(FlushFor::Log);
+        }
+        let is_large = self.engine.memtable_bytes() >= self.config.flush_bytes_min.max(turn.file_bytes / 4);
+        is_large.then_some(FlushFor::Memtables)
     }
 
     /// Takes the end of what the engine is busy with out of the inbox, past everything else, or waits for it.
@@ -134,19 +148,21 @@ impl<E: Engine> Shard<E> {
         }
     }
 
-    fn start_flush(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) {
+    fn start_flush(self: &Rc<Self>, why: FlushFor, turn: &mut Turn, log: &Rc<RaftLog>) {
         turn.flushing = true;
         turn.after_running_flush = std::mem::take(&mut turn.after_flush);
-        turn.oldest_unflushed = None;
+        if why == FlushFor::Log {
+            turn.oldest_unflushed = None;
+        }
         add(&self.metrics.flushes_total, 1);
         let applied = self.flush_marks();
         let (shard, engine, last_event) = (self.clone(), self.engine.clone(), self.last_event.get());
         let log = log.clone();
         executor::spawn_local(Class::Background, async move {
-            let skip = shard.config.is_planted(PlantedFault::FlushUnfinished);
-            let work = move || if skip { Ok(()) } else { engine.flush() };
+            let skip = why == FlushFor::Log && shard.config.is_planted(PlantedFault::FlushUnfinished);
+            let work = move || if skip { Ok(0) } else { engine.flush().map(|()| engine.disk_bytes()) };
             let result = executor::blocking(Class::Background, work).await;
-            if result.is_ok() {
+            if result.is_ok() && (why == FlushFor::Log || !shard.needs_ticks()) {
                 // At once: the turn may be waiting for the room that this gives the log.
                 log.flushed(applied, last_event);
             }
@@ -156,7 +172,7 @@ impl<E: Engine> Shard<E> {
 
     pub(crate) async fn step_flushed(
         self: &Rc<Self>,
-        result: Result<(), EngineError>,
+        result: Result<u64, EngineError>,
         turn: &mut Turn,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
@@ -170,7 +186,7 @@ impl<E: Engine> Shard<E> {
             turn.after_flush.splice(..0, turn.after_running_flush.drain(..));
             return Ok(());
         }
-        result.map_err(engine_failed)?;
+        turn.file_bytes = result.map_err(engine_failed)?;
         turn.next_flush = None;
         // There is something to free.
         turn.log_maintained = Instant::default();

@@ -322,7 +322,8 @@ pub(crate) enum Input {
         version: u64,
         result: Result<Measured, String>,
     },
-    Flushed(Result<(), EngineError>),
+    /// With the bytes that the engine has in files then.
+    Flushed(Result<u64, EngineError>),
     /// The engine has taken in the files of a peer.
     FilesTaken(Result<(), EngineError>),
     Flush {

@@ -75,6 +75,8 @@ pub(crate) struct Turn {
     pub(super) held_back: Vec<Input>,
     close_waiters: Vec<oneshot::Sender<()>>,
     pub(super) flushing: bool,
+    /// What the engine had in files after the last flush; 0 before the first.
+    pub(super) file_bytes: u64,
     /// Names proposals and reads. See [`Shard::first_name`].
     pub(crate) next_proposal: u64,
     pub(super) oldest_unflushed: Option<Instant>,

@@ -660,6 +660,8 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
             split_check_diff_bytes: prng.range(100, 10_000),
             replay_cap_bytes: replay_cap,
             flush_at_bytes: replay_cap / 2,
+            // In one world of four the engine is often ahead of what the log knows.
+            flush_bytes_min: if replay_cap.is_multiple_of(4) { replay_cap / 64 } else { u64::MAX },
             flush_age: Duration::from_millis(prng.range(500, 60_000)),
             entry_cut_bytes: prng.range(100, 4096) as usize,
             halts_on_divergence: true,

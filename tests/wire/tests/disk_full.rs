@@ -196,7 +196,9 @@ fn a_node_without_room_for_its_flush_stays_up_through_a_restart() {
     /// Less than a flush is due for while the disk has room.
     const VALUES: u64 = 96;
     let Some(disk) = SmallDisk::mount(2 * DISK_MEBIBYTES) else { return };
-    let mut fleet = Fleet::start(Plan { nodes: 2, config: USUAL.into(), ..Plan::default() });
+    // Memtables as a shard with much data has them.
+    let config = format!("{USUAL}[basalt]\nflush-min-size = \"128MiB\"\n");
+    let mut fleet = Fleet::start(Plan { nodes: 2, config, ..Plan::default() });
     let number = fleet.add(disk.path().join("node"), "127.0.0.1:0");
     fleet.replicate(3);
     let unflushed = |fleet: &Fleet| fleet.metric(number, "basalt_shard_log_unflushed_bytes");

@@ -813,3 +813,19 @@ fn the_placement_driver_tells_strangers_so() {
         }
     });
 }
+
+#[test]
+fn flushes_are_small_while_there_is_little_data_and_grow_with_it() {
+    with_node(1, "[basalt]\nflush-min-size = \"1MiB\"\n", async |node| {
+        // No two alike, so that files are as large as what is in them.
+        let mut noise = (0u64..).map(|number| std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), number));
+        for number in 0..1024u32 {
+            let value: Vec<u8> = noise.by_ref().take(8 << 10).flat_map(u64::to_le_bytes).collect();
+            node.put(&number.to_be_bytes(), &value).await;
+            assert!(number != 64 || node.cluster.metric("basalt_shard_flushes_total") > 0, "none in 4 MiB");
+        }
+        // Of 64 MiB: four of 1 MiB, and 13 by which the files grow by a quarter each; fewer where the disk is slow.
+        let flushes = node.cluster.metric("basalt_shard_flushes_total");
+        assert!(flushes <= 20, "{flushes}");
+    });
+}

@@ -49,6 +49,23 @@ async fn write(client: RawClient, stop: Arc<AtomicBool>) -> Duration {
 }
 
 #[test]
+fn flushes_for_small_memtables_leave_the_log_to_followers() {
+    let fleet = Fleet::replicated(3, 1, &format!("{CONFIG}[basalt]\nflush-min-size = \"1MiB\"\n"));
+    on_a_runtime(async {
+        let client = RawClient::new_with_config(vec![fleet.pd.clone()], secured(Config::default())).await;
+        let client = client.expect("a client");
+        let flushes = || fleet.metric(0, "basalt_shard_flushes_total");
+        let (before, mut written) = (flushes(), 0);
+        while flushes() < before + 8 {
+            assert!(written < 100 * MIB, "too few flushes");
+            client.put("key".to_owned(), vec![7; VALUE_BYTES as usize]).await.expect("a put");
+            written += VALUE_BYTES;
+        }
+        wait_for("the log to have all of it", || fleet.metric(0, "basalt_shard_log_unflushed_bytes") >= written);
+    });
+}
+
+#[test]
 fn copies_for_new_nodes_share_the_bandwidth_and_writes_go_on() {
     let mut fleet = Fleet::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
     fleet.post("/pd/api/v1/config", &settings());
