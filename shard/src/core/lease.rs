@@ -158,15 +158,13 @@ impl<E: Engine> Shard<E> {
     /// # Errors
     /// [`RegionError::NotLeader`] if it loses its place meanwhile, or hears from no quorum in time.
     pub async fn lease(&self, region: RegionId) -> Result<(), RegionError> {
-        {
-            let peers = self.peers.borrow();
-            let Some(peer) = peers.get(&region) else { return Ok(()) };
-            let is_unchecked = self.config.is_planted(PlantedFault::LeaseUnchecked);
-            if is_unchecked || !peer.serves() || peer.may_read(&self.config) {
-                return Ok(());
-            }
-        }
-        self.read_index(region).await.map(drop)
+        if self.lacks_lease(region) { self.read_index(region).await.map(drop) } else { Ok(()) }
+    }
+
+    /// Whether [`lease`](Self::lease) has anything to wait for.
+    pub(crate) fn lacks_lease(&self, region: RegionId) -> bool {
+        let lacks = self.peers.borrow().get(&region).is_some_and(|peer| peer.serves() && !peer.may_read(&self.config));
+        lacks && !self.config.is_planted(PlantedFault::LeaseUnchecked)
     }
 
     /// Asks a quorum, by way of the leader, up to where the log is committed, and waits until our peer has applied it.

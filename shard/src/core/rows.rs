@@ -9,6 +9,7 @@
 //! may leave the number as it is; but their range was emptied before, which moves it, and is not read until they are there.
 
 use std::hash::{BuildHasher, Hash, Hasher};
+use std::rc::Rc;
 
 use base::{hash, keys};
 use bytes::Bytes;
@@ -24,7 +25,7 @@ use crate::engine::{BatchOp, Engine, EngineSnapshot as _, WriteBatch, WriteError
 const VALUE_BYTES_MAX: usize = 16 << 10;
 /// Of so many rows that reads have found in the engine one is kept, once others have to go for it.
 const KEPT_ONE_IN: u64 = 4;
-/// What a row takes besides key and value: two allocations, and its place in the cache.
+/// What a row takes besides key and value: an allocation, and its place in the cache.
 const ROW_BYTES: usize = 192;
 /// Length of the timestamp behind a key that has versions.
 const VERSION_BYTES: usize = 8;
@@ -40,8 +41,8 @@ pub(crate) enum KeyKind {
 
 /// What a read found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Row {
-    pub(crate) value: Bytes,
+pub(crate) struct Row<B = Bytes> {
+    pub(crate) value: B,
     /// Of a raw key: when it expires, in Unix seconds, or 0. Of a transaction's: its commit timestamp.
     pub(crate) time: u64,
 }
@@ -58,7 +59,9 @@ pub(crate) struct Rows {
 
 struct Entry {
     era: u64,
-    row: Row,
+    time: u64,
+    /// The key and then the value, shared with the [`Name`]: who has compared the one has the other in the processor's cache.
+    pair: Rc<[u8]>,
 }
 
 impl Rows {
@@ -78,12 +81,12 @@ impl Rows {
         self.bytes() < self.cache.capacity() / 8 * 7
     }
 
-    fn find(&self, sequence: u64, kind: KeyKind, key: &[u8]) -> Option<Row> {
+    fn find(&self, sequence: u64, kind: KeyKind, key: &[u8]) -> Option<Row<&[u8]>> {
         if sequence != self.sequence {
             return None;
         }
         let entry = self.cache.get(&Wanted { kind, key }).filter(|entry| entry.era == self.era)?;
-        Some(entry.row.clone())
+        Some(Row { value: &entry.pair[key.len()..], time: entry.time })
     }
 
     fn keep(&mut self, sequence: u64, kind: KeyKind, key: &[u8], row: &Row) {
@@ -94,8 +97,9 @@ impl Rows {
             self.written(0, sequence);
         }
         // Copies: what was read may hold a block of the engine's cache.
-        let row = Row { value: Bytes::copy_from_slice(&row.value), time: row.time };
-        self.cache.insert(Name { kind, key: key.into() }, Entry { era: self.era, row });
+        let pair: Rc<[u8]> = [key, &row.value].concat().into();
+        let name = Name { kind, key_len: key.len() as u32, pair: pair.clone() };
+        self.cache.insert(name, Entry { era: self.era, time: row.time, pair });
     }
 
     /// Takes out what `batch` is about to change.
@@ -145,10 +149,21 @@ impl<E: Engine> Shard<E> {
 
     /// The row of a key of the region, if it is known to be what `read`, which is of this shard, would find.
     pub(crate) fn find_row(&self, read: &RegionRead<E>, kind: KeyKind, key: &[u8]) -> Option<Row> {
+        self.with_row(read, kind, key, |row| Row { value: Bytes::copy_from_slice(row.value), time: row.time })
+    }
+
+    /// As [`find_row`](Self::find_row), for who needs no copy.
+    pub(crate) fn with_row<T>(
+        &self,
+        read: &RegionRead<E>,
+        kind: KeyKind,
+        key: &[u8],
+        take: impl FnOnce(Row<&[u8]>) -> T,
+    ) -> Option<T> {
         let sequence = Some(read.snapshot.sequence()).filter(|_| read.shard == self.id)?;
-        let row = self.rows.borrow().find(sequence, kind, key)?;
+        let taken = take(self.rows.borrow().find(sequence, kind, key)?);
         add(&self.metrics.row_hits_total, 1);
-        Some(row)
+        Some(taken)
     }
 
     /// Keeps what `read` has found for the next one. Without room only some of the times: a key that is asked for once should cost
@@ -180,7 +195,8 @@ impl<E: Engine> Shard<E> {
 
 struct Name {
     kind: KeyKind,
-    key: Box<[u8]>,
+    key_len: u32,
+    pair: Rc<[u8]>,
 }
 
 /// A [`Name`] that is looked for.
@@ -191,7 +207,7 @@ struct Wanted<'a> {
 
 impl Name {
     fn wanted(&self) -> Wanted<'_> {
-        Wanted { kind: self.kind, key: &self.key }
+        Wanted { kind: self.kind, key: &self.pair[..self.key_len as usize] }
     }
 }
 
@@ -218,7 +234,7 @@ impl Eq for Name {}
 
 impl Equivalent<Name> for Wanted<'_> {
     fn equivalent(&self, name: &Name) -> bool {
-        self.kind == name.kind && *self.key == *name.key
+        self.kind == name.kind && self.key == name.wanted().key
     }
 }
 
@@ -226,8 +242,8 @@ impl Equivalent<Name> for Wanted<'_> {
 struct Weight;
 
 impl Weighter<Name, Entry> for Weight {
-    fn weight(&self, name: &Name, entry: &Entry) -> u64 {
-        (name.key.len() + entry.row.value.len() + ROW_BYTES) as u64
+    fn weight(&self, _: &Name, entry: &Entry) -> u64 {
+        (entry.pair.len() + ROW_BYTES) as u64
     }
 }
 
@@ -291,7 +307,7 @@ mod tests {
     #[test]
     fn reads_of_another_state_find_nothing() {
         let rows = filled();
-        assert_eq!(rows.find(10, KeyKind::Raw, b"a"), Some(row("one")));
+        assert_eq!(rows.find(10, KeyKind::Raw, b"a"), Some(Row { value: &b"one"[..], time: 0 }));
         assert_eq!((found(&rows, 9), found(&rows, 10), found(&rows, 11)), ([false; 4], [true; 4], [false; 4]));
     }
 

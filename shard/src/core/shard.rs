@@ -486,6 +486,13 @@ impl<E: Engine> Shard<E> {
         }
     }
 
+    /// Notes that so many more requests were answered from the view of one [`read`](Self::read): each counts for the core's load.
+    pub(crate) fn note_shared(&self, region: RegionId, requests: u64) {
+        if let Some(peer) = self.peers.borrow().get(&region) {
+            peer.work.share(requests);
+        }
+    }
+
     /// Replicates `changes` and applies them; answers when they are in the engine. They become one entry if they
     /// fit into `entry_cut_bytes` or must be `atomic`, else several in order.
     ///
@@ -556,7 +563,7 @@ impl<E: Engine> Shard<E> {
         changes: Vec<Modify>,
         atomic: bool,
     ) -> Result<Vec<Vec<command::WriteOp>>, RegionError> {
-        let mut entries = vec![Vec::new()];
+        let mut entries = vec![Vec::with_capacity(changes.len())];
         let mut bytes = 0;
         for change in changes {
             let size = change.data_bytes() + 32;

@@ -30,6 +30,11 @@ impl Work {
         self.0.take()
     }
 
+    /// So many reads have shared the view of one that began.
+    pub(crate) fn share(&self, reads: u64) {
+        self.add(reads);
+    }
+
     fn add(&self, units: u64) {
         self.0.set(self.0.get().saturating_add(units));
     }

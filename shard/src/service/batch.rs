@@ -24,7 +24,7 @@ use proto::shallow::{self, Command, tag};
 use proto::{kvrpcpb, tikvpb};
 
 use super::ledger::count;
-use super::puts::{self, Together};
+use super::together::{Together, gather};
 use super::{TikvService, command, errors, refusal};
 use crate::core::{Answered, RegionError};
 use crate::engine::Engine;
@@ -116,7 +116,7 @@ async fn read<E: Engine>(stream: &Rc<Stream<E>>, inbound: &mut Box<dyn RawInboun
     }
 }
 
-/// Starts the commands of one message: those of this core, where puts go together, and those of each other core in one letter.
+/// Starts the commands of one message: those of this core, where puts and gets go together, and those of each other core in one letter.
 fn start<E: Engine>(stream: &Rc<Stream<E>>, commands: Vec<Command>) -> Result<(), Status> {
     let arrived = executor::now();
     let service = &stream.service;
@@ -156,8 +156,10 @@ fn start<E: Engine>(stream: &Rc<Stream<E>>, commands: Vec<Command>) -> Result<()
             start_there(stream, core, command, arrived);
         }
     }
-    let (groups, alone) = puts::gather(here, |command| (command.tag == tag::RAW_PUT).then_some(&command.body));
+    let (groups, alone) = gather(here, |command| (command.tag == tag::RAW_PUT).then_some(&command.body));
     groups.into_iter().for_each(|puts| start_puts(stream, puts, arrived));
+    let (groups, alone) = gather(alone, |command| (command.tag == tag::RAW_GET).then_some(&command.body));
+    groups.into_iter().for_each(|gets| start_gets(stream, gets, arrived));
     alone.into_iter().for_each(|command| start_here(stream, command, arrived));
     Ok(())
 }
@@ -212,6 +214,17 @@ fn start_puts<E: Engine>(stream: &Rc<Stream<E>>, puts: Together<Command>, arrive
             None => puts.requests.into_iter().for_each(|command| start_here(&stream, command, arrived)),
         }
     });
+}
+
+/// Answers raw gets of this core from one read view, or each by itself as far as that does not do.
+fn start_gets<E: Engine>(stream: &Rc<Stream<E>>, gets: Together<Command>, arrived: Instant) {
+    let answers = stream.service.get_together(&gets, |command| &command.body, arrived);
+    for (command, answer) in gets.requests.into_iter().zip(answers) {
+        match answer {
+            Some(answer) => stream.answer(command.id, command.tag, answer),
+            None => start_here(stream, command, arrived),
+        }
+    }
 }
 
 fn start_there<E: Engine>(stream: &Rc<Stream<E>>, core: base::CoreId, command: Command, arrived: Instant) {

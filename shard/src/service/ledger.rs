@@ -104,6 +104,8 @@ pub(crate) struct ServiceMetrics {
     pub(crate) retries: Cell<u64>,
     /// Reads that left the core because a block was not in memory.
     pub(crate) cache_misses: Cell<u64>,
+    /// Gets that were answered from the read view of another one.
+    pub(crate) shared_reads: Cell<u64>,
     /// Messages of BatchCommands that came in.
     pub(crate) batches: Cell<u64>,
     /// Messages of BatchCommands that went out.
@@ -127,19 +129,21 @@ pub(crate) fn count(cell: &Cell<u64>) {
 }
 
 impl ServiceMetrics {
-    /// A request ended.
-    pub(crate) fn done(&self, tag: u32, ledger: &Ledger, now: Instant) {
+    /// So many requests ended, which had one ledger.
+    pub(crate) fn done(&self, tag: u32, requests: usize, ledger: &Ledger, now: Instant) {
         let Some(metrics) = command::row(tag).map(|row| &self.commands.0[row]) else { return };
         let took = now.since(ledger.arrived);
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        count(&metrics.count);
-        metrics.nanos.set(metrics.nanos.get().saturating_add(micros.saturating_mul(1000)));
+        let add =
+            |cell: &Cell<u64>, each: u64| cell.set(cell.get().saturating_add(each.saturating_mul(requests as u64)));
+        add(&metrics.count, 1);
+        add(&metrics.nanos, micros.saturating_mul(1000));
         if let Some(bucket) = BUCKETS.iter().position(|bound| micros <= *bound) {
-            count(&metrics.buckets[bucket]);
+            add(&metrics.buckets[bucket], 1);
         }
-        if took > SLOW {
+        if took > SLOW && requests > 0 {
             let command = command::row(tag).and_then(|row| command::names().nth(row)).unwrap_or_default();
-            tracing::warn!(command, micros, details = ?ledger.details(now), "slow request");
+            tracing::warn!(command, requests, micros, details = ?ledger.details(now), "slow request");
         }
     }
 
@@ -169,6 +173,7 @@ impl ServiceMetrics {
         line(out, "basalt_service_hops_total", &label, self.hops.get());
         line(out, "basalt_service_retries_total", &label, self.retries.get());
         line(out, "basalt_service_cache_misses_total", &label, self.cache_misses.get());
+        line(out, "basalt_service_shared_reads_total", &label, self.shared_reads.get());
         line(out, "basalt_service_batches_total", &label, self.batches.get());
         line(out, "basalt_service_batch_answers_total", &label, self.batch_answers.get());
         line(out, "basalt_service_answer_bytes", &label, held.answer_bytes);
@@ -210,7 +215,7 @@ mod tests {
     fn a_request_is_counted_in_every_bucket_above_it() {
         let metrics = ServiceMetrics::default();
         let ledger = Ledger { arrived: Instant(0), ..Default::default() };
-        metrics.done(command::by_name("RawGet").expect("known"), &ledger, Instant(150_000));
+        metrics.done(command::by_name("RawGet").expect("known"), 1, &ledger, Instant(150_000));
         let mut out = String::new();
         metrics.write_text(3, &Held::default(), &mut out);
         assert!(

@@ -17,10 +17,10 @@ mod forward;
 mod ledger;
 mod memory;
 mod patience;
-mod puts;
 mod raft;
 mod raw;
 mod room;
+mod together;
 mod txn;
 mod waits;
 mod walk;
@@ -330,8 +330,12 @@ pub struct ServiceHandle<E: Engine>(pub Rc<TikvService<E>>);
 
 /// Serves requests that another core sent.
 pub fn serve_remote<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, requests: Vec<RemoteRequest>) {
-    let is_put = |request: &RemoteRequest| request.tag == shallow::tag::RAW_PUT && request.deadline.is_none();
-    let (groups, alone) = puts::gather(requests, |request| is_put(request).then_some(&request.body));
+    let gather = |requests: Vec<RemoteRequest>, tag| {
+        together::gather(requests, |request| {
+            (request.tag == tag && request.deadline.is_none()).then_some(&request.body)
+        })
+    };
+    let (groups, alone) = gather(requests, shallow::tag::RAW_PUT);
     for puts in groups {
         let service = service.clone();
         executor::spawn_local(Class::Foreground, async move {
@@ -345,6 +349,16 @@ pub fn serve_remote<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, reque
                 None => serve_each(&service, from, puts.requests),
             }
         });
+    }
+    let (groups, mut alone) = gather(alone, shallow::tag::RAW_GET);
+    for gets in groups {
+        let answers = service.get_together(&gets, |request| &request.body, gets.requests[0].arrived);
+        for (request, answer) in gets.requests.into_iter().zip(answers) {
+            match answer {
+                Some(answer) => service.host.reply(from, request.token, Answered::Bytes(answer)),
+                None => alone.push(request),
+            }
+        }
     }
     serve_each(service, from, alone);
 }

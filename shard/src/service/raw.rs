@@ -16,7 +16,6 @@ use proto::shallow::tag;
 
 use super::errors::region_error;
 use super::ledger::Ledger;
-use super::puts::Put;
 use super::room::{ANSWER_BYTES_MAX, Share};
 use super::walk::Walk;
 use super::{TikvService, command};
@@ -36,6 +35,9 @@ const MERGE_WAIT: Duration = Duration::from_millis(800);
 /// Entries that a scan looks at before it lets others run.
 const SCAN_SLICE: usize = 256;
 
+/// The same for a long one while it is on the core, where a whole slice would take several times its share of a turn.
+const SHORT_SLICE: usize = 64;
+
 /// Bytes that a scan takes on a helper before it asks its core for more room.
 const BYTES_PER_TRIP: u64 = 1 << 20;
 
@@ -45,7 +47,7 @@ const KEYS_AT_ONCE: usize = 32;
 /// Most bytes of an answer that come from rows in memory. What else it has is counted as it is read.
 const ROWS_BYTES_MAX: usize = 1 << 20;
 
-/// Slices after which a scan leaves the core: it is long, and helpers are there for that.
+/// Whole slices after which a scan leaves the core: it is long, and helpers are there for that.
 const SLICES_ON_CORE: usize = 16;
 
 /// Why a command did not do what it was asked.
@@ -235,7 +237,7 @@ impl<E: Engine> Request<E> {
             Err(Refusal::Request(error)) => A::request(error),
             Err(Refusal::Key(error)) => A::key(*error),
         };
-        self.service.metrics.done(number, &self.ledger, now);
+        self.service.metrics.done(number, 1, &self.ledger, now);
         Answered::Bytes(self.service.room.answer(answer.encode_to_vec()))
     }
 
@@ -261,7 +263,12 @@ impl<E: Engine> Request<E> {
     }
 
     /// The checks of `compat/4-store.md` 4.2: API version, family, and the mode byte of every key.
-    fn reader<'a>(&self, context: &Context, cf: &str, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<RawReader> {
+    pub(super) fn reader<'a>(
+        &self,
+        context: &Context,
+        cf: &str,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Outcome<RawReader> {
         let mode = self.mode();
         self.check_api(context)?;
         let cf = match (mode, cf) {
@@ -330,7 +337,11 @@ impl<E: Engine> Request<E> {
     }
 
     /// A client's keys as the region's bounds know them.
-    fn check_keys<'a>(&self, read: &RegionRead<E>, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
+    pub(super) fn check_keys<'a>(
+        &self,
+        read: &RegionRead<E>,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Outcome<()> {
         let mode = self.mode();
         for key in keys {
             let (start, end) = (&read.region.start_key, &read.region.end_key);
@@ -534,7 +545,7 @@ impl<E: Engine> Request<E> {
         self.room().await?;
         let view = region_view::<E>(read, Tier::Cache);
         let mut step = scan.step(&view, SCAN_SLICE);
-        for left in (0..SLICES_ON_CORE).rev() {
+        for left in (0..SLICES_ON_CORE * SCAN_SLICE / SHORT_SLICE).rev() {
             match step {
                 Ok(Step::Done) => {
                     self.hold(before + scan.bytes())?;
@@ -549,7 +560,7 @@ impl<E: Engine> Request<E> {
                     // From here on it is a long one, and has what the class of those has of a turn.
                     let view = view.clone();
                     let slice = async move {
-                        let step = scan.step(&view, SCAN_SLICE);
+                        let step = scan.step(&view, SHORT_SLICE);
                         (scan, step)
                     };
                     (scan, step) = executor::spawn_local(Class::Scan, slice).await;
@@ -688,7 +699,7 @@ impl<E: Engine> Request<E> {
     }
 
     /// Seconds from now on as the time of expiry.
-    fn expires(&self, reader: RawReader, ttl: u64) -> Outcome<u64> {
+    pub(super) fn expires(&self, reader: RawReader, ttl: u64) -> Outcome<u64> {
         match ttl {
             0 => Ok(0),
             _ if !reader.mode.has_ttl() => {
@@ -698,14 +709,14 @@ impl<E: Engine> Request<E> {
         }
     }
 
-    async fn timestamp(&self, reader: RawReader) -> Outcome<u64> {
+    pub(super) async fn timestamp(&self, reader: RawReader) -> Outcome<u64> {
         match reader.mode {
             RawMode::V2 => Ok(self.service.clock.next(&self.service.host).await?),
             _ => Ok(0),
         }
     }
 
-    async fn write(&mut self, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
+    pub(super) async fn write(&mut self, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
         self.write_in(None, context, changes).await
     }
 
@@ -725,24 +736,6 @@ impl<E: Engine> Request<E> {
         let change = move |ts| vec![put_change(reader, &message.key, &message.value, expires, ts)];
         self.write_changes(context, reader, keys, message.for_cas, change).await?;
         Ok(kv::RawPutResponse::default())
-    }
-
-    /// Writes what several puts of one context want as one write; none may want to be apart from a compare-and-swap.
-    pub(super) async fn put_all(&mut self, context: &Context, puts: Vec<Put>) -> Outcome<()> {
-        let mut checked = Vec::with_capacity(puts.len());
-        for put in &puts {
-            if put.for_cas {
-                return Err(Refusal::Request("a put that waits for latches is written by itself".into()));
-            }
-            let reader = self.reader(context, &put.cf, [&put.key])?;
-            checked.push((reader, self.expires(reader, put.ttl)?));
-        }
-        let Some((reader, _)) = checked.first() else { return Ok(()) };
-        let ts = self.timestamp(*reader).await?;
-        let change = |(put, (reader, expires)): (&Put, &(RawReader, u64))| {
-            put_change(*reader, &put.key, &put.value, *expires, ts)
-        };
-        self.write(context, puts.iter().zip(&checked).map(change).collect()).await
     }
 
     async fn batch_put(&mut self, message: kv::RawBatchPutRequest) -> Outcome<kv::RawBatchPutResponse> {
@@ -925,18 +918,24 @@ impl<E: Engine> Request<E> {
     }
 }
 
-fn region_view<E: Engine>(read: &RegionRead<E>, tier: Tier) -> RegionView<E::Snapshot> {
+pub(super) fn region_view<E: Engine>(read: &RegionRead<E>, tier: Tier) -> RegionView<E::Snapshot> {
     RegionView::new(read.snapshot.clone(), tier, read.region.start_key.clone(), read.region.end_key.clone())
 }
 
-fn keep_row<E: Engine>(shard: &Shard<E>, read: &RegionRead<E>, reader: RawReader, key: &[u8], found: &RawValue) {
+pub(super) fn keep_row<E: Engine>(
+    shard: &Shard<E>,
+    read: &RegionRead<E>,
+    reader: RawReader,
+    key: &[u8],
+    found: &RawValue,
+) {
     if reader.cf == Cf::Default {
         let row = Row { value: found.value.clone(), time: found.expires };
         shard.keep_row(read, KeyKind::Raw, &reader.mode.prefix(key), &row);
     }
 }
 
-/// Gets of one region in one pass: one call of the engine where keys have one version.
+/// Gets of one region in one pass: few calls of the engine where keys have one version.
 fn get_many<S: crate::engine::EngineSnapshot>(
     view: &RegionView<S>,
     reader: RawReader,
@@ -985,7 +984,7 @@ fn pairs_bytes(found: &Vec<(Bytes, RawValue)>) -> usize {
     found.iter().map(|(key, value)| key.len() + value.value.len()).sum()
 }
 
-fn put_change(reader: RawReader, key: &Bytes, value: &Bytes, expires: u64, ts: u64) -> Modify {
+pub(super) fn put_change(reader: RawReader, key: &Bytes, value: &Bytes, expires: u64, ts: u64) -> Modify {
     let RawReader { mode, cf, .. } = reader;
     Modify::Put { cf, key: stored_key(mode, key, ts), value: mode.encode_value(value, expires) }
 }

@@ -200,6 +200,71 @@ fn thousands_of_commands_are_answered_once_each_and_together() {
 }
 
 #[test]
+fn gets_of_one_message_have_the_answers_that_each_has_alone() {
+    let v2 = "[storage]\napi-version = 2\nenable-ttl = true\n";
+    for (config, api) in [("[storage]\nenable-ttl = true\n", kv::ApiVersion::V1), (v2, kv::ApiVersion::V2)] {
+        with_node(2, config, async |node| {
+            let stale = node.context(b"").await;
+            let mut contexts = split(node, &["r\0\0\0m"]).await;
+            contexts.push(stale);
+            contexts.iter_mut().for_each(|context| context.set_api_version(api));
+            let key = |name: &str| bytes(format!("r\0\0\0{name}"));
+            let put = async |part: usize, name, value: &[u8], ttl| {
+                let (context, key, value) = (Some(contexts[part].clone()), key(name), bytes(value));
+                let request = kv::RawPutRequest { context, key, value, ttl, ..Default::default() };
+                let answer: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
+                assert_eq!(answer, kv::RawPutResponse::default());
+            };
+            put(0, "a", b"first", 0).await;
+            put(0, "empty", b"", 0).await;
+            put(0, "large", &[7; 50_000], 0).await;
+            put(1, "z", b"last", 0).await;
+            // It is among the rows that were read lately when it expires.
+            put(0, "expired", b"gone", 2).await;
+            let alone =
+                async |request: &kv::RawGetRequest| -> kv::RawGetResponse { node.tikv.tikv("RawGet", request).await };
+            let request = |context: &Context, key, cf: &str| kv::RawGetRequest {
+                context: Some(context.clone()),
+                key,
+                cf: cf.into(),
+            };
+            alone(&request(&contexts[0], key("expired"), "")).await;
+            tokio::time::sleep(std::time::Duration::from_millis(2100)).await;
+
+            let names = ["a", "empty", "large", "expired", "absent", "z", &"long".repeat(3000)];
+            let mut requests = Vec::new();
+            for context in &contexts {
+                requests.extend(names.map(|name| request(context, key(name), "")));
+                requests.extend(["lock", "no family"].map(|cf| request(context, key("a"), cf)));
+                requests.push(request(context, bytes("of another mode"), ""));
+            }
+            let mut call = node.tikv.open(PATH, &[]).await;
+            // From the engine, then from rows, of which one was overwritten.
+            for value in ["first", "second"] {
+                put(0, "a", value.as_bytes(), 0).await;
+                call.send(
+                    &message((0..).zip(requests.iter().map(|get| Some(Cmd::RawGet(get.clone())))).collect()),
+                    false,
+                );
+                let (found, _) = answers(&mut call, requests.len()).await;
+                assert!(matches!(&found[&0].cmd, Some(Answer::RawGet(answer)) if answer.value == value));
+                for (request, together) in requests.iter().zip(found.into_values()) {
+                    let (Some(Answer::RawGet(mut together)), mut alone) = (together.cmd, alone(request).await) else {
+                        panic!("a get")
+                    };
+                    // Which neighbours an error names depends on the shards that they are on at the moment.
+                    let errors =
+                        [&mut together, &mut alone].map(|answer| answer.region_error.take().map(|error| error.message));
+                    assert_eq!((together, &errors[0]), (alone, &errors[1]), "{request:?}");
+                }
+            }
+            end_well(call).await;
+            assert!(node.cluster.metric("basalt_service_shared_reads_total") > 0);
+        });
+    }
+}
+
+#[test]
 fn a_stream_tells_once_a_second_how_the_store_feels() {
     with_node(1, "", async |node| {
         let mut call = node.tikv.open(PATH, &[]).await;
