@@ -224,8 +224,9 @@ fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<(), String
     if run.has(Part::Steady) {
         results.push(apart(run, io, report, steady::run));
     }
-    for cores in cores::CORES.into_iter().filter(|_| run.has(Part::Cores)) {
-        results.push(apart(run, io, report, move |run, io| cores::run(run, io, cores)));
+    if run.has(Part::Cores) {
+        results.push(apart(run, io, report, cores::second_core));
+        results.push(apart(run, io, report, cores::connections));
     }
     results.into_iter().collect()
 }

@@ -24,6 +24,13 @@ pub(crate) struct Settings {
     pub(crate) seed: u64,
 }
 
+impl Settings {
+    /// For a cell that is one of several in turn: a quarter of the time.
+    pub(crate) fn brief(self) -> Settings {
+        Settings { warm_up: self.warm_up / 4, window: self.window / 4, ..self }
+    }
+}
+
 /// The parts of a run that have tables of their own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]

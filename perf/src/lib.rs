@@ -23,6 +23,7 @@ mod parts;
 mod report;
 mod server;
 mod suite;
+mod versus;
 mod work;
 
 use std::path::PathBuf;
@@ -40,6 +41,8 @@ enum PerfCommand {
     Bench(Box<bench::BenchArgs>),
     /// Say what changed between two runs beyond their noise.
     Compare(report::compare::CompareArgs),
+    /// Measure several builds in many short turns, for differences that are smaller than the noise between two runs.
+    Versus(versus::VersusArgs),
     /// Print an earlier run, or make a page of it.
     Show(ShowArgs),
     /// The bare HTTP/2 echo, which `bench` starts.
@@ -66,6 +69,7 @@ pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<(), String> {
     match args.command {
         PerfCommand::Bench(args) => bench::run(&args, security),
         PerfCommand::Compare(args) => report::compare::run(&args),
+        PerfCommand::Versus(args) => versus::run(args, security),
         PerfCommand::Show(args) => {
             let run = report::Report::load(&args.run)?;
             match &args.html {

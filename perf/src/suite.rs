@@ -11,6 +11,7 @@ use crate::client::tikv::{Carriage, Tikv};
 use crate::load::capacity::Search;
 use crate::load::pace::Pace;
 use crate::load::{Load, Work};
+use crate::server::cluster::Cluster;
 use crate::server::watched::Watched;
 use crate::work::calls::{self, CallWork, RawCall, TimestampWork};
 use crate::work::data::{RAW, VALUE_BYTES, key};
@@ -126,6 +127,12 @@ fn replicated_path((operation, carriage): (RawOperation, Carriage)) -> String {
 }
 
 impl Subject {
+    /// The node of a cluster of ours.
+    pub(crate) fn of(cluster: &Cluster, name: &str, settings: Settings) -> Subject {
+        let (watched, driver) = (cluster.watched.clone(), cluster.driver.clone());
+        Subject { name: name.to_owned(), watched, driver, client: Rc::clone(&cluster.client), settings }
+    }
+
     fn prng(&self) -> Prng {
         Prng::new(self.settings.seed)
     }

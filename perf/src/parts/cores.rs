@@ -9,8 +9,9 @@ use crate::cell::{self, Cell, Name, Section};
 use crate::client::http2::BATCH;
 use crate::client::tikv::Carriage;
 use crate::load::pace::Pace;
+use crate::parts::pairs::Pairs;
 use crate::parts::{Found, Run, on_a_node};
-use crate::server::cluster::ClusterConfig;
+use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::watched::Watched;
 use crate::suite::{MANY, RAW_PATHS, Subject, raw_path};
 use crate::work::raw::{self, RawOperation, RawWork};
@@ -27,9 +28,6 @@ const SETTLE_TIME: Duration = Duration::from_millis(1500);
 /// Looks at them at most.
 const SETTLE_LOOKS: u32 = 10;
 
-/// The numbers of cores that are measured, each on a node of its own.
-pub(crate) const CORES: [usize; 3] = [1, 2, SHARDS];
-
 /// The name of a cell with one core or two.
 pub(crate) fn path(cores: usize, way: (RawOperation, Carriage)) -> String {
     format!("{}: {}", counted(cores, "core"), raw_path(way))
@@ -45,31 +43,57 @@ fn counted(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Measures a node of `cores` cores. It may use all CPUs, if the calling thread may.
+/// Measures a node of one core and one of two in turn, and keeps the median pair of each path. They may use all CPUs, if the calling
+/// thread may.
+///
+/// # Errors
+/// If a node does not start.
+pub(crate) async fn second_core(run: Run, io: String) -> Result<Found, String> {
+    let [first, second] = ["cores-1", "cores-2"].map(|name| run.folder.join(name));
+    let cpus = executor::allowed_cpus();
+    let single = Cluster::start(run.cluster(&io, &first)).await?;
+    let compare = async |double: &Subject, found: &mut Found| {
+        let settings = run.settings.brief();
+        let both = [Subject::of(&single, &io, settings), Subject { settings, ..double.clone() }];
+        for subject in &both {
+            prepare(subject).await?;
+        }
+        for way in RAW_PATHS {
+            let cell = async |side: usize| {
+                let cell = measure(&both[side], &path(side + 1, way), way, MANY).await?;
+                Ok(Cell { note: note(side + 1, cpus), ..cell })
+            };
+            let pairs = Pairs::measure(cell).await?;
+            found.cells.extend_from_slice(pairs.quantile(0.5, |cell| cell.per_operation.cpu_micros));
+        }
+        Ok(())
+    };
+    let found = on_a_node(&run, ClusterConfig { cores: 2, ..run.cluster(&io, &second) }, compare).await;
+    single.stop().await;
+    found
+}
+
+/// Measures a node of four cores over few and many connections. It may use all CPUs, if the calling thread may.
 ///
 /// # Errors
 /// If the node does not start.
-pub(crate) async fn run(run: Run, io: String, cores: usize) -> Result<Found, String> {
-    let (folder, note) = (run.folder.join(&format!("cores-{cores}")), note(cores, executor::allowed_cpus()));
-    let config = ClusterConfig { cores, ..run.cluster(&io, &folder) };
-    let measure = async |subject: &Subject, found: &mut Found| against(subject, cores, &note, found).await;
-    on_a_node(&run, config, measure).await
+pub(crate) async fn connections(run: Run, io: String) -> Result<Found, String> {
+    let (folder, note) = (run.folder.join("connections"), note(SHARDS, executor::allowed_cpus()));
+    let config = ClusterConfig { cores: SHARDS, ..run.cluster(&io, &folder) };
+    on_a_node(&run, config, async |subject, found| over_connections(subject, &note, found).await).await
 }
 
-async fn against(subject: &Subject, cores: usize, note: &str, found: &mut Found) -> Result<(), String> {
+/// Loads the keys, and spreads them over the node's shards.
+async fn prepare(subject: &Subject) -> Result<(), String> {
     subject.load_raw().await?;
     raw::split(&subject.client, subject.settings.keys, REGIONS).await?;
-    if cores > 1 {
-        settle(&subject.watched).await?;
-    }
-    raw::read_all(&subject.client, subject.settings.keys).await?;
+    settle(&subject.watched).await?;
+    raw::read_all(&subject.client, subject.settings.keys).await
+}
+
+async fn over_connections(subject: &Subject, note: &str, found: &mut Found) -> Result<(), String> {
+    prepare(subject).await?;
     let mut keep = |cell| found.cells.push(Cell { note: note.to_owned(), ..cell });
-    if cores != SHARDS {
-        for way in RAW_PATHS {
-            keep(measure(subject, &path(cores, way), way, MANY).await?);
-        }
-        return Ok(());
-    }
     // All gets first: puts leave the caches cold for whoever comes next.
     for operation in [RawOperation::Get, RawOperation::Put] {
         for connections in CONNECTIONS {

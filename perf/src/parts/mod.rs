@@ -91,6 +91,7 @@ impl Run {
     /// Nodes of one core in `folder`, with nothing set.
     fn cluster<'a>(&'a self, io: &'a str, folder: &'a Path) -> ClusterConfig<'a> {
         ClusterConfig {
+            build: None,
             io,
             cores: 1,
             folder,
@@ -151,13 +152,7 @@ async fn on_a_node(
 ) -> Result<Found, String> {
     let cluster = Cluster::start(config).await?;
     run.cpus.pin_to_generator();
-    let subject = Subject {
-        name: config.io.to_owned(),
-        watched: cluster.watched.clone(),
-        driver: cluster.driver.clone(),
-        client: Rc::clone(&cluster.client),
-        settings: run.settings,
-    };
+    let subject = Subject::of(&cluster, config.io, run.settings);
     let mut found = Found::default();
     found.failure = measure(&subject, &mut found).await.err();
     cluster.stop().await;

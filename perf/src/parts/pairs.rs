@@ -17,6 +17,28 @@ const PAIRS: usize = 5;
 pub(crate) struct Pairs(pub(crate) Vec<[Cell; 2]>);
 
 impl Pairs {
+    /// Has `cell` measure side 0 and side 1 in turn.
+    ///
+    /// # Errors
+    /// The first that it meets.
+    pub(crate) async fn measure(cell: impl AsyncFnMut(usize) -> Result<Cell, String>) -> Result<Pairs, String> {
+        let sides = in_turn(2, PAIRS, cell).await?;
+        Ok(Pairs::of(&sides[0], &sides[1]))
+    }
+
+    /// Of the cells of two sides, round by round.
+    pub(crate) fn of(ours: &[Cell], theirs: &[Cell]) -> Pairs {
+        Pairs(ours.iter().zip(theirs).map(|(ours, theirs)| [ours.clone(), theirs.clone()]).collect())
+    }
+
+    /// The pair whose ratio has that of `share` of the others below it: 0.5 is the median. There is one pair at least.
+    pub(crate) fn quantile(&self, share: f64, of: impl Fn(&Cell) -> f64) -> &[Cell; 2] {
+        let ratio = |[ours, theirs]: &[Cell; 2]| of(ours) / of(theirs);
+        let mut pairs = Vec::from_iter(&self.0);
+        pairs.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
+        pairs[((pairs.len() - 1) as f64 * share).round() as usize]
+    }
+
     /// The medians of a figure: ours, and theirs.
     pub(crate) fn medians(&self, of: impl Fn(&Cell) -> f64) -> [f64; 2] {
         [0, 1].map(|side| median(self.0.iter().map(|pair| of(&pair[side])).collect()))
@@ -27,6 +49,25 @@ impl Pairs {
         let ratios = self.0.iter().map(|[ours, theirs]| of(ours) / of(theirs)).filter(|ratio| ratio.is_finite());
         Some([ratios.clone().reduce(f64::min)?, median(ratios.clone().collect()), ratios.reduce(f64::max)?])
     }
+}
+
+/// The cells of each side, one for each round. Every other round goes backwards, so that a drift favours nobody.
+///
+/// # Errors
+/// The first that `cell` meets.
+pub(crate) async fn in_turn(
+    sides: usize,
+    rounds: usize,
+    mut cell: impl AsyncFnMut(usize) -> Result<Cell, String>,
+) -> Result<Vec<Vec<Cell>>, String> {
+    let mut cells = vec![Vec::new(); sides];
+    for round in 0..rounds {
+        for turn in 0..sides {
+            let side = if round % 2 == 0 { turn } else { sides - 1 - turn };
+            cells[side].push(cell(side).await?);
+        }
+    }
+    Ok(cells)
 }
 
 /// Holds a node of its own against each peer that is installed, and against TiKV if there is an address.
@@ -41,7 +82,7 @@ pub(crate) async fn run(run: Run, io: String) -> Result<Found, String> {
 }
 
 async fn against(run: &Run, ours: &Subject, found: &mut Found) -> Result<(), String> {
-    let settings = Settings { warm_up: run.settings.warm_up / 4, window: run.settings.window / 4, ..run.settings };
+    let settings = run.settings.brief();
     for peer in PEERS.into_iter().filter(|peer| peer.is_there()) {
         let (child, theirs) = peer.launch(&run.folder.join(peer.name), run.cpus, settings.connections).await?;
         compare([Contender::of(ours, peer.carriage), theirs], &settings, found).await?;
@@ -61,13 +102,7 @@ async fn compare(both: [Contender; 2], settings: &Settings, found: &mut Found) -
         contender.load(settings).await?;
     }
     for operation in [RawOperation::Get, RawOperation::Put] {
-        let mut pairs = vec![<[Cell; 2]>::default(); PAIRS];
-        for (number, pair) in pairs.iter_mut().enumerate() {
-            for side in [number % 2, (number + 1) % 2] {
-                pair[side] = both[side].measure(operation, settings).await?;
-            }
-        }
-        found.pairs.push(Pairs(pairs));
+        found.pairs.push(Pairs::measure(async |side| both[side].measure(operation, settings).await).await?);
     }
     Ok(())
 }
@@ -83,5 +118,7 @@ mod tests {
         assert_eq!(pairs.medians(|cell| cell.operations_per_second), [40.0, 5.0]);
         assert_eq!(pairs.ratio(|cell| cell.operations_per_second), Some([2.0, 3.0, 10.0]));
         assert_eq!(pairs.ratio(|cell| cell.per_operation.cpu_micros), None);
+        let ours = |share| pairs.quantile(share, |cell| cell.operations_per_second)[0].operations_per_second;
+        assert_eq!([0.0, 0.5, 1.0].map(ours), [10.0, 90.0, 40.0]);
     }
 }

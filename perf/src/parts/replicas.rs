@@ -7,7 +7,7 @@ use crate::server::watched::Watched;
 use crate::suite::{REPLICAS, Subject};
 
 /// Nodes report every second, so that replicas are placed within seconds. Elections keep their usual time.
-pub(super) const SETTINGS: &str =
+pub(crate) const SETTINGS: &str =
     "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 
 /// Raw get and put in closed loops, then kills of the node that leads most.

@@ -67,17 +67,17 @@ impl Child {
     /// # Errors
     /// As those.
     pub(crate) async fn start(arguments: &[&str], log: &Path) -> Result<Child, String> {
-        Child::launch(arguments, log)?.ready().await
+        Child::launch(None, arguments, log)?.ready().await
     }
 
-    /// Starts this program with `arguments`. It may use the CPUs that the calling thread may, and ends when that thread ends.
+    /// Starts this program, or another `build` of it. It may use the CPUs that the calling thread may, and ends when that thread ends.
     /// What it logs goes to the file `log`.
     ///
     /// # Errors
     /// What the kernel says.
-    pub(crate) fn launch(arguments: &[&str], log: &Path) -> Result<Starting, String> {
+    pub(crate) fn launch(build: Option<&Path>, arguments: &[&str], log: &Path) -> Result<Starting, String> {
         let text = |error: std::io::Error| format!("cannot start {}: {error}", arguments.join(" "));
-        let program = std::env::current_exe().map_err(text)?;
+        let program = build.map_or_else(std::env::current_exe, |build| Ok(build.into())).map_err(text)?;
         let mut process = Command::new(program)
             .args(arguments)
             .stdin(Stdio::null())

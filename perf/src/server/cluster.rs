@@ -22,6 +22,8 @@ pub(crate) struct Cluster {
 /// What a cluster is started with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClusterConfig<'a> {
+    /// The program, if it is not this one.
+    pub(crate) build: Option<&'a Path>,
     pub(crate) io: &'a str,
     /// Of each node.
     pub(crate) cores: usize,
@@ -46,7 +48,7 @@ impl ClusterConfig<'_> {
             vec!["dev", "--die-with-parent", "--nodes", &nodes, "--pd-port", "0", "--data-dir", &folder];
         let of_nodes = self.of_nodes()?;
         arguments.extend(of_nodes.iter().map(String::as_str));
-        Child::start(&arguments, &self.folder.with_extension("log")).await
+        Child::launch(self.build, &arguments, &self.folder.with_extension("log"))?.ready().await
     }
 
     /// What nodes are told, by whoever starts them. Writes their configuration file if they need one.

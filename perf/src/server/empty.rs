@@ -38,8 +38,16 @@ pub(crate) async fn measure(
     security: &net::TlsConfig,
     watch: Duration,
 ) -> Result<EmptyNode, String> {
-    let config =
-        ClusterConfig { io: "auto", cores: CORES, folder, allow_buffered, connections: 1, security, settings: "" };
+    let config = ClusterConfig {
+        build: None,
+        io: "auto",
+        cores: CORES,
+        folder,
+        allow_buffered,
+        connections: 1,
+        security,
+        settings: "",
+    };
     let (cluster, first_start_millis) = start(config).await?;
     cluster.stop().await;
     let (cluster, second_start_millis) = start(config).await?;

@@ -89,7 +89,7 @@ impl<'a> Fleet<'a> {
         arguments.extend(of_nodes.iter().map(String::as_str));
         // The generator may be at work meanwhile, so it leaves its CPU for no longer than this takes.
         self.cpus.pin_to_server();
-        let starting = Child::launch(&arguments, &member.folder.with_extension("log"));
+        let starting = Child::launch(self.config.build, &arguments, &member.folder.with_extension("log"));
         self.cpus.pin_to_generator();
         let child = starting?.ready().await?;
         member.address = address(child.ready["address"].as_str().unwrap_or_default())?;
