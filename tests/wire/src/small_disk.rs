@@ -46,7 +46,8 @@ impl SmallDisk {
         text.lines().nth(1).and_then(|line| line.trim().parse().ok()).expect("a number")
     }
 
-    /// Has a file of somebody else's take all but `bytes`, in one moment; with 0 until nothing fits any more.
+    /// Has a file of somebody else's take all but `bytes`; with 0 until nothing fits any more. Nobody may write much meanwhile: a
+    /// tmpfs fills page by page, which can take a second, and gives all back if the last one is not to be had.
     ///
     /// # Panics
     /// If it cannot be written.

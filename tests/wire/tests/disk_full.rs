@@ -80,6 +80,13 @@ async fn delete_range(clients: &Clients, start: &str, end: &str) {
     assert_eq!((answer.region_error, answer.error.as_str()), (None, ""));
 }
 
+/// Leaves `mebibytes` of a node's disk, in what is one moment to it. Else it may see the disk fill, and flush while there is room.
+fn fill_at_once(disk: &SmallDisk, fleet: &Fleet, number: usize, mebibytes: u64) {
+    fleet.signal("STOP", number);
+    disk.leave_free(mebibytes * MEBIBYTE);
+    fleet.signal("CONT", number);
+}
+
 fn is_busy(fleet: &Fleet, number: usize) -> bool {
     let store = fleet.get(&format!("/pd/api/v1/store/{}", fleet.members[number].store_id));
     store["status"]["is_busy"] == true
@@ -215,7 +222,7 @@ fn a_node_without_room_for_its_flush_stays_up_through_a_restart() {
     };
     write(&fleet, MEBIBYTE);
     wait_for("its log to have them", || unflushed(&fleet) > VALUES * MEBIBYTE);
-    disk.leave_free(40 * MEBIBYTE);
+    fill_at_once(&disk, &fleet, number, 40);
     wait_for_a_refusal(&fleet);
     write(&fleet, 1);
     fleet.kill(number);
