@@ -1,5 +1,6 @@
 //! `basalt`: the one binary. It reads the command line, wires the crates together and handles signals.
 
+mod allocator;
 mod dev;
 mod pd;
 mod serve;
@@ -8,10 +9,6 @@ use std::process::ExitCode;
 
 use basalt::{ctl, security};
 use clap::{Parser, Subcommand};
-
-/// Requests are many small allocations, and glibc's own takes a third of a read's CPU (docs/performance.md).
-#[global_allocator]
-static ALLOCATOR: executor::Counting<mimalloc::MiMalloc> = executor::Counting(mimalloc::MiMalloc);
 
 #[derive(Parser)]
 #[command(name = "basalt", version, about = "A distributed, transactional key-value store that speaks TiKV's protocol")]

@@ -100,7 +100,12 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
             name: "basalt".into(),
             ..Default::default()
         },
-        move |core| Box::pin(run_core(main_node.clone(), core)),
+        move |core| {
+            if core == base::CoreId(0) {
+                executor::spawn_local(executor::Class::Background, crate::allocator::purge());
+            }
+            Box::pin(run_core(main_node.clone(), core))
+        },
     )?;
     match node.failure() {
         Some(why) => Err(why.into()),
