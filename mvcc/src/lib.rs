@@ -1,6 +1,7 @@
 //! Transactions and raw key-value semantics over a read view: pure, synchronous, without a clock.
 
 mod cf;
+mod chunks;
 mod modify;
 pub mod raw;
 pub mod txn;

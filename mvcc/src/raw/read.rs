@@ -1,8 +1,9 @@
 //! Reads of raw keys: one key, and ranges in both directions that can stop anywhere and go on elsewhere.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::codec::{RawMode, RawValue, ValueError};
+use crate::chunks::Chunks;
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// What every read needs to know.
@@ -65,9 +66,6 @@ pub struct ScanOptions {
 /// A step ends after this many bytes of keys and values, so that whoever counts memory is asked in time.
 const STEP_BYTES: u64 = 256 << 10;
 
-/// The largest allocation that pairs share.
-const CHUNK_BYTES_MAX: u64 = 16 << 10;
-
 /// Where a step of a scan ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -89,8 +87,7 @@ pub struct ScanState {
     /// Backwards, older versions come first: the newest one so far of a key that may have newer ones.
     held: Option<(Bytes, Bytes)>,
     pairs: Vec<(Bytes, RawValue)>,
-    /// Room for the next pairs, which share allocations. Each is as large as all before it, so that short scans waste little.
-    chunk: BytesMut,
+    chunks: Chunks,
     stepped: u64,
     /// Bytes of the pairs that are held.
     bytes: u64,
@@ -122,7 +119,7 @@ impl ScanState {
             done,
             held: None,
             pairs: Vec::new(),
-            chunk: BytesMut::new(),
+            chunks: Chunks::default(),
             stepped: 0,
             bytes: 0,
         }
@@ -221,15 +218,8 @@ impl ScanState {
             return Ok(());
         }
         let value = if self.options.key_only { &[] } else { found.value };
-        let len = key.len() + value.len();
-        if self.chunk.capacity() < len {
-            self.chunk = BytesMut::with_capacity(len.max(self.bytes.min(CHUNK_BYTES_MAX) as usize));
-        }
-        let [key, value] = [key, value].map(|bytes| {
-            self.chunk.extend_from_slice(bytes);
-            self.chunk.split().freeze()
-        });
-        self.bytes += len as u64;
+        let [key, value] = self.chunks.copy([key, value], self.bytes);
+        self.bytes += (key.len() + value.len()) as u64;
         self.pairs.push((key, RawValue { value, expires: found.expires, deleted: false }));
         Ok(())
     }

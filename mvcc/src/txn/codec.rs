@@ -104,7 +104,7 @@ impl Parts {
     }
 
     pub(super) fn byte(&mut self) -> Result<u8, DecodeError> {
-        Ok(self.take(1)?[0])
+        self.0.try_get_u8().map_err(|_| DecodeError::Truncated)
     }
 
     pub(super) fn varint(&mut self) -> Result<u64, DecodeError> {
@@ -116,7 +116,7 @@ impl Parts {
     }
 
     pub(super) fn fixed(&mut self) -> Result<u64, DecodeError> {
-        Ok(self.take(8)?.get_u64())
+        self.0.try_get_u64().map_err(|_| DecodeError::Truncated)
     }
 
     pub(super) fn ts(&mut self) -> Result<TimeStamp, DecodeError> {

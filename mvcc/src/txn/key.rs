@@ -15,6 +15,9 @@ use crate::ReadError;
 /// Length of the timestamp behind a key that has versions.
 pub const TS_BYTES: usize = 8;
 
+/// What is above every timestamp behind a key.
+pub(super) const PAST_VERSIONS: [u8; TS_BYTES + 1] = [0xFF; TS_BYTES + 1];
+
 /// The encoded form of a client's key: what stands in family `lock`, and before the timestamp in the others.
 pub fn encode(user_key: &[u8]) -> Bytes {
     memcomparable(user_key).into()
@@ -53,10 +56,7 @@ pub fn split(place: &[u8]) -> Result<(&[u8], TimeStamp), ReadError> {
 
 /// The first place after all versions of an encoded key. No other key's versions begin with an encoded key.
 pub fn after(encoded: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(encoded.len() + TS_BYTES + 1);
-    out.extend_from_slice(encoded);
-    out.extend([0xFF; TS_BYTES + 1]);
-    out
+    [encoded, &PAST_VERSIONS].concat()
 }
 
 #[cfg(test)]

@@ -5,12 +5,15 @@
 //!  write  ●●●●──●●●●●●●●▶      its older and newer versions are stepped over, many of them by a seek
 //! ```
 
+use base::codec::decode_memcomparable;
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use super::read::{Meeting, committed};
 use super::reader::{STEPS_BEFORE_SEEK, Stats};
+use super::write::plain_value;
 use super::{Isolation, Lock, LockKind, ReadOptions, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
+use crate::chunks::Chunks;
 use crate::raw::Step;
 use crate::{Cf, Cursor, ReadError, ReadView};
 
@@ -45,6 +48,7 @@ pub struct Scan {
     done: bool,
     found: usize,
     pairs: Vec<kv::KvPair>,
+    chunks: Chunks,
     stats: Stats,
 }
 
@@ -53,7 +57,17 @@ impl Scan {
     pub fn new(request: ScanRequest, options: ReadOptions, region_start: &[u8], region_end: &[u8]) -> Scan {
         let (lower, upper) = clip(&request.start, &request.end, region_start, region_end);
         let done = request.limit == 0 || (!upper.is_empty() && lower >= upper);
-        Scan { request, options, lower, upper, done, found: 0, pairs: Vec::new(), stats: Stats::default() }
+        Scan {
+            request,
+            options,
+            lower,
+            upper,
+            done,
+            found: 0,
+            pairs: Vec::new(),
+            chunks: Chunks::default(),
+            stats: Stats::default(),
+        }
     }
 
     /// The encoded range that is left, for the locks in memory.
@@ -93,20 +107,67 @@ impl Scan {
                 Ok(None) if next.has_records => self.newest(reader, &mut writes, &next),
                 other => other.map(Option::flatten),
             };
-            let Next { encoded, user_key, has_records, .. } = next;
+            let Next { encoded, user_key, .. } = next;
             self.take(user_key, found)?;
             // From here on the key is done, whatever a step to the next one meets.
             self.lower = key::after(&encoded);
+            if writes.is_at(&encoded) {
+                let locked = locks.as_ref().and_then(|locks| locks.entry.as_ref()).map(|(key, _)| &key[..]);
+                self.take_plain(reader, &mut writes, locked, stop)?;
+            }
             if self.is_full() {
                 return Ok(true);
-            }
-            if has_records {
-                skip(reader, &mut writes, &encoded)?;
             }
             if stop.is_reached(reader, self.stats.bytes) {
                 return Ok(false);
             }
         }
+    }
+
+    /// Goes on from a record of a key that is done, and takes plain keys as the engine has them: those before the next `locked` one,
+    /// whose newest record is old enough and has their value. Unless the step is over then, `writes` stands at the first other key.
+    fn take_plain<V: ReadView>(
+        &mut self,
+        reader: &Reader<'_, V>,
+        writes: &mut Peeked<V::Cursor>,
+        locked: Option<&[u8]>,
+        stop: Stop,
+    ) -> Result<(), ReadError> {
+        let mut older = 0;
+        while !self.is_full() && !stop.is_reached(reader, self.stats.bytes) {
+            if older == STEPS_BEFORE_SEEK {
+                return writes.seek(reader, &self.lower);
+            }
+            reader.step()?;
+            let other = writes.cursor.next_with(|place, stored| {
+                older = if *place < *self.lower { older + 1 } else { 0 };
+                let is_passed = older > 0 || self.take_if_plain(place, stored, locked).is_some();
+                (!is_passed).then(|| (Bytes::copy_from_slice(place), Bytes::copy_from_slice(stored)))
+            })?;
+            if other != Some(None) {
+                writes.entry = other.flatten();
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// `None`, and nothing is changed, if the key of this newest record is not plain.
+    fn take_if_plain(&mut self, place: &[u8], stored: &[u8], locked: Option<&[u8]>) -> Option<()> {
+        let (encoded, commit_ts) = key::split(place).ok()?;
+        if commit_ts > self.options.ts || locked.is_some_and(|locked| locked <= encoded) {
+            return None;
+        }
+        let value = plain_value(stored)?;
+        let (user_key, _) = decode_memcomparable(encoded).ok().filter(|(_, used)| *used == encoded.len())?;
+        if self.sample() {
+            let value = if self.request.key_only { &[] } else { value };
+            let [key, value] = self.chunks.copy([&user_key, value], self.stats.bytes);
+            self.push(kv::KvPair { key, value, ..Default::default() });
+        }
+        encoded.clone_into(&mut self.lower);
+        self.lower.extend(key::PAST_VERSIONS);
+        Some(())
     }
 
     /// The keys come in descending order, but the versions of each from the oldest to the newest.
@@ -235,8 +296,7 @@ impl Scan {
             Ok(None) => return Ok(()),
             Ok(Some(value)) => {
                 let value = if self.request.key_only { Bytes::new() } else { value };
-                self.found += 1;
-                if self.request.sample_step > 1 && !(self.found - 1).is_multiple_of(self.request.sample_step) {
+                if !self.sample() {
                     return Ok(());
                 }
                 kv::KvPair { key: user_key, value, ..Default::default() }
@@ -246,9 +306,19 @@ impl Scan {
             }
             Err(error) => return Err(error),
         };
+        self.push(pair);
+        Ok(())
+    }
+
+    /// Counts a key that has a value, and tells whether it is one for the answer.
+    fn sample(&mut self) -> bool {
+        self.found += 1;
+        self.request.sample_step <= 1 || (self.found - 1).is_multiple_of(self.request.sample_step)
+    }
+
+    fn push(&mut self, pair: kv::KvPair) {
         self.stats.bytes += (pair.key.len() + pair.value.len()) as u64;
         self.pairs.push(pair);
-        Ok(())
     }
 
     fn is_full(&self) -> bool {

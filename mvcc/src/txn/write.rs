@@ -1,6 +1,6 @@
 //! The records of a key's commits and rollbacks (`compat/5-formats.md`, 5.4).
 
-use base::codec::DecodeError;
+use base::codec::{DecodeError, decode_varint};
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
@@ -149,6 +149,14 @@ impl WriteRecord {
         let error = |error| ReadError::Failed(format!("a write record of {} bytes: {error}", stored.len()));
         decode(Parts(stored.clone())).map_err(error)
     }
+}
+
+/// The value in a stored record that commits a short one and has no other part, as most have.
+pub(super) fn plain_value(stored: &[u8]) -> Option<&[u8]> {
+    let mut rest = stored.strip_prefix(&[WriteKind::Put.tag()])?;
+    decode_varint(&mut rest).ok()?;
+    let [b'v', len, value @ ..] = rest else { return None };
+    (value.len() == usize::from(*len)).then_some(value)
 }
 
 fn decode(mut parts: Parts) -> Result<WriteRecord, DecodeError> {
