@@ -56,6 +56,8 @@ pub(crate) struct Applied {
     pub(crate) outcome: Outcome,
     pub(crate) bytes: u64,
     pub(crate) keys: u64,
+    /// Those of `bytes` that are locks and write records.
+    pub(crate) txn_bytes: u64,
     pub(crate) records: Records,
     /// Hash of what it wrote, for the chain.
     sum: u64,
@@ -63,7 +65,7 @@ pub(crate) struct Applied {
 
 impl Applied {
     fn nothing(outcome: Outcome) -> Applied {
-        Applied { outcome, bytes: 0, keys: 0, records: Records::default(), sum: 0 }
+        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, records: Records::default(), sum: 0 }
     }
 }
 
@@ -162,7 +164,9 @@ fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut impl WriteBatch, meta: &PeerMet
         match op {
             WriteOp::Put { cf, key, value } => {
                 batch.put_data(family(*cf), key, value);
-                applied.bytes += (key.len() + value.len()) as u64;
+                let bytes = (key.len() + value.len()) as u64;
+                applied.bytes += bytes;
+                applied.txn_bytes += if *cf == CfName::Default { 0 } else { bytes };
                 applied.keys += 1;
                 if *cf == CfName::Write {
                     applied.records.note(key);

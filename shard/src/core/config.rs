@@ -36,6 +36,7 @@ pub struct ShardConfig {
     /// It is due sooner in a shard with little data: once the memtables have a quarter of what the files have, and at least this much
     /// (`basalt.flush-min-size`). Large memtables save compactions only where there is much to rewrite, and in small ones the
     /// processor's cache helps: a put took a fifth less CPU with 16 MiB than with 128, flushes included (15 MiB of data, 2026-12).
+    /// Not while a quarter of the memtables are locks and write records.
     pub flush_bytes_min: u64,
     /// A flush is due this long after the oldest write that none covers, so that an idle shard's log becomes free.
     pub flush_age: Duration,
@@ -108,6 +109,11 @@ impl Default for SnapshotConfig {
 }
 
 impl ShardConfig {
+    /// The size of memtables that are flushed for their own sake, beside `file_bytes`: see [`flush_bytes_min`](Self::flush_bytes_min).
+    pub fn early_flush_bytes(&self, file_bytes: u64) -> u64 {
+        self.flush_bytes_min.max(file_bytes / 4)
+    }
+
     pub(crate) fn is_planted(&self, fault: PlantedFault) -> bool {
         self.planted == Some(fault)
     }

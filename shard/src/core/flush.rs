@@ -130,8 +130,11 @@ impl<E: Engine> Shard<E> {
         if is_much || is_old || !turn.after_flush.is_empty() || turn.next_flush.is_some() {
             return Some(FlushFor::Log);
         }
-        let is_large = self.engine.memtable_bytes() >= self.config.flush_bytes_min.max(turn.file_bytes / 4);
-        is_large.then_some(FlushFor::Memtables)
+        let bytes = self.engine.memtable_bytes();
+        let is_large = bytes >= self.config.early_flush_bytes(turn.file_bytes);
+        // Transactions seek for each key that they write, in every file that may have it: more files cost them more than they save.
+        let is_of_transactions = turn.txn_bytes >= bytes / 4;
+        (is_large && !is_of_transactions).then_some(FlushFor::Memtables)
     }
 
     /// Takes the end of what the engine is busy with out of the inbox, past everything else, or waits for it.
@@ -150,6 +153,7 @@ impl<E: Engine> Shard<E> {
 
     fn start_flush(self: &Rc<Self>, why: FlushFor, turn: &mut Turn, log: &Rc<RaftLog>) {
         turn.flushing = true;
+        turn.txn_bytes = 0;
         turn.after_running_flush = std::mem::take(&mut turn.after_flush);
         if why == FlushFor::Log {
             turn.oldest_unflushed = None;

@@ -77,6 +77,8 @@ pub(crate) struct Turn {
     pub(super) flushing: bool,
     /// What the engine had in files after the last flush; 0 before the first.
     pub(super) file_bytes: u64,
+    /// Bytes of locks and write records that were applied since the last flush began.
+    pub(super) txn_bytes: u64,
     /// Names proposals and reads. See [`Shard::first_name`].
     pub(crate) next_proposal: u64,
     pub(super) oldest_unflushed: Option<Instant>,
@@ -622,6 +624,7 @@ impl<E: Engine> Shard<E> {
                 false => apply_entry(&mut peer.meta, &entry, &mut pass.batch),
             };
             peer.marks.note(&peer.meta);
+            turn.txn_bytes += effect.txn_bytes;
             peer.meta.approximate_bytes += effect.bytes;
             peer.meta.approximate_keys += effect.keys;
             peer.unmeasured.0 += effect.bytes;
