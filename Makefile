@@ -13,6 +13,7 @@ SIM_NODES ?= 1
 SIM_FLAGS ?= --nodes $(SIM_NODES)
 WHAT ?= kills
 NUMBER ?=
+BENCH_FLAGS ?=
 NODES ?= 3
 CORES ?= 0
 PD_PORT ?= 2379
@@ -53,9 +54,10 @@ sim: deps
 	target/release/sim $(if $(SEED),--seed $(SEED),--count $(N)) $(SIM_FLAGS)
 
 ## Measure this machine's limits, and how near Basalt comes; etcd and Redis beside it where they are installed.
+## BENCH_FLAGS are those of `basalt perf bench`: `--steady 3600` for an hour of steady load.
 bench: deps
 	cargo build --release --bin basalt
-	target/release/basalt perf bench --json target/bench.json --html target/bench.html
+	target/release/basalt perf bench --json target/bench.json --html target/bench.html $(BENCH_FLAGS)
 
 ## Measure failures and growth on real processes: WHAT=kills, restarts, disk, balance, scale, moves (of a region between cores) or
 ## replica-moves (the same with three replicas); NUMBER of kills, rounds, regions or MiB.

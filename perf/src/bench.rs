@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use executor::{IoChoice, run_one};
 
-use crate::calibrate::{self, rocks};
+use crate::calibrate::{self, Calibration, rocks};
 use crate::cell::Settings;
-use crate::parts::{self, Found, Part, Run, cores, mixed, pairs, replicas, restart, steady, trouble};
+use crate::parts::{self, Found, Part, Run, cores, mixed, pairs, replicas, restart, round, steady, trouble};
 use crate::report::{Machine, Report, page};
 use crate::server::child::Folder;
 use crate::server::cpus::Cpus;
@@ -57,6 +57,9 @@ pub(crate) struct BenchArgs {
     /// How often the node that leads most of three is killed; default 30 (quick: 2). Each takes about five seconds.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     kills: Option<u32>,
+    /// Rounds by whose median the aims are judged that are ratios; default 5 (quick: 1). Each takes about a minute.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: Option<u32>,
     /// Seed of keys and values.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -125,6 +128,7 @@ fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration), S
         security,
         tikv: args.tikv.clone(),
         steady_seconds: args.steady.unwrap_or(if args.quick { 20 } else { 120 }),
+        rounds: args.rounds.unwrap_or(if args.quick { 1 } else { 5 }),
         kills: args.kills.unwrap_or(if args.quick { 2 } else { 30 }),
     };
     let idle = Duration::from_secs(if args.quick { 3 } else { 10 });
@@ -147,12 +151,6 @@ fn workloads(args: &BenchArgs) -> Result<Vec<(char, Parameters)>, String> {
 
 /// All parts, in the order in which they are told.
 fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> Result<(), String> {
-    let calibration = |run: &Run| {
-        let run = run.clone();
-        run_one(IoChoice::Epoll, move || async move {
-            calibrate::run(&run.folder.join("durable-writes"), run.cpus, run.settings.window / 8).await
-        })
-    };
     eprintln!("the machine's pieces");
     report.calibration = calibration(run)?;
     let backends = if args.pd.is_empty() { usable(&args.io, report) } else { Vec::new() };
@@ -174,6 +172,36 @@ fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> 
     let result = backends.first().map_or(Ok(()), |io| with_own_nodes(run, io, report));
     report.calibration_after = calibration(run)?;
     result
+}
+
+fn calibration(run: &Run) -> Result<Calibration, String> {
+    let run = run.clone();
+    run_one(IoChoice::Epoll, move || async move {
+        calibrate::run(&run.folder.join("durable-writes"), run.cpus, run.settings.window / 8).await
+    })
+}
+
+fn engine(run: &Run) -> Result<Vec<rocks::RocksCell>, String> {
+    eprintln!("bare RocksDB");
+    let run = run.clone();
+    run_one(IoChoice::Epoll, move || async move {
+        let Settings { keys, window, seed, .. } = run.settings;
+        rocks::measure(&run.folder.join("rocks"), run.cpus, keys, window, seed).await
+    })
+}
+
+/// A small run of its own, whose cells take half of the usual time. Each piece stands next to what it is most of.
+fn one_round(run: &Run, io: &str) -> Result<Report, String> {
+    let settings = Settings { window: run.settings.window / 2, ..run.settings };
+    let run = &Run { settings, folder: Arc::new(Folder::create(&run.folder.join("round"))?), ..run.clone() };
+    let mut report = Report::default();
+    apart(run, io, &mut report, round::echo)?;
+    report.calibration = calibration(run)?;
+    apart(run, io, &mut report, round::node)?;
+    report.rocks = engine(run)?;
+    apart(run, io, &mut report, round::replicated)?;
+    apart(run, io, &mut report, mixed::raw)?;
+    Ok(report)
 }
 
 /// The I/O backends that work here.
@@ -202,6 +230,9 @@ fn keep(report: &mut Report, found: Found) -> Result<(), String> {
 /// Parts whose nodes are started in a way of their own. One that fails does not keep the others from being measured.
 fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<(), String> {
     let mut results = Vec::new();
+    if run.has(Part::Rounds) {
+        results.extend((0..run.rounds).map(|_| one_round(run, io).map(|round| report.rounds.push(round))));
+    }
     if run.has(Part::Peers) {
         for peer in PEERS.into_iter().filter(|peer| !peer.is_there()) {
             report.note(format!("{} is left out: {} is not installed", peer.name, peer.program));
@@ -248,12 +279,7 @@ where
 /// What needs no cluster of its own.
 fn alone(run: &Run, idle: Duration, report: &mut Report) -> Result<(), String> {
     if run.has(Part::Rocks) {
-        eprintln!("bare RocksDB");
-        let run = run.clone();
-        report.rocks = run_one(IoChoice::Epoll, move || async move {
-            let Settings { keys, window, seed, .. } = run.settings;
-            rocks::measure(&run.folder.join("rocks"), run.cpus, keys, window, seed).await
-        })?;
+        report.rocks = engine(run)?;
     }
     if run.has(Part::Empty) {
         eprintln!("empty node");

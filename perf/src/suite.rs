@@ -28,7 +28,8 @@ const REPLICATED_IN_FLIGHT: [usize; 3] = [16, 64, 256];
 /// Nodes that have a replica each, where there are several.
 pub(crate) const REPLICAS: usize = 3;
 /// Transactions in flight, and requests of many keys: one for latency, many for what they cost.
-const TXN_IN_FLIGHT: [usize; 2] = [1, 64];
+const TXN_IN_FLIGHT: [usize; 2] = [1, TXN_MANY];
+pub(crate) const TXN_MANY: usize = 64;
 /// Those who wait for a timestamp.
 const TIMESTAMPS_IN_FLIGHT: [usize; 3] = [1, 64, 1024];
 /// Operations in flight of YCSB.
@@ -42,7 +43,7 @@ const PATIENCE: Duration = Duration::from_millis(1);
 /// Longest that a server may take to be as fast again as before an overload.
 const RECOVERY_MAX: Duration = Duration::from_secs(10);
 
-const CARRIAGES: [Carriage; 2] = [Carriage::Unary, Carriage::Batched];
+pub(crate) const CARRIAGES: [Carriage; 2] = [Carriage::Unary, Carriage::Batched];
 /// Operations in flight at which a server gives all that it has.
 pub(crate) const MANY: usize = 256;
 
@@ -81,40 +82,52 @@ pub(crate) struct Overload {
     pub(crate) path: String,
     pub(crate) offered_per_second: f64,
     pub(crate) operations_per_second: f64,
-    /// Of what was answered, in microseconds: at half of the capacity, and at twice.
+    /// Of what was answered, in microseconds: at half of the capacity, in the closed loop that has found it, and at twice.
     pub(crate) p99_before: f64,
+    pub(crate) p99_peak: Option<f64>,
     pub(crate) p99: f64,
     /// Until the latency was no more than twice that of before.
     pub(crate) recovery_seconds: f64,
 }
 
-/// The bare echo.
-///
-/// # Errors
-/// What went wrong.
-pub(crate) async fn echo(
-    server: &str,
-    watched: &Watched,
-    connections: &[Rc<GrpcConnection>],
-    settings: &Settings,
-) -> Result<Vec<Cell>, String> {
-    let mut cells = Vec::new();
-    for carriage in CARRIAGES {
-        for in_flight in IN_FLIGHT {
-            let path = format!("echo, {}", carriage.name());
-            let name = Name { section: Section::Raw, server, path: &path, in_flight };
-            let crew = EchoWork::crew(connections, carriage, raw::spread(carriage, in_flight));
-            cells.push(cell::measure(name, watched, crew, Pace::Closed, settings).await?);
+/// The bare echo, and how to speak to it.
+pub(crate) struct Echo<'a> {
+    pub(crate) server: &'a str,
+    pub(crate) watched: Watched,
+    pub(crate) connections: Vec<Rc<GrpcConnection>>,
+    pub(crate) settings: Settings,
+}
+
+impl Echo<'_> {
+    /// A closed loop.
+    ///
+    /// # Errors
+    /// What went wrong.
+    pub(crate) async fn cell(&self, carriage: Carriage, in_flight: usize) -> Result<Cell, String> {
+        let crew = EchoWork::crew(&self.connections, carriage, raw::spread(carriage, in_flight));
+        self.measure(&format!("echo, {}", carriage.name()), in_flight, crew).await
+    }
+
+    /// The same with all loads, and with other numbers of commands in a message.
+    pub(crate) async fn cells(&self) -> Result<Vec<Cell>, String> {
+        let mut cells = Vec::new();
+        for carriage in CARRIAGES {
+            for in_flight in IN_FLIGHT {
+                cells.push(self.cell(carriage, in_flight).await?);
+            }
         }
+        for commands in OTHER_BATCHES {
+            self.connections.iter().for_each(|connection| connection.look(|http| http.batch = commands));
+            let crew = EchoWork::crew(&self.connections, Carriage::Batched, (MANY / commands, commands));
+            cells.push(self.measure(&format!("echo, {commands} to a message"), MANY, crew).await?);
+        }
+        Ok(cells)
     }
-    for commands in OTHER_BATCHES {
-        connections.iter().for_each(|connection| connection.look(|http| http.batch = commands));
-        let path = format!("echo, {commands} to a message");
-        let name = Name { section: Section::Raw, server, path: &path, in_flight: MANY };
-        let crew = EchoWork::crew(connections, Carriage::Batched, (MANY / commands, commands));
-        cells.push(cell::measure(name, watched, crew, Pace::Closed, settings).await?);
+
+    async fn measure(&self, path: &str, in_flight: usize, crew: Vec<EchoWork>) -> Result<Cell, String> {
+        let name = Name { section: Section::Raw, server: self.server, path, in_flight };
+        cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await
     }
-    Ok(cells)
 }
 
 /// The name of a path in tables.
@@ -154,31 +167,35 @@ impl Subject {
 
     /// Raw get and put in closed loops.
     pub(crate) async fn raw(&self) -> Result<Vec<Cell>, String> {
-        self.raw_loops(Section::Raw, &IN_FLIGHT, raw_path).await
+        self.raw_loops(Section::Raw, &IN_FLIGHT).await
     }
 
     /// The same, where [`REPLICAS`] nodes have a replica each.
     pub(crate) async fn replicated(&self) -> Result<Vec<Cell>, String> {
-        self.raw_loops(Section::Replicas, &REPLICATED_IN_FLIGHT, replicated_path).await
+        self.raw_loops(Section::Replicas, &REPLICATED_IN_FLIGHT).await
     }
 
-    async fn raw_loops(
-        &self,
-        section: Section,
-        loads: &[usize],
-        path: impl Fn((RawOperation, Carriage)) -> String,
-    ) -> Result<Vec<Cell>, String> {
+    async fn raw_loops(&self, section: Section, loads: &[usize]) -> Result<Vec<Cell>, String> {
         let (mut cells, mut prng) = (Vec::new(), self.prng());
         for way in RAW_PATHS {
             for in_flight in loads {
-                let path = path(way);
-                let size = raw::spread(way.1, *in_flight);
-                let crew = RawWork::crew(&self.client, way, size, self.settings.keys, &mut prng);
-                let name = self.name(section, &path, *in_flight);
-                cells.push(cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
+                cells.push(self.raw_cell(section, way, *in_flight, &mut prng).await?);
             }
         }
         Ok(cells)
+    }
+
+    /// One of those closed loops.
+    pub(crate) async fn raw_cell(
+        &self,
+        section: Section,
+        way: (RawOperation, Carriage),
+        in_flight: usize,
+        prng: &mut Prng,
+    ) -> Result<Cell, String> {
+        let path = if section == Section::Replicas { replicated_path(way) } else { raw_path(way) };
+        let crew = RawWork::crew(&self.client, way, raw::spread(way.1, in_flight), self.settings.keys, prng);
+        cell::measure(self.name(section, &path, in_flight), &self.watched, crew, Pace::Closed, &self.settings).await
     }
 
     /// Raw requests of many keys, and deletes.
@@ -290,6 +307,7 @@ impl Subject {
             offered_per_second: peak * 2.0,
             operations_per_second: during.operations_per_second,
             p99_before: before.latency.p99,
+            p99_peak: Some(full.latency.p99),
             p99: during.latency.p99,
             recovery_seconds: recovery.as_secs_f64(),
         })
@@ -302,19 +320,31 @@ impl Subject {
         let snapshot = txn::prepare(&self.client, keys, &mut prng).await?;
         for kind in Kind::ALL {
             for in_flight in TXN_IN_FLIGHT {
-                let name = self.name(Section::Transactions, kind.name(), in_flight);
-                let crew = TxnWork::crew(&self.client, kind, in_flight, (keys, snapshot), &mut prng);
-                let ledger = crew[0].ledger();
-                let before = if kind == Kind::Counter { txn::counted(&self.client).await? } else { 0 };
-                cells.push(cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
-                match kind {
-                    Kind::Counter => txn::check_counters(&self.client, before + ledger.get()).await?,
-                    Kind::Transfer => txn::check_accounts(&self.client).await?,
-                    _ => {}
-                }
+                cells.push(self.txn_cell(kind, in_flight, snapshot, &mut prng).await?);
             }
         }
         Ok(cells)
+    }
+
+    /// One kind in a closed loop, on keys that were prepared before `snapshot`. Sums that it must keep are checked.
+    pub(crate) async fn txn_cell(
+        &self,
+        kind: Kind,
+        in_flight: usize,
+        snapshot: u64,
+        prng: &mut Prng,
+    ) -> Result<Cell, String> {
+        let name = self.name(Section::Transactions, kind.name(), in_flight);
+        let crew = TxnWork::crew(&self.client, kind, in_flight, (self.settings.keys, snapshot), prng);
+        let ledger = crew[0].ledger();
+        let before = if kind == Kind::Counter { txn::counted(&self.client).await? } else { 0 };
+        let cell = cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?;
+        match kind {
+            Kind::Counter => txn::check_counters(&self.client, before + ledger.get()).await?,
+            Kind::Transfer => txn::check_accounts(&self.client).await?,
+            _ => {}
+        }
+        Ok(cell)
     }
 
     /// Timestamps, of which the placement driver does the work.

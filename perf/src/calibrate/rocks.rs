@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::{Prng, keys};
 use executor::Class;
 use mvcc::Cf;
+use shard::core::ShardConfig;
 use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
 use shard::engine::{Engine, EngineIter, EngineSnapshot, Tier, WriteBatch, WriteMode};
 
@@ -26,7 +27,7 @@ pub(crate) struct RocksCell {
     /// Keys of one call.
     pub(crate) keys_per_call: usize,
     pub(crate) keys_per_second: f64,
-    /// CPU time of the calling thread, in microseconds per key. Flushes and compactions are not in it.
+    /// CPU time in microseconds per key. That of puts has their flushes and compactions in it, as a server's has.
     pub(crate) cpu_micros: f64,
     /// Of a whole call, in microseconds, the reading of the clock included.
     pub(crate) latency: LatencySummary,
@@ -61,7 +62,7 @@ pub(crate) async fn measure(
         let cache = BlockCache::new(CACHE_BYTES);
         let engine = RocksEngine::open(&folder, &cache, &RocksOptions::default());
         let engine = engine.map_err(|error| error.to_string())?;
-        let mut bench = Bench { engine, keys, window, prng: Prng::new(seed) };
+        let mut bench = Bench { engine, keys, window, prng: Prng::new(seed), flush_bytes: u64::MAX };
         let cells = bench.run();
         let closed = bench.engine.close().map_err(|error| error.to_string());
         closed.and(cells)
@@ -74,6 +75,8 @@ struct Bench {
     keys: u64,
     window: Duration,
     prng: Prng,
+    /// Memtables of this size are flushed.
+    flush_bytes: u64,
 }
 
 impl Bench {
@@ -87,7 +90,7 @@ impl Bench {
             self.time(SEEK, 1, Bench::scan)?,
             self.time(SCAN, SCAN_ROWS, Bench::scan)?,
         ];
-        self.engine.flush().map_err(|error| error.to_string())?;
+        self.flush()?;
         for number in 0..self.keys {
             self.look_up(number, Tier::Disk)?;
         }
@@ -98,6 +101,14 @@ impl Bench {
         Ok(cells)
     }
 
+    /// Flushes, and sets the next flush to where a shard would have it.
+    fn flush(&mut self) -> Result<(), String> {
+        self.engine.flush().map_err(|error| error.to_string())?;
+        let shard = ShardConfig::default();
+        self.flush_bytes = shard.early_flush_bytes(self.engine.disk_bytes()).min(shard.flush_at_bytes);
+        Ok(())
+    }
+
     /// Calls `call` for the window. Each call is for `keys` keys.
     fn time(
         &mut self,
@@ -106,7 +117,7 @@ impl Bench {
         call: impl Fn(&mut Bench, usize) -> Result<(), String>,
     ) -> Result<RocksCell, String> {
         let mut latency = Latency::new();
-        let (begin, cpu) = (executor::now(), procfs::thread_cpu_nanos());
+        let (begin, cpu) = (executor::now(), cpu_nanos());
         let mut last = begin;
         while last.since(begin) < self.window {
             for _ in 0..ROUND {
@@ -115,9 +126,13 @@ impl Bench {
                 latency.record(now.since(last), 1);
                 last = now;
             }
+            if self.engine.memtable_bytes() >= self.flush_bytes {
+                self.flush()?;
+                last = executor::now();
+            }
         }
         let count = (latency.count() * keys as u64) as f64;
-        let cpu = procfs::thread_cpu_nanos().saturating_sub(cpu) as f64;
+        let cpu = cpu_nanos().saturating_sub(cpu) as f64;
         Ok(RocksCell {
             call: name.to_owned(),
             keys_per_call: keys,
@@ -177,6 +192,11 @@ impl Bench {
         let written = self.engine.write(batch, WriteMode::Helper);
         written.map_err(|_| "RocksDB refused a write".to_owned())
     }
+}
+
+/// Of the whole process, in which nothing else works meanwhile.
+fn cpu_nanos() -> u64 {
+    procfs::process_cpu_nanos(std::process::id())
 }
 
 fn engine_key(number: u64) -> Vec<u8> {

@@ -6,6 +6,7 @@ pub(crate) mod mixed;
 pub(crate) mod pairs;
 pub(crate) mod replicas;
 pub(crate) mod restart;
+pub(crate) mod round;
 pub(crate) mod steady;
 pub(crate) mod trouble;
 
@@ -24,7 +25,7 @@ use crate::server::child::{Child, Folder};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::cpus::Cpus;
 use crate::server::watched::Watched;
-use crate::suite::{self, Capacity, MANY, Overload, Subject};
+use crate::suite::{Capacity, Echo, MANY, Overload, Subject};
 use crate::work::data::{RAW, key};
 use crate::work::ycsb::Parameters;
 
@@ -60,6 +61,8 @@ pub(crate) enum Part {
     Cores,
     /// In turn with etcd and Redis, where they are installed, and with the cluster of `--tikv`.
     Peers,
+    /// What aims hold against each other, several times and close together.
+    Rounds,
     /// A node without work.
     Empty,
 }
@@ -78,6 +81,8 @@ pub(crate) struct Run {
     pub(crate) steady_seconds: u64,
     /// How often the node that leads most is killed.
     pub(crate) kills: u32,
+    /// See [`round`].
+    pub(crate) rounds: u32,
     /// The placement driver of a cluster to compare ours with, if there is one.
     pub(crate) tikv: Vec<String>,
 }
@@ -121,14 +126,23 @@ pub(crate) struct Found {
 /// # Errors
 /// What went wrong, as for all parts.
 pub(crate) async fn echo(run: Run, io: String) -> Result<Vec<Cell>, String> {
+    on_an_echo(&run, &io, async |echo| echo.cells().await).await
+}
+
+/// Starts an echo server, has it measured, and stops it.
+async fn on_an_echo(
+    run: &Run,
+    io: &str,
+    measure: impl AsyncFnOnce(&Echo<'_>) -> Result<Vec<Cell>, String>,
+) -> Result<Vec<Cell>, String> {
     run.cpus.pin_to_server();
     let log = run.folder.join(&format!("echo-{io}.log"));
-    let child = Child::start(&["perf", "echo-server", "--io", &io], &log).await?;
+    let child = Child::start(&["perf", "echo-server", "--io", io], &log).await?;
     run.cpus.pin_to_generator();
     let server = address(child.ready["address"].as_str().unwrap_or_default())?;
     let watched = Watched { status: vec![server], pids: vec![child.id()], tls: None };
     let connections = Http2::connect(server, None, net::echo::STREAM, run.settings.connections).await?;
-    let cells = suite::echo(&io, &watched, &connections, &run.settings).await;
+    let cells = measure(&Echo { server: io, watched, connections, settings: run.settings }).await;
     child.stop().await;
     cells
 }

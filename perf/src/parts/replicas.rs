@@ -15,21 +15,33 @@ pub(crate) const SETTINGS: &str =
 /// # Errors
 /// If the nodes do not start.
 pub(crate) async fn run(run: Run, io: String) -> Result<Found, String> {
-    let folder = run.folder.join("replicas");
-    let config = ClusterConfig { settings: SETTINGS, ..run.cluster(&io, &folder) };
-    let mut fleet = Fleet::start(config, run.cpus, REPLICAS).await?;
-    let mut found = Found::default();
-    found.failure = against(&run, &io, &mut fleet, &mut found).await.err();
-    fleet.stop().await;
-    Ok(found)
+    on_a_fleet(&run, &io, async |fleet, subject, found| {
+        found.cells = subject.replicated().await?;
+        found.failovers.push(failover::measure(fleet, &io, run.settings.keys, run.kills).await?);
+        Ok(())
+    })
+    .await
 }
 
-async fn against(run: &Run, io: &str, fleet: &mut Fleet<'_>, found: &mut Found) -> Result<(), String> {
-    fleet.replicate().await?;
-    let (watched, client) = (fleet.watched()?, fleet.client().await?);
-    let subject = Subject { name: io.to_owned(), watched, driver: Watched::default(), client, settings: run.settings };
-    subject.load_raw().await?;
-    found.cells = subject.replicated().await?;
-    found.failovers.push(failover::measure(fleet, io, run.settings.keys, run.kills).await?);
-    Ok(())
+/// Starts the nodes, loads the raw keys, has them measured, and stops them.
+pub(super) async fn on_a_fleet(
+    run: &Run,
+    io: &str,
+    measure: impl AsyncFnOnce(&mut Fleet<'_>, &Subject, &mut Found) -> Result<(), String>,
+) -> Result<Found, String> {
+    let folder = run.folder.join("replicas");
+    let config = ClusterConfig { settings: SETTINGS, ..run.cluster(io, &folder) };
+    let mut fleet = Fleet::start(config, run.cpus, REPLICAS).await?;
+    let mut found = Found::default();
+    let measured = async {
+        fleet.replicate().await?;
+        let (watched, client) = (fleet.watched()?, fleet.client().await?);
+        let subject =
+            Subject { name: io.to_owned(), watched, driver: Watched::default(), client, settings: run.settings };
+        subject.load_raw().await?;
+        measure(&mut fleet, &subject, &mut found).await
+    };
+    found.failure = measured.await.err();
+    fleet.stop().await;
+    Ok(found)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::Prng;
 
-use crate::cell::{self, Name, Section};
+use crate::cell::{self, Name, Section, Settings};
 use crate::client::tikv::Carriage;
 use crate::load::pace::Pace;
 use crate::load::{Done, Load, Work};
@@ -93,7 +93,9 @@ async fn against(subject: &Subject, seconds: u64, found: &mut Found) -> Result<(
     subject.load_raw().await?;
     let path = "raw get or put at full load";
     let name = Name { section: Section::Mixed, server: &subject.name, path, in_flight: MANY };
-    let peak = cell::measure(name, &subject.watched, crew(subject, MANY), Pace::Closed, &subject.settings).await?;
+    // Long enough for flushes and compactions to be in it.
+    let settings = Settings { window: subject.settings.window * 10, ..subject.settings };
+    let peak = cell::measure(name, &subject.watched, crew(subject, MANY), Pace::Closed, &settings).await?;
     let offered_per_second = peak.operations_per_second / 2.0;
     eprintln!("{}: raw get or put, {offered_per_second:.0}/s for {seconds} s", subject.name);
     let load = Load::start(crew(subject, OPEN_IN_FLIGHT), Pace::open(offered_per_second, Some(PATIENCE)));

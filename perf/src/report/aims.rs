@@ -5,15 +5,14 @@ use crate::cell::{Cell, Section};
 use crate::parts::steady::SteadyLoad;
 use crate::parts::{cores, mixed, restart};
 use crate::report::Report;
+use crate::report::compare::median;
 use crate::report::limits::Pieces;
 use crate::report::table::short;
 use crate::server::empty::EmptyNode;
-use crate::suite::{MANY, RAW_PATHS};
+use crate::suite::{MANY, RAW_PATHS, TXN_MANY};
 use crate::work::raw::RawOperation;
 use crate::work::txn::Kind;
 
-/// Transactions under load.
-const TXN_MANY: usize = 64;
 /// How many percent the throughput of a steady load may vary, as its standard deviation over its mean.
 const STEADY_SPREAD_MAX: f64 = 2.0;
 /// How many percent more memory a node may have late in a steady load than early. The aim is no growth; the rest is left to
@@ -26,6 +25,8 @@ pub(crate) struct Aim {
     pub(crate) what: String,
     pub(crate) server: String,
     pub(crate) measured: f64,
+    /// The least and the most of the rounds, if that is their median.
+    pub(crate) spread: Option<[f64; 2]>,
     pub(crate) bound: f64,
     /// Whether more is better.
     pub(crate) is_floor: bool,
@@ -42,8 +43,24 @@ impl Aim {
     }
 }
 
-/// Aims of which a run has measured all that they need, for each of our servers.
+/// Aims of which a run has measured all that they need, for each of our servers. What its rounds have measured is judged by them.
 pub(crate) fn aims(report: &Report) -> Vec<Aim> {
+    let in_rounds: Vec<Aim> = report.rounds.iter().flat_map(measured_once).collect();
+    let mut aims: Vec<Aim> = Vec::new();
+    for aim in in_rounds.iter().chain(&measured_once(report)) {
+        let is_same = |other: &Aim| other.what == aim.what && other.server == aim.server;
+        if aims.iter().any(is_same) {
+            continue;
+        }
+        let all = in_rounds.iter().filter(|other| is_same(other)).map(|other| other.measured);
+        let spread = all.clone().reduce(f64::min).zip(all.clone().reduce(f64::max)).map(Into::into);
+        let measured = if spread.is_some() { median(all.collect()) } else { aim.measured };
+        aims.push(Aim { measured, spread, ..aim.clone() });
+    }
+    aims
+}
+
+fn measured_once(report: &Report) -> Vec<Aim> {
     let cells = report.cells.iter().filter(|cell| cell.section != Section::Peers).map(|cell| &cell.server);
     let killed = report.failovers.iter().map(|found| &found.server).chain(report.restarts.iter().map(|it| &it.server));
     let steady = report.steady_loads.iter().map(|load| &load.server);
@@ -60,7 +77,7 @@ pub(crate) fn aims(report: &Report) -> Vec<Aim> {
 fn of_an_empty_node(empty: &EmptyNode) -> [Aim; 3] {
     let at_most = |what: &str, measured, bound| {
         let server = format!("{} cores", empty.cores);
-        Aim { what: format!("empty node: {what}"), server, measured, bound, is_floor: false }
+        Aim { what: format!("empty node: {what}"), server, measured, spread: None, bound, is_floor: false }
     };
     [
         at_most("MiB resident", empty.resident_bytes as f64 / f64::from(1 << 20), 80.0),
@@ -109,7 +126,12 @@ impl Look<'_> {
                 self.overload(|it| it.operations_per_second / (it.offered_per_second / 2.0)),
                 at_least(0.95),
             ),
-            ("twice the capacity: p99 / before", self.overload(|it| it.p99 / it.p99_before), at_most(3.0)),
+            (
+                "twice the capacity: p99 / at the peak",
+                self.overload(|it| ratio(Some(it.p99), it.p99_peak)).flatten(),
+                at_most(3.0),
+            ),
+            ("twice the capacity: p99 / at half load", self.overload(|it| it.p99 / it.p99_before), at_most(3.0)),
             ("after it: seconds to normal", self.overload(|it| it.recovery_seconds), at_most(2.0)),
             ("raw get beside scans and compactions: p99.9 / alone", self.beside_over_alone(), at_most(2.0)),
             ("snapshot get: CPU / raw get's", self.cpu_ratio(get, "raw get, unary"), at_most(1.5)),
@@ -118,7 +140,7 @@ impl Look<'_> {
         ];
         let aims = aims.into_iter().map(|(what, measured, bound)| (what.to_owned(), measured, bound));
         let aims = aims.chain(self.of_cores()).filter_map(|(what, measured, (bound, is_floor))| {
-            Some(Aim { what, server: self.server.into(), measured: measured?, bound, is_floor })
+            Some(Aim { what, server: self.server.into(), measured: measured?, spread: None, bound, is_floor })
         });
         aims.collect()
     }
@@ -151,7 +173,7 @@ impl Look<'_> {
         Some(cell.latency.p50 / floor)
     }
 
-    fn overload(&self, of: impl Fn(&crate::suite::Overload) -> f64) -> Option<f64> {
+    fn overload<T>(&self, of: impl Fn(&crate::suite::Overload) -> T) -> Option<T> {
         self.report.overloads.iter().find(|overload| overload.server == self.server).map(of)
     }
 
@@ -236,6 +258,17 @@ mod tests {
         let load = SteadyLoad { server: "uring".into(), offered_per_second: 900.0, slots };
         let found = aims(&Report { steady_loads: vec![load], ..Report::default() });
         assert_eq!(found.iter().map(Aim::is_reached).collect::<Vec<_>>(), [true, false], "{found:?}");
+    }
+
+    #[test]
+    fn the_median_round_counts_and_each_is_held_against_itself() {
+        let run = |(raw, snapshot)| Report {
+            cells: vec![cell("raw get, unary", 64, raw), cell(Kind::Get.name(), 64, snapshot)],
+            ..Report::default()
+        };
+        let rounds = [(10.0, 40.0), (40.0, 40.0), (5.0, 10.0)].map(run).into();
+        let found = aims(&Report { rounds, ..run((10.0, 5.0)) });
+        assert_eq!(Vec::from_iter(found.iter().map(|aim| (aim.measured, aim.spread))), [(2.0, Some([1.0, 4.0]))]);
     }
 
     #[test]

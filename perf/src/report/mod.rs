@@ -92,6 +92,8 @@ pub(crate) struct Report {
     pub(crate) pairs: Vec<Pairs>,
     pub(crate) rocks: Vec<RocksCell>,
     pub(crate) empty: Option<EmptyNode>,
+    /// See [`round`](crate::parts::round).
+    pub(crate) rounds: Vec<Report>,
 }
 
 impl Report {
@@ -273,7 +275,7 @@ mod tests {
     fn results_of_older_runs_can_still_be_read() {
         let mut old = serde_json::to_value(report()).expect("plain data");
         let fields = old.as_object_mut().expect("an object");
-        for name in ["failovers", "restarts", "steady_loads"] {
+        for name in ["failovers", "restarts", "steady_loads", "rounds"] {
             fields.remove(name).expect("it is newer");
         }
         for cell in old["cells"].as_array_mut().expect("a list") {

@@ -19,7 +19,7 @@ impl Report {
     /// Every table that has rows: title, table, legend.
     pub(crate) fn tables(&self) -> Vec<(&'static str, Table, &'static str)> {
         let tables = vec![
-            ("Aims", self.aims(), ""),
+            ("Aims", self.aims(), AIM_LEGEND),
             ("Rates and latencies (µs)", rates(&self.section(Section::Raw)), RATE_LEGEND),
             ("Raw requests of many keys, and deletes (µs)", rates(&self.section(Section::Calls)), CALL_LEGEND),
             ("Distance to the machine's limit", self.distance(), DISTANCE_LEGEND),
@@ -55,10 +55,18 @@ impl Report {
     }
 
     fn aims(&self) -> Table {
-        let mut table = Table::new(&["", "server", "", "measured", "aim"], 3);
+        let mut table = Table::new(&["", "server", "", "measured", "aim", "in rounds"], 3);
         for aim in aims(self) {
             let mark = if aim.is_reached() { "reached" } else { "MISSED" };
-            table.row(vec![mark.into(), aim.server.clone(), aim.what.clone(), short(aim.measured), aim.bound()]);
+            let spread = aim.spread.map(|both| both.map(short).join(" to ")).unwrap_or_default();
+            table.row(vec![
+                mark.into(),
+                aim.server.clone(),
+                aim.what.clone(),
+                short(aim.measured),
+                aim.bound(),
+                spread,
+            ]);
         }
         table
     }
@@ -340,6 +348,8 @@ quarter of the time to the last; in a run of minutes memtables that fill are par
 the slot where it was most.\n";
 const CORES_LEGEND: &str = "\
 Closed loops over 8 regions, which the node spreads over its shards, one for each core. The node may use all CPUs.\n";
+const AIM_LEGEND: &str = "\
+In rounds: measured is the median of short runs, each with its own calibration. The tables below are not of those.\n";
 const OPEN_LEGEND: &str = "\
 Open loop: requests are due at equal distances, whatever the server does, and latency counts from when they were due.\n";
 const OVERLOAD_LEGEND: &str = "\
