@@ -33,9 +33,11 @@ const TURN_NANOS_MIN: u64 = 20_000;
 const TURN_POLLS: u32 = 1024;
 const TURN_POLLS_MIN: u32 = 16;
 
-/// The longest sleep of a core that has run tasks since the last beat, and of one that has not.
+/// The longest sleep of a busy core, which it is until it has run no task since the last beat, and of another one.
 const BEAT_BUSY: Duration = Duration::from_millis(10);
 const BEAT_IDLE: Duration = Duration::from_millis(200);
+/// Polls during a long sleep that make a core busy: one for each short one. With fewer it would most likely find none at the next beat.
+const BUSY_POLLS: u64 = (BEAT_IDLE.as_millis() / BEAT_BUSY.as_millis()) as u64;
 
 /// What a core's tasks have used of their turn, and who waits for the next.
 #[derive(Default)]
@@ -119,14 +121,14 @@ impl Rounds {
             return;
         }
         let mut beat = uring::timer(BEAT_BUSY);
-        let mut seen = 0;
+        let (mut seen, mut is_busy) = (0, true);
         loop {
             match poll_fn(|cx| self.poll_event(&mut beat, cx)).await {
                 Event::Closed => return,
                 Event::Beat => {
-                    let busy = self.total.get() != seen;
+                    is_busy = self.total.get() - seen >= if is_busy { 1 } else { BUSY_POLLS };
                     seen = self.total.get();
-                    beat = uring::timer(if busy { BEAT_BUSY } else { BEAT_IDLE });
+                    beat = uring::timer(if is_busy { BEAT_BUSY } else { BEAT_IDLE });
                 }
                 Event::TurnOver => {
                     let mut looked = uring::Looked::default();
