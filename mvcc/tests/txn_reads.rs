@@ -281,3 +281,15 @@ fn a_read_knows_how_long_its_answer_lasts() {
     let blind = ReadOptions { isolation: Isolation::ReadCommitted, ..at(21) };
     assert_eq!(lasts(b"k", &blind), (value("new"), None));
 }
+
+#[test]
+fn a_fence_counts_among_plain_rows() {
+    let mut region = Region::default();
+    for (name, fence) in [("a", None), ("b", None), ("c", Some(8)), ("d", None), ("e", Some(12))] {
+        let put = WriteRecord::new(WriteKind::Put, TimeStamp(1), value(name));
+        put_record(&mut region, name.as_bytes(), 2, &WriteRecord { gc_fence: fence.map(TimeStamp), ..put });
+    }
+    let mut scan = Scan::new(ScanRequest { limit: 9, ..Default::default() }, at(10), b"", b"");
+    assert_eq!(scan.step(&region.view(), u64::MAX), Ok(Step::Done));
+    assert_eq!(Vec::from_iter(scan.into_pairs().into_iter().map(|pair| pair.value)), ["a", "b", "d", "e"]);
+}

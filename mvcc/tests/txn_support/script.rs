@@ -668,8 +668,16 @@ impl World {
         let checked = self.region.memory.check_range(start, end, &options);
         let view = self.region.view();
         let result = checked.and_then(|()| {
-            while scan.step(&view, 1)? == Step::More {}
-            Ok(())
+            let walk = |scan: &mut Scan, entries| -> Result<(), mvcc::txn::TxnError> {
+                while scan.step(&view, entries)? == Step::More {}
+                Ok(())
+            };
+            // Key by key, and at once, where plain rows go a way of their own.
+            let mut at_once = scan.clone();
+            let walked = walk(&mut scan, 1);
+            assert_eq!(walk(&mut at_once, u64::MAX), walked);
+            assert_eq!(at_once.into_pairs(), scan.clone().into_pairs());
+            walked
         });
         if let Err(error) = result {
             return print(out, &show::key_error(&error.key_error()));

@@ -5,8 +5,10 @@ mod common;
 
 use std::collections::BTreeMap;
 
+use basalt_wire::fleet::Fleet;
+use common::clients::Clients;
 use common::rpc::{Call, code};
-use common::{Node, bytes, context, with_node};
+use common::{Node, bytes, context, on_a_runtime, with_node};
 use prost::Message as _;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::tikvpb::batch_commands_request::{Request, request::Cmd};
@@ -338,5 +340,27 @@ fn a_message_that_cannot_be_served_ends_its_stream_and_no_other() {
         decent.send(&message(vec![(5, get(&parts[1], "z"))]), false);
         assert_eq!(answers(&mut decent, 1).await.0.len(), 1);
         end_well(decent).await;
+    });
+}
+
+/// A leader that has stood still has missed its ticks, and takes itself for the leader: only its lease says that others may have written.
+#[test]
+fn gets_that_go_together_need_a_lease() {
+    let mut fleet = Fleet::replicated(3, 1, "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\n");
+    on_a_runtime(async {
+        let clients = Clients::connect(&fleet).await;
+        let place = clients.put(b"k", b"old").await;
+        let leader =
+            fleet.members.iter().position(|member| member.store_id == place.leader.store_id).expect("one of ours");
+        let mut call = clients.store(place.leader).open(PATH, &[]).await;
+        fleet.signal("STOP", leader);
+        (0..3).filter(|other| *other != leader).for_each(|other| fleet.kill(other));
+        call.send(&message((0..8).map(|id| (id, get(&place.context(place.leader), "k"))).collect()), false);
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        fleet.signal("CONT", leader);
+        for answer in answers(&mut call, 8).await.0.into_values() {
+            assert!(matches!(&answer.cmd, Some(Answer::RawGet(get)) if get.region_error.is_some()), "{answer:?}");
+        }
+        fleet.kill(leader);
     });
 }

@@ -222,6 +222,7 @@ fn a_node_without_room_for_its_flush_stays_up_through_a_restart() {
     };
     write(&fleet, MEBIBYTE);
     wait_for("its log to have them", || unflushed(&fleet) > VALUES * MEBIBYTE);
+    wait_for("them to be applied", || fleet.metric(number, "basalt_shard_memtable_bytes") > VALUES * MEBIBYTE);
     fill_at_once(&disk, &fleet, number, 40);
     wait_for_a_refusal(&fleet);
     write(&fleet, 1);

@@ -829,3 +829,29 @@ fn flushes_are_small_while_there_is_little_data_and_grow_with_it() {
         assert!(flushes <= 20, "{flushes}");
     });
 }
+
+#[test]
+fn what_transactions_write_is_not_flushed_early() {
+    with_node(1, "[basalt]\nflush-min-size = \"1MiB\"\n", async |node| {
+        let (region, before) = (node.region(b"k").await, node.cluster.metric("basalt_shard_flushes_total"));
+        for txn in 1..=32 {
+            let put = |number| kv::Mutation {
+                key: format!("k{txn}-{number}").into(),
+                value: vec![7; 200].into(),
+                ..Default::default()
+            };
+            let request = kv::PrewriteRequest {
+                context: Some(context(&region)),
+                mutations: (0..512).map(put).collect(),
+                primary_lock: put(0).key,
+                start_version: txn,
+                lock_ttl: 20_000,
+                ..Default::default()
+            };
+            let answer: kv::PrewriteResponse = node.tikv.tikv("KvPrewrite", &request).await;
+            assert_eq!((answer.region_error, answer.errors), (None, Vec::new()));
+        }
+        assert!(node.cluster.metric("basalt_shard_memtable_bytes") > 3 << 20);
+        assert_eq!(node.cluster.metric("basalt_shard_flushes_total"), before);
+    });
+}
