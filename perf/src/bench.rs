@@ -57,7 +57,7 @@ pub(crate) struct BenchArgs {
     /// How often the node that leads most of three is killed; default 30 (quick: 2). Each takes about five seconds.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     kills: Option<u32>,
-    /// Rounds by whose median the aims are judged that are ratios; default 5 (quick: 1). Each takes about a minute.
+    /// Rounds by whose median the aims of rates and latencies are judged; default 5 (quick: 1). Each takes about a minute.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
     /// Seed of keys and values.
@@ -197,9 +197,10 @@ fn one_round(run: &Run, io: &str) -> Result<Report, String> {
     let mut report = Report::default();
     apart(run, io, &mut report, round::echo)?;
     report.calibration = calibration(run)?;
-    apart(run, io, &mut report, round::node)?;
+    apart(run, io, &mut report, round::raw)?;
     report.rocks = engine(run)?;
     apart(run, io, &mut report, round::replicated)?;
+    apart(run, io, &mut report, round::txn)?;
     apart(run, io, &mut report, mixed::raw)?;
     Ok(report)
 }

@@ -94,6 +94,8 @@ pub(crate) struct Cell {
     pub(crate) server_cpus: f64,
     pub(crate) generator_cpus: f64,
     pub(crate) other_cpus: f64,
+    /// The part of the time, 0 to 1, in which the generator of an open loop stood still, and perhaps the whole machine.
+    pub(crate) stalled_share: f64,
     pub(crate) server_resident_bytes: u64,
     /// What must be known to understand it; mostly nothing.
     pub(crate) note: String,
@@ -214,6 +216,7 @@ pub(crate) async fn observe(load: &Load, server: &Watched, window: Duration) -> 
     let before = Moment::take(server, load).await?;
     let mut parts: Vec<(Slice, Latency)> = Vec::new();
     let (mut last, mut operations, mut cpu) = (before.at, before.operations, server.cpu_nanos());
+    let stalled = load.pace.stalled();
     load.recorder.resume();
     for next in empty {
         executor::sleep(window / SLICES).await;
@@ -231,6 +234,7 @@ pub(crate) async fn observe(load: &Load, server: &Watched, window: Duration) -> 
             break;
         }
     }
+    let stalled_share = (load.pace.stalled() - stalled).div_duration_f64(last.since(before.at));
     let stragglers = load.stragglers().await?;
     let after = Moment::take(server, load).await?;
     if let Some((_, last)) = parts.last_mut() {
@@ -243,6 +247,7 @@ pub(crate) async fn observe(load: &Load, server: &Watched, window: Duration) -> 
     }
     let mut cell = summarize(&before, &after);
     cell.offered_per_second = load.pace.offered();
+    cell.stalled_share = stalled_share;
     cell.latency = latency.summary();
     cell.tail = latency.tail();
     cell.slices = parts.iter().map(|(slice, part)| Slice { p99: part.quantile(0.99), ..*slice }).collect();

@@ -9,7 +9,7 @@ use crate::cell::{self, Cell, Name, Section, Settings};
 use crate::client::http2::GrpcConnection;
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::capacity::Search;
-use crate::load::pace::Pace;
+use crate::load::pace::{Pace, Waiting};
 use crate::load::{Load, Work};
 use crate::server::cluster::Cluster;
 use crate::server::watched::Watched;
@@ -82,9 +82,8 @@ pub(crate) struct Overload {
     pub(crate) path: String,
     pub(crate) offered_per_second: f64,
     pub(crate) operations_per_second: f64,
-    /// Of what was answered, in microseconds: at half of the capacity, in the closed loop that has found it, and at twice.
+    /// Of what was answered, in microseconds: at half of the capacity, and at twice.
     pub(crate) p99_before: f64,
-    pub(crate) p99_peak: Option<f64>,
     pub(crate) p99: f64,
     /// Until the latency was no more than twice that of before.
     pub(crate) recovery_seconds: f64,
@@ -133,6 +132,10 @@ impl Echo<'_> {
 /// The name of a path in tables.
 pub(crate) fn raw_path((operation, carriage): (RawOperation, Carriage)) -> String {
     format!("raw {}, {}", operation.name(), carriage.name())
+}
+
+fn waiting(operation: RawOperation) -> Waiting {
+    if operation == RawOperation::Get { Waiting::Spins } else { Waiting::Rests }
 }
 
 fn replicated_path((operation, carriage): (RawOperation, Carriage)) -> String {
@@ -203,9 +206,12 @@ impl Subject {
         let (mut cells, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
         calls::prepare(&self.client, keys, &mut prng).await?;
         for call in RawCall::ALL {
-            for in_flight in TXN_IN_FLIGHT {
-                let crew = CallWork::crew(&self.client, call, in_flight, keys, &mut prng);
-                let name = self.name(Section::Calls, call.name(), in_flight);
+            for (carriage, in_flight) in
+                [(Carriage::Unary, 1), (Carriage::Unary, TXN_MANY), (Carriage::Batched, TXN_MANY)]
+            {
+                let path = format!("{}, {}", call.name(), carriage.name());
+                let crew = CallWork::crew(&self.client, (call, carriage), in_flight, keys, &mut prng);
+                let name = self.name(Section::Calls, &path, in_flight);
                 cells.push(cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
             }
         }
@@ -230,7 +236,7 @@ impl Subject {
             for share in SHARES.into_iter().filter(|_| capacity > 0.0) {
                 let path = format!("{path}, {:.0}% of capacity", share * 100.0);
                 let name = self.name(Section::Open, &path, OPEN_IN_FLIGHT);
-                let pace = Pace::open(capacity * share, None);
+                let pace = Pace::open(capacity * share, None, waiting(way.0));
                 cells.push(cell::measure(name, &self.watched, self.singles(way), pace, &self.settings).await?);
             }
         }
@@ -251,14 +257,20 @@ impl Subject {
     }
 
     /// What a crew of [`OPEN_IN_FLIGHT`] workers does so many times a second, whatever the server does.
-    pub(crate) async fn paced<W: Work>(&self, path: &str, crew: Vec<W>, per_second: f64) -> Result<Cell, String> {
+    pub(crate) async fn paced<W: Work>(
+        &self,
+        path: &str,
+        crew: Vec<W>,
+        per_second: f64,
+        waiting: Waiting,
+    ) -> Result<Cell, String> {
         let name = self.name(Section::Mixed, path, OPEN_IN_FLIGHT);
-        cell::measure(name, &self.watched, crew, Pace::open(per_second, None), &self.settings).await
+        cell::measure(name, &self.watched, crew, Pace::open(per_second, None, waiting), &self.settings).await
     }
 
     /// Whether the server keeps up with a rate: it answers as much as it is asked, soon enough.
     async fn sustains(&self, way: (RawOperation, Carriage), rate: f64, p99_max: f64) -> Result<bool, String> {
-        let load = Load::start(self.singles(way), Pace::open(rate, None));
+        let load = Load::start(self.singles(way), Pace::open(rate, None, waiting(way.0)));
         let pace = Rc::clone(&load.pace);
         let window = self.settings.window / 3;
         let observed = pace.keep(async {
@@ -278,7 +290,7 @@ impl Subject {
         let name = self.name(Section::Open, "raw get at full load", OPEN_IN_FLIGHT);
         let full = cell::measure(name, &self.watched, self.singles(way), Pace::Closed, &self.settings).await?;
         let peak = full.operations_per_second;
-        let load = Load::start(self.singles(way), Pace::open(peak / 2.0, Some(PATIENCE)));
+        let load = Load::start(self.singles(way), Pace::open(peak / 2.0, Some(PATIENCE), waiting(way.0)));
         let (pace, window) = (Rc::clone(&load.pace), self.settings.window);
         let observed = pace.keep(async {
             executor::sleep(self.settings.warm_up).await;
@@ -307,7 +319,6 @@ impl Subject {
             offered_per_second: peak * 2.0,
             operations_per_second: during.operations_per_second,
             p99_before: before.latency.p99,
-            p99_peak: Some(full.latency.p99),
             p99: during.latency.p99,
             recovery_seconds: recovery.as_secs_f64(),
         })

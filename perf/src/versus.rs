@@ -185,7 +185,7 @@ impl<'a> Side<'a> {
             Path::BatchedGet => raw(RawOperation::Get, Carriage::Batched, prng),
             Path::Put => raw(RawOperation::Put, Carriage::Unary, prng),
             Path::BatchedPut => raw(RawOperation::Put, Carriage::Batched, prng),
-            Path::Scan => closed(CallWork::crew(client, RawCall::Scan, many, keys, prng)),
+            Path::Scan => closed(CallWork::crew(client, (RawCall::Scan, Carriage::Unary), many, keys, prng)),
             Path::SnapshotGet => txn(Kind::Get, prng),
             Path::SnapshotScan => txn(Kind::Scan, prng),
             Path::OnePhase => txn(Kind::OnePhase, prng),

@@ -1,5 +1,6 @@
 //! Workers that do the same work again and again, and who counts what they did.
 
+mod alarm;
 pub(crate) mod capacity;
 pub(crate) mod latency;
 pub(crate) mod pace;
@@ -228,7 +229,7 @@ mod tests {
     fn a_worker_that_is_busy_at_the_end_does_not_wait_for_another_turn() {
         let ended = executor::run_one(executor::IoChoice::Epoll, || async {
             // The next turn is an hour away.
-            let load = Load::start(vec![Nap], Pace::open(1.0 / 3600.0, None));
+            let load = Load::start(vec![Nap], Pace::open(1.0 / 3600.0, None, pace::Waiting::Spins));
             executor::yield_now().await;
             let begun = executor::timeout(Duration::from_secs(10), load.stop());
             begun.await.map_err(|_| "it waits")

@@ -4,14 +4,34 @@
 //! In an open loop latency counts from the moment a request was due, not from when somebody had time to send it. So a
 //! stall of the server shows in all requests that would have been sent meanwhile ("coordinated omission" hides them).
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::pin;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use base::Instant;
+use futures_util::FutureExt as _;
+
+use super::alarm::Alarm;
+
+/// The shortest sleep of a generator that [rests](Waiting::Rests).
+const REST: Duration = Duration::from_micros(500);
+/// A generator that is later than this has not had its CPU.
+const STALL: Duration = Duration::from_millis(2);
+
+/// What the generator does until the next request is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Waiting {
+    /// It looks at the clock and at its sockets, and is on time to some microseconds.
+    Spins,
+    /// It sleeps, for [`REST`] at least. Requests may leave so much late, which counts as their latency.
+    ///
+    /// For loads that write. A virtual machine may have a quota of as many CPUs as it shows, of which its disk takes some as well:
+    /// with all of them busy, one such was stopped for 15 ms in every 100 (docs/performance.md).
+    Rests,
+}
 
 /// Moments at equal distances, each given out once.
 #[derive(Clone, Copy, Debug)]
@@ -60,15 +80,19 @@ pub(crate) struct OpenLoop {
     sleepers: RefCell<VecDeque<(Instant, Waker)>>,
     /// Requests that nobody had time for within this are given up: the user has gone. Without it they are late.
     patience: Option<Duration>,
+    waiting: Waiting,
+    stalled: Cell<Duration>,
 }
 
 impl Pace {
     /// `per_second` requests a second, from now on.
-    pub(crate) fn open(per_second: f64, patience: Option<Duration>) -> Pace {
+    pub(crate) fn open(per_second: f64, patience: Option<Duration>, waiting: Waiting) -> Pace {
         Pace::Open(OpenLoop {
             schedule: RefCell::new(Schedule::new(executor::now(), per_second)),
             sleepers: RefCell::default(),
             patience,
+            waiting,
+            stalled: Cell::default(),
         })
     }
 
@@ -109,19 +133,21 @@ impl Pace {
         .await
     }
 
-    /// Does `work`, and wakes workers meanwhile when they are due. It keeps the CPU busy, since timers are too coarse: its
-    /// place is the future that a core runs first of all, where sockets are looked after between two rounds.
+    /// Does `work`, and wakes workers meanwhile when they are due.
     pub(crate) async fn keep<T>(&self, work: impl Future<Output = T>) -> T {
-        let mut work = pin!(work);
-        poll_fn(|cx| {
-            let done = work.as_mut().poll(cx);
-            if let (Pace::Open(open), true) = (self, done.is_pending()) {
-                open.wake_until(executor::now());
-                cx.waker().wake_by_ref();
-            }
-            done
-        })
-        .await
+        let Pace::Open(open) = self else { return work.await };
+        futures_util::select_biased! {
+            done = work.fuse() => done,
+            never = open.keep().fuse() => match never {},
+        }
+    }
+
+    /// For how long the generator has stood still so far, as far as it has noticed: in an open loop.
+    pub(crate) fn stalled(&self) -> Duration {
+        match self {
+            Pace::Closed => Duration::ZERO,
+            Pace::Open(open) => open.stalled.get(),
+        }
     }
 
     /// Wakes everybody, due or not.
@@ -133,6 +159,37 @@ impl Pace {
 }
 
 impl OpenLoop {
+    async fn keep(&self) -> Infallible {
+        if self.waiting == Waiting::Rests {
+            let Err(error) = self.rest().await;
+            eprintln!("the generator has no timer, and spins: {error}");
+        }
+        loop {
+            let before = executor::now();
+            executor::yield_now().await;
+            self.wake_due(before);
+        }
+    }
+
+    async fn rest(&self) -> std::io::Result<Infallible> {
+        let alarm = Alarm::new()?;
+        loop {
+            let soonest = executor::now() + REST;
+            let next = self.sleepers.borrow().front().map_or(soonest, |(due, _)| soonest.max(*due));
+            alarm.sleep_until(next).await?;
+            self.wake_due(next);
+        }
+    }
+
+    /// Wakes those who are due, as was meant to be done at `planned`.
+    fn wake_due(&self, planned: Instant) {
+        let now = executor::now();
+        if now.since(planned) > STALL {
+            self.stalled.update(|before| before + now.since(planned));
+        }
+        self.wake_until(now);
+    }
+
     fn wake_until(&self, now: Instant) {
         let mut sleepers = self.sleepers.borrow_mut();
         while let Some((_, waker)) = sleepers.pop_front_if(|(due, _)| *due <= now) {
@@ -164,10 +221,31 @@ mod tests {
     }
 
     #[test]
+    fn a_generator_that_rests_is_never_early_and_notices_that_it_was_held_up() {
+        executor::run_one(executor::IoChoice::Epoll, || async {
+            let pace = std::rc::Rc::new(Pace::open(100.0, None, Waiting::Rests));
+            let same = pace.clone();
+            let worker = executor::spawn_local(executor::Class::Foreground, async move {
+                for number in 0.. {
+                    assert!(same.turn().await <= executor::now());
+                    if number == 3 {
+                        std::thread::sleep(Duration::from_millis(50));
+                    }
+                    if number > 3 && same.stalled() >= Duration::from_millis(35) {
+                        return;
+                    }
+                    assert!(number < 1000, "{:?}", same.stalled());
+                }
+            });
+            pace.keep(worker).await;
+        });
+    }
+
+    #[test]
     fn an_open_loop_counts_from_when_a_request_was_due() {
         // One worker whose requests take 3 ms, due every 2 ms: each is a millisecond later than the one before.
         let lateness = executor::run_one(executor::IoChoice::Epoll, || async {
-            let pace = Pace::open(500.0, None);
+            let pace = Pace::open(500.0, None, Waiting::Spins);
             let work = async {
                 let mut seen = Vec::new();
                 for _ in 0..10 {

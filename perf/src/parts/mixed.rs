@@ -11,7 +11,7 @@ use proto::kvrpcpb::{RawScanRequest, ScanRequest};
 
 use crate::cell::Cell;
 use crate::client::tikv::{Carriage, Tikv};
-use crate::load::pace::Pace;
+use crate::load::pace::{Pace, Waiting};
 use crate::load::{Done, Load, Work};
 use crate::parts::{Found, Run, on_a_node};
 use crate::server::cluster::ClusterConfig;
@@ -24,8 +24,9 @@ use crate::work::txn::{self, Kind, TxnWork};
 pub(crate) const ALONE: &str = "alone";
 /// The cell of raw gets beside other work.
 pub(crate) const GETS_BESIDE: &str = "raw get at half load, beside scans and compactions";
-/// Small transactions, and their names in the table.
-const SMALL: [(Kind, &str); 2] = [(Kind::Get, "snapshot get"), (Kind::OnePhase, "1PC")];
+/// Small transactions, their names in the table, and how they are kept to their rate.
+const SMALL: [(Kind, &str, Waiting); 2] =
+    [(Kind::Get, "snapshot get", Waiting::Spins), (Kind::OnePhase, "1PC", Waiting::Rests)];
 
 /// The engine flushes every 2 MiB, so that it has files to compact every second.
 const SETTINGS: &str = "[basalt]\nlog-segment-size = \"1MiB\"\nreplay-cap = \"4MiB\"\n";
@@ -68,14 +69,17 @@ async fn raw_gets(subject: &Subject, found: &mut Found) -> Result<(), String> {
     let way = (RawOperation::Get, Carriage::Unary);
     let mut gets = |workers| RawWork::crew(&subject.client, way, (workers, 1), subject.settings.keys, &mut prng);
     let rate = subject.half_load("raw get at full load", gets(MANY)).await?;
-    found.cells.push(subject.paced(&format!("raw get at half load, {ALONE}"), gets(OPEN_IN_FLIGHT), rate).await?);
+    found.cells.push(
+        subject.paced(&format!("raw get at half load, {ALONE}"), gets(OPEN_IN_FLIGHT), rate, Waiting::Spins).await?,
+    );
     let beside = gets(OPEN_IN_FLIGHT);
     let scans = Load::start(vec![FullScan { client: client(), next: key(RAW, 0) }], Pace::Closed);
     let writes = Load::start(vec![Overwrite { client: client(), values: Values::new(&mut prng), prng }], Pace::Closed);
     let begin = executor::now();
     // Until there is something to compact.
     executor::sleep(subject.settings.window).await;
-    let gets = subject.paced(GETS_BESIDE, beside, rate).await;
+    // What resting adds is on this side only: on both it would make their ratio look better.
+    let gets = subject.paced(GETS_BESIDE, beside, rate, Waiting::Rests).await;
     let seconds = executor::now().since(begin).as_secs_f64();
     let per_second = |load: &Load| load.recorder.operations.get() as f64 / seconds;
     let note = format!("{:.0} rows/s, {:.1} MiB/s", per_second(&scans), per_second(&writes) / f64::from(1 << 20));
@@ -89,14 +93,17 @@ async fn transactions(subject: &Subject, found: &mut Found) -> Result<(), String
     let (client, keys, mut prng) = (&subject.client, subject.settings.keys, Prng::new(subject.settings.seed));
     eprintln!("{}: loading {keys} keys for transactions into each of two regions", subject.name);
     let snapshot = txn::prepare(client, keys, &mut prng).await?;
-    for (kind, name) in SMALL {
+    for (kind, name, waiting) in SMALL {
         let mut crew = |workers| TxnWork::crew(client, kind, workers, (keys, snapshot), &mut prng);
         let rate = subject.half_load(&format!("{name} at full load"), crew(MANY)).await?;
-        found.cells.push(subject.paced(&format!("{name} at half load, {ALONE}"), crew(OPEN_IN_FLIGHT), rate).await?);
+        found
+            .cells
+            .push(subject.paced(&format!("{name} at half load, {ALONE}"), crew(OPEN_IN_FLIGHT), rate, waiting).await?);
         let scans = Load::start(vec![SnapshotScan { client: Rc::clone(client), keys, snapshot }], Pace::Closed);
         let begin = executor::now();
-        let beside =
-            subject.paced(&format!("{name} at half load, beside full scans"), crew(OPEN_IN_FLIGHT), rate).await;
+        let beside = subject
+            .paced(&format!("{name} at half load, beside full scans"), crew(OPEN_IN_FLIGHT), rate, waiting)
+            .await;
         let seconds = executor::now().since(begin).as_secs_f64();
         let note = format!("{:.0} rows/s", scans.recorder.operations.get() as f64 / seconds);
         scans.stop().await?;

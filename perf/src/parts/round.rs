@@ -30,11 +30,18 @@ pub(crate) async fn echo(run: Run, io: String) -> Result<Found, String> {
     Ok(Found { cells: cells.await?, ..Found::default() })
 }
 
-/// A node of one core.
-pub(crate) async fn node(run: Run, io: String) -> Result<Found, String> {
-    let folder = run.folder.join("node");
+/// Raw requests to a node of one core, which has the same data as bare RocksDB.
+pub(crate) async fn raw(run: Run, io: String) -> Result<Found, String> {
+    let folder = run.folder.join("raw");
     run.cpus.pin_to_server();
-    on_a_node(&run, run.cluster(&io, &folder), against).await
+    on_a_node(&run, run.cluster(&io, &folder), raw_cells).await
+}
+
+/// Transactions, each next to what it is held against.
+pub(crate) async fn txn(run: Run, io: String) -> Result<Found, String> {
+    let folder = run.folder.join("txn");
+    run.cpus.pin_to_server();
+    on_a_node(&run, run.cluster(&io, &folder), txn_cells).await
 }
 
 /// Batched puts to three replicas.
@@ -48,22 +55,29 @@ pub(crate) async fn replicated(run: Run, io: String) -> Result<Found, String> {
 }
 
 /// Reads come first: writes leave the caches cold.
-async fn against(subject: &Subject, found: &mut Found) -> Result<(), String> {
+async fn raw_cells(subject: &Subject, found: &mut Found) -> Result<(), String> {
     let ([get, batched_get, put, batched_put], prng) = (RAW_PATHS, &mut Prng::new(subject.settings.seed));
     subject.load_raw().await?;
-    for (way, in_flight) in [(get, 1), (batched_get, MANY), (get, MANY), (get, TXN_MANY)] {
+    for (way, in_flight) in [(get, 1), (batched_get, MANY), (get, MANY)] {
         found.cells.push(subject.raw_cell(Section::Raw, way, in_flight, prng).await?);
     }
     found.overloads.push(subject.overload().await?);
     found.cells.push(subject.raw_cell(Section::Raw, put, 1, prng).await?);
+    found.cells.push(longer(subject).raw_cell(Section::Raw, batched_put, MANY, prng).await?);
+    Ok(())
+}
+
+async fn txn_cells(subject: &Subject, found: &mut Found) -> Result<(), String> {
+    let ([get, _, put, _], prng) = (RAW_PATHS, &mut Prng::new(subject.settings.seed));
+    subject.load_raw().await?;
     let snapshot = txn::prepare(&subject.client, subject.settings.keys, prng).await?;
+    found.cells.push(subject.raw_cell(Section::Raw, get, TXN_MANY, prng).await?);
     for (kind, in_flight) in
         [(Kind::Get, TXN_MANY), (Kind::AsyncCommit, 1), (Kind::TwoPhase, 1), (Kind::OnePhase, TXN_MANY)]
     {
         found.cells.push(subject.txn_cell(kind, in_flight, snapshot, prng).await?);
     }
     found.cells.push(subject.raw_cell(Section::Raw, put, TXN_MANY, prng).await?);
-    found.cells.push(longer(subject).raw_cell(Section::Raw, batched_put, MANY, prng).await?);
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use base::Prng;
 
 use crate::cell::{self, Name, Section, Settings};
 use crate::client::tikv::Carriage;
-use crate::load::pace::Pace;
+use crate::load::pace::{Pace, Waiting};
 use crate::load::{Done, Load, Work};
 use crate::parts::{Found, Run, on_a_node};
 use crate::report::compare::median;
@@ -44,6 +44,9 @@ pub(crate) struct Slot {
     pub(crate) cpu_micros: f64,
     /// CPUs that all processes kept busy that are neither the node nor the generator.
     pub(crate) other_cpus: f64,
+    /// As [`Cell::stalled_share`](crate::cell::Cell::stalled_share).
+    #[serde(default)]
+    pub(crate) stalled_share: f64,
     /// The node's memory at the end.
     pub(crate) resident_bytes: u64,
 }
@@ -98,7 +101,8 @@ async fn against(subject: &Subject, seconds: u64, found: &mut Found) -> Result<(
     let peak = cell::measure(name, &subject.watched, crew(subject, MANY), Pace::Closed, &settings).await?;
     let offered_per_second = peak.operations_per_second / 2.0;
     eprintln!("{}: raw get or put, {offered_per_second:.0}/s for {seconds} s", subject.name);
-    let load = Load::start(crew(subject, OPEN_IN_FLIGHT), Pace::open(offered_per_second, Some(PATIENCE)));
+    let load =
+        Load::start(crew(subject, OPEN_IN_FLIGHT), Pace::open(offered_per_second, Some(PATIENCE), Waiting::Rests));
     let (pace, count, mut slots) = (Rc::clone(&load.pace), seconds.div_ceil(SLOT_SECONDS), Vec::new());
     let observed = pace.keep(observe(subject, &load, count, &mut slots)).await;
     // What was seen before a failure may tell its cause.
@@ -121,6 +125,7 @@ async fn observe(subject: &Subject, load: &Load, count: u64, slots: &mut Vec<Slo
             p99: cell.latency.p99,
             cpu_micros: cell.per_operation.cpu_micros,
             other_cpus: cell.other_cpus,
+            stalled_share: cell.stalled_share,
             resident_bytes: cell.server_resident_bytes,
         });
     }

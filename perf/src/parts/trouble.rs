@@ -7,7 +7,7 @@ use base::Prng;
 
 use crate::cell::{Cell, Name, Section};
 use crate::client::tikv::{Carriage, Tikv};
-use crate::load::pace::Pace;
+use crate::load::pace::{Pace, Waiting};
 use crate::load::{Done, Load, Work};
 use crate::parts::{Found, Run, replicas};
 use crate::server::cluster::ClusterConfig;
@@ -117,7 +117,7 @@ impl Writers<'_> {
             let client = Rc::clone(&self.client);
             InsistentPut { client, number, keys, values: values.clone(), prng: self.prng.fork() }
         };
-        let load = Load::start((0..OPEN_IN_FLIGHT).map(worker).collect(), Pace::open(RATE, None));
+        let load = Load::start((0..OPEN_IN_FLIGHT).map(worker).collect(), Pace::open(RATE, None, Waiting::Rests));
         let (recorder, begin) = (Rc::clone(&load.recorder), executor::now());
         recorder.resume();
         let watch = async {

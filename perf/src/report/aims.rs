@@ -126,11 +126,6 @@ impl Look<'_> {
                 self.overload(|it| it.operations_per_second / (it.offered_per_second / 2.0)),
                 at_least(0.95),
             ),
-            (
-                "twice the capacity: p99 / at the peak",
-                self.overload(|it| ratio(Some(it.p99), it.p99_peak)).flatten(),
-                at_most(3.0),
-            ),
             ("twice the capacity: p99 / at half load", self.overload(|it| it.p99 / it.p99_before), at_most(3.0)),
             ("after it: seconds to normal", self.overload(|it| it.recovery_seconds), at_most(2.0)),
             ("raw get beside scans and compactions: p99.9 / alone", self.beside_over_alone(), at_most(2.0)),
@@ -173,7 +168,7 @@ impl Look<'_> {
         Some(cell.latency.p50 / floor)
     }
 
-    fn overload<T>(&self, of: impl Fn(&crate::suite::Overload) -> T) -> Option<T> {
+    fn overload(&self, of: impl Fn(&crate::suite::Overload) -> f64) -> Option<f64> {
         self.report.overloads.iter().find(|overload| overload.server == self.server).map(of)
     }
 

@@ -87,6 +87,7 @@ impl Report {
             "p99 µs, first half",
             "second half",
             "others, most",
+            "S, most",
         ];
         let mut table = Table::new(&head, 1);
         for load in &self.steady_loads {
@@ -99,6 +100,7 @@ impl Report {
             row.push(load.growth_percent().map_or_else(String::new, short));
             row.extend([0..2, 2..4].map(|half| short(load.median(half, |slot| slot.p99))));
             row.push(percent(load.slots.iter().map(|slot| slot.other_cpus).fold(0.0, f64::max)));
+            row.push(percent(load.slots.iter().map(|slot| slot.stalled_share).fold(0.0, f64::max)));
             table.row(row);
         }
         table
@@ -136,13 +138,14 @@ mod tests {
             p99,
             cpu_micros: 20.0,
             other_cpus: mebibytes as f64 / 1000.0,
+            stalled_share: p99 / 10_000.0,
             resident_bytes: mebibytes << 20,
         };
         let slots = vec![slot(400.0, 80), slot(300.0, 100), slot(500.0, 101), slot(500.0, 102)];
         let load = SteadyLoad { server: "uring".into(), offered_per_second: 9000.0, slots };
         let table = Report { steady_loads: vec![load], ..Report::default() }.steady().render();
         let row: Vec<_> = table.lines().last().into_iter().flat_map(str::split_ascii_whitespace).collect();
-        assert_eq!(row, ["uring", "9,000", "40", "0", "0", "102", "2.00", "350", "500", "10%"]);
+        assert_eq!(row, ["uring", "9,000", "40", "0", "0", "102", "2.00", "350", "500", "10%", "5%"]);
     }
 
     #[test]

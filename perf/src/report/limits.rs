@@ -10,6 +10,7 @@
 //!
 //! The least of them is the limit, and η the measured rate's share of it. What a path must do is in [`Needs`]: the least
 //! that its protocol and storage format allow, not what our server does. Routing, raft and latches count as nothing.
+//! RocksDB's calls are measured with a shard's settings, and its writes with their share of flushes and compactions.
 //!
 //! Where several nodes share the CPU and the disk, each follower of a write adds one more request, among many in a message,
 //! RocksDB's call and the log. All logs are written at the same time; the user waits for the way to the nearest follower.
@@ -51,7 +52,7 @@ impl Needs {
         if path.starts_with("raw put") {
             return Some(Needs { writes: 1.0, entries: 1.0, durable: 1.0, ..read });
         }
-        if let Some(call) = RawCall::ALL.into_iter().find(|call| call.name() == path) {
+        if let Some(call) = RawCall::ALL.into_iter().find(|call| path.starts_with(call.name())) {
             let many = CALL_KEYS as f64;
             return Some(match call {
                 RawCall::BatchGet => Needs { gets: many, ..read },
@@ -113,7 +114,7 @@ impl Pieces<'_> {
         let durable_bytes = needs.entries * (KEY_BYTES + VALUE_BYTES) as f64;
         let is_replicated = cell.section == Section::Replicas && needs.durable > 0.0;
         let replicas = if is_replicated { REPLICAS } else { 1 };
-        let in_a_batch = if is_batched { cell.in_flight as f64 } else { needs.gets.max(needs.writes) };
+        let in_a_batch = needs.gets.max(needs.writes) * if is_batched { cell.in_flight as f64 } else { 1.0 };
         let mut cpu = self.cpu(&needs, echo, in_a_batch >= BATCH as f64, durable_bytes)?;
         let http2 = needs.requests * echo.per_operation.cpu_micros;
         let hops = if is_replicated { needs.durable } else { 0.0 };

@@ -306,12 +306,15 @@ fn rates(cells: &[&Cell]) -> Table {
     table.text_last();
     for cell in cells {
         let mut marks = String::new();
-        // At a fixed rate the generator is always busy: it looks at the clock.
+        // At a fixed rate the generator may be always busy: it looks at the clock.
         if cell.generator_cpus >= GENERATOR_LIMIT && cell.offered_per_second.is_none() {
             marks.push('G');
         }
         if cell.other_cpus >= DISTURBANCE {
             marks.push('!');
+        }
+        if cell.stalled_share > 0.0 {
+            marks += &format!(" S {:.1}%", cell.stalled_share * 100.0);
         }
         let latency = &cell.latency;
         let mut row = vec![cell.server.clone(), cell.path.clone(), cell.load(), grouped(cell.operations_per_second)];
@@ -326,7 +329,8 @@ fn rates(cells: &[&Cell]) -> Table {
 const RATE_LEGEND: &str = "\
 Closed loop; load is operations in flight, batched ones 32 to a message. CPU: 100% is one CPU; others are all processes\n\
 that belong to neither. G: the generator is the limit, the server could do more. !: others disturb.\n";
-const CALL_LEGEND: &str = "An operation is a call of its own, however many keys it has.\n";
+const CALL_LEGEND: &str =
+    "An operation is a request, however many keys it has: a call of its own, or a command of BatchCommands.\n";
 const DISTANCE_LEGEND: &str = "\
 The limit is what the pieces allow that were measured in this run (formulas: perf/src/report/limits.rs); η is the measured\n\
 share of it; least is the CPU time of the pieces.\n";
@@ -345,13 +349,15 @@ const STEADY_LEGEND: &str = "\
 Raw gets and puts, as many of each, in an open loop at half of what a closed loop reaches; those that find no free one of 512\n\
 clients within 100 ms are given up. Spread: standard deviation over mean of slots of ten seconds. Growth: from the second\n\
 quarter of the time to the last; in a run of minutes memtables that fill are part of it. Others: CPU of other processes in\n\
-the slot where it was most.\n";
+the slot where it was most. S: as at fixed rates, below.\n";
 const CORES_LEGEND: &str = "\
 Closed loops over 8 regions, which the node spreads over its shards, one for each core. The node may use all CPUs.\n";
 const AIM_LEGEND: &str = "\
 In rounds: measured is the median of short runs, each with its own calibration. The tables below are not of those.\n";
 const OPEN_LEGEND: &str = "\
-Open loop: requests are due at equal distances, whatever the server does, and latency counts from when they were due.\n";
+Open loop: requests are due at equal distances, whatever the server does, and latency counts from when they were due.\n\
+Where something is written they leave up to half a millisecond late, which is in their latency. S: for so much of the time the\n\
+generator itself was held up; the same share of the requests says nothing about the server.\n";
 const OVERLOAD_LEGEND: &str = "\
 Requests that find no free one of 512 clients within a millisecond are given up; latency is that of the answered ones.\n";
 const MIXED_LEGEND: &str = "\

@@ -50,6 +50,7 @@ pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Re
 pub(crate) struct CallWork {
     client: Rc<Tikv>,
     call: RawCall,
+    carriage: Carriage,
     number: usize,
     keys: u64,
     values: Values,
@@ -58,11 +59,18 @@ pub(crate) struct CallWork {
 
 impl CallWork {
     /// `workers` workers on `keys` keys.
-    pub(crate) fn crew(client: &Rc<Tikv>, call: RawCall, workers: usize, keys: u64, prng: &mut Prng) -> Vec<CallWork> {
+    pub(crate) fn crew(
+        client: &Rc<Tikv>,
+        (call, carriage): (RawCall, Carriage),
+        workers: usize,
+        keys: u64,
+        prng: &mut Prng,
+    ) -> Vec<CallWork> {
         let values = Values::new(prng);
         let worker = |number| CallWork {
             client: Rc::clone(client),
             call,
+            carriage,
             number,
             keys,
             values: values.clone(),
@@ -72,7 +80,7 @@ impl CallWork {
     }
 
     fn way(&self) -> (usize, Carriage) {
-        (self.number, Carriage::Unary)
+        (self.number, self.carriage)
     }
 
     async fn batch_get(&mut self) -> Result<(), String> {

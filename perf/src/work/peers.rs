@@ -47,13 +47,19 @@ pub(crate) struct Peer {
 }
 
 /// All that are known here.
-pub(crate) const PEERS: [Peer; 3] = [
+pub(crate) const PEERS: [Peer; 4] = [
     Peer { name: "etcd", program: "etcd", carriage: Carriage::Unary, log: &[] },
     Peer {
         name: "redis, each write durable",
         program: "redis-server",
         carriage: Carriage::Batched,
         log: &["--appendonly", "yes", "--appendfsync", "always"],
+    },
+    Peer {
+        name: "redis, log without sync",
+        program: "redis-server",
+        carriage: Carriage::Batched,
+        log: &["--appendonly", "yes", "--appendfsync", "no"],
     },
     Peer { name: "redis, no log", program: "redis-server", carriage: Carriage::Batched, log: &["--appendonly", "no"] },
 ];
