@@ -1,9 +1,11 @@
 //! gRPC's message framing: one byte that says whether the message is compressed, four of length, the message.
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 
 /// Bytes before each message.
 pub(crate) const PREFIX_BYTES: usize = 5;
+/// A message that spans chunks gets room for so many times what has arrived of it.
+const GROWTH: usize = 4;
 
 /// One message as it came, still compressed if `is_compressed`.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,19 +32,13 @@ pub(crate) struct Deframer {
     chunk: Bytes,
     prefix: [u8; PREFIX_BYTES],
     prefix_len: usize,
-    body: BytesMut,
+    body: Vec<u8>,
     message_bytes_max: usize,
 }
 
 impl Deframer {
     pub(crate) fn new(message_bytes_max: usize) -> Deframer {
-        Deframer {
-            chunk: Bytes::new(),
-            prefix: [0; PREFIX_BYTES],
-            prefix_len: 0,
-            body: BytesMut::new(),
-            message_bytes_max,
-        }
+        Deframer { chunk: Bytes::new(), prefix: [0; PREFIX_BYTES], prefix_len: 0, body: Vec::new(), message_bytes_max }
     }
 
     /// Takes the next chunk. Only after [`Deframer::next_message`] has answered `None`.
@@ -59,17 +55,14 @@ impl Deframer {
         let len = self.message_len();
         let have = self.body.len() + self.chunk.len();
         if have < len {
-            self.body.reserve(self.chunk.len().max((2 * self.body.len()).min(len - self.body.len())));
-            self.body.extend_from_slice(&self.chunk);
-            self.chunk.clear();
+            self.gather(self.chunk.len());
             return Ok(None);
         }
         let bytes = if self.body.is_empty() {
             self.chunk.split_to(len)
         } else {
-            let rest = self.chunk.split_to(len - self.body.len());
-            self.body.extend_from_slice(&rest);
-            std::mem::take(&mut self.body).freeze()
+            self.gather(len - self.body.len());
+            std::mem::take(&mut self.body).into()
         };
         self.prefix_len = 0;
         Ok(Some(Framed { is_compressed: self.prefix[0] == 1, bytes }))
@@ -78,6 +71,17 @@ impl Deframer {
     /// True between messages: the stream may end here.
     pub(crate) fn is_at_boundary(&self) -> bool {
         self.prefix_len == 0 && self.chunk.is_empty()
+    }
+
+    /// Moves `count` bytes of the chunk to the body. That grows only when it is full: an allocator copies all of a block that it
+    /// moves, so that room which nobody has used becomes resident.
+    fn gather(&mut self, count: usize) {
+        let needed = self.body.len() + count;
+        if needed > self.body.capacity() {
+            self.body.reserve_exact((GROWTH * needed).min(self.message_len()) - self.body.len());
+        }
+        self.body.extend_from_slice(&self.chunk[..count]);
+        self.chunk.advance(count);
     }
 
     fn take_prefix(&mut self) -> Result<bool, FrameError> {
@@ -168,6 +172,18 @@ mod tests {
         let mut deframer = Deframer::new(10);
         deframer.feed(Bytes::from_static(&[7]));
         assert_eq!(deframer.next_message(), Err(FrameError::BadFlag(7)));
+    }
+
+    #[test]
+    fn a_body_grows_only_when_it_is_full() {
+        let mut deframer = Deframer::new(1 << 20);
+        for chunk in stream_of(&[&[7; 100_000]]).chunks(1000).take(100) {
+            let room = deframer.body.capacity();
+            deframer.feed(Bytes::copy_from_slice(chunk));
+            assert_eq!(deframer.next_message(), Ok(None));
+            assert_eq!(deframer.body.capacity() > room, deframer.body.len() > room);
+            assert!(deframer.body.capacity() <= 100_000);
+        }
     }
 
     #[test]
