@@ -121,7 +121,6 @@ async fn do_duties<S: EngineSource>(
     from_cores: &mut MailReceiver<FromCore>,
     drained: &mut BTreeSet<CoreId>,
 ) -> Result<(), NodeError> {
-    let started = executor::unix_time();
     let data_dir = &node.config.data_dir;
     let io = |what: &str| {
         let what = format!("{what} {}", data_dir.display());
@@ -183,7 +182,7 @@ async fn do_duties<S: EngineSource>(
             Class::Background,
             gc_worker::run(zero.clone(), node.config.api, node.config.shard.gc.life),
         ),
-        executor::spawn_local(Class::Background, store_heartbeats(node.clone(), zero.clone(), started)),
+        executor::spawn_local(Class::Background, store_heartbeats(node.clone(), zero.clone(), ident.start_timestamp)),
         executor::spawn_local(Class::Background, region_heartbeats(node.clone(), host.clone())),
     ];
     (node.ready)(NodeReady {

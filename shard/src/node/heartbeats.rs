@@ -152,15 +152,15 @@ pub(super) async fn report_splits<E: Engine>(zero: Rc<CoreZero<E>>) {
 pub(super) async fn store_heartbeats<S: EngineSource>(
     node: Arc<Node<S>>,
     zero: Rc<CoreZero<S::Engine>>,
-    started: base::UnixTime,
+    start_timestamp: u64,
 ) {
-    let mut since = started.seconds();
+    let mut since = executor::unix_time().seconds();
     loop {
         let space = disk::space(&node, &zero).await;
         // PD divides by the interval.
         let now = executor::unix_time().seconds().max(since + 1);
         let (Ok(pd), Ok(host)) = (zero.pd(), zero.host()) else { return };
-        let stats = zero.store_stats(host.node.store.0, started.seconds(), (since, now), space);
+        let stats = zero.store_stats(host.node.store.0, start_timestamp, (since, now), space);
         since = now;
         if let Err(error) = pd.store_heartbeat(stats).await {
             tracing::warn!(%error, "store heartbeat failed");
