@@ -26,7 +26,7 @@ run: build
 	exec target/release/basalt dev --nodes $(NODES) --cores $(CORES) --pd-port $(PD_PORT) --data-dir $(DATA_DIR)
 
 build: deps
-	cargo build --release --bin basalt
+	cargo build --release -p feature-set -p basalt --bin basalt
 
 ## Install what the build needs and is missing (with apt, as root or by sudo), or say what to install.
 deps:
@@ -50,13 +50,13 @@ check: deps
 
 ## The simulator: `make sim SEED=42` replays one seed, `make sim N=2000` runs many, `SIM_FLAGS=--drawn` with what each chooses.
 sim: deps
-	cargo build --release -p basalt-tests --bin sim
+	cargo build --release -p feature-set -p basalt-tests --bin sim
 	target/release/sim $(if $(SEED),--seed $(SEED),--count $(N)) $(SIM_FLAGS)
 
 ## Measure this machine's limits, and how near Basalt comes; etcd and Redis beside it where they are installed.
 ## BENCH_FLAGS are those of `basalt perf bench`: `--steady 3600` for an hour of steady load.
 bench: deps
-	cargo build --release --bin basalt
+	cargo build --release -p feature-set -p basalt --bin basalt
 	target/release/basalt perf bench --json target/bench.json --html target/bench.html $(BENCH_FLAGS)
 
 ## Measure failures and growth on real processes: WHAT=kills, restarts, disk, balance, scale, moves (of a region between cores) or

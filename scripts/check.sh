@@ -6,3 +6,4 @@ cd "$(dirname "$0")/.."
 cargo fmt --all --check
 cargo clippy --release --workspace --all-targets -- -D warnings
 python3 scripts/layering.py
+scripts/features.sh
