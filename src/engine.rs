@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use base::ShardId;
 use shard::core::ApiMode;
 use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use shard::engine::{RawFormat, TtlFilter};
+use shard::engine::{Engine, RawFormat, TtlFilter};
 use shard::node::EngineSource;
 
 use crate::config::Config;
@@ -20,9 +20,8 @@ pub struct RocksSource {
 }
 
 impl EngineSource for RocksSource {
-    type Engine = RocksEngine;
-    fn open(&self, _shard: ShardId, dir: &Path) -> Result<RocksEngine, String> {
-        RocksEngine::open(dir, &self.cache, &self.options).map_err(|error| error.to_string())
+    fn open(&self, _shard: ShardId, dir: &Path) -> Result<Engine, String> {
+        RocksEngine::open(dir, &self.cache, &self.options).map(Engine::Rocks).map_err(|error| error.to_string())
     }
     fn tick(&self, unix_seconds: u64) {
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);

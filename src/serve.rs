@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use basalt::config::{Config, Error, NodeLine};
 use basalt::engine::{RocksSource, block_cache_bytes};
@@ -88,7 +89,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
         spread: Default::default(),
         seed: 0,
     };
-    let source = RocksSource::new(&config);
+    let source = Arc::new(RocksSource::new(&config));
     let node = Node::new(node_config, source, io, print_ready);
     let main_node = node.clone();
     executor::run_cores(
@@ -104,7 +105,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
             if core == base::CoreId(0) {
                 executor::spawn_local(executor::Class::Background, crate::allocator::purge());
             }
-            Box::pin(run_core(main_node.clone(), core))
+            run_core(main_node.clone(), core)
         },
     )?;
     match node.failure() {

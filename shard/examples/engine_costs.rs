@@ -6,7 +6,7 @@
 use base::Prng;
 use mvcc::{Cf, Cursor, ReadView};
 use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use shard::engine::{Engine, EngineIter, EngineSnapshot, RegionView, Tier, WriteBatch, WriteMode};
+use shard::engine::{Engine, RegionView, Tier, WriteMode};
 
 const VALUE: [u8; 100] = [7; 100];
 
@@ -47,8 +47,9 @@ fn main() {
 fn run(keys: u64) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cache = BlockCache::new(1 << 30);
-    let engine =
-        RocksEngine::open(&folder.path().join("db"), &cache, &RocksOptions::default()).expect("the database opens");
+    let engine = RocksEngine::open(&folder.path().join("db"), &cache, &RocksOptions::default())
+        .map(Engine::Rocks)
+        .expect("the database opens");
     let mut prng = Prng::new(1);
 
     measure("write, batches of 128 puts (ascending)", keys, |count| {

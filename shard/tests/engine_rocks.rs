@@ -8,30 +8,27 @@ use bytes::Bytes;
 use mvcc::Cf;
 use mvcc::txn::{TimeStamp, WriteKind, WriteRecord, key};
 use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use shard::engine::{
-    Engine, EngineError, EngineIter, EngineSnapshot, RawFormat, ReadError, Tier, TtlFilter, WriteBatch, WriteError,
-    WriteMode,
-};
+use shard::engine::{Engine, EngineError, EngineIter, RawFormat, ReadError, Tier, TtlFilter, WriteError, WriteMode};
 
-fn open_with(folder: &Path, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
-    RocksEngine::open(&folder.join("db"), &BlockCache::new(8 << 20), options)
+fn open_with(folder: &Path, options: &RocksOptions) -> Result<Engine, EngineError> {
+    RocksEngine::open(&folder.join("db"), &BlockCache::new(8 << 20), options).map(Engine::Rocks)
 }
 
-fn open(folder: &Path) -> RocksEngine {
+fn open(folder: &Path) -> Engine {
     open_with(folder, &RocksOptions::default()).expect("the database opens")
 }
 
-fn put(engine: &RocksEngine, cf: Cf, key: &[u8], value: &[u8]) {
+fn put(engine: &Engine, cf: Cf, key: &[u8], value: &[u8]) {
     let mut batch = engine.batch();
     batch.put(cf, key, value);
     engine.write(batch, WriteMode::Core).expect("written");
 }
 
-fn get(engine: &RocksEngine, cf: Cf, key: &[u8]) -> Option<Bytes> {
+fn get(engine: &Engine, cf: Cf, key: &[u8]) -> Option<Bytes> {
     engine.get(cf, key, Tier::Disk).expect("readable")
 }
 
-fn table(engine: &RocksEngine, path: PathBuf, keys: &[&[u8]]) -> PathBuf {
+fn table(engine: &Engine, path: PathBuf, keys: &[&[u8]]) -> PathBuf {
     let entries: Vec<(Bytes, Bytes)> =
         keys.iter().map(|key| (Bytes::copy_from_slice(key), Bytes::from_static(b"ingested"))).collect();
     engine.build_table(Cf::Default, &path, entries).expect("built");
@@ -94,7 +91,9 @@ fn a_cold_cache_says_so_and_never_that_there_is_nothing() {
 fn blocks_of_replaced_files_leave_the_cache() {
     const KEYS: u32 = 2000;
     let (folder, cache) = (tempfile::tempdir().expect("a folder"), BlockCache::new(64 << 20));
-    let engine = RocksEngine::open(&folder.path().join("db"), &cache, &RocksOptions::default()).expect("it opens");
+    let engine = RocksEngine::open(&folder.path().join("db"), &cache, &RocksOptions::default())
+        .map(Engine::Rocks)
+        .expect("it opens");
     (0..KEYS).for_each(|number| put(&engine, Cf::Default, &numbered(number), &[9; 1000]));
     engine.flush().expect("flushed");
     assert!((0..KEYS).all(|number| get(&engine, Cf::Default, &numbered(number)).is_some()));
@@ -407,7 +406,7 @@ fn numbers_about_the_engine_move_with_it() {
 }
 
 /// A record of a transaction at `commit_ts`; without a value at hand that stands in family `default`.
-fn commit(engine: &RocksEngine, name: &str, commit_ts: u64, kind: WriteKind, value: Option<&str>) {
+fn commit(engine: &Engine, name: &str, commit_ts: u64, kind: WriteKind, value: Option<&str>) {
     let start_ts = TimeStamp(commit_ts - 1);
     let encoded = key::encode(name.as_bytes());
     let at = |ts| base::keys::data_key(&key::versioned(&encoded, ts));
@@ -418,7 +417,7 @@ fn commit(engine: &RocksEngine, name: &str, commit_ts: u64, kind: WriteKind, val
     }
 }
 
-fn committed(engine: &RocksEngine, name: &str) -> Vec<u64> {
+fn committed(engine: &Engine, name: &str) -> Vec<u64> {
     let encoded = base::keys::data_key(&key::encode(name.as_bytes()));
     let end = key::after(&encoded);
     let snapshot = engine.snapshot();
@@ -568,7 +567,7 @@ fn a_key_without_versions_needs_no_block_of_others() {
 #[test]
 fn no_filter_hides_a_version_from_anybody() {
     const KEYS: u64 = 40;
-    fn keys_from(mut iter: impl EngineIter, place: &[u8]) -> Vec<Bytes> {
+    fn keys_from(mut iter: EngineIter, place: &[u8]) -> Vec<Bytes> {
         let copy = |found: Option<(&[u8], &[u8])>| found.map(|(key, _)| Bytes::copy_from_slice(key));
         let first = copy(iter.seek(place).expect("readable"));
         std::iter::successors(first, |_| copy(iter.next().expect("readable"))).collect()

@@ -6,22 +6,25 @@ use base::Prng;
 use bytes::Bytes;
 use mvcc::Cf;
 use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
-use shard::engine::{
-    Engine, EngineError, EngineIter, EngineSnapshot, ReadError, Tier, WriteBatch, WriteError, WriteMode,
-};
+use shard::engine::{Engine, EngineError, ReadError, Tier, WriteError, WriteMode};
 
-fn put(engine: &TwinEngine, key: &[u8], value: &[u8]) -> Result<(), String> {
+fn put(engine: &Engine, key: &[u8], value: &[u8]) -> Result<(), String> {
     let mut batch = engine.batch();
     batch.put(Cf::Default, key, value);
     engine.write(batch, WriteMode::Helper).map_err(|error| error.to_string())
 }
 
-fn get(engine: &TwinEngine, key: &[u8]) -> Option<Bytes> {
+fn get(engine: &Engine, key: &[u8]) -> Option<Bytes> {
     engine.get(Cf::Default, key, Tier::Disk).expect("readable")
 }
 
-fn quiet(disk: &TwinDisk) -> TwinEngine {
-    TwinEngine::open(disk, 1, TwinFaults::default()).expect("the disk is free")
+fn twin(engine: &Engine) -> &TwinEngine {
+    let Engine::Twin(twin) = engine else { panic!("not a simulated engine") };
+    twin
+}
+
+fn quiet(disk: &TwinDisk) -> Engine {
+    TwinEngine::open(disk, 1, TwinFaults::default()).map(Engine::Twin).expect("the disk is free")
 }
 
 #[test]
@@ -47,7 +50,7 @@ fn the_dead_say_that_they_are() {
     let snapshot = engine.snapshot();
     let mut iter = snapshot.iter(Cf::Default, b"", b"", Tier::Disk, true);
     assert!(TwinEngine::open(&disk, 1, TwinFaults::default()).is_err());
-    engine.kill();
+    twin(&engine).kill();
     assert!(matches!(iter.first(), Err(ReadError::Failed(_))));
     assert!(matches!(snapshot.get(Cf::Default, b"za", Tier::Cache), Err(ReadError::Failed(_))));
     assert!(put(&engine, b"zb", b"2").is_err());
@@ -65,13 +68,13 @@ fn a_failed_flush_may_have_been_one_and_may_be_the_end() {
     let (mut durable, mut ended) = (0, 0);
     for seed in 0..64 {
         let disk = TwinDisk::new();
-        let engine = TwinEngine::open(&disk, seed, faults).expect("the disk is free");
+        let engine = TwinEngine::open(&disk, seed, faults).map(Engine::Twin).expect("the disk is free");
         put(&engine, b"za", b"1").expect("written");
         assert!(engine.flush().is_err());
         assert_eq!(engine.flushed_sequence(), 0);
         assert_eq!(engine.stats().background_errors, 1);
         ended += u32::from(put(&engine, b"zb", b"2").is_err());
-        engine.kill();
+        twin(&engine).kill();
         let after = quiet(&disk);
         durable += u32::from(get(&after, b"za").is_some());
         assert_eq!(get(&after, b"zb"), None);
@@ -83,7 +86,7 @@ fn a_failed_flush_may_have_been_one_and_may_be_the_end() {
 #[test]
 fn a_background_error_ends_all_writing_and_no_reading() {
     let faults = TwinFaults { background_error_one_in: 20, ..TwinFaults::default() };
-    let engine = TwinEngine::open(&TwinDisk::new(), 3, faults).expect("the disk is free");
+    let engine = TwinEngine::open(&TwinDisk::new(), 3, faults).map(Engine::Twin).expect("the disk is free");
     let written = (0..1000u32)
         .take_while(|number| put(&engine, &[b"z", &number.to_be_bytes()[..]].concat(), b"").is_ok())
         .count();
@@ -101,7 +104,7 @@ fn dropped_files_bring_old_values_back_but_never_after_an_erase() {
     let mut risen = 0;
     for seed in 0..32 {
         let disk = TwinDisk::new();
-        let engine = TwinEngine::open(&disk, seed, faults).expect("the disk is free");
+        let engine = TwinEngine::open(&disk, seed, faults).map(Engine::Twin).expect("the disk is free");
         put(&engine, b"za", b"old").expect("written");
         engine.flush().expect("flushed");
         let mut batch = engine.batch();
@@ -113,7 +116,7 @@ fn dropped_files_bring_old_values_back_but_never_after_an_erase() {
         risen += u32::from(get(&engine, b"za").is_some());
         engine.erase(&Cf::DATA, b"z", b"{").expect("erased");
         assert_eq!(get(&engine, b"za"), None);
-        engine.kill();
+        twin(&engine).kill();
         assert!(disk.entries(Cf::Default).is_empty());
     }
     assert!((5..27).contains(&risen), "{risen}");
@@ -126,7 +129,8 @@ fn the_same_seed_has_the_same_whims() {
         let disk = TwinDisk::new();
         let mut told = Vec::new();
         for life in 0..3 {
-            let engine = TwinEngine::open(&disk, seed + life, TwinFaults::HEALTHY).expect("the disk is free");
+            let engine =
+                TwinEngine::open(&disk, seed + life, TwinFaults::HEALTHY).map(Engine::Twin).expect("the disk is free");
             for _ in 0..300 {
                 let key = [b'z', prng.below(50) as u8];
                 let mut batch = engine.batch();
@@ -135,7 +139,7 @@ fn the_same_seed_has_the_same_whims() {
                 told.push(matches!(refused, Err(WriteError::Incomplete(_))));
                 told.push(engine.get(Cf::Default, &key, Tier::Cache).is_err());
             }
-            engine.kill();
+            twin(&engine).kill();
         }
         (told, disk.entries(Cf::Default))
     };

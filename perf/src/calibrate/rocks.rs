@@ -8,7 +8,7 @@ use executor::Class;
 use mvcc::Cf;
 use shard::core::ShardConfig;
 use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use shard::engine::{Engine, EngineIter, EngineSnapshot, Tier, WriteBatch, WriteMode};
+use shard::engine::{Engine, Tier, WriteMode};
 
 use crate::client::http2::BATCH;
 use crate::load::latency::{Latency, LatencySummary};
@@ -60,7 +60,7 @@ pub(crate) async fn measure(
     executor::blocking(Class::Background, move || {
         cpus.pin_to_server();
         let cache = BlockCache::new(CACHE_BYTES);
-        let engine = RocksEngine::open(&folder, &cache, &RocksOptions::default());
+        let engine = RocksEngine::open(&folder, &cache, &RocksOptions::default()).map(Engine::Rocks);
         let engine = engine.map_err(|error| error.to_string())?;
         let mut bench = Bench { engine, keys, window, prng: Prng::new(seed), flush_bytes: u64::MAX };
         let cells = bench.run();
@@ -71,7 +71,7 @@ pub(crate) async fn measure(
 }
 
 struct Bench {
-    engine: RocksEngine,
+    engine: Engine,
     keys: u64,
     window: Duration,
     prng: Prng,

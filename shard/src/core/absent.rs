@@ -26,7 +26,6 @@ use super::host::CoreHost;
 use super::mail::Reply;
 use super::shard::{Input, Shard};
 use super::turn::{ShardFailure, Turn, log_failed};
-use crate::engine::Engine;
 use crate::log::{HardState, RaftLog, Record};
 
 /// Regions without a peer here that are remembered; beyond, none votes.
@@ -126,8 +125,8 @@ impl AbsentPeers {
 }
 
 /// Has the shards of this core note `vote`, and tells whether all of them did.
-pub fn note_vote<E: Engine>(host: &CoreHost<E>, vote: AbsentVote, reply: Reply<bool>) {
-    let shards: Vec<Rc<Shard<E>>> = host.shards();
+pub fn note_vote(host: &CoreHost, vote: AbsentVote, reply: Reply<bool>) {
+    let shards: Vec<Rc<Shard>> = host.shards();
     executor::spawn_local(Class::Raft, async move {
         for shard in shards {
             let (noted, answer) = oneshot::channel();
@@ -140,7 +139,7 @@ pub fn note_vote<E: Engine>(host: &CoreHost<E>, vote: AbsentVote, reply: Reply<b
     });
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Notes `vote`: whichever peer of the region begins here has cast it. `reply` hears of that once it is durable, or that it
     /// cannot be: a peer is here or was, or its vote in that term went to somebody else.
     pub(crate) fn step_vote(

@@ -26,7 +26,7 @@ use super::mail::{Control, MoveError};
 use super::moves::{ask, copy, send_changes, step_down};
 use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard};
-use crate::engine::{BatchOp, EncodedBatch, Engine, WriteBatch, data_range};
+use crate::engine::{BatchOp, EncodedBatch, data_range};
 
 /// Bytes of changes that are little: they are sent and written in some milliseconds.
 const LITTLE_BYTES: usize = 256 << 10;
@@ -38,7 +38,7 @@ const NOTED_BYTES_MAX: usize = 64 << 20;
 /// What was written to a region since its copy began. `None` if it is not copied, or if there was too much to note.
 pub(crate) type Noted = Option<EncodedBatch>;
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Begins to note what is written to `region`, if it is large; answers with it as it is now. Whatever was applied before is
     /// in the engine: a turn is over when this is called. The source of a merge takes no writes, and is awaited.
     pub(crate) fn step_copy_ahead(&self, region: RegionId, reply: oneshot::Sender<Option<Arc<metapb::Region>>>) {
@@ -75,7 +75,7 @@ impl<E: Engine> Shard<E> {
 
 impl PeerState {
     /// Notes those changes of `batch` that are this region's, if it is being copied.
-    pub(crate) fn note(&mut self, batch: &impl WriteBatch) {
+    pub(crate) fn note(&mut self, batch: &EncodedBatch) {
         let Some(noted) = &mut self.noted else { return };
         let (lower, upper) = data_range(&self.meta.region.start_key, &self.meta.region.end_key);
         let is_own = |key: &[u8]| (&lower[..]..&upper[..]).contains(&key);
@@ -95,9 +95,9 @@ impl PeerState {
 ///
 /// # Errors
 /// See [`MoveError`].
-pub(crate) async fn copy_ahead<E: Engine>(
-    host: &Rc<CoreHost<E>>,
-    source: &Rc<Shard<E>>,
+pub(crate) async fn copy_ahead(
+    host: &Rc<CoreHost>,
+    source: &Rc<Shard>,
     ticket: &MoveTicket,
     at_once: bool,
 ) -> Result<bool, MoveError> {
@@ -119,11 +119,7 @@ pub(crate) async fn copy_ahead<E: Engine>(
 ///
 /// # Errors
 /// [`RegionError::ServerIsBusy`] if it does not become little, or the notes have ended; [`MoveError`] for what else may happen.
-pub(crate) async fn catch_up<E: Engine>(
-    host: &Rc<CoreHost<E>>,
-    source: &Rc<Shard<E>>,
-    ticket: &MoveTicket,
-) -> Result<(), MoveError> {
+pub(crate) async fn catch_up(host: &Rc<CoreHost>, source: &Rc<Shard>, ticket: &MoveTicket) -> Result<(), MoveError> {
     for _ in 0..ROUNDS_MAX {
         let changes = source.take_noted(ticket.region);
         let is_little = changes.as_ref().is_some_and(|changes| changes.data_bytes() <= LITTLE_BYTES);
@@ -139,11 +135,7 @@ pub(crate) async fn catch_up<E: Engine>(
 ///
 /// # Errors
 /// As [`catch_up`].
-pub(crate) async fn send_noted<E: Engine>(
-    host: &Rc<CoreHost<E>>,
-    ticket: &MoveTicket,
-    noted: Noted,
-) -> Result<(), MoveError> {
+pub(crate) async fn send_noted(host: &Rc<CoreHost>, ticket: &MoveTicket, noted: Noted) -> Result<(), MoveError> {
     send_changes(host, ticket, &noted.ok_or_else(too_fast)?).await
 }
 

@@ -16,7 +16,7 @@ use super::flashback::refusal;
 use super::gc::Records;
 use super::membership::changes_of;
 use super::meta::PeerMeta;
-use crate::engine::{WriteBatch, data_range};
+use crate::engine::{EncodedBatch, data_range};
 
 /// What an entry did.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,7 +76,7 @@ impl Applied {
 /// # Panics
 /// If the entry is not the one after `meta.applied_index`, or is no command: then the log is not what was proposed,
 /// and to go on would make replicas differ.
-pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut impl WriteBatch) -> Applied {
+pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut EncodedBatch) -> Applied {
     assert_eq!(entry.index, meta.applied_index + 1, "entries of {:?} are applied in order", meta.region_id());
     let command = Command::decode(entry).expect("a committed entry is a command that a peer proposed");
     meta.applied_index = entry.index;
@@ -94,7 +94,7 @@ pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut impl W
 }
 
 /// As [`apply_entry`], and a planted fault: nobody asks whether a write is still for this region.
-pub(crate) fn apply_unchecked(meta: &mut PeerMeta, entry: &Entry, batch: &mut impl WriteBatch) -> Applied {
+pub(crate) fn apply_unchecked(meta: &mut PeerMeta, entry: &Entry, batch: &mut EncodedBatch) -> Applied {
     match Command::decode(entry) {
         Ok(Command::Write(write)) => {
             meta.applied_index = entry.index;
@@ -157,7 +157,7 @@ pub(crate) fn check_changes(
     Ok(())
 }
 
-fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut impl WriteBatch, meta: &PeerMeta) -> Applied {
+fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &PeerMeta) -> Applied {
     let mut applied = Applied::nothing(Outcome::Done);
     let mut batch = Effects::new(batch);
     for op in ops {
@@ -265,7 +265,7 @@ pub(crate) fn apply_split(
     meta: &mut PeerMeta,
     regions: Vec<metapb::Region>,
     store: StoreId,
-    batch: &mut impl WriteBatch,
+    batch: &mut EncodedBatch,
 ) -> Vec<PeerMeta> {
     let pieces = regions.len().max(1) as u64;
     let (bytes, keys) = (meta.approximate_bytes / pieces, meta.approximate_keys / pieces);

@@ -24,7 +24,6 @@ use super::error::RegionError;
 use super::membership::keeps_quorum;
 use super::peer::{PeerState, Phase};
 use super::shard::{Shard, add};
-use crate::engine::Engine;
 
 /// How long leave lasts that nobody gives back. A slow disk takes seconds for what a region takes along at last.
 const LEAVE_LASTS: Duration = Duration::from_secs(30);
@@ -110,7 +109,7 @@ impl PeerState {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Asks the leader of `region` whether our peer may be away; no answer is none.
     ///
     /// # Errors

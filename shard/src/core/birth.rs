@@ -12,12 +12,11 @@ use executor::Class;
 
 use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard};
-use crate::engine::Engine;
 
 /// Waits before each further campaign. The followers' logs are synced meanwhile; after the last wait raft's own clock goes on.
 const WAITS_MS: [u64; 5] = [10, 20, 40, 80, 160];
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Has `child`, which is about to campaign for the first time, campaign again until there is a leader, or an election.
     pub(crate) fn campaign_again(self: &Rc<Self>, child: &PeerState) {
         let (region, term, shard) = (RegionId(child.meta.region.id), child.raft.term(), Rc::downgrade(self));

@@ -35,7 +35,7 @@ use super::meta::{INITIAL_INDEX, PeerMeta};
 use super::peer::{PeerState, Phase};
 use super::planted::PlantedFault;
 use super::shard::{Shard, add};
-use crate::engine::{Engine, WriteBatch};
+use crate::engine::EncodedBatch;
 
 /// Every so many entries a peer remembers its chain: followers and leader rarely stand at the same entry.
 const MARK_EVERY: u64 = 64;
@@ -165,13 +165,13 @@ fn fold_region(sum: u64, region: &metapb::Region) -> u64 {
 }
 
 /// An engine batch that entries are applied to: what goes into it goes into the chain.
-pub(crate) struct Effects<'a, B> {
-    batch: &'a mut B,
+pub(crate) struct Effects<'a> {
+    batch: &'a mut EncodedBatch,
     pub(crate) sum: u64,
 }
 
-impl<'a, B: WriteBatch> Effects<'a, B> {
-    pub(crate) fn new(batch: &'a mut B) -> Self {
+impl<'a> Effects<'a> {
+    pub(crate) fn new(batch: &'a mut EncodedBatch) -> Self {
         Effects { batch, sum: 0 }
     }
 
@@ -373,7 +373,7 @@ pub(crate) fn snapshot_claim(meta: &PeerMeta) -> Bytes {
     Claim { origin, index: meta.applied_index, hash, ..Claim::default() }.encode_to_vec().into()
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Compares `peer` with what its leader says; false if they differ, and most voters have what the leader has. Then the peer is
     /// closed: it reads, votes and applies nothing more, and stays for whoever wants to know why, until it is removed or replaced
     /// by a snapshot.

@@ -28,7 +28,7 @@ use super::mail::Reply;
 use super::peer::PeerState;
 use super::proposal::Body;
 use super::shard::{Shard, header};
-use crate::engine::{Engine, EngineIter as _, EngineSnapshot as _, RegionView, Tier, data_range};
+use crate::engine::{EngineSnapshot, RegionView, Tier, data_range};
 
 /// Bytes of keys and values that a helper hashes in one go.
 const TRIP_BYTES: u64 = 1 << 20;
@@ -50,7 +50,7 @@ pub struct RegionHash {
     pub bytes: u64,
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Has all replicas of a region that leads here hash their data, without what is garbage at `safe_point`, or at this
     /// shard's if that is higher; answers with the index at which they do.
     ///
@@ -86,7 +86,7 @@ impl<E: Engine> Shard<E> {
         let (shard, snapshot) = (self.clone(), self.engine.snapshot());
         let (region, id, meta) = (peer.meta.region_id(), peer.meta.peer_id(), peer.meta.region.clone());
         executor::spawn_local(Class::Background, async move {
-            let found = hash_all::<E>(snapshot, &meta, index, safe_point).await;
+            let found = hash_all(snapshot, &meta, index, safe_point).await;
             drop(hold);
             let mut peers = shard.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region).filter(|peer| peer.meta.peer_id() == id) else { return };
@@ -99,13 +99,13 @@ impl<E: Engine> Shard<E> {
     }
 }
 
-async fn hash_all<E: Engine>(
-    snapshot: E::Snapshot,
+async fn hash_all(
+    snapshot: EngineSnapshot,
     region: &metapb::Region,
     index: u64,
     safe_point: u64,
 ) -> Result<RegionHash, String> {
-    let mut hashing = Hashing::<E>::new(snapshot, region, safe_point);
+    let mut hashing = Hashing::new(snapshot, region, safe_point);
     loop {
         let work = move || {
             let is_done = hashing.go_on();
@@ -121,8 +121,8 @@ async fn hash_all<E: Engine>(
 }
 
 /// A region's hash under way: garbage is looked for up to some key, then all families are hashed up to there.
-struct Hashing<E: Engine> {
-    view: RegionView<E::Snapshot>,
+struct Hashing {
+    view: RegionView,
     sweep: Sweep,
     garbage: BTreeSet<(Cf, Bytes)>,
     /// Engine keys: what lies before is hashed, what lies before `until` is swept.
@@ -138,8 +138,8 @@ struct Hashing<E: Engine> {
     bytes: u64,
 }
 
-impl<E: Engine> Hashing<E> {
-    fn new(snapshot: E::Snapshot, region: &metapb::Region, safe_point: u64) -> Hashing<E> {
+impl Hashing {
+    fn new(snapshot: EngineSnapshot, region: &metapb::Region, safe_point: u64) -> Hashing {
         let (start, end) = (region.start_key.clone(), region.end_key.clone());
         let (lower, upper) = data_range(&start, &end);
         Hashing {
@@ -210,12 +210,7 @@ impl<E: Engine> Hashing<E> {
 }
 
 /// At the core of a region: what the status port asks for.
-pub(crate) fn begin<E: Engine>(
-    host: &Rc<CoreHost<E>>,
-    region: RegionId,
-    safe_point: u64,
-    reply: Reply<Result<u64, String>>,
-) {
+pub(crate) fn begin(host: &Rc<CoreHost>, region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         let result = match host.local(region) {

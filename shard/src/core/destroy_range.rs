@@ -14,9 +14,9 @@ use super::host::CoreHost;
 use super::mail::Reply;
 use super::peer::Phase;
 use super::shard::Shard;
-use crate::engine::{Engine, data_range};
+use crate::engine::data_range;
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Removes all data of `[start, end)` from this shard, durably. Keys without the `z`.
     ///
     /// Cost: a flush of the engine, and a look at what the range still holds.
@@ -44,7 +44,7 @@ impl<E: Engine> Shard<E> {
 }
 
 /// At every core: removes the range from all its shards.
-pub(crate) fn begin<E: Engine>(host: &Rc<CoreHost<E>>, start: Bytes, end: Bytes, reply: Reply<Result<(), String>>) {
+pub(crate) fn begin(host: &Rc<CoreHost>, start: Bytes, end: Bytes, reply: Reply<Result<(), String>>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         let mut result = Ok(());

@@ -24,7 +24,6 @@ use proto::{disk_usage, kvrpcpb, metapb};
 use super::error::RegionError;
 use super::peer::PeerState;
 use super::shard::Shard;
-use crate::engine::Engine;
 
 /// How full a store's disk is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,7 +118,7 @@ impl DiskGauge {
 /// Stores of other nodes that have said that they are full. Bounded by the stores that peers here have heard of.
 pub(crate) type FullStores = BTreeMap<StoreId, DiskUsage>;
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// What a letter says of its sender's store.
     pub(crate) fn note_disk(&self, store: StoreId, wire: disk_usage::DiskUsage) {
         let mut full = self.full_stores.borrow_mut();

@@ -6,12 +6,11 @@
 //! needs older entries gets them from the log. What is not applied yet stays in any case; it has bounds of its own.
 
 use super::shard::Shard;
-use crate::engine::Engine;
 
 /// What the entries of all peers of a shard may take: 64 peers may have full caches, more than are busy at a time.
 const TOTAL_MAX: usize = 64 << 20;
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Bytes of log entries in memory.
     pub fn entry_cache_bytes(&self) -> usize {
         self.peers.borrow().values().map(|peer| peer.raft.load().cached_bytes).sum()

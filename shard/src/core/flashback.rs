@@ -28,7 +28,7 @@ use super::meta::PeerMeta;
 use super::peer::{Done, PeerState};
 use super::proposal::Body;
 use super::shard::{Shard, header};
-use crate::engine::{Engine, WriteBatch};
+use crate::engine::EncodedBatch;
 
 /// Why a region does not take a command that [`raftstore::flashback::takes`] does not let pass.
 pub(crate) fn refusal(region: &metapb::Region) -> RegionError {
@@ -40,7 +40,7 @@ pub(crate) fn refusal(region: &metapb::Region) -> RegionError {
 }
 
 /// `meta` takes what PrepareFlashback or FinishFlashback makes of the region.
-pub(crate) fn apply_flashback(meta: &mut PeerMeta, region: metapb::Region, batch: &mut impl WriteBatch) {
+pub(crate) fn apply_flashback(meta: &mut PeerMeta, region: metapb::Region, batch: &mut EncodedBatch) {
     meta.region = Arc::new(region);
     meta.put_all(batch);
 }
@@ -61,7 +61,7 @@ impl PeerState {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Begins the flashback `start_ts` of a region that leads here, if it is not under way. One that was given up makes way.
     ///
     /// # Errors

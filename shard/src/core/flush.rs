@@ -14,7 +14,7 @@ use super::planted::PlantedFault;
 use super::records::ApplyingRecord;
 use super::shard::{Input, Shard, add};
 use super::turn::{ShardFailure, Turn, log_failed};
-use crate::engine::{Engine, EngineError};
+use crate::engine::EngineError;
 use crate::log::{LogError, RaftLog};
 
 /// Between two times that the log is maintained: one that finds no room on the disk asks for it again and again.
@@ -75,7 +75,7 @@ impl Turn {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Between turns: flush what is due, and let the log recycle what nothing needs.
     pub(crate) async fn maintain(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) -> Result<(), ShardFailure> {
         self.metrics.log_bytes.set(log.size_bytes());

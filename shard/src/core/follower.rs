@@ -21,7 +21,6 @@ use super::mail::Resolved;
 use super::peer::{PeerState, check_store};
 use super::planted::PlantedFault;
 use super::shard::{RegionRead, Shard};
-use crate::engine::Engine;
 
 impl PeerState {
     fn safe_ts(&self) -> Option<TimeStamp> {
@@ -42,7 +41,7 @@ impl PeerState {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// As [`read`](Shard::read), at any voter or learner: one that does not lead asks its leader up to where it must
     /// have applied the log, and waits for that. A leader waits for its lease, if it has none.
     ///
@@ -54,7 +53,7 @@ impl<E: Engine> Shard<E> {
     /// # Errors
     /// Every [`RegionError`] that the checks of a read can meet; [`RegionError::NotLeader`] if no leader is known or none
     /// answers within a second; [`RegionError::DataIsNotReady`] for a stale read.
-    pub async fn read_at_any_peer(&self, context: &kvrpcpb::Context) -> Result<RegionRead<E>, RegionError> {
+    pub async fn read_at_any_peer(&self, context: &kvrpcpb::Context) -> Result<RegionRead, RegionError> {
         check_store(self.store, context)?;
         let region = RegionId(context.region_id);
         let leads = {
@@ -106,7 +105,7 @@ impl<E: Engine> Shard<E> {
         context: &kvrpcpb::Context,
         index: u64,
         ts: TimeStamp,
-    ) -> Result<RegionRead<E>, RegionError> {
+    ) -> Result<RegionRead, RegionError> {
         let region = RegionId(context.region_id);
         self.applied(region, index).await?;
         let peers = self.peers.borrow();
@@ -211,7 +210,7 @@ impl<E: Engine> Shard<E> {
         context: &kvrpcpb::Context,
         index: u64,
         ts: TimeStamp,
-    ) -> Result<RegionRead<E>, RegionError> {
+    ) -> Result<RegionRead, RegionError> {
         peer.check_here(self.store, context)?;
         // The epoch is looked at only now: a client may know of a split that this peer had not applied before.
         peer.check_age(context)?;

@@ -39,7 +39,7 @@ use mvcc::{Cf, Modify};
 use super::peer::{PeerState, Phase};
 use super::planted::PlantedFault;
 use super::shard::{Shard, add};
-use crate::engine::{Engine, RegionView, Tier, WriteBatch as _, WriteError};
+use crate::engine::{RegionView, Tier, WriteError};
 
 /// Records that a helper looks at in one go: some milliseconds from memory.
 const SLICE_RECORDS: u64 = 4096;
@@ -158,7 +158,7 @@ impl PeerGarbage {
 /// Where a removal would be wrong: the peer is gone, or its range is being emptied, filled or taken away.
 struct Away;
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// What is not visible from `safe_point` on may be removed. It never falls.
     pub fn raise_safe_point(&self, safe_point: u64) {
         if self.engine.garbage().raise(safe_point) {
@@ -338,7 +338,7 @@ impl<E: Engine> Shard<E> {
         }
     }
 
-    fn view_to_sweep(&self, region: RegionId, peer: PeerId) -> Option<RegionView<E::Snapshot>> {
+    fn view_to_sweep(&self, region: RegionId, peer: PeerId) -> Option<RegionView> {
         let peers = self.peers.borrow();
         let held = self.open_peer(&peers, region, peer)?;
         let meta = &held.meta.region;

@@ -21,7 +21,6 @@ use super::lines::Lines;
 use super::mail::{Answered, Control, CoreMail, PeerView, RegionReport, RemoteRequest, Reply, Route, reply};
 use super::outbox::Outbox;
 use super::shard::{Outlet, Shard};
-use crate::engine::Engine;
 
 /// Letters that a core takes at most before it looks at its other tasks.
 const LETTERS_PER_PASS: usize = 256;
@@ -69,14 +68,14 @@ pub struct Overloaded;
 type OnAnswer = Box<dyn FnOnce(Answered)>;
 
 /// One core's state. See the module's text.
-pub struct CoreHost<E: Engine> {
+pub struct CoreHost {
     /// Which core.
     pub core: CoreId,
     /// What all cores know.
     pub node: Arc<NodeShared>,
     /// The ways to all cores, by core.
     outboxes: Vec<Rc<Outbox>>,
-    shards: RefCell<BTreeMap<ShardId, Rc<Shard<E>>>>,
+    shards: RefCell<BTreeMap<ShardId, Rc<Shard>>>,
     routes: RefCell<BTreeMap<RegionId, ShardId>>,
     /// Requests that other cores have yet to answer, by their tokens.
     waiting: RefCell<Slab<OnAnswer>>,
@@ -87,9 +86,9 @@ pub struct CoreHost<E: Engine> {
     clock_life: Cell<u64>,
 }
 
-impl<E: Engine> CoreHost<E> {
+impl CoreHost {
     /// A core without shards or routes.
-    pub fn new(core: CoreId, node: Arc<NodeShared>) -> Rc<CoreHost<E>> {
+    pub fn new(core: CoreId, node: Arc<NodeShared>) -> Rc<CoreHost> {
         Rc::new(CoreHost {
             core,
             outboxes: node.mail.iter().map(|mail| Outbox::new(core, mail.clone())).collect(),
@@ -148,17 +147,17 @@ impl<E: Engine> CoreHost<E> {
     }
 
     /// Adds a shard that was started on this core.
-    pub fn add_shard(&self, shard: Rc<Shard<E>>) {
+    pub fn add_shard(&self, shard: Rc<Shard>) {
         self.shards.borrow_mut().insert(shard.id, shard);
     }
 
     /// The shards of this core.
-    pub fn shards(&self) -> Vec<Rc<Shard<E>>> {
+    pub fn shards(&self) -> Vec<Rc<Shard>> {
         self.shards.borrow().values().cloned().collect()
     }
 
     /// A shard of this core.
-    pub fn shard(&self, shard: ShardId) -> Option<Rc<Shard<E>>> {
+    pub fn shard(&self, shard: ShardId) -> Option<Rc<Shard>> {
         self.shards.borrow().get(&shard).cloned()
     }
 
@@ -171,7 +170,7 @@ impl<E: Engine> CoreHost<E> {
     ///
     /// # Errors
     /// [`RegionError::RegionNotFound`] if it is unknown here, [`RegionError::Moving`] if another core has it.
-    pub fn local(&self, region: RegionId) -> Result<Rc<Shard<E>>, RegionError> {
+    pub fn local(&self, region: RegionId) -> Result<Rc<Shard>, RegionError> {
         let shard = *self.routes.borrow().get(&region).ok_or(RegionError::RegionNotFound(region))?;
         self.shards.borrow().get(&shard).cloned().ok_or(RegionError::Moving(region))
     }
@@ -279,9 +278,9 @@ pub fn core_of(shard: ShardId, cores: usize) -> CoreId {
 }
 
 /// A shard's way to its core and to core 0.
-pub struct CoreOutlet<E: Engine> {
+pub struct CoreOutlet {
     /// The core. It owns the shards that own this, and is kept by the core's tasks.
-    pub host: Weak<CoreHost<E>>,
+    pub host: Weak<CoreHost>,
     /// Called when a shard cannot go on.
     pub on_failure: Rc<dyn Fn(ShardId, String)>,
     /// Called when a peer begins to lead, with its term.
@@ -290,7 +289,7 @@ pub struct CoreOutlet<E: Engine> {
     pub lines: Lines,
 }
 
-impl<E: Engine> Outlet for CoreOutlet<E> {
+impl Outlet for CoreOutlet {
     fn report(&self, report: RegionReport) {
         if let Some(host) = self.host.upgrade() {
             host.control(CoreId(0), Control::Heartbeats(vec![report]));
@@ -414,8 +413,8 @@ pub enum SplitError {
 ///
 /// # Errors
 /// See [`SplitError`].
-pub async fn split_at<E: Engine>(
-    host: &Rc<CoreHost<E>>,
+pub async fn split_at(
+    host: &Rc<CoreHost>,
     shard: ShardId,
     region: metapb::Region,
     keys: Vec<Vec<u8>>,

@@ -24,7 +24,7 @@ use super::records::{ApplyingRecord, HomeRecord};
 use super::shard::{Input, Shard, add};
 use super::snapshots::remove_files;
 use super::turn::{ShardFailure, TAIL_BYTES_MAX, Turn, log_failed};
-use crate::engine::{Engine, EngineError, WriteBatch, WriteMode};
+use crate::engine::{EncodedBatch, Engine, EngineError, WriteMode};
 use crate::log::{LifecycleKind, LogEntry, RaftLog};
 
 /// A peer whose files the engine takes in.
@@ -45,7 +45,7 @@ impl Ingesting {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Checks that the data may come in and stops the peer that it replaces, if any. What comes without files to a new
     /// peer is done at once; the rest waits for the next flush.
     pub(crate) async fn step_ingest(
@@ -289,7 +289,7 @@ impl<E: Engine> Shard<E> {
 /// # Errors
 /// What is wrong with a pair.
 pub(crate) fn fill(
-    batch: &mut impl WriteBatch,
+    batch: &mut EncodedBatch,
     ranges: &[(Bytes, Bytes)],
     pairs: &[raft_serverpb::KeyValue],
 ) -> Result<(), String> {
@@ -306,8 +306,8 @@ pub(crate) fn fill(
 
 /// Empties `ranges` and brings the files in, one per family. May be done again from the start at any time before the
 /// files are removed. Helpers only.
-pub(crate) fn ingest_files<E: Engine>(
-    engine: &E,
+pub(crate) fn ingest_files(
+    engine: &Engine,
     folder: &Path,
     files: &[String],
     ranges: &[(Bytes, Bytes)],

@@ -10,7 +10,7 @@ use mvcc::{Cf, Modify};
 use proto::metapb;
 
 use super::recovery::load;
-use crate::engine::{Engine, EngineIter as _, EngineSnapshot as _, RegionView, Tier};
+use crate::engine::{Engine, RegionView, Tier};
 
 /// A peer as its engine holds it.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,7 +30,7 @@ pub type StoredPair = (usize, Bytes, Bytes);
 ///
 /// # Errors
 /// What the engine says.
-pub fn stored_peers<E: Engine>(engine: &E, store: StoreId) -> Result<Vec<StoredPeer>, String> {
+pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, String> {
     let metas = load(engine, store)?.metas.into_iter();
     let stored = metas.map(|meta| StoredPeer {
         region: (*meta.region).clone(),
@@ -44,7 +44,7 @@ pub fn stored_peers<E: Engine>(engine: &E, store: StoreId) -> Result<Vec<StoredP
 ///
 /// # Errors
 /// What the engine says.
-pub fn stored_data<E: Engine>(engine: &E, start: &[u8], end: &[u8]) -> Result<Vec<StoredPair>, String> {
+pub fn stored_data(engine: &Engine, start: &[u8], end: &[u8]) -> Result<Vec<StoredPair>, String> {
     let snapshot = engine.snapshot();
     let mut pairs = Vec::new();
     for cf in Cf::DATA {
@@ -62,12 +62,7 @@ pub fn stored_data<E: Engine>(engine: &E, start: &[u8], end: &[u8]) -> Result<Ve
 ///
 /// # Errors
 /// What the engine says.
-pub fn living_data<E: Engine>(
-    engine: &E,
-    start: &[u8],
-    end: &[u8],
-    safe_point: u64,
-) -> Result<Vec<StoredPair>, String> {
+pub fn living_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
     let bound = |key: &[u8]| Bytes::copy_from_slice(keys::origin_key(key).unwrap_or_default());
     let (lower, upper) = (bound(start), bound(end));
     let mut sweep = Sweep::new(TimeStamp(safe_point), &lower, &upper);

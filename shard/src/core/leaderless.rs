@@ -11,9 +11,8 @@ use super::mail::PeerView;
 use super::peer::{PeerState, Phase};
 use super::planted::PlantedFault;
 use super::shard::Shard;
-use crate::engine::Engine;
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// A tick of a peer: has the node look after it if it has heard of no leader for long.
     pub(crate) fn miss_leader(&self, peer: &mut PeerState) {
         let now = executor::now();

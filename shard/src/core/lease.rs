@@ -31,7 +31,6 @@ use super::peer::{PeerState, Phase};
 use super::planted::PlantedFault;
 use super::shard::{Input, Shard, add};
 use super::turn::Turn;
-use crate::engine::Engine;
 
 /// How long a read waits for its quorum. Clients give up after a few of these.
 const READ_INDEX_WAIT: Duration = Duration::from_secs(1);
@@ -151,7 +150,7 @@ impl PeerState {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Waits until the leader of `region`, if it is here, may read. Others are told by the checks of the read itself,
     /// [`Shard::read`], which the caller calls before it awaits anything else.
     ///

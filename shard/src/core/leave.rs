@@ -7,9 +7,8 @@ use proto::metapb;
 
 use super::peer::Phase;
 use super::shard::Shard;
-use crate::engine::Engine;
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Begins to hand up to `limit` leaders to the best of their followers; those under way do not count. Returns how
     /// many lead here that others could lead, those that have just been asked included.
     pub fn hand_leaders_over(self: &Rc<Self>, limit: usize) -> usize {

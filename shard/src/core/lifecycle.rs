@@ -46,7 +46,7 @@ use super::records::{EndRecord, HomeRecord, SHARD_STATE_KEY, ShardState};
 use super::recovery::decode_entries;
 use super::shard::{Input, Shard, add};
 use super::turn::{ShardFailure, Turn, log_failed};
-use crate::engine::{Engine, WriteBatch};
+use crate::engine::EncodedBatch;
 use crate::log::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, RaftLog, Record, Scope};
 
 /// What a peer takes with it to another shard of its node, beside its data.
@@ -71,7 +71,7 @@ impl Departure {
 /// Where the outcome of an event goes.
 pub(crate) type EventReply = oneshot::Sender<Result<(), RegionError>>;
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// The number of the next event.
     pub(crate) fn next_event(&self) -> u64 {
         self.last_event.set(self.last_event.get() + 1);
@@ -82,7 +82,7 @@ impl<E: Engine> Shard<E> {
     pub(crate) async fn carry_out_event(
         &self,
         record: Record,
-        batch: E::Batch,
+        batch: EncodedBatch,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         if self.config.is_planted(PlantedFault::EngineBeforeRecord) {
@@ -285,7 +285,7 @@ pub(crate) fn range_of(meta: &PeerMeta) -> (Bytes, Bytes) {
 }
 
 /// Puts the number of the last event whose effects are in `batch`.
-pub(crate) fn put_event(batch: &mut impl WriteBatch, event: u64) {
+pub(crate) fn put_event(batch: &mut EncodedBatch, event: u64) {
     batch.put(Cf::Raft, SHARD_STATE_KEY, &ShardState { last_event: event }.encode_to_vec());
 }
 

@@ -13,7 +13,7 @@ use super::meta::PeerMeta;
 use super::peer::{HEARD_LATELY, PeerState};
 use super::proposal::Body;
 use super::shard::{Shard, header};
-use crate::engine::{Engine, WriteBatch};
+use crate::engine::EncodedBatch;
 
 /// The changes that an admin command asks for; `None` if it is about something else.
 pub(crate) fn changes_of(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raft_cmdpb::ChangePeerRequest>> {
@@ -44,7 +44,7 @@ pub(crate) fn removes_own(meta: &PeerMeta, entry: &Entry) -> bool {
 }
 
 /// `meta` takes its region's new members.
-pub(crate) fn apply_members(meta: &mut PeerMeta, region: metapb::Region, batch: &mut impl WriteBatch) {
+pub(crate) fn apply_members(meta: &mut PeerMeta, region: metapb::Region, batch: &mut EncodedBatch) {
     let own = region.peers.iter().find(|peer| peer.id == meta.peer.id);
     meta.peer = *own.expect("an entry that removes the peer itself is not applied");
     meta.region = std::sync::Arc::new(region);
@@ -71,7 +71,7 @@ pub(crate) fn keeps_quorum(peer: &PeerState, next: &metapb::Region, counts: impl
     is_quorum(&members.voters) && is_quorum(&members.voters_outgoing)
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Proposes `changes` to the members of a region that leads here: one is a simple change, several go through a joint
     /// configuration, none leaves it. Answers with the region as it is then.
     ///

@@ -54,7 +54,7 @@ use super::proposal::Body;
 use super::records::MergeRecord;
 use super::shard::{Input, Shard, add, header};
 use super::turn::{ShardFailure, Turn, log_failed};
-use crate::engine::{Engine, WriteBatch};
+use crate::engine::EncodedBatch;
 use crate::log::{LifecycleKind, LogEffect, RaftLog};
 
 /// How long the source's leader waits for its followers, while it serves, before it gives a merge up.
@@ -140,7 +140,7 @@ pub(crate) fn apply_state_of_merge(
     meta: &mut PeerMeta,
     region: metapb::Region,
     merge: Option<MergeState>,
-    batch: &mut impl WriteBatch,
+    batch: &mut EncodedBatch,
 ) {
     meta.region = std::sync::Arc::new(region);
     meta.merge = merge;
@@ -156,7 +156,7 @@ pub(crate) fn apply_merge(
     target: &mut PeerMeta,
     source: Option<&PeerMeta>,
     record: &MergeRecord,
-    batch: &mut impl WriteBatch,
+    batch: &mut EncodedBatch,
 ) -> Result<(), String> {
     if let Some(source) = source {
         if source.applied_index + 1 < record.commit {
@@ -189,7 +189,7 @@ fn same_voters(one: &metapb::Region, other: &metapb::Region) -> bool {
     one.peers.len() == other.peers.len() && one.peers.iter().all(|peer| is_voter(peer) && has(peer.store_id))
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Begins to merge a region that leads here into `target`. When this returns the source is frozen; the rest follows
     /// by itself, or the merge is taken back.
     ///

@@ -11,7 +11,7 @@ use proto::{metapb, raft_serverpb};
 use super::chain::{ApplyExtra, Chain};
 use super::merge::local_state;
 use super::records::{PeerExtra, apply_state, peer_extra_key};
-use crate::engine::WriteBatch;
+use crate::engine::EncodedBatch;
 
 /// Index and term of the first entry that a new region could have (compat: `RAFT_INIT_LOG_INDEX`).
 pub(crate) const INITIAL_INDEX: u64 = 5;
@@ -77,7 +77,7 @@ impl PeerMeta {
     }
 
     /// Puts what was applied into `batch`, which holds the effects of the entries up to there.
-    pub(crate) fn put_applied(&self, batch: &mut impl WriteBatch) {
+    pub(crate) fn put_applied(&self, batch: &mut EncodedBatch) {
         let mut state = apply_state(self.applied_index, self.applied_term).encode_to_vec();
         let extra = ApplyExtra { chain: self.chain.record() };
         // The fields of both follow each other: to each reader those of the other are unknown ones.
@@ -86,14 +86,14 @@ impl PeerMeta {
     }
 
     /// Puts the region, what was applied and our own record into `batch`.
-    pub(crate) fn put_all(&self, batch: &mut impl WriteBatch) {
+    pub(crate) fn put_all(&self, batch: &mut EncodedBatch) {
         let state = raftstore::state::encode_region_state(local_state(self), &self.region, self.merge.clone());
         batch.put(Cf::Raft, &base::keys::region_state(self.region_id()), &state);
         self.put_extra(batch);
         self.put_applied(batch);
     }
 
-    fn put_extra(&self, batch: &mut impl WriteBatch) {
+    fn put_extra(&self, batch: &mut EncodedBatch) {
         let extra = PeerExtra {
             move_number: self.move_number,
             approximate_bytes: self.approximate_bytes,
@@ -104,21 +104,21 @@ impl PeerMeta {
     }
 
     /// Deletes the region's data and the records of the peer, but for a tombstone.
-    pub(crate) fn bury(&self, batch: &mut impl WriteBatch) {
+    pub(crate) fn bury(&self, batch: &mut EncodedBatch) {
         erase_range(batch, &self.region.start_key, &self.region.end_key);
         self.entomb(None, batch);
     }
 
     /// Deletes the records of the peer, but for a tombstone that says since when it had followed its log, and which
     /// region `target`, as it was before, its data have gone over to.
-    pub(crate) fn retire(&self, target: &metapb::Region, commit: u64, batch: &mut impl WriteBatch) {
+    pub(crate) fn retire(&self, target: &metapb::Region, commit: u64, batch: &mut EncodedBatch) {
         let merge = MergeState { min_index: commit, target: Some(target.clone()), commit };
         self.entomb(Some(merge), batch);
         self.put_extra(batch);
     }
 
     /// Leaves a tombstone of a peer of whose region nothing is known.
-    pub(crate) fn entomb_unknown(region: RegionId, peer: PeerId, store: StoreId, batch: &mut impl WriteBatch) {
+    pub(crate) fn entomb_unknown(region: RegionId, peer: PeerId, store: StoreId, batch: &mut EncodedBatch) {
         let peer = metapb::Peer { id: peer.0, store_id: store.0, ..Default::default() };
         let region = metapb::Region { id: region.0, peers: vec![peer], ..Default::default() };
         if let Some(meta) = PeerMeta::first(region, store) {
@@ -126,7 +126,7 @@ impl PeerMeta {
         }
     }
 
-    fn entomb(&self, merge: Option<MergeState>, batch: &mut impl WriteBatch) {
+    fn entomb(&self, merge: Option<MergeState>, batch: &mut EncodedBatch) {
         self.erase_records(batch);
         let state = raft_serverpb::PeerState::Tombstone;
         let tombstone = raftstore::state::encode_region_state(state, &self.region, merge);
@@ -134,12 +134,12 @@ impl PeerMeta {
     }
 
     /// Deletes the region's data and all records of the peer.
-    pub(crate) fn erase(&self, batch: &mut impl WriteBatch) {
+    pub(crate) fn erase(&self, batch: &mut EncodedBatch) {
         erase_range(batch, &self.region.start_key, &self.region.end_key);
         self.erase_records(batch);
     }
 
-    fn erase_records(&self, batch: &mut impl WriteBatch) {
+    fn erase_records(&self, batch: &mut EncodedBatch) {
         let id = self.region_id();
         batch.delete(Cf::Raft, &base::keys::region_state(id));
         batch.delete(Cf::Raft, &base::keys::apply_state(id));
@@ -148,7 +148,7 @@ impl PeerMeta {
 }
 
 /// Deletes `[start, end)` from the data families; an empty `end` is infinity. Keys without the `z`.
-pub(crate) fn erase_range(batch: &mut impl WriteBatch, start: &[u8], end: &[u8]) {
+pub(crate) fn erase_range(batch: &mut EncodedBatch, start: &[u8], end: &[u8]) {
     let (start, end) = (base::keys::data_key(start), base::keys::data_end_key(end));
     for cf in Cf::DATA {
         batch.delete_range(cf, &start, &end);

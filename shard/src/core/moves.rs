@@ -33,6 +33,7 @@ use bytes::Bytes;
 use executor::Class;
 use futures_channel::oneshot;
 use futures_util::TryFutureExt as _;
+use futures_util::future::LocalBoxFuture;
 use futures_util::future::{join, try_join};
 use mvcc::Cf;
 use proto::metapb;
@@ -46,10 +47,7 @@ use super::mail::{Answer, Control, MoveError, Reply, reply};
 use super::peer::PeerState;
 use super::records::HomeRecord;
 use super::shard::{Input, Shard};
-use crate::engine::{
-    EncodedBatch, Engine, EngineIter as _, EngineSnapshot as _, Tier, WriteBatch as _, WriteError, WriteMode,
-    data_range,
-};
+use crate::engine::{EncodedBatch, EngineSnapshot, Tier, WriteError, WriteMode, data_range};
 use crate::log::LogEntry;
 
 /// Bytes of keys and values per piece.
@@ -69,28 +67,34 @@ type Entries = Vec<(Cf, Bytes, Bytes)>;
 ///
 /// # Errors
 /// See [`MoveError`]. The region serves at the source again, unless the target is ending, and the process with it.
-pub async fn move_away<E: Engine>(host: &Rc<CoreHost<E>>, ticket: &MoveTicket, at_once: bool) -> Result<(), MoveError> {
-    let source = host.shard(ticket.source).ok_or(RegionError::RegionNotFound(ticket.region))?;
-    let moved = move_from(host, &source, ticket, at_once).await;
-    // Without an answer the target may own the region by a durable record: then nothing may be written here.
-    if let Err(error) = &moved
-        && !matches!(error, MoveError::Closing)
-    {
-        source.forget_noted(ticket.region);
-        source.push(Input::Unfreeze(ticket.region));
-        let (shard, region) = (ticket.target, ticket.region);
-        let cancelled = ask(host, host.core_of(shard), |reply| Control::MoveCancel { shard, region, reply }).await;
-        if let Err(why) = cancelled {
-            // It is in nobody's way, and the next start removes it.
-            tracing::warn!(%region, %shard, %why, "what was copied for a move that failed stays there");
+pub fn move_away<'a>(
+    host: &'a Rc<CoreHost>,
+    ticket: &'a MoveTicket,
+    at_once: bool,
+) -> LocalBoxFuture<'a, Result<(), MoveError>> {
+    Box::pin(async move {
+        let source = host.shard(ticket.source).ok_or(RegionError::RegionNotFound(ticket.region))?;
+        let moved = move_from(host, &source, ticket, at_once).await;
+        // Without an answer the target may own the region by a durable record: then nothing may be written here.
+        if let Err(error) = &moved
+            && !matches!(error, MoveError::Closing)
+        {
+            source.forget_noted(ticket.region);
+            source.push(Input::Unfreeze(ticket.region));
+            let (shard, region) = (ticket.target, ticket.region);
+            let cancelled = ask(host, host.core_of(shard), |reply| Control::MoveCancel { shard, region, reply }).await;
+            if let Err(why) = cancelled {
+                // It is in nobody's way, and the next start removes it.
+                tracing::warn!(%region, %shard, %why, "what was copied for a move that failed stays there");
+            }
         }
-    }
-    moved
+        moved
+    })
 }
 
-async fn move_from<E: Engine>(
-    host: &Rc<CoreHost<E>>,
-    source: &Rc<Shard<E>>,
+async fn move_from(
+    host: &Rc<CoreHost>,
+    source: &Rc<Shard>,
     ticket: &MoveTicket,
     at_once: bool,
 ) -> Result<(), MoveError> {
@@ -129,8 +133,8 @@ async fn move_from<E: Engine>(
 ///
 /// Its group is to have a leader before it goes, and a quorum without it: an election may want its vote, and a new leader its
 /// first answer. Two that go at once would leave a region of three without writes until one has arrived.
-pub(crate) async fn step_down<E: Engine>(
-    source: &Rc<Shard<E>>,
+pub(crate) async fn step_down(
+    source: &Rc<Shard>,
     region: RegionId,
     at_once: bool,
     goes: bool,
@@ -220,9 +224,9 @@ fn next_step(standing: Standing, led: bool, merges: bool) -> Step {
     }
 }
 
-async fn hand_over<E: Engine>(
-    host: &Rc<CoreHost<E>>,
-    source: &Rc<Shard<E>>,
+async fn hand_over(
+    host: &Rc<CoreHost>,
+    source: &Rc<Shard>,
     ticket: &MoveTicket,
     is_ahead: bool,
     departure: Departure,
@@ -239,9 +243,9 @@ async fn hand_over<E: Engine>(
 }
 
 /// Empties the region's range at the target and copies its data there.
-pub(crate) async fn copy<E: Engine>(
-    host: &Rc<CoreHost<E>>,
-    source: &Rc<Shard<E>>,
+pub(crate) async fn copy(
+    host: &Rc<CoreHost>,
+    source: &Rc<Shard>,
     ticket: &MoveTicket,
     region: &metapb::Region,
 ) -> Result<(), MoveError> {
@@ -258,8 +262,8 @@ pub(crate) async fn copy<E: Engine>(
 }
 
 /// Sends changes that follow on all that was sent before: one piece after the other, in their order.
-pub(crate) async fn send_changes<E: Engine>(
-    host: &Rc<CoreHost<E>>,
+pub(crate) async fn send_changes(
+    host: &Rc<CoreHost>,
     ticket: &MoveTicket,
     all: &EncodedBatch,
 ) -> Result<(), MoveError> {
@@ -277,9 +281,9 @@ pub(crate) async fn send_changes<E: Engine>(
 }
 
 /// Sends the region's data to the target, of which the last pieces are then `under_way`.
-async fn send_data<E: Engine>(
-    host: &CoreHost<E>,
-    source: &Shard<E>,
+async fn send_data(
+    host: &CoreHost,
+    source: &Shard,
     ticket: &MoveTicket,
     region: &metapb::Region,
     under_way: &mut VecDeque<Answer<Result<(), MoveError>>>,
@@ -291,7 +295,7 @@ async fn send_data<E: Engine>(
         let mut from = Some(lower.clone());
         while let Some(at) = from {
             let (snapshot, upper) = (snapshot.clone(), upper.clone());
-            let work = move || read_piece::<E>(&snapshot, cf, &at, &upper);
+            let work = move || read_piece(&snapshot, cf, &at, &upper);
             let entries;
             (entries, from) = executor::blocking(Class::Background, work).await.map_err(MoveError::Failed)?;
             if !entries.is_empty() {
@@ -311,8 +315,8 @@ async fn send_data<E: Engine>(
     Ok(())
 }
 
-pub(crate) async fn ask<E: Engine>(
-    host: &Rc<CoreHost<E>>,
+pub(crate) async fn ask(
+    host: &Rc<CoreHost>,
     core: CoreId,
     message: impl FnOnce(Reply<Result<(), MoveError>>) -> Control,
 ) -> Result<(), MoveError> {
@@ -326,8 +330,8 @@ async fn heard(answer: Answer<Result<(), MoveError>>) -> Result<(), MoveError> {
 }
 
 /// Reads about [`PIECE_BYTES`] from `at` on; answers with the key to go on from, if there is more.
-pub(crate) fn read_piece<E: Engine>(
-    snapshot: &E::Snapshot,
+pub(crate) fn read_piece(
+    snapshot: &EngineSnapshot,
     cf: Cf,
     at: &[u8],
     upper: &[u8],
@@ -351,12 +355,7 @@ pub(crate) fn read_piece<E: Engine>(
 ///
 /// # Errors
 /// [`MoveError::Failed`] if another region has keys there or is coming there, or the engine failed.
-pub async fn prepare<E: Engine>(
-    shard: &Rc<Shard<E>>,
-    region: RegionId,
-    start: Bytes,
-    end: Bytes,
-) -> Result<(), MoveError> {
+pub async fn prepare(shard: &Rc<Shard>, region: RegionId, start: Bytes, end: Bytes) -> Result<(), MoveError> {
     if shard.awaits_other(region, &start, &end) || has_keys_of(shard, &start, &end) {
         return Err(MoveError::Failed("the range is not free at the target".into()));
     }
@@ -368,14 +367,14 @@ pub async fn prepare<E: Engine>(
 ///
 /// # Errors
 /// [`MoveError::Failed`] if the engine failed.
-pub async fn cancel<E: Engine>(shard: &Rc<Shard<E>>, region: RegionId) -> Result<(), MoveError> {
+pub async fn cancel(shard: &Rc<Shard>, region: RegionId) -> Result<(), MoveError> {
     let Some((start, end)) = shard.arrivals.borrow().get(&region).cloned() else { return Ok(()) };
     let erased = if has_keys_of(shard, &start, &end) { Ok(()) } else { erase(shard, &start, &end).await };
     shard.arrivals.borrow_mut().remove(&region);
     erased
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Whether a region other than `region` is being copied into `[start, end)`: what is split off while its region is copied may
     /// be on its way, too.
     pub(crate) fn awaits_other(&self, region: RegionId, start: &[u8], end: &[u8]) -> bool {
@@ -386,13 +385,13 @@ impl<E: Engine> Shard<E> {
 }
 
 /// Whether a region of `shard` has keys of `[start, end)`.
-fn has_keys_of<E: Engine>(shard: &Shard<E>, start: &[u8], end: &[u8]) -> bool {
+fn has_keys_of(shard: &Shard, start: &[u8], end: &[u8]) -> bool {
     let peers = shard.peers.borrow();
     let mut regions = peers.values().map(|peer| &peer.meta.region);
     regions.any(|region| base::keys::overlaps(&region.start_key, &region.end_key, start, end))
 }
 
-async fn erase<E: Engine>(shard: &Rc<Shard<E>>, start: &[u8], end: &[u8]) -> Result<(), MoveError> {
+async fn erase(shard: &Rc<Shard>, start: &[u8], end: &[u8]) -> Result<(), MoveError> {
     let mut batch = shard.engine.batch();
     super::meta::erase_range(&mut batch, start, end);
     write(shard, batch).await
@@ -402,7 +401,7 @@ async fn erase<E: Engine>(shard: &Rc<Shard<E>>, start: &[u8], end: &[u8]) -> Res
 ///
 /// # Errors
 /// [`MoveError::Failed`] if the engine failed.
-pub async fn receive<E: Engine>(shard: &Rc<Shard<E>>, changes: &EncodedBatch) -> Result<(), MoveError> {
+pub async fn receive(shard: &Rc<Shard>, changes: &EncodedBatch) -> Result<(), MoveError> {
     let mut batch = shard.engine.batch();
     changes.ops().for_each(|change| batch.add(change));
     write(shard, batch).await
@@ -412,7 +411,7 @@ pub async fn receive<E: Engine>(shard: &Rc<Shard<E>>, changes: &EncodedBatch) ->
 ///
 /// # Errors
 /// [`MoveError::Failed`] if the engine failed.
-pub async fn flush<E: Engine>(shard: &Rc<Shard<E>>) -> Result<(), MoveError> {
+pub async fn flush(shard: &Rc<Shard>) -> Result<(), MoveError> {
     let engine = shard.engine.clone();
     let flushed = executor::blocking(Class::Background, move || engine.flush()).await;
     flushed.map_err(|error| MoveError::Failed(error.to_string()))
@@ -422,8 +421,8 @@ pub async fn flush<E: Engine>(shard: &Rc<Shard<E>>) -> Result<(), MoveError> {
 ///
 /// # Errors
 /// [`MoveError`] if the engine failed or the shard has the region already.
-pub async fn install<E: Engine>(
-    shard: &Rc<Shard<E>>,
+pub async fn install(
+    shard: &Rc<Shard>,
     home: Box<HomeRecord>,
     tail: Vec<LogEntry>,
     led_at: Instant,
@@ -438,7 +437,7 @@ pub async fn install<E: Engine>(
 }
 
 /// At the target: the source has let go. `led`: the peer led its group before it moved.
-pub fn activate<E: Engine>(shard: &Shard<E>, region: RegionId, led: bool) {
+pub fn activate(shard: &Shard, region: RegionId, led: bool) {
     shard.push(Input::Campaign(region));
     if led {
         shard.push(Input::Reclaim(region));
@@ -446,7 +445,7 @@ pub fn activate<E: Engine>(shard: &Shard<E>, region: RegionId, led: bool) {
 }
 
 /// Writes from a helper, since neither side's data may hold a core.
-async fn write<E: Engine>(shard: &Rc<Shard<E>>, batch: E::Batch) -> Result<(), MoveError> {
+async fn write(shard: &Rc<Shard>, batch: EncodedBatch) -> Result<(), MoveError> {
     let engine = shard.engine.clone();
     let result = executor::blocking(Class::Background, move || engine.write(batch, WriteMode::Helper)).await;
     result.map_err(|error| match error {
@@ -456,7 +455,7 @@ async fn write<E: Engine>(shard: &Rc<Shard<E>>, batch: E::Batch) -> Result<(), M
 }
 
 /// What one core does with the letters of a move, and with the order to move.
-pub fn handle<E: Engine>(host: &Rc<CoreHost<E>>, control: Control) {
+pub fn handle(host: &Rc<CoreHost>, control: Control) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         match control {
@@ -514,7 +513,7 @@ pub fn handle<E: Engine>(host: &Rc<CoreHost<E>>, control: Control) {
     });
 }
 
-fn find<E: Engine>(host: &CoreHost<E>, shard: ShardId) -> Result<Rc<Shard<E>>, MoveError> {
+fn find(host: &CoreHost, shard: ShardId) -> Result<Rc<Shard>, MoveError> {
     host.shard(shard).ok_or_else(|| MoveError::Failed(format!("shard {shard} is not on this core")))
 }
 

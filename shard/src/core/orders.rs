@@ -16,7 +16,6 @@ use super::error::RegionError;
 use super::host::{CoreHost, SplitError, split_at};
 use super::shard::Shard;
 use super::split::{cuts_inside, middle};
-use crate::engine::Engine;
 
 /// What the placement driver can ask of a region.
 #[derive(Clone, Debug)]
@@ -85,7 +84,7 @@ pub enum OrderError {
 }
 
 /// Carries an order out in the background.
-pub fn begin<E: Engine>(host: &Rc<CoreHost<E>>, order: Order) {
+pub fn begin(host: &Rc<CoreHost>, order: Order) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         match order {
@@ -129,7 +128,7 @@ pub fn begin<E: Engine>(host: &Rc<CoreHost<E>>, order: Order) {
 ///
 /// # Errors
 /// See [`OrderError`]; nothing happened then, except that a [`RegionError::Undetermined`] leaves it open.
-pub async fn split<E: Engine>(host: &Rc<CoreHost<E>>, order: SplitOrder) -> Result<Vec<metapb::Region>, OrderError> {
+pub async fn split(host: &Rc<CoreHost>, order: SplitOrder) -> Result<Vec<metapb::Region>, OrderError> {
     let shard = host.local(order.region)?;
     let region = shard.leading(order.region, &order.epoch)?;
     let keys = match order.policy {
@@ -144,7 +143,7 @@ pub async fn split<E: Engine>(host: &Rc<CoreHost<E>>, order: SplitOrder) -> Resu
     Ok(split_at(host, shard.id, (*region).clone(), keys).await?)
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// A region that leads here, if its version is that of `epoch`.
     fn leading(&self, region: RegionId, epoch: &metapb::RegionEpoch) -> Result<Arc<metapb::Region>, RegionError> {
         let peers = self.peers.borrow();
@@ -177,7 +176,7 @@ impl<E: Engine> Shard<E> {
             Some(peer) => peer.measuring = true,
         }
         let (snapshot, config, region) = (self.engine.snapshot(), self.config.clone(), region.clone());
-        let found = executor::blocking(Class::Background, move || middle::<E>(&snapshot, &region, &config)).await;
+        let found = executor::blocking(Class::Background, move || middle(&snapshot, &region, &config)).await;
         if let Some(peer) = self.peers.borrow_mut().get_mut(&id) {
             peer.measuring = false;
         }

@@ -39,7 +39,6 @@ use proto::{kvrpcpb, metapb};
 use super::error::RegionError;
 use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard};
-use crate::engine::Engine;
 
 /// For how long a region whose locks were stored has new ones stored as well. What they were stored for takes less.
 const CLOSED_FOR: Duration = Duration::from_secs(3);
@@ -135,7 +134,7 @@ impl Drop for HeldLocks {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Looks at the locks of `region` that are in memory only. For a command, in the moment of its snapshot.
     pub(crate) fn look_beside<T>(&self, region: RegionId, look: impl FnOnce(&PessimisticLocks) -> T) -> T {
         match self.peers.borrow().get(&region) {

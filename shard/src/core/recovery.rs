@@ -15,6 +15,7 @@ use std::rc::Rc;
 
 use base::{PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use mvcc::Cf;
 use prost::Message as _;
 use proto::raft_serverpb;
@@ -41,9 +42,7 @@ use super::records::{
 };
 use super::rows::Rows;
 use super::shard::{Input, Outlet, Shard, ShardMetrics};
-use crate::engine::{
-    Engine, EngineError, EngineIter as _, EngineSnapshot as _, Tier, WriteBatch as _, WriteMode, in_key_order,
-};
+use crate::engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, in_key_order};
 use crate::log::{
     Damage, EngineState, Lifecycle, LifecycleKind, LogConfig, LogEffect, LogEntry, RaftLog, Recovered, RecoveredPeer,
 };
@@ -80,9 +79,9 @@ pub enum OpenError {
 }
 
 /// A shard that was opened and serves nothing yet.
-pub struct Opened<E: Engine> {
+pub struct Opened {
     /// The shard; its peers are asleep until [`Opened::start`].
-    pub shard: Rc<Shard<E>>,
+    pub shard: Rc<Shard>,
     /// What it could serve, for the directory.
     pub claims: Vec<Claim>,
     /// The last peer of each region that ended here, for the directory.
@@ -96,55 +95,58 @@ pub struct Opened<E: Engine> {
     log: RaftLog,
 }
 
-impl<E: Engine> Opened<E> {
+impl Opened {
     /// Erases the copies that the directory gave to other shards, and whatever else lies outside of all regions;
     /// then runs the shard's turn and lets its peers campaign.
     ///
     /// # Errors
     /// [`OpenError::Engine`] if the engine fails.
-    pub async fn start(self, erase: &[RegionId]) -> Result<Rc<Shard<E>>, OpenError> {
-        let Opened { shard, log, damage, .. } = self;
-        let engine_failed = |error: EngineError| OpenError::Engine { shard: shard.id, why: error.to_string() };
-        let mut batch = shard.engine.batch();
-        let gone: Vec<PeerState> = erase.iter().filter_map(|region| shard.peers.borrow_mut().remove(region)).collect();
-        if damage.is_some() {
-            executor::spawn_local(executor::Class::Raft, shard.clone().run(log));
-            return Ok(shard);
-        }
-        if !gone.is_empty() {
-            // As at the end of a move: what the log is about to forget must be durable in the engine.
-            let engine = shard.engine.clone();
-            with_room(move || engine.flush()).await.map_err(engine_failed)?;
-            for peer in &gone {
-                let record = end_event(shard.next_event(), LifecycleKind::MovedAway, &peer.meta);
-                log.append(record).map_err(|error| log_failed(shard.id, &error))?;
+    pub fn start(self, erase: &[RegionId]) -> LocalBoxFuture<'_, Result<Rc<Shard>, OpenError>> {
+        Box::pin(async move {
+            let Opened { shard, log, damage, .. } = self;
+            let engine_failed = |error: EngineError| OpenError::Engine { shard: shard.id, why: error.to_string() };
+            let mut batch = shard.engine.batch();
+            let gone: Vec<PeerState> =
+                erase.iter().filter_map(|region| shard.peers.borrow_mut().remove(region)).collect();
+            if damage.is_some() {
+                executor::spawn_local(executor::Class::Raft, shard.clone().run(log));
+                return Ok(shard);
             }
-            log.commit().await.map_err(|error| log_failed(shard.id, &error))?;
-            put_event(&mut batch, shard.last_event.get());
-        }
-        gone.iter().for_each(|peer| peer.meta.erase(&mut batch));
-        erase_gaps(&shard, &mut batch).map_err(|why| engine_failed(EngineError::Failed(why)))?;
-        if batch.count() > 0 {
-            let engine = shard.engine.clone();
-            let write = move || engine.write(batch, WriteMode::Helper);
-            let written = executor::blocking(executor::Class::Background, write).await;
-            written.map_err(|error| engine_failed(error.into()))?;
-            // Without a flush, a replay of the erased peers' entries would bring their data back.
-            let engine = shard.engine.clone();
-            with_room(move || engine.flush()).await.map_err(engine_failed)?;
-        }
-        let regions: Vec<RegionId> = shard.peers.borrow().keys().copied().collect();
-        executor::spawn_local(executor::Class::Raft, shard.clone().run(log));
-        executor::spawn_local(executor::Class::Background, shard.clone().collect_garbage());
-        for region in regions {
-            shard.push(Input::Campaign(region));
-        }
-        Ok(shard)
+            if !gone.is_empty() {
+                // As at the end of a move: what the log is about to forget must be durable in the engine.
+                let engine = shard.engine.clone();
+                with_room(move || engine.flush()).await.map_err(engine_failed)?;
+                for peer in &gone {
+                    let record = end_event(shard.next_event(), LifecycleKind::MovedAway, &peer.meta);
+                    log.append(record).map_err(|error| log_failed(shard.id, &error))?;
+                }
+                log.commit().await.map_err(|error| log_failed(shard.id, &error))?;
+                put_event(&mut batch, shard.last_event.get());
+            }
+            gone.iter().for_each(|peer| peer.meta.erase(&mut batch));
+            erase_gaps(&shard, &mut batch).map_err(|why| engine_failed(EngineError::Failed(why)))?;
+            if batch.count() > 0 {
+                let engine = shard.engine.clone();
+                let write = move || engine.write(batch, WriteMode::Helper);
+                let written = executor::blocking(executor::Class::Background, write).await;
+                written.map_err(|error| engine_failed(error.into()))?;
+                // Without a flush, a replay of the erased peers' entries would bring their data back.
+                let engine = shard.engine.clone();
+                with_room(move || engine.flush()).await.map_err(engine_failed)?;
+            }
+            let regions: Vec<RegionId> = shard.peers.borrow().keys().copied().collect();
+            executor::spawn_local(executor::Class::Raft, shard.clone().run(log));
+            executor::spawn_local(executor::Class::Background, shard.clone().collect_garbage());
+            for region in regions {
+                shard.push(Input::Campaign(region));
+            }
+            Ok(shard)
+        })
     }
 }
 
 /// Deletes data outside of all regions: what a move left behind that did not complete.
-fn erase_gaps<E: Engine>(shard: &Shard<E>, batch: &mut E::Batch) -> Result<(), String> {
+fn erase_gaps(shard: &Shard, batch: &mut EncodedBatch) -> Result<(), String> {
     let peers = shard.peers.borrow();
     let mut ranges: Vec<(Vec<u8>, Vec<u8>)> = peers
         .values()
@@ -213,10 +215,10 @@ impl Recovering {
 /// Other tasks of the core get their turn after so much of it.
 const SLICE_BYTES: usize = 1 << 20;
 
-struct Replay<'a, E: Engine> {
+struct Replay<'a> {
     shard: ShardId,
     store: StoreId,
-    engine: &'a E,
+    engine: &'a Engine,
     snap_dir: &'a Path,
     peers: BTreeMap<RegionId, Recovering>,
     tombstones: Tombstones,
@@ -227,7 +229,7 @@ struct Replay<'a, E: Engine> {
     /// The last event whose effects are in the engine.
     last_event: u64,
     replayed: u64,
-    batch: E::Batch,
+    batch: EncodedBatch,
     /// See [`ShardConfig::replay_batch_bytes`].
     batch_bytes: usize,
     /// The write before `batch`, which a helper may still be at.
@@ -251,76 +253,78 @@ struct Replay<'a, E: Engine> {
 /// # Errors
 /// See [`OpenError`].
 #[allow(clippy::too_many_arguments, reason = "everything that a shard is made of, once")]
-pub async fn open<E: Engine>(
+pub fn open<'a>(
     id: ShardId,
     store: StoreId,
-    engine: E,
-    log_dir: &Path,
-    snap_dir: &Path,
+    engine: Engine,
+    log_dir: &'a Path,
+    snap_dir: &'a Path,
     config: ShardConfig,
     log_config: LogConfig,
     outlet: Rc<dyn Outlet>,
     seed: u64,
-) -> Result<Opened<E>, OpenError> {
-    let Found { log, mut replay, lifecycle, last_logged, damage } =
-        find(id, store, &engine, log_dir, snap_dir, log_config, config.planted).await?;
-    replay.batch_bytes = config.replay_batch_bytes;
-    if damage.is_none() {
-        replay.run(lifecycle).await?;
-        remove_tables(id, &engine, snap_dir).await?;
-    }
-    let Replay { peers, tombstones, last_event, replayed, logged, .. } = replay;
-    let lost = match damage {
-        Some(_) => logged.iter().map(|(region, peer)| (*region, peer.peer)).collect(),
-        None => Vec::new(),
-    };
-    let claims = peers.values().map(|peer| claim(id, &peer.meta)).collect();
-    let mut revived = BTreeMap::new();
-    for (region, peer) in peers {
-        let peer = Recovering { damaged: peer.damaged || damage.is_some(), ..peer };
-        let peer = revive(peer, &config, seed)
-            .map_err(|error| OpenError::Inconsistent { shard: id, why: format!("region {region}: {error}") })?;
-        revived.insert(region, peer);
-    }
-    let rows = Rows::new(config.row_bytes, config.versioned_raw_keys, seed);
-    let shard = Rc::new(Shard {
-        id,
-        store,
-        engine,
-        config,
-        snap_dir: snap_dir.to_owned(),
-        metrics: ShardMetrics::default(),
-        peers: RefCell::new(revived),
-        tombstones: RefCell::new(tombstones.clone()),
-        arrivals: RefCell::default(),
-        full_stores: RefCell::default(),
-        tick_waits: Cell::default(),
-        log_busy_since: Cell::default(),
-        log_busy_ticks: Cell::default(),
-        stalled: Cell::default(),
-        inbox: RefCell::new(VecDeque::new()),
-        inbox_bytes: Cell::new(0),
-        rows: RefCell::new(rows),
-        held: RefCell::default(),
-        takes_files: Cell::new(false),
-        wake: executor::Notify::new(),
-        outlet,
-        collector: Default::default(),
-        bystanders: Default::default(),
-        last_event: Cell::new(last_event.max(last_logged)),
-        is_damaged: damage.is_some(),
-        sending: Cell::new(0),
-        closing: Cell::new(false),
-        finished: Cell::new(false),
-        seed,
-    });
-    Ok(Opened { shard, claims, buried: tombstones, damage, lost, replayed, log })
+) -> LocalBoxFuture<'a, Result<Opened, OpenError>> {
+    Box::pin(async move {
+        let Found { log, mut replay, lifecycle, last_logged, damage } =
+            find(id, store, &engine, log_dir, snap_dir, log_config, config.planted).await?;
+        replay.batch_bytes = config.replay_batch_bytes;
+        if damage.is_none() {
+            replay.run(lifecycle).await?;
+            remove_tables(id, &engine, snap_dir).await?;
+        }
+        let Replay { peers, tombstones, last_event, replayed, logged, .. } = replay;
+        let lost = match damage {
+            Some(_) => logged.iter().map(|(region, peer)| (*region, peer.peer)).collect(),
+            None => Vec::new(),
+        };
+        let claims = peers.values().map(|peer| claim(id, &peer.meta)).collect();
+        let mut revived = BTreeMap::new();
+        for (region, peer) in peers {
+            let peer = Recovering { damaged: peer.damaged || damage.is_some(), ..peer };
+            let peer = revive(peer, &config, seed)
+                .map_err(|error| OpenError::Inconsistent { shard: id, why: format!("region {region}: {error}") })?;
+            revived.insert(region, peer);
+        }
+        let rows = Rows::new(config.row_bytes, config.versioned_raw_keys, seed);
+        let shard = Rc::new(Shard {
+            id,
+            store,
+            engine,
+            config,
+            snap_dir: snap_dir.to_owned(),
+            metrics: ShardMetrics::default(),
+            peers: RefCell::new(revived),
+            tombstones: RefCell::new(tombstones.clone()),
+            arrivals: RefCell::default(),
+            full_stores: RefCell::default(),
+            tick_waits: Cell::default(),
+            log_busy_since: Cell::default(),
+            log_busy_ticks: Cell::default(),
+            stalled: Cell::default(),
+            inbox: RefCell::new(VecDeque::new()),
+            inbox_bytes: Cell::new(0),
+            rows: RefCell::new(rows),
+            held: RefCell::default(),
+            takes_files: Cell::new(false),
+            wake: executor::Notify::new(),
+            outlet,
+            collector: Default::default(),
+            bystanders: Default::default(),
+            last_event: Cell::new(last_event.max(last_logged)),
+            is_damaged: damage.is_some(),
+            sending: Cell::new(0),
+            closing: Cell::new(false),
+            finished: Cell::new(false),
+            seed,
+        });
+        Ok(Opened { shard, claims, buried: tombstones, damage, lost, replayed, log })
+    })
 }
 
 /// What there is of a shard before anything is replayed.
-struct Found<'a, E: Engine> {
+struct Found<'a> {
     log: RaftLog,
-    replay: Replay<'a, E>,
+    replay: Replay<'a>,
     /// The events that the log knows and the engine may not contain.
     lifecycle: Vec<Lifecycle>,
     /// The highest event number in the log.
@@ -329,15 +333,15 @@ struct Found<'a, E: Engine> {
 }
 
 /// Reads engine and log.
-async fn find<'a, E: Engine>(
+async fn find<'a>(
     id: ShardId,
     store: StoreId,
-    engine: &'a E,
+    engine: &'a Engine,
     log_dir: &Path,
     snap_dir: &'a Path,
     log_config: LogConfig,
     planted: Option<PlantedFault>,
-) -> Result<Found<'a, E>, OpenError> {
+) -> Result<Found<'a>, OpenError> {
     let Stored { metas, tombstones, last_event } = {
         let engine = engine.clone();
         executor::blocking(executor::Class::Background, move || load(&engine, store))
@@ -401,7 +405,7 @@ fn begins(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, u64> {
 }
 
 /// Files that were to be ingested: what needed them is durable in the engine by now, and nothing else knows of them.
-async fn remove_tables<E: Engine>(shard: ShardId, engine: &E, folder: &Path) -> Result<(), OpenError> {
+async fn remove_tables(shard: ShardId, engine: &Engine, folder: &Path) -> Result<(), OpenError> {
     let (engine, folder) = (engine.clone(), folder.to_owned());
     let work = move || engine.tables(&folder)?.iter().try_for_each(|table| engine.remove_table(table));
     executor::blocking(executor::Class::Background, work)
@@ -459,7 +463,7 @@ pub(crate) struct Stored {
 }
 
 /// Reads all peers, tombstones and the last event out of family `raft`.
-pub(crate) fn load<E: Engine>(engine: &E, store: StoreId) -> Result<Stored, String> {
+pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<Stored, String> {
     let snapshot = engine.snapshot();
     let get = |key: &[u8]| snapshot.get(Cf::Raft, key, Tier::Disk).map_err(|error| error.to_string());
     let last_event = match get(SHARD_STATE_KEY)? {
@@ -518,7 +522,7 @@ fn load_meta(
     Ok(meta)
 }
 
-impl<E: Engine> Replay<'_, E> {
+impl Replay<'_> {
     async fn run(&mut self, lifecycle: Vec<Lifecycle>) -> Result<(), OpenError> {
         for event in lifecycle {
             if event.event <= self.last_event {

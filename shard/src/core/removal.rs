@@ -20,10 +20,9 @@ use super::peer::PeerState;
 use super::planted::PlantedFault;
 use super::shard::{Input, Shard};
 use super::turn::Turn;
-use crate::engine::Engine;
 use crate::log::{HardState, Record};
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// A committed entry removes `peer`.
     pub(crate) fn begin_to_leave(&self, region: RegionId, peer: &mut PeerState) {
         peer.leaving = true;

@@ -21,7 +21,6 @@ use super::peer::{PeerState, Phase};
 use super::planted::PlantedFault;
 use super::shard::{Input, Shard, add};
 use super::turn::Turn;
-use crate::engine::Engine;
 use crate::log::RaftLog;
 
 /// Senders that are no members of the region whose stores a peer remembers, so that it can answer them.
@@ -131,7 +130,7 @@ impl PeerState {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Sends messages of `peer`, now or after the turn's log write.
     pub(crate) fn post(&self, peer: &PeerState, messages: &[Message], after_log: bool, turn: &mut Turn) {
         let letters = messages.iter().filter_map(|message| peer.letter(message));

@@ -19,7 +19,7 @@ use quick_cache::{Equivalent, Weighter};
 
 use super::planted::PlantedFault;
 use super::shard::{RegionRead, Shard, add};
-use crate::engine::{BatchOp, Engine, EngineSnapshot as _, WriteBatch, WriteError, WriteMode};
+use crate::engine::{BatchOp, EncodedBatch, WriteError, WriteMode};
 
 /// Longer values stay in the engine: to copy one takes as long as to find it.
 const VALUE_BYTES_MAX: usize = 16 << 10;
@@ -103,7 +103,7 @@ impl Rows {
     }
 
     /// Takes out what `batch` is about to change.
-    fn forget(&mut self, batch: &impl WriteBatch) {
+    fn forget(&mut self, batch: &EncodedBatch) {
         if self.cache.is_empty() {
             return;
         }
@@ -141,21 +141,21 @@ fn without_version(key: &[u8]) -> &[u8] {
     &key[..key.len().saturating_sub(VERSION_BYTES)]
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// What the rows take that are kept in memory.
     pub fn row_bytes(&self) -> u64 {
         self.rows.borrow().bytes()
     }
 
     /// The row of a key of the region, if it is known to be what `read`, which is of this shard, would find.
-    pub(crate) fn find_row(&self, read: &RegionRead<E>, kind: KeyKind, key: &[u8]) -> Option<Row> {
+    pub(crate) fn find_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8]) -> Option<Row> {
         self.with_row(read, kind, key, |row| Row { value: Bytes::copy_from_slice(row.value), time: row.time })
     }
 
     /// As [`find_row`](Self::find_row), for who needs no copy.
     pub(crate) fn with_row<T>(
         &self,
-        read: &RegionRead<E>,
+        read: &RegionRead,
         kind: KeyKind,
         key: &[u8],
         take: impl FnOnce(Row<&[u8]>) -> T,
@@ -168,7 +168,7 @@ impl<E: Engine> Shard<E> {
 
     /// Keeps what `read` has found for the next one. Without room only some of the times: a key that is asked for once should cost
     /// little, and one that is asked for often is found soon all the same.
-    pub(crate) fn keep_row(&self, read: &RegionRead<E>, kind: KeyKind, key: &[u8], row: &Row) {
+    pub(crate) fn keep_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row) {
         add(&self.metrics.row_misses_total, 1);
         let mut rows = self.rows.borrow_mut();
         let is_kept = rows.has_room() || self.metrics.row_misses_total.get().is_multiple_of(KEPT_ONE_IN);
@@ -181,7 +181,7 @@ impl<E: Engine> Shard<E> {
     ///
     /// # Errors
     /// As [`Engine::write`] with [`WriteMode::Core`].
-    pub(crate) fn write_now(&self, batch: E::Batch) -> Result<(), WriteError<E::Batch>> {
+    pub(crate) fn write_now(&self, batch: EncodedBatch) -> Result<(), WriteError> {
         let count = batch.count() as u64;
         let mut rows = self.rows.borrow_mut();
         if !self.config.is_planted(PlantedFault::RowsKeepOld) {

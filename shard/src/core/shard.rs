@@ -44,7 +44,7 @@ use super::rows::Rows;
 use super::split::Measured;
 use super::standing::Bystanders;
 use super::work::RegionWork;
-use crate::engine::{Engine, EngineError, EngineSnapshot as _};
+use crate::engine::{Engine, EngineError, EngineSnapshot};
 use crate::log::{HardState, LogEntry};
 
 /// Inputs that may wait before raft messages are dropped. The bytes of each are bounded by
@@ -106,13 +106,13 @@ pub trait Outlet {
 }
 
 /// A region's data at one moment, for a read.
-pub struct RegionRead<E: Engine> {
+pub struct RegionRead {
     /// The shard that the region was on.
     pub shard: ShardId,
     /// The region.
     pub region: Arc<metapb::Region>,
     /// The engine at this moment.
-    pub snapshot: E::Snapshot,
+    pub snapshot: EngineSnapshot,
     /// Index of the last entry that the snapshot contains.
     pub applied_index: u64,
     /// The term in which this peer led.
@@ -361,13 +361,13 @@ fn last_write(inbox: &mut VecDeque<Input>, region: RegionId) -> Option<(&mut Bod
 }
 
 /// One RocksDB, one raft log, and the peers in them. See the module's text.
-pub struct Shard<E: Engine> {
+pub struct Shard {
     /// Which.
     pub id: ShardId,
     /// The node's store id.
     pub store: StoreId,
     /// Its engine.
-    pub engine: E,
+    pub engine: Engine,
     /// Settings.
     pub config: ShardConfig,
     /// Where table files lie that are to be ingested. All that lies there at an open is removed.
@@ -386,7 +386,7 @@ pub struct Shard<E: Engine> {
     /// Rows that were read lately.
     pub(crate) rows: RefCell<Rows>,
     /// What the last read saw.
-    pub(crate) held: RefCell<Option<E::Snapshot>>,
+    pub(crate) held: RefCell<Option<EngineSnapshot>>,
     /// The engine takes files in, on a helper, and no writes.
     pub(crate) takes_files: Cell<bool>,
     pub(crate) wake: executor::Notify,
@@ -413,7 +413,7 @@ pub struct Shard<E: Engine> {
     pub(crate) seed: u64,
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Puts `input` into the next turn.
     ///
     /// After the last turn it is dropped, and with it the place of its answer: whoever waits there learns that the shard
@@ -428,7 +428,7 @@ impl<E: Engine> Shard<E> {
 
     /// The engine as it is now, for a read. Those that no write parts share one snapshot: each costs RocksDB two rounds of its
     /// lock, and a set of options.
-    pub(crate) fn snapshot(&self) -> E::Snapshot {
+    pub(crate) fn snapshot(&self) -> EngineSnapshot {
         let mut held = self.held.borrow_mut();
         match &*held {
             Some(snapshot) if snapshot.sequence() == self.engine.last_sequence() => snapshot.clone(),
@@ -451,7 +451,7 @@ impl<E: Engine> Shard<E> {
     ///
     /// # Errors
     /// Every [`RegionError`] that the checks of a read can meet.
-    pub fn read(&self, context: &kvrpcpb::Context, ts: TimeStamp) -> Result<RegionRead<E>, RegionError> {
+    pub fn read(&self, context: &kvrpcpb::Context, ts: TimeStamp) -> Result<RegionRead, RegionError> {
         check_store(self.store, context)?;
         if self.finished.get() {
             // Nobody hears here any more who leads.

@@ -45,7 +45,7 @@ use super::planted::PlantedFault;
 use super::records::{ApplyingRecord, HomeRecord};
 use super::shard::{Input, Shard, add};
 use super::turn::Turn;
-use crate::engine::{Engine, data_range};
+use crate::engine::{EngineSnapshot, data_range};
 
 /// How long one may take where nothing but the network holds it back. Slow ones move a region of usual size within minutes.
 const SEND_LIMIT: Duration = Duration::from_secs(600);
@@ -73,11 +73,11 @@ pub(crate) enum SnapshotError {
 }
 
 /// One that is to be sent.
-struct Job<E: Engine> {
+struct Job {
     meta: PeerMeta,
     to: metapb::Peer,
     term: u64,
-    snapshot: E::Snapshot,
+    snapshot: EngineSnapshot,
     /// How long it may take.
     limit: Duration,
 }
@@ -103,7 +103,7 @@ async fn take_share(io: &TokenBucket, bytes: usize) {
     io.take(executor::now(), bytes as u64);
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Begins the snapshots that raft asked for in this turn. All that is applied is in the engine at this point.
     pub(crate) fn begin_snapshots(self: &Rc<Self>, turn: &mut Turn) {
         for (region, to) in std::mem::take(&mut turn.snapshots) {
@@ -173,7 +173,7 @@ impl<E: Engine> Shard<E> {
         self.outlet.send_raft(StoreId(leader.store_id), letter);
     }
 
-    async fn send_snapshot(&self, job: Job<E>) -> Result<(), SnapshotError> {
+    async fn send_snapshot(&self, job: Job) -> Result<(), SnapshotError> {
         let store = StoreId(job.to.store_id);
         let channel = self.outlet.channel(store).await.ok_or(SnapshotError::NoWay(store))?;
         let context = CallContext { deadline: Some(executor::now() + job.limit), ..Default::default() };
@@ -191,7 +191,7 @@ impl<E: Engine> Shard<E> {
 
     async fn send_chunks(
         &self,
-        job: &Job<E>,
+        job: &Job,
         io: &TokenBucket,
         chunks: &Outbound<raft_serverpb::SnapshotChunk>,
     ) -> Result<(), SnapshotError> {
@@ -208,7 +208,7 @@ impl<E: Engine> Shard<E> {
             while let Some(at) = from {
                 let (snapshot, upper) = (job.snapshot.clone(), upper.clone());
                 let read = async {
-                    let work = move || read_piece::<E>(&snapshot, cf, &at, &upper);
+                    let work = move || read_piece(&snapshot, cf, &at, &upper);
                     let (entries, next) = executor::blocking(Class::Background, work).await?;
                     let bytes = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
                     take_share(io, bytes).await;
@@ -251,7 +251,7 @@ async fn with_signs<T>(
     }
 }
 
-fn head<E: Engine>(job: &Job<E>) -> raft_serverpb::RaftMessage {
+fn head(job: &Job) -> raft_serverpb::RaftMessage {
     let region = &job.meta.region;
     let data = raft_serverpb::RaftSnapshotData { region: Some((**region).clone()), version: 2, ..Default::default() };
     let metadata = SnapshotMetadata {
@@ -301,14 +301,14 @@ impl Sum {
 
 /// A range that is kept free for a region on one shard, and the files that are meant for it. Dropping it gives both
 /// up, also when a connection breaks and takes its handler along.
-struct Reservation<E: Engine> {
-    host: Rc<CoreHost<E>>,
+struct Reservation {
+    host: Rc<CoreHost>,
     region: RegionId,
     shard: ShardId,
     files: Vec<String>,
 }
 
-impl<E: Engine> Drop for Reservation<E> {
+impl Drop for Reservation {
     fn drop(&mut self) {
         let (shard, files) = (self.shard, std::mem::take(&mut self.files));
         if !files.is_empty() {
@@ -319,8 +319,8 @@ impl<E: Engine> Drop for Reservation<E> {
 }
 
 /// One that is being received.
-struct Receiving<E: Engine> {
-    place: Reservation<E>,
+struct Receiving {
+    place: Reservation,
     /// Who sends it, and in which term.
     leader: metapb::Peer,
     term: u64,
@@ -340,8 +340,8 @@ struct Receiving<E: Engine> {
 ///
 /// # Errors
 /// What was wrong with it, or why it cannot be taken now. Nothing of it stays then.
-pub async fn receive<E: Engine>(
-    host: &Rc<CoreHost<E>>,
+pub async fn receive(
+    host: &Rc<CoreHost>,
     mut chunks: Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<raft_serverpb::Done, Status> {
     let first = next_chunk(&mut chunks).await?.and_then(|chunk| chunk.message);
@@ -353,7 +353,7 @@ pub async fn receive<E: Engine>(
     Ok(raft_serverpb::Done::default())
 }
 
-async fn install<E: Engine>(host: Rc<CoreHost<E>>, mut receiving: Receiving<E>) -> Result<(), Status> {
+async fn install(host: Rc<CoreHost>, mut receiving: Receiving) -> Result<(), Status> {
     let (shard, leader, term) = (receiving.place.shard, receiving.leader, receiving.term);
     // From here on they are the shard's: if it closes now, its log may have a record that needs them at the next start.
     let files = std::mem::take(&mut receiving.place.files);
@@ -369,7 +369,7 @@ async fn install<E: Engine>(host: Rc<CoreHost<E>>, mut receiving: Receiving<E>) 
     Ok(())
 }
 
-async fn begin<E: Engine>(host: &Rc<CoreHost<E>>, letter: &raft_serverpb::RaftMessage) -> Result<Receiving<E>, Status> {
+async fn begin(host: &Rc<CoreHost>, letter: &raft_serverpb::RaftMessage) -> Result<Receiving, Status> {
     let bad = || Status::invalid_argument("not a snapshot");
     if host.node.disk.usage() == DiskUsage::Exhausted {
         return Err(Status::unavailable("the disk is full"));
@@ -412,12 +412,7 @@ async fn begin<E: Engine>(host: &Rc<CoreHost<E>>, letter: &raft_serverpb::RaftMe
 }
 
 /// Asks core 0 for a place.
-async fn reserve<E: Engine>(
-    host: Rc<CoreHost<E>>,
-    region: metapb::Region,
-    peer: PeerId,
-    term: u64,
-) -> Result<Reservation<E>, Status> {
+async fn reserve(host: Rc<CoreHost>, region: metapb::Region, peer: PeerId, term: u64) -> Result<Reservation, Status> {
     let id = RegionId(region.id);
     let (reply, answer) = reply();
     host.control(base::CoreId(0), Control::Reserve { region, peer, term, reply });
@@ -434,9 +429,9 @@ async fn next_chunk(
     next.map_err(|_| Status::deadline_exceeded("the sender has fallen silent"))?
 }
 
-async fn take_all<E: Engine>(
-    host: &Rc<CoreHost<E>>,
-    receiving: &mut Receiving<E>,
+async fn take_all(
+    host: &Rc<CoreHost>,
+    receiving: &mut Receiving,
     chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<(), Status> {
     let mut last = None;
@@ -459,8 +454,8 @@ async fn take_all<E: Engine>(
     Ok(())
 }
 
-impl<E: Engine> Receiving<E> {
-    async fn take(&mut self, host: &Rc<CoreHost<E>>, pair: raft_serverpb::KeyValue) -> Result<(), Status> {
+impl Receiving {
+    async fn take(&mut self, host: &Rc<CoreHost>, pair: raft_serverpb::KeyValue) -> Result<(), Status> {
         let bad = || Status::invalid_argument("a pair of no family, out of order, or of another region");
         let (&cf, _) = pair.key.split_first().ok_or_else(bad)?;
         let (cf, key) = (usize::from(cf), pair.key.slice(1..));
@@ -493,7 +488,7 @@ impl<E: Engine> Receiving<E> {
     }
 
     /// The family's entries are complete. They become tables unless all of the snapshot may be small.
-    async fn finish_family(&mut self, host: &Rc<CoreHost<E>>) -> Result<(), Status> {
+    async fn finish_family(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
         let bytes: u64 = self.sums.iter().map(|sum| sum.bytes).sum();
         if !self.place.files.is_empty() || bytes > host.node.small_snapshot_bytes {
             return self.build_all(host).await;
@@ -504,7 +499,7 @@ impl<E: Engine> Receiving<E> {
     }
 
     /// Builds tables of all entries that are here.
-    async fn build_all(&mut self, host: &Rc<CoreHost<E>>) -> Result<(), Status> {
+    async fn build_all(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
         let mut families = std::mem::take(&mut self.small);
         families.push((self.cf, std::mem::take(&mut self.table)));
         self.table_bytes = 0;
@@ -528,8 +523,8 @@ fn named(cf: usize, key: &[u8]) -> Bytes {
     named.freeze()
 }
 
-async fn ask<E: Engine>(
-    host: &Rc<CoreHost<E>>,
+async fn ask(
+    host: &Rc<CoreHost>,
     shard: ShardId,
     letter: impl FnOnce(Reply<Result<(), String>>) -> Control,
 ) -> Result<(), Status> {
@@ -540,7 +535,7 @@ async fn ask<E: Engine>(
 }
 
 /// Removes files that no record needs.
-pub(crate) async fn remove_files<E: Engine>(shard: &Shard<E>, files: Vec<String>) {
+pub(crate) async fn remove_files(shard: &Shard, files: Vec<String>) {
     let (engine, folder) = (shard.engine.clone(), shard.snap_dir.clone());
     let mut files = files.into_iter().filter(|name| !name.is_empty());
     let remove = move || files.try_for_each(|name| engine.remove_table(&folder.join(name)));
@@ -550,7 +545,7 @@ pub(crate) async fn remove_files<E: Engine>(shard: &Shard<E>, files: Vec<String>
 }
 
 /// At the core of the new peer: what the receiving core asks for.
-pub fn handle<E: Engine>(host: &Rc<CoreHost<E>>, control: Control) {
+pub fn handle(host: &Rc<CoreHost>, control: Control) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         let find = |shard| host.shard(shard).ok_or_else(|| format!("shard {shard} is not on this core"));

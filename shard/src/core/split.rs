@@ -4,7 +4,7 @@ use mvcc::Cf;
 use proto::metapb;
 
 use super::config::ShardConfig;
-use crate::engine::{Engine, EngineIter as _, EngineSnapshot as _, Tier, data_range};
+use crate::engine::{EngineSnapshot, Tier, data_range};
 
 /// What a walk over a region found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,8 +30,8 @@ struct FamilyMeasure {
 ///
 /// # Errors
 /// What the engine said.
-pub(crate) fn measure<E: Engine>(
-    snapshot: &E::Snapshot,
+pub(crate) fn measure(
+    snapshot: &EngineSnapshot,
     region: &metapb::Region,
     config: &ShardConfig,
 ) -> Result<Measured, String> {
@@ -39,7 +39,7 @@ pub(crate) fn measure<E: Engine>(
     let mut largest: Option<(Cf, FamilyMeasure)> = None;
     let mut transactional = false;
     for cf in Cf::DATA {
-        let family = measure_family::<E>(snapshot, cf, region, config)?;
+        let family = measure_family(snapshot, cf, region, config)?;
         total.bytes += family.bytes;
         total.keys += family.keys;
         transactional |= cf == Cf::Write && family.keys > 0;
@@ -79,8 +79,8 @@ pub fn cuts_inside(region: &metapb::Region, mut asked: Vec<Vec<u8>>) -> Vec<Vec<
 ///
 /// # Errors
 /// What the engine said.
-pub(crate) fn middle<E: Engine>(
-    snapshot: &E::Snapshot,
+pub(crate) fn middle(
+    snapshot: &EngineSnapshot,
     region: &metapb::Region,
     config: &ShardConfig,
 ) -> Result<Option<Vec<u8>>, String> {
@@ -152,8 +152,8 @@ impl Sample {
     }
 }
 
-fn measure_family<E: Engine>(
-    snapshot: &E::Snapshot,
+fn measure_family(
+    snapshot: &EngineSnapshot,
     cf: Cf,
     region: &metapb::Region,
     config: &ShardConfig,

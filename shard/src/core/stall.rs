@@ -18,7 +18,6 @@ use super::error::RegionError;
 use super::peer::{PeerState, Phase};
 use super::planted::PlantedFault;
 use super::shard::{Input, Shard, add};
-use crate::engine::Engine;
 
 impl PeerState {
     /// Whether another peer could lead instead of this leader.
@@ -27,7 +26,7 @@ impl PeerState {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Runs an operation on the log, and notes since when.
     pub(crate) async fn on_log<T>(&self, operation: impl Future<Output = T>) -> T {
         self.log_busy_since.set(Some(executor::now()));

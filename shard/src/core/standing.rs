@@ -15,7 +15,6 @@ use futures_channel::oneshot;
 
 use super::peer::{PeerState, Phase};
 use super::shard::Shard;
-use crate::engine::Engine;
 
 /// What a request must not wait beyond. Two that are equal: nothing has happened in between that would keep a lock's holder
 /// from finding who waits for it.
@@ -83,7 +82,7 @@ impl PeerState {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// How `region` stands; `None` if it has no peer here, or nobody would hear of it any more.
     pub(crate) fn standing(&self, region: RegionId) -> Option<Standing> {
         let peers = self.peers.borrow();

@@ -28,7 +28,7 @@ use super::records::SplitRecord;
 use super::replication::Fetch;
 use super::shard::{Input, Shard, add};
 use super::split::{Measured, measure};
-use crate::engine::{Engine, WriteBatch as _, WriteError, WriteMode};
+use crate::engine::{EncodedBatch, WriteError, WriteMode};
 use crate::log::{HardState, LifecycleKind, LogEntry, LogError, RaftLog, Record};
 
 /// Inputs taken into one turn at most, so that the first of them does not wait for the last.
@@ -112,7 +112,7 @@ impl Turn {
     }
 }
 
-impl<E: Engine> Shard<E> {
+impl Shard {
     /// Runs the shard until it is closed or fails. The log comes from recovery, as do the peers.
     pub(crate) async fn run(self: Rc<Self>, log: RaftLog) {
         let log = Rc::new(log);
@@ -588,7 +588,7 @@ impl<E: Engine> Shard<E> {
         &self,
         region: RegionId,
         entries: &mut std::iter::Peekable<std::vec::IntoIter<Committed>>,
-        pass: &mut Pass<E::Batch>,
+        pass: &mut Pass,
         turn: &mut Turn,
     ) {
         let mut peers = self.peers.borrow_mut();
@@ -692,7 +692,7 @@ impl<E: Engine> Shard<E> {
         peer: &mut PeerState,
         index: u64,
         regions: Vec<proto::metapb::Region>,
-        pass: &mut Pass<E::Batch>,
+        pass: &mut Pass,
         turn: &mut Turn,
     ) {
         let event = self.next_event();
@@ -718,12 +718,7 @@ impl<E: Engine> Shard<E> {
     ///
     /// The engine may flush at any write. So the records of splits are durable before the batch that has their
     /// children: an engine that knows a peer of which the log knows nothing is a log that has lost something.
-    async fn write_pass(
-        self: &Rc<Self>,
-        pass: &mut Pass<E::Batch>,
-        turn: &mut Turn,
-        log: &RaftLog,
-    ) -> Result<(), ShardFailure> {
+    async fn write_pass(self: &Rc<Self>, pass: &mut Pass, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
         let planted = [PlantedFault::SplitBeforeRecord, PlantedFault::EngineBeforeRecord];
         if !pass.splits.is_empty() && !planted.into_iter().any(|fault| self.config.is_planted(fault)) {
             self.write_log(turn, log).await?;
@@ -787,7 +782,7 @@ impl<E: Engine> Shard<E> {
     }
 
     /// Writes `batch` without waiting inside the engine; if that has no room, waits here and tries again.
-    pub(crate) async fn write_engine(&self, mut batch: E::Batch) -> Result<(), ShardFailure> {
+    pub(crate) async fn write_engine(&self, mut batch: EncodedBatch) -> Result<(), ShardFailure> {
         let is_large = batch.data_bytes() > self.config.entry_cut_bytes * 2;
         let mut pause = std::time::Duration::from_micros(200);
         loop {
@@ -891,7 +886,7 @@ impl<E: Engine> Shard<E> {
         let snapshot = self.engine.snapshot();
         executor::spawn_local(Class::Background, async move {
             let (region, version) = (meta.region_id(), meta.version());
-            let work = move || measure::<E>(&snapshot, &meta.region, &config);
+            let work = move || measure(&snapshot, &meta.region, &config);
             let result = executor::blocking(Class::Background, work).await;
             shard.push(Input::Measured { region, version, result });
         });
@@ -917,8 +912,8 @@ impl<E: Engine> Shard<E> {
 }
 
 /// One pass of applying: a batch and what follows when it is written.
-struct Pass<B> {
-    batch: B,
+struct Pass {
+    batch: EncodedBatch,
     persisted: Instant,
     touched: BTreeSet<RegionId>,
     answers: Vec<(Waiter, Result<Done, RegionError>)>,
@@ -931,8 +926,8 @@ struct Pass<B> {
     splits: Vec<(bool, Vec<proto::metapb::Region>, u64)>,
 }
 
-impl<B> Pass<B> {
-    fn new(batch: B, persisted: Instant) -> Pass<B> {
+impl Pass {
+    fn new(batch: EncodedBatch, persisted: Instant) -> Pass {
         Pass {
             batch,
             persisted,

@@ -7,9 +7,7 @@
 //! against the binding's encoder each time it opens a database.
 
 use base::keys;
-use mvcc::Cf;
-
-use super::WriteBatch;
+use mvcc::{Cf, Modify};
 
 const HEADER: usize = 12;
 const TAG_DELETION: u8 = 0x0;
@@ -19,6 +17,8 @@ const TAG_FAMILY_VALUE: u8 = 0x5;
 const TAG_FAMILY_RANGE_DELETION: u8 = 0xE;
 const TAG_RANGE_DELETION: u8 = 0xF;
 
+/// Changes that become visible together, in their order: a later one of a key wins. Engine keys, with `z`.
+///
 /// The batch of both engines: the bytes that RocksDB takes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncodedBatch {
@@ -105,6 +105,90 @@ impl EncodedBatch {
         self.set_count(mark.count);
     }
 
+    /// Sets `key` to `value`.
+    pub fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
+        self.record(TAG_VALUE, TAG_FAMILY_VALUE, cf);
+        self.string(&[key]);
+        self.string(&[value]);
+    }
+
+    /// Removes `key`.
+    pub fn delete(&mut self, cf: Cf, key: &[u8]) {
+        self.record(TAG_DELETION, TAG_FAMILY_DELETION, cf);
+        self.string(&[key]);
+    }
+
+    /// Removes all keys in `[start, end)`. An empty or inverted range adds nothing.
+    pub fn delete_range(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
+        if start < end {
+            self.record(TAG_RANGE_DELETION, TAG_FAMILY_RANGE_DELETION, cf);
+            self.string(&[start]);
+            self.string(&[end]);
+        }
+    }
+
+    /// [`EncodedBatch::put`] of a region's key, to which the `z` is added.
+    pub fn put_data(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
+        self.record(TAG_VALUE, TAG_FAMILY_VALUE, cf);
+        self.string(&[keys::DATA_MIN, key]);
+        self.string(&[value]);
+    }
+
+    /// [`EncodedBatch::delete`] of a region's key.
+    pub fn delete_data(&mut self, cf: Cf, key: &[u8]) {
+        self.record(TAG_DELETION, TAG_FAMILY_DELETION, cf);
+        self.string(&[keys::DATA_MIN, key]);
+    }
+
+    /// The changes in their order.
+    pub fn ops(&self) -> impl Iterator<Item = BatchOp<'_>> {
+        let mut rest = &self.bytes[HEADER..];
+        (0..self.count).map(move |_| take_op(&mut rest).expect("this batch encoded itself"))
+    }
+
+    /// Number of changes.
+    pub fn count(&self) -> usize {
+        self.count as usize
+    }
+
+    /// Bytes of keys and values.
+    pub fn data_bytes(&self) -> usize {
+        self.data_bytes
+    }
+
+    /// Removes all changes and keeps the memory.
+    pub fn clear(&mut self) {
+        self.bytes.truncate(HEADER);
+        self.data_bytes = 0;
+        self.set_count(0);
+    }
+
+    /// Adds a change of another batch.
+    pub fn add(&mut self, op: BatchOp<'_>) {
+        match op {
+            BatchOp::Put(cf, key, value) => self.put(cf, key, value),
+            BatchOp::Delete(cf, key) => self.delete(cf, key),
+            BatchOp::DeleteRange(cf, start, end) => self.delete_range(cf, start, end),
+        }
+    }
+
+    /// True if there is nothing to write.
+    pub fn is_empty(&self) -> bool {
+        self.count() == 0
+    }
+
+    /// Adds one change of a region that ends at `region_end`: where a `DeleteRange` without an end stops.
+    pub fn modify(&mut self, change: &Modify, region_end: &[u8]) {
+        match change {
+            Modify::Put { cf, key, value } => self.put_data(*cf, key, value),
+            Modify::Delete { cf, key } => self.delete_data(*cf, key),
+            Modify::DeleteRange { cf, start, end } => {
+                let end = if end.is_empty() { region_end } else { end };
+                self.delete_range(*cf, &keys::data_key(start), &keys::data_end_key(end));
+            }
+        }
+    }
+
     fn record(&mut self, default_tag: u8, family_tag: u8, cf: Cf) {
         self.set_count(self.count + 1);
         if cf == Cf::Default {
@@ -132,57 +216,6 @@ impl EncodedBatch {
     fn set_count(&mut self, count: u32) {
         self.count = count;
         self.bytes[8..HEADER].copy_from_slice(&count.to_le_bytes());
-    }
-}
-
-impl WriteBatch for EncodedBatch {
-    fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
-        self.record(TAG_VALUE, TAG_FAMILY_VALUE, cf);
-        self.string(&[key]);
-        self.string(&[value]);
-    }
-
-    fn delete(&mut self, cf: Cf, key: &[u8]) {
-        self.record(TAG_DELETION, TAG_FAMILY_DELETION, cf);
-        self.string(&[key]);
-    }
-
-    fn delete_range(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
-        if start < end {
-            self.record(TAG_RANGE_DELETION, TAG_FAMILY_RANGE_DELETION, cf);
-            self.string(&[start]);
-            self.string(&[end]);
-        }
-    }
-
-    fn put_data(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
-        self.record(TAG_VALUE, TAG_FAMILY_VALUE, cf);
-        self.string(&[keys::DATA_MIN, key]);
-        self.string(&[value]);
-    }
-
-    fn delete_data(&mut self, cf: Cf, key: &[u8]) {
-        self.record(TAG_DELETION, TAG_FAMILY_DELETION, cf);
-        self.string(&[keys::DATA_MIN, key]);
-    }
-
-    fn ops(&self) -> impl Iterator<Item = BatchOp<'_>> {
-        let mut rest = &self.bytes[HEADER..];
-        (0..self.count).map(move |_| take_op(&mut rest).expect("this batch encoded itself"))
-    }
-
-    fn count(&self) -> usize {
-        self.count as usize
-    }
-
-    fn data_bytes(&self) -> usize {
-        self.data_bytes
-    }
-
-    fn clear(&mut self) {
-        self.bytes.truncate(HEADER);
-        self.data_bytes = 0;
-        self.set_count(0);
     }
 }
 

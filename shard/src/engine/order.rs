@@ -4,12 +4,12 @@
 //! processor's cache: 1.2 µs a key in batches of 200,000, and 3.7 µs in the order in which they came (a million keys of 16 + 128
 //! bytes, 2026-12).
 
-use super::{BatchOp, WriteBatch};
+use super::{BatchOp, EncodedBatch};
 
 /// A batch with the same effect: each key once, with its last change, each family's keys in order. What deletes a range stays
 /// between what comes before and after it. Costs a sort and a copy.
-pub(crate) fn in_key_order<B: WriteBatch>(batch: &B) -> B {
-    let mut ordered = B::default();
+pub(crate) fn in_key_order(batch: &EncodedBatch) -> EncodedBatch {
+    let mut ordered = EncodedBatch::new();
     let mut families: [Vec<BatchOp<'_>>; 4] = Default::default();
     for op in batch.ops() {
         if matches!(op, BatchOp::DeleteRange(..)) {
@@ -24,7 +24,7 @@ pub(crate) fn in_key_order<B: WriteBatch>(batch: &B) -> B {
 }
 
 /// Moves the changes of one family over.
-fn add_ordered<'a>(ordered: &mut impl WriteBatch, family: &mut Vec<BatchOp<'a>>) {
+fn add_ordered<'a>(ordered: &mut EncodedBatch, family: &mut Vec<BatchOp<'a>>) {
     let key = |op: &BatchOp<'a>| op.place().1;
     let Some(first) = family.first().map(key) else { return };
     let shared = family.iter().fold(first.len(), |len, op| shared_len(&first[..len], key(op)));

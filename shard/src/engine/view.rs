@@ -13,30 +13,30 @@ const STACK_KEY: usize = 256;
 ///
 /// `Send`, so a read that meets [`ReadError::NotCached`] takes it along to a helper and goes on from where it stopped
 /// with [`RegionView::at`] and [`Tier::Disk`].
-#[derive(Clone, Debug)]
-pub struct RegionView<S> {
-    snapshot: S,
+#[derive(Clone)]
+pub struct RegionView {
+    snapshot: EngineSnapshot,
     tier: Tier,
     start: Bytes,
     end: Bytes,
     fill_cache: bool,
 }
 
-impl<S: EngineSnapshot> RegionView<S> {
+impl RegionView {
     /// A view of the region `[start, end)`, where an empty `end` is infinity. Cursors stop at these bounds; `get` trusts
     /// its caller to have checked the key.
-    pub fn new(snapshot: S, tier: Tier, start: Bytes, end: Bytes) -> RegionView<S> {
+    pub fn new(snapshot: EngineSnapshot, tier: Tier, start: Bytes, end: Bytes) -> RegionView {
         RegionView { snapshot, tier, start, end, fill_cache: true }
     }
 
     /// The same state read down to another tier.
-    pub fn at(mut self, tier: Tier) -> RegionView<S> {
+    pub fn at(mut self, tier: Tier) -> RegionView {
         self.tier = tier;
         self
     }
 
     /// Whether blocks that cursors read from disk stay in the cache; they do unless told otherwise.
-    pub fn fill_cache(mut self, fill: bool) -> RegionView<S> {
+    pub fn fill_cache(mut self, fill: bool) -> RegionView {
         self.fill_cache = fill;
         self
     }
@@ -47,7 +47,7 @@ impl<S: EngineSnapshot> RegionView<S> {
     }
 
     /// The engine snapshot behind it.
-    pub fn snapshot(&self) -> &S {
+    pub fn snapshot(&self) -> &EngineSnapshot {
         &self.snapshot
     }
 
@@ -58,8 +58,8 @@ impl<S: EngineSnapshot> RegionView<S> {
     }
 }
 
-impl<S: EngineSnapshot> ReadView for RegionView<S> {
-    type Cursor = RegionCursor<S::Iter>;
+impl ReadView for RegionView {
+    type Cursor = RegionCursor;
 
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         with_data_key(key, |key| self.snapshot.get(cf, key, self.tier))
@@ -91,8 +91,8 @@ impl<S: EngineSnapshot> ReadView for RegionView<S> {
 }
 
 /// A cursor over one family of one region. See [`Cursor`].
-pub struct RegionCursor<I> {
-    iter: I,
+pub struct RegionCursor {
+    iter: EngineIter,
     place: Place,
 }
 
@@ -110,7 +110,7 @@ enum Place {
     Lost,
 }
 
-impl<I: EngineIter> RegionCursor<I> {
+impl RegionCursor {
     fn arrive(&mut self, found: Result<bool, ReadError>) -> Result<(), ReadError> {
         self.place = match &found {
             Ok(true) => Place::At,
@@ -144,7 +144,7 @@ impl<I: EngineIter> RegionCursor<I> {
     }
 }
 
-impl<I: EngineIter> Cursor for RegionCursor<I> {
+impl Cursor for RegionCursor {
     fn seek(&mut self, key: &[u8]) -> Result<(), ReadError> {
         let iter = &mut self.iter;
         let found = with_data_key(key, |key| Ok(iter.seek(key)?.is_some()));

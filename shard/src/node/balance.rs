@@ -15,7 +15,6 @@ use super::core_zero::CoreZero;
 use crate::core::directory::MoveTicket;
 use crate::core::spread::{Spread, SpreadConfig, Wish};
 use crate::core::{Control, DiskUsage, RegionWork, reply};
-use crate::engine::Engine;
 
 /// How often the number of regions is looked at when nobody asks for it.
 const BALANCE_PERIOD: Duration = Duration::from_secs(1);
@@ -46,7 +45,7 @@ impl Balancing {
     }
 }
 
-impl<E: Engine> CoreZero<E> {
+impl CoreZero {
     /// The move that is wished for because of load, else the next one that evens out numbers; and whether it is the first.
     fn next_move(&self) -> Option<(MoveTicket, bool)> {
         if self.host().is_ok_and(|host| host.node.disk.usage() > DiskUsage::AlmostFull) {
@@ -97,7 +96,7 @@ impl<E: Engine> CoreZero<E> {
 }
 
 /// Asks the cores what they have to do, once a beat; never if that is zero, or if there is only one core.
-pub(super) async fn watch_load<E: Engine>(zero: Rc<CoreZero<E>>, beat: Duration) {
+pub(super) async fn watch_load(zero: Rc<CoreZero>, beat: Duration) {
     let cores = zero.host().map_or(0, |host| host.node.mail.len());
     if beat.is_zero() || cores < 2 {
         return;
@@ -110,7 +109,7 @@ pub(super) async fn watch_load<E: Engine>(zero: Rc<CoreZero<E>>, beat: Duration)
 }
 
 /// Carries out moves, one at a time.
-pub(super) async fn carry_out_moves<E: Engine>(zero: Rc<CoreZero<E>>) {
+pub(super) async fn carry_out_moves(zero: Rc<CoreZero>) {
     loop {
         let Some((ticket, is_for_load)) = zero.next_move() else {
             futures_util::select_biased! {

@@ -18,14 +18,13 @@ use super::ident::identify;
 use super::pd_events::PdEvents;
 use super::traffic::Traffic;
 use super::{
-    DRAIN_GRACE, DRAIN_LIMIT, EngineSource, FromCore, Node, NodeError, NodeIdent, NodeReady, ToCore, disk, gc_worker,
-    leave, resolved, safe_point, status,
+    DRAIN_GRACE, DRAIN_LIMIT, FromCore, Node, NodeError, NodeIdent, NodeReady, ToCore, disk, gc_worker, leave,
+    resolved, safe_point, status,
 };
 use crate::core::directory::{Claim, Directory, MoveTicket, Occupied, Placement, Tombstone, Tombstones, bury};
 use crate::core::{
     AbsentPeers, AbsentVote, Control, CoreHost, CoreMail, NodeShared, Reply, Route, answer_merged, core_of, reply,
 };
-use crate::engine::Engine;
 use crate::pd_client::{PdClient, PdClientError, StoreStart};
 
 /// Version that we announce: 8.1, so that later protocol duties are not owed (design.md, "Formats").
@@ -38,10 +37,10 @@ const FIRST_EPOCH: metapb::RegionEpoch = metapb::RegionEpoch { conf_ver: 1, vers
 const PD_PAUSE: Duration = Duration::from_millis(500);
 
 /// Core 0's own state, shared by its tasks.
-pub(crate) struct CoreZero<E: Engine> {
+pub(crate) struct CoreZero {
     pub(super) directory: RefCell<Directory>,
     pd: OnceCell<PdClient>,
-    host: OnceCell<Rc<CoreHost<E>>>,
+    host: OnceCell<Rc<CoreHost>>,
     pub(super) traffic: Traffic,
     pub(super) balancing: Balancing,
     pub(super) wake_balancer: executor::Notify,
@@ -70,11 +69,7 @@ pub(crate) struct CoreZero<E: Engine> {
 }
 
 /// Core 0's part of the start, and its duties until the node stops. If they fail, the node stops.
-pub(super) async fn run<S: EngineSource>(
-    node: Arc<Node<S>>,
-    zero: Rc<CoreZero<S::Engine>>,
-    mut from_cores: MailReceiver<FromCore>,
-) {
+pub(super) async fn run(node: Arc<Node>, zero: Rc<CoreZero>, mut from_cores: MailReceiver<FromCore>) {
     let mut drained = BTreeSet::new();
     if let Err(error) = do_duties(&node, zero, &mut from_cores, &mut drained).await {
         node.fail(error.to_string());
@@ -115,9 +110,9 @@ async fn all_drained(from_cores: &mut MailReceiver<FromCore>, drained: &mut BTre
     }
 }
 
-async fn do_duties<S: EngineSource>(
-    node: &Arc<Node<S>>,
-    zero: Rc<CoreZero<S::Engine>>,
+async fn do_duties(
+    node: &Arc<Node>,
+    zero: Rc<CoreZero>,
     from_cores: &mut MailReceiver<FromCore>,
     drained: &mut BTreeSet<CoreId>,
 ) -> Result<(), NodeError> {
@@ -205,9 +200,9 @@ async fn do_duties<S: EngineSource>(
 }
 
 /// From nothing to shards that run on every core.
-async fn start<S: EngineSource>(
-    node: &Arc<Node<S>>,
-    zero: &Rc<CoreZero<S::Engine>>,
+async fn start(
+    node: &Arc<Node>,
+    zero: &Rc<CoreZero>,
     from_cores: &mut MailReceiver<FromCore>,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let pd =
@@ -261,7 +256,7 @@ async fn start<S: EngineSource>(
     Ok((ident, start))
 }
 
-async fn tell_cores<S: EngineSource>(node: &Node<S>, letter: impl Fn() -> ToCore) -> Result<(), NodeError> {
+async fn tell_cores(node: &Node, letter: impl Fn() -> ToCore) -> Result<(), NodeError> {
     for begin in &node.begin {
         begin.send(letter()).await.map_err(|_| NodeError::Stopped)?;
     }
@@ -301,8 +296,8 @@ async fn patiently<T>(attempt: impl AsyncFn() -> Result<T, NodeError>) -> Result
     }
 }
 
-impl<E: Engine> CoreZero<E> {
-    pub(super) fn new() -> Rc<CoreZero<E>> {
+impl CoreZero {
+    pub(super) fn new() -> Rc<CoreZero> {
         let (directory, _) = Directory::settle([], Vec::new(), &BTreeMap::new());
         Rc::new(CoreZero {
             directory: RefCell::new(directory),
@@ -328,12 +323,12 @@ impl<E: Engine> CoreZero<E> {
     }
 
     /// Gives core 0's duties the core's shards and routes.
-    pub(super) fn attach(&self, host: Rc<CoreHost<E>>) {
+    pub(super) fn attach(&self, host: Rc<CoreHost>) {
         // Once per start.
         let _ = self.host.set(host);
     }
 
-    pub(super) fn host(&self) -> Result<Rc<CoreHost<E>>, NodeError> {
+    pub(super) fn host(&self) -> Result<Rc<CoreHost>, NodeError> {
         self.host.get().cloned().ok_or(NodeError::Stopped)
     }
 
@@ -616,7 +611,7 @@ impl<E: Engine> CoreZero<E> {
 }
 
 /// Hands each connection to the core with the fewest.
-fn accept<S: EngineSource>(node: &Node<S>, host: &CoreHost<S::Engine>) -> net::Acceptor {
+fn accept(node: &Node, host: &CoreHost) -> net::Acceptor {
     let targets = host.node.mail.iter().zip(&node.connections).map(|(mail, counter)| {
         let mail = mail.clone();
         net::Target::new(counter.clone(), move |placed| {

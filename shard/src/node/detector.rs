@@ -24,7 +24,6 @@ use proto::rpc::{CallContext, Code, Status};
 
 use super::core_zero::CoreZero;
 use crate::core::{Control, Reply, reply};
-use crate::engine::Engine;
 use crate::service::deadlock::{entry_of, wait_of};
 
 /// No request waits longer for a lock (`pessimistic-txn.wait-for-lock-timeout`, and some for the way of the letters).
@@ -150,7 +149,7 @@ impl Detector {
     }
 }
 
-impl<E: Engine> CoreZero<E> {
+impl CoreZero {
     /// A request of this node begins to wait, under a name that no other one bears. `refused` hears of it if that closes a
     /// circle.
     pub(super) fn begin_wait(self: &Rc<Self>, name: u64, wait: Wait, refused: Option<Reply<Vec<Wait>>>) {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::core_zero::CoreZero;
-use super::{EngineSource, Node, NodeConfig};
+use super::{Node, NodeConfig};
 use crate::core::DiskUsage;
 
 /// Time between two looks. Half of the default reserve takes a fast disk longer to fill.
@@ -101,13 +101,13 @@ async fn take_reserve(config: &NodeConfig, bytes: u64) -> bool {
 }
 
 /// The store's share of its disk, for PD.
-pub(super) async fn space<S: EngineSource>(node: &Node<S>, zero: &CoreZero<S::Engine>) -> Space {
+pub(super) async fn space(node: &Node, zero: &CoreZero) -> Space {
     let used = zero.directory.borrow().total_bytes();
     look(&node.config).await.map_or(Space::default(), |disk| node.config.disk.share(disk, used))
 }
 
 /// Looks again and again, and tells all cores and PD of what has changed.
-pub(super) async fn watch<S: EngineSource>(node: Arc<Node<S>>, zero: Rc<CoreZero<S::Engine>>) {
+pub(super) async fn watch(node: Arc<Node>, zero: Rc<CoreZero>) {
     let Ok(host) = zero.host() else { return };
     let (gauge, config) = (&host.node.disk, &node.config);
     let mut has_reserve = false;

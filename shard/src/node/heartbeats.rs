@@ -8,11 +8,10 @@ use base::{CoreId, RegionId};
 use futures_util::FutureExt as _;
 use proto::{metapb, pdpb};
 
+use super::Node;
 use super::core_zero::CoreZero;
 use super::disk::{self, Space};
-use super::{EngineSource, Node};
 use crate::core::{Control, CoreHost, DiskUsage, RegionReport};
-use crate::engine::Engine;
 use crate::pd_client::PdClient;
 
 /// Less than the term of any leader.
@@ -21,7 +20,7 @@ const FIRST_TERM: u64 = 1;
 const HEALTHY: u64 = 1;
 const SLOW: u64 = 100;
 
-impl<E: Engine> CoreZero<E> {
+impl CoreZero {
     /// Passes a leader's report on to PD.
     pub(super) fn heartbeat(&self, report: RegionReport) {
         // PD divides by the interval.
@@ -128,7 +127,7 @@ impl<E: Engine> CoreZero<E> {
 }
 
 /// Tells PD of splits, one after the other, and then lets the leaders report themselves.
-pub(super) async fn report_splits<E: Engine>(zero: Rc<CoreZero<E>>) {
+pub(super) async fn report_splits(zero: Rc<CoreZero>) {
     loop {
         let next = zero.splits.borrow().front().cloned();
         let (Some((shard, regions)), Ok(pd), Ok(host)) = (next, zero.pd(), zero.host()) else {
@@ -149,11 +148,7 @@ pub(super) async fn report_splits<E: Engine>(zero: Rc<CoreZero<E>>) {
 }
 
 /// Reports the store's numbers, once per period and whenever the stream to PD is new.
-pub(super) async fn store_heartbeats<S: EngineSource>(
-    node: Arc<Node<S>>,
-    zero: Rc<CoreZero<S::Engine>>,
-    start_timestamp: u64,
-) {
+pub(super) async fn store_heartbeats(node: Arc<Node>, zero: Rc<CoreZero>, start_timestamp: u64) {
     let mut since = executor::unix_time().seconds();
     loop {
         let space = disk::space(&node, &zero).await;
@@ -173,7 +168,7 @@ pub(super) async fn store_heartbeats<S: EngineSource>(
 }
 
 /// Asks every core for its leaders' reports, once per period.
-pub(super) async fn region_heartbeats<S: EngineSource>(node: Arc<Node<S>>, host: Rc<CoreHost<S::Engine>>) {
+pub(super) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
     loop {
         executor::sleep(node.config.region_heartbeat).await;
         ask_for_reports(&host);
@@ -181,7 +176,7 @@ pub(super) async fn region_heartbeats<S: EngineSource>(node: Arc<Node<S>>, host:
 }
 
 /// Has every core report all regions that lead there.
-pub(super) fn ask_for_reports<E: Engine>(host: &CoreHost<E>) {
+pub(super) fn ask_for_reports(host: &CoreHost) {
     for core in 0..host.node.mail.len() {
         host.control(CoreId(core as u16), Control::Report);
     }

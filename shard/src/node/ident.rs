@@ -7,7 +7,7 @@ use proto::metapb;
 use serde::{Deserialize, Serialize};
 
 use super::core_zero::pd_error;
-use super::{EngineSource, Node, NodeConfig, NodeError, shard_dir};
+use super::{Node, NodeConfig, NodeError, shard_dir};
 use crate::core::ApiMode;
 use crate::pd_client::{PdClient, PdClientError, StoreStart};
 
@@ -131,10 +131,7 @@ impl NodeIdent {
 
 /// Reads who we are, or becomes somebody: a store id from PD, written down before anything is done under it. Each start
 /// is counted; without room on the disk for that, PD is not told of it.
-pub(super) async fn identify<S: EngineSource>(
-    node: &Node<S>,
-    pd: &PdClient,
-) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
+pub(super) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let config = &node.config;
     let cores = u32::try_from(node.mail.len()).unwrap_or(1);
     let ident = match NodeIdent::load(&config.data_dir).await? {

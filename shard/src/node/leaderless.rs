@@ -7,9 +7,8 @@ use executor::Class;
 
 use super::core_zero::CoreZero;
 use crate::core::{Control, PeerView, reply};
-use crate::engine::Engine;
 
-impl<E: Engine> CoreZero<E> {
+impl CoreZero {
     /// Asks the placement driver about the region, and ends the peer if a later state of it is without the peer. What the
     /// placement driver does not know tells nothing: the peer asks again.
     pub(super) fn look_after_leaderless(self: &Rc<Self>, shard: ShardId, peer: PeerView) {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use crate::core::CoreHost;
-use crate::engine::Engine;
 
 /// How long that may take. A transfer takes a few round trips; what is not away by then is elected elsewhere once this
 /// node is gone.
@@ -17,7 +16,7 @@ const LEADERS_PER_ROUND: usize = 64;
 
 /// Hands all leaders of this core to followers that answer and have the log. Returns at once if there are none, as on a
 /// cluster of one node.
-pub(super) async fn hand_over<E: Engine>(host: &CoreHost<E>) {
+pub(super) async fn hand_over(host: &CoreHost) {
     let until = executor::now() + LIMIT;
     let mut first = None;
     let mut quiet_since = None;

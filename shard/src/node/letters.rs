@@ -8,7 +8,7 @@ use executor::{Class, MailReceiver, Task};
 use proto::deadlock::DeadlockService;
 
 use super::core_zero::CoreZero;
-use super::{EngineSource, Node, status};
+use super::{Node, status};
 use crate::core::{Control, CoreHost, CoreMail, compare, destroy_range, moves, note_vote, orders, snapshots};
 use crate::service::deadlock::DeadlockHandle;
 use crate::service::{self, Forwarding, TikvService};
@@ -24,10 +24,10 @@ pub(super) struct Mailroom {
 }
 
 /// Starts reading the mail of `host`'s core; `zero` on core 0.
-pub(super) fn read<S: EngineSource>(
-    node: &Arc<Node<S>>,
-    host: &Rc<CoreHost<S::Engine>>,
-    zero: Option<&Rc<CoreZero<S::Engine>>>,
+pub(super) fn read(
+    node: &Arc<Node>,
+    host: &Rc<CoreHost>,
+    zero: Option<&Rc<CoreZero>>,
     mail: MailReceiver<CoreMail>,
 ) -> Mailroom {
     let service = TikvService::new(host.clone());
@@ -135,7 +135,7 @@ pub(super) fn read<S: EngineSource>(
 }
 
 /// Reports all leaders of this core to core 0, some at a time: a core may have thousands.
-fn report<E: crate::engine::Engine>(host: &Rc<CoreHost<E>>) {
+fn report(host: &Rc<CoreHost>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         for shard in host.shards() {

@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use base::{CoreId, PeerId, RegionId, ShardId};
 use executor::{Class, MailReceiver, MailSender};
+use futures_util::future::LocalBoxFuture;
 use proto::rpc::LocalFuture;
 
 use crate::core::directory::{Claim, Tombstones};
@@ -112,13 +113,11 @@ impl NodeConfig {
 
 /// Opens the engine of a shard in its folder.
 pub trait EngineSource: Send + Sync + 'static {
-    /// What it opens.
-    type Engine: Engine;
     /// Opens or creates; runs on a helper.
     ///
     /// # Errors
     /// What the engine said.
-    fn open(&self, shard: ShardId, dir: &Path) -> Result<Self::Engine, String>;
+    fn open(&self, shard: ShardId, dir: &Path) -> Result<Engine, String>;
     /// Told the wall clock every now and then, for values that expire.
     fn tick(&self, _unix_seconds: u64) {}
     /// Told of each peer that begins to lead, with its term: for tests, which compare them.
@@ -229,9 +228,9 @@ struct CoreStart {
 }
 
 /// A node between its cores: what is handed to each of them once.
-pub struct Node<S: EngineSource> {
+pub struct Node {
     config: NodeConfig,
-    source: S,
+    source: Arc<dyn EngineSource>,
     io: executor::Io,
     mail: Vec<MailSender<CoreMail>>,
     begin: Vec<MailSender<ToCore>>,
@@ -243,14 +242,14 @@ pub struct Node<S: EngineSource> {
     connections: Vec<net::ConnectionCounter>,
 }
 
-impl<S: EngineSource> Node<S> {
+impl Node {
     /// A node that has not started. `ready` is called once, when clients can connect.
     pub fn new(
         config: NodeConfig,
-        source: S,
+        source: Arc<dyn EngineSource>,
         io: executor::Io,
         ready: impl Fn(NodeReady) + Send + Sync + 'static,
-    ) -> Arc<Node<S>> {
+    ) -> Arc<Node> {
         let cores = config.cores.max(1);
         let (mail, mail_in): (Vec<_>, Vec<_>) = (0..cores).map(|_| executor::mailbox(config.mailbox_letters)).unzip();
         let (begin, begin_in): (Vec<_>, Vec<_>) = (0..cores).map(|_| executor::mailbox(4)).unzip();
@@ -288,25 +287,24 @@ impl<S: EngineSource> Node<S> {
 }
 
 /// The main of core `core`: returns when the node has stopped.
-pub async fn run_core<S: EngineSource>(node: Arc<Node<S>>, core: CoreId) {
-    let Some(start) = node.take_start(core) else { return };
-    if core != CoreId(0) {
-        return serve_core(&node, core, start, None).await;
-    }
-    let from_cores = node.from_cores.lock().unwrap_or_else(PoisonError::into_inner).take();
-    let Some(from_cores) = from_cores else { return };
-    let zero = CoreZero::new();
-    let duties = executor::spawn_local(Class::Foreground, core_zero::run(node.clone(), zero.clone(), from_cores));
-    serve_core(&node, core, start, Some(zero)).await;
-    duties.await;
+///
+/// The future is boxed so that the node is compiled in this crate, not in each caller.
+pub fn run_core(node: Arc<Node>, core: CoreId) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
+        let Some(start) = node.take_start(core) else { return };
+        if core != CoreId(0) {
+            return serve_core(&node, core, start, None).await;
+        }
+        let from_cores = node.from_cores.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(from_cores) = from_cores else { return };
+        let zero = CoreZero::new();
+        let duties = executor::spawn_local(Class::Foreground, core_zero::run(node.clone(), zero.clone(), from_cores));
+        serve_core(&node, core, start, Some(zero)).await;
+        duties.await;
+    })
 }
 
-async fn serve_core<S: EngineSource>(
-    node: &Arc<Node<S>>,
-    core: CoreId,
-    start: CoreStart,
-    zero: Option<Rc<CoreZero<S::Engine>>>,
-) {
+async fn serve_core(node: &Arc<Node>, core: CoreId, start: CoreStart, zero: Option<Rc<CoreZero>>) {
     if let Err(error) = run_shards(node, core, start, zero).await {
         let why = error.to_string();
         // Core 0 may be gone already.
@@ -317,18 +315,18 @@ async fn serve_core<S: EngineSource>(
     let _ = node.up.send(FromCore::Drained(core)).await;
 }
 
-async fn run_shards<S: EngineSource>(
-    node: &Arc<Node<S>>,
+async fn run_shards(
+    node: &Arc<Node>,
     core: CoreId,
     start: CoreStart,
-    zero: Option<Rc<CoreZero<S::Engine>>>,
+    zero: Option<Rc<CoreZero>>,
 ) -> Result<(), NodeError> {
     let CoreStart { mut begin, mail } = start;
     let Some(ToCore::Begin { shared, shards, ident }) = receive(&mut begin).await else {
         return Ok(());
     };
-    let host: Rc<CoreHost<S::Engine>> = CoreHost::new(core, shared);
-    let outlet: Rc<CoreOutlet<S::Engine>> = Rc::new(CoreOutlet {
+    let host: Rc<CoreHost> = CoreHost::new(core, shared);
+    let outlet: Rc<CoreOutlet> = Rc::new(CoreOutlet {
         host: Rc::downgrade(&host),
         on_failure: {
             let node = node.clone();
@@ -341,7 +339,7 @@ async fn run_shards<S: EngineSource>(
         lines: lines(&host, node.config.channels(), node.config.shard.line_faults),
     });
     let mine = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mail.len()) == core);
-    let mut opened: Vec<Opened<S::Engine>> = Vec::new();
+    let mut opened: Vec<Opened> = Vec::new();
     for shard in mine {
         opened.push(open_shard(node, &ident, shard, outlet.clone()).await?);
     }
@@ -393,7 +391,7 @@ async fn run_shards<S: EngineSource>(
 }
 
 /// The lines of `host`'s core to other stores.
-fn lines<E: Engine>(host: &Rc<CoreHost<E>>, channels: net::ChannelConfig, faults: Option<LineFaults>) -> Lines {
+fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, faults: Option<LineFaults>) -> Lines {
     let (resolving, losing) = (Rc::downgrade(host), Rc::downgrade(host));
     let resolve = move |store| -> LocalFuture<Option<String>> {
         let host = resolving.upgrade();
@@ -413,12 +411,7 @@ fn lines<E: Engine>(host: &Rc<CoreHost<E>>, channels: net::ChannelConfig, faults
 
 /// Finishes the calls of this core's connections, then waits until the other cores have done so: their calls may need our
 /// shards.
-async fn drain<S: EngineSource>(
-    node: &Node<S>,
-    core: CoreId,
-    mailroom: &letters::Mailroom,
-    begin: &mut MailReceiver<ToCore>,
-) {
+async fn drain(node: &Node, core: CoreId, mailroom: &letters::Mailroom, begin: &mut MailReceiver<ToCore>) {
     mailroom.health.stop();
     let left = mailroom.server.stop(DRAIN_LIMIT).await;
     if left > 0 {
@@ -445,7 +438,7 @@ const LEADERS_TO_ROOM: usize = 16;
 /// Gives the shards their sense of time, bounds what they keep in memory, and sends leaders away while the disk is full.
 /// Where raft needs no ticks, once a second is enough for flushes by age and for values that expire, and lets an idle core
 /// sleep.
-async fn tick<S: EngineSource>(node: Arc<Node<S>>, host: Rc<CoreHost<S::Engine>>) {
+async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     const SECOND: Duration = Duration::from_secs(1);
     let mut unflushed = 0;
     loop {
@@ -469,12 +462,12 @@ async fn tick<S: EngineSource>(node: Arc<Node<S>>, host: Rc<CoreHost<S::Engine>>
     }
 }
 
-async fn open_shard<S: EngineSource>(
-    node: &Arc<Node<S>>,
+async fn open_shard(
+    node: &Arc<Node>,
     ident: &NodeIdent,
     shard: ShardId,
-    outlet: Rc<CoreOutlet<S::Engine>>,
-) -> Result<Opened<S::Engine>, NodeError> {
+    outlet: Rc<CoreOutlet>,
+) -> Result<Opened, NodeError> {
     let dir = shard_dir(&node.config.data_dir, shard);
     for folder in ["engine", "log", "snap"] {
         let folder = dir.join(folder);

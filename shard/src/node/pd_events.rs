@@ -16,7 +16,6 @@ use super::core_zero::CoreZero;
 use super::heartbeats::ask_for_reports;
 use crate::core::Control;
 use crate::core::orders::{Order, SplitOrder};
-use crate::engine::Engine;
 use crate::pd_client::PdEvent;
 
 /// What a message of the stream is. If it asks for several things, the first in this order counts, as in TiKV.
@@ -88,7 +87,7 @@ impl PdEvents {
     }
 }
 
-impl<E: Engine> CoreZero<E> {
+impl CoreZero {
     /// Hears the client's events from now on. To be called when the placement driver knows this store; if the stream
     /// is open by then, everything is reported at once.
     pub(super) fn listen_to_pd(self: &Rc<Self>) -> Result<(), NodeError> {

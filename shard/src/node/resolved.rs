@@ -9,11 +9,10 @@ use mvcc::txn::TimeStamp;
 
 use super::core_zero::CoreZero;
 use crate::core::{Control, CoreHost, Resolved};
-use crate::engine::Engine;
 use crate::pd_client::{PdClient, PdClientError};
 
 /// One round after each `pause`; none if that is zero.
-pub(super) async fn advance<E: Engine>(zero: Rc<CoreZero<E>>, pause: Duration) {
+pub(super) async fn advance(zero: Rc<CoreZero>, pause: Duration) {
     let (Ok(host), Ok(pd), false) = (zero.host(), zero.pd(), pause.is_zero()) else { return };
     loop {
         executor::sleep(pause).await;
@@ -23,7 +22,7 @@ pub(super) async fn advance<E: Engine>(zero: Rc<CoreZero<E>>, pause: Duration) {
     }
 }
 
-async fn round<E: Engine>(zero: &CoreZero<E>, host: &CoreHost<E>, pd: &PdClient) -> Result<(), PdClientError> {
+async fn round(zero: &CoreZero, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
     let fresh = TimeStamp(pd.timestamps(1).await?);
     let Some(of_cores) = host.ask_all(|reply| Control::Resolve { fresh, reply }).await else { return Ok(()) };
     let known: Resolved = of_cores.into_iter().flatten().collect();

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use base::CoreId;
 
+use super::Node;
 use super::core_zero::CoreZero;
-use super::{EngineSource, Node};
 use crate::core::{ApiMode, Control};
 use crate::pd_client::{PdClient, PdClientError};
 
 /// Asks again and again, and tells all cores of what has risen.
-pub(super) async fn watch<S: EngineSource>(node: Arc<Node<S>>, zero: Rc<CoreZero<S::Engine>>) {
+pub(super) async fn watch(node: Arc<Node>, zero: Rc<CoreZero>) {
     let (Ok(host), Ok(pd)) = (zero.host(), zero.pd()) else { return };
     let mut known = 0;
     loop {

@@ -10,9 +10,8 @@ use executor::Class;
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
 use proto::rpc::LocalFuture;
 
-use super::{EngineSource, Node, NodeIdent};
+use super::{Node, NodeIdent};
 use crate::core::{Control, CoreHost, ShardDescription, reply};
-use crate::engine::Engine;
 use crate::engine::rocks::with_calls;
 use crate::service::TikvService;
 
@@ -35,27 +34,17 @@ pub struct StatusReport {
     pub shards: Vec<ShardDescription>,
 }
 
-struct Status<S: EngineSource> {
-    node: Arc<Node<S>>,
-    host: Rc<CoreHost<S::Engine>>,
+#[derive(Clone)]
+struct Status {
+    node: Arc<Node>,
+    host: Rc<CoreHost>,
     ident: NodeIdent,
     /// Of the status port itself.
     port: Rc<NetMetrics>,
 }
 
-impl<S: EngineSource> Clone for Status<S> {
-    fn clone(&self) -> Self {
-        Status { node: self.node.clone(), host: self.host.clone(), ident: self.ident.clone(), port: self.port.clone() }
-    }
-}
-
 /// Serves the status port until the node stops.
-pub(super) async fn serve<S: EngineSource>(
-    node: Arc<Node<S>>,
-    host: Rc<CoreHost<S::Engine>>,
-    ident: NodeIdent,
-    listener: executor::net::TcpListener,
-) {
+pub(super) async fn serve(node: Arc<Node>, host: Rc<CoreHost>, ident: NodeIdent, listener: executor::net::TcpListener) {
     let metrics = Rc::new(NetMetrics::default());
     let status = Rc::new(Status { node: node.clone(), host, ident, port: metrics.clone() });
     let router = Rc::new(net::Router::new());
@@ -74,7 +63,7 @@ pub(super) async fn serve<S: EngineSource>(
     }
 }
 
-impl<S: EngineSource> HttpHandler for Status<S> {
+impl HttpHandler for Status {
     fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
         let status = self.clone();
         Box::pin(async move {
@@ -116,7 +105,7 @@ fn which_region() -> HttpResponse {
     HttpResponse::text(400, "say which region: ?region=ID\n")
 }
 
-impl<S: EngineSource> Status<S> {
+impl Status {
     async fn report(&self) -> StatusReport {
         let mut shards = Vec::new();
         for core in 0..self.host.node.mail.len() {
@@ -200,7 +189,7 @@ fn tls_cells(net: &NetMetrics) -> [(&'static str, &Cell<u64>); 2] {
 }
 
 /// The counters of one core as lines of the Prometheus text format.
-pub(super) fn metrics_text<E: Engine>(host: &CoreHost<E>, net: &NetMetrics, service: &TikvService<E>) -> String {
+pub(super) fn metrics_text(host: &CoreHost, net: &NetMetrics, service: &TikvService) -> String {
     let core = host.core.0;
     let mut out = String::new();
     let mut line = |name: &str, labels: &str, value: u64| {

@@ -10,7 +10,6 @@ use proto::metapb;
 use super::core_zero::CoreZero;
 use crate::core::directory::MoveTicket;
 use crate::core::{Control, MoveError, PeerView, reply};
-use crate::engine::Engine;
 
 /// Regions of a merge stay where they are for so long after they were asked to come together.
 const PINNED: Duration = Duration::from_secs(5);
@@ -19,7 +18,7 @@ const PINS_MAX: usize = 1024;
 /// For how long it is known that a snapshot was refused. Its sender tries again sooner.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 
-impl<E: Engine> CoreZero<E> {
+impl CoreZero {
     /// Regions that balancing leaves where they are.
     pub(super) fn is_pinned(&self, region: RegionId) -> bool {
         self.pinned.borrow().get(&region).is_some_and(|until| executor::now() < *until)

@@ -27,7 +27,6 @@ use super::ledger::count;
 use super::together::{Together, gather};
 use super::{TikvService, command, errors, refusal};
 use crate::core::{Answered, RegionError};
-use crate::engine::Engine;
 
 /// Commands of one stream that may be in flight.
 const IN_FLIGHT_MAX: usize = 4096;
@@ -44,8 +43,8 @@ const HEALTH_PERIOD: Duration = Duration::from_secs(1);
 const DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
 
 /// What the commands of one stream share.
-struct Stream<E: Engine> {
-    service: Rc<TikvService<E>>,
+struct Stream {
+    service: Rc<TikvService>,
     answers: RefCell<VecDeque<Command>>,
     answered: Notify,
     room: Notify,
@@ -58,7 +57,7 @@ struct Stream<E: Engine> {
     next_delayed: Cell<u64>,
 }
 
-impl<E: Engine> Drop for Stream<E> {
+impl Drop for Stream {
     fn drop(&mut self) {
         for task in std::mem::take(self.delayed.get_mut()).into_values() {
             task.cancel();
@@ -66,7 +65,7 @@ impl<E: Engine> Drop for Stream<E> {
     }
 }
 
-impl<E: Engine> Stream<E> {
+impl Stream {
     fn answer(&self, id: u64, tag: u32, body: Bytes) {
         if tag == tag::PESSIMISTIC_LOCK {
             self.locks.set(self.locks.get() - 1);
@@ -77,8 +76,8 @@ impl<E: Engine> Stream<E> {
 }
 
 /// Serves one stream until the client closes it and all answers have left.
-pub(super) async fn serve<E: Engine>(
-    service: Rc<TikvService<E>>,
+pub(super) async fn serve(
+    service: Rc<TikvService>,
     mut inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
@@ -103,7 +102,7 @@ pub(super) async fn serve<E: Engine>(
     read.and(written)
 }
 
-async fn read<E: Engine>(stream: &Rc<Stream<E>>, inbound: &mut Box<dyn RawInbound>) -> Result<(), Status> {
+async fn read(stream: &Rc<Stream>, inbound: &mut Box<dyn RawInbound>) -> Result<(), Status> {
     loop {
         while stream.in_flight.get() - stream.locks.get() >= IN_FLIGHT_MAX {
             stream.room.notified().await;
@@ -117,7 +116,7 @@ async fn read<E: Engine>(stream: &Rc<Stream<E>>, inbound: &mut Box<dyn RawInboun
 }
 
 /// Starts the commands of one message: those of this core, where puts and gets go together, and those of each other core in one letter.
-fn start<E: Engine>(stream: &Rc<Stream<E>>, commands: Vec<Command>) -> Result<(), Status> {
+fn start(stream: &Rc<Stream>, commands: Vec<Command>) -> Result<(), Status> {
     let arrived = executor::now();
     let service = &stream.service;
     // Before any of them is started: a message for another cluster ends the stream, and nothing of it is done.
@@ -164,7 +163,7 @@ fn start<E: Engine>(stream: &Rc<Stream<E>>, commands: Vec<Command>) -> Result<()
     Ok(())
 }
 
-fn start_empty<E: Engine>(stream: &Rc<Stream<E>>, command: Command) {
+fn start_empty(stream: &Rc<Stream>, command: Command) {
     let request = tikvpb::BatchCommandsEmptyRequest::decode(command.body).unwrap_or_default();
     let answer = tikvpb::BatchCommandsEmptyResponse { test_id: request.test_id }.encode_to_vec();
     if request.delay_time == 0 {
@@ -183,13 +182,13 @@ fn start_empty<E: Engine>(stream: &Rc<Stream<E>>, command: Command) {
     stream.delayed.borrow_mut().insert(number, task);
 }
 
-fn answer_malformed<E: Engine>(stream: &Stream<E>, command: &Command) {
+fn answer_malformed(stream: &Stream, command: &Command) {
     let error = proto::errorpb::Error { message: "the request cannot be decoded".into(), ..Default::default() };
     stream.answer(command.id, command.tag, refusal(&error));
 }
 
 /// Runs a command on this core. If it ends at once, as reads from memory do, no task is made.
-fn start_here<E: Engine>(stream: &Rc<Stream<E>>, command: Command, arrived: Instant) {
+fn start_here(stream: &Rc<Stream>, command: Command, arrived: Instant) {
     let mut work = stream.service.execute(command.tag, command.body.clone(), arrived, None);
     match (&mut work).now_or_never() {
         Some(answered) => finish(stream, command, answered, arrived),
@@ -204,7 +203,7 @@ fn start_here<E: Engine>(stream: &Rc<Stream<E>>, command: Command, arrived: Inst
 }
 
 /// Runs raw puts on this core as one write, or each by itself if that is refused.
-fn start_puts<E: Engine>(stream: &Rc<Stream<E>>, puts: Together<Command>, arrived: Instant) {
+fn start_puts(stream: &Rc<Stream>, puts: Together<Command>, arrived: Instant) {
     let stream = stream.clone();
     executor::spawn_local(Class::Foreground, async move {
         match stream.service.put_together(&puts, |command| &command.body, arrived).await {
@@ -217,7 +216,7 @@ fn start_puts<E: Engine>(stream: &Rc<Stream<E>>, puts: Together<Command>, arrive
 }
 
 /// Answers raw gets of this core from one read view, or each by itself as far as that does not do.
-fn start_gets<E: Engine>(stream: &Rc<Stream<E>>, gets: Together<Command>, arrived: Instant) {
+fn start_gets(stream: &Rc<Stream>, gets: Together<Command>, arrived: Instant) {
     let answers = stream.service.get_together(&gets, |command| &command.body, arrived);
     for (command, answer) in gets.requests.into_iter().zip(answers) {
         match answer {
@@ -227,7 +226,7 @@ fn start_gets<E: Engine>(stream: &Rc<Stream<E>>, gets: Together<Command>, arrive
     }
 }
 
-fn start_there<E: Engine>(stream: &Rc<Stream<E>>, core: base::CoreId, command: Command, arrived: Instant) {
+fn start_there(stream: &Rc<Stream>, core: base::CoreId, command: Command, arrived: Instant) {
     count(&stream.service.metrics.hops);
     let (weak, kept) = (Rc::downgrade(stream), command.clone());
     let then = move |answered| {
@@ -240,7 +239,7 @@ fn start_there<E: Engine>(stream: &Rc<Stream<E>>, core: base::CoreId, command: C
     }
 }
 
-fn finish<E: Engine>(stream: &Rc<Stream<E>>, command: Command, answered: Answered, arrived: Instant) {
+fn finish(stream: &Rc<Stream>, command: Command, answered: Answered, arrived: Instant) {
     match answered {
         Answered::Bytes(body) => stream.answer(command.id, command.tag, body),
         Answered::Malformed(_) => answer_malformed(stream, &command),
@@ -249,7 +248,7 @@ fn finish<E: Engine>(stream: &Rc<Stream<E>>, command: Command, answered: Answere
 }
 
 /// The region is on its way: the unary path waits and asks again.
-fn again<E: Engine>(stream: &Rc<Stream<E>>, command: Command, arrived: Instant) {
+fn again(stream: &Rc<Stream>, command: Command, arrived: Instant) {
     let stream = stream.clone();
     executor::spawn_local(Class::Foreground, async move {
         executor::sleep(Duration::from_millis(1)).await;
@@ -263,7 +262,7 @@ fn again<E: Engine>(stream: &Rc<Stream<E>>, command: Command, arrived: Instant) 
 }
 
 /// Sends answers as they get ready, all that there are in one message.
-async fn write<E: Engine>(stream: &Rc<Stream<E>>, outbound: Rc<dyn RawOutbound>) -> Result<(), Status> {
+async fn write(stream: &Rc<Stream>, outbound: Rc<dyn RawOutbound>) -> Result<(), Status> {
     let mut health_sent: Option<Instant> = None;
     loop {
         let answers = take_answers(stream);
@@ -288,7 +287,7 @@ async fn write<E: Engine>(stream: &Rc<Stream<E>>, outbound: Rc<dyn RawOutbound>)
     }
 }
 
-fn take_answers<E: Engine>(stream: &Stream<E>) -> Vec<Command> {
+fn take_answers(stream: &Stream) -> Vec<Command> {
     let mut queue = stream.answers.borrow_mut();
     let mut bytes = 0;
     let mut count = 0;
@@ -303,7 +302,7 @@ fn take_answers<E: Engine>(stream: &Stream<E>) -> Vec<Command> {
 }
 
 /// How the store feels: healthy, as slowness is not measured yet.
-pub(super) fn health<E: Engine>(service: &TikvService<E>) -> kvrpcpb::HealthFeedback {
+pub(super) fn health(service: &TikvService) -> kvrpcpb::HealthFeedback {
     kvrpcpb::HealthFeedback {
         store_id: service.host.node.store.0,
         feedback_seq_no: executor::unix_time().millis(),

@@ -7,7 +7,6 @@ use base::CoreId;
 
 use super::memory::busy;
 use crate::core::{Control, CoreHost, RegionError, reply};
-use crate::engine::Engine;
 
 /// Timestamps fetched at once. An idle core keeps none longer than it needs: unused ones are simply skipped.
 const BATCH: u32 = 256;
@@ -31,7 +30,7 @@ impl CausalClock {
     ///
     /// # Errors
     /// [`RegionError::ServerIsBusy`] if the placement driver does not answer.
-    pub(crate) async fn next<E: Engine>(&self, host: &CoreHost<E>) -> Result<u64, RegionError> {
+    pub(crate) async fn next(&self, host: &CoreHost) -> Result<u64, RegionError> {
         loop {
             let life = host.clock_life();
             if self.life.replace(life) != life {

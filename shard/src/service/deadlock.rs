@@ -11,12 +11,11 @@ use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
 use super::waits;
 use crate::core::{Control, CoreHost, reply};
-use crate::engine::Engine;
 
 /// The service on one core.
-pub(crate) struct DeadlockHandle<E: Engine>(pub(crate) Rc<CoreHost<E>>);
+pub(crate) struct DeadlockHandle(pub(crate) Rc<CoreHost>);
 
-impl<E: Engine> Deadlock for DeadlockHandle<E> {
+impl Deadlock for DeadlockHandle {
     /// Who waits for locks on this store.
     async fn get_wait_for_entries(
         &self,

@@ -12,7 +12,6 @@ use proto::tikvpb;
 
 use super::{ServiceHandle, TikvService};
 use crate::core::{Control, reply};
-use crate::engine::Engine;
 
 /// Names the store that a call is meant for, `host:port`.
 const FORWARDED_HOST: &str = "tikv-forwarded-host";
@@ -20,28 +19,28 @@ const FORWARDED_HOST: &str = "tikv-forwarded-host";
 static PATHS: OnceLock<net::Paths> = OnceLock::new();
 
 /// The service of one core as clients see it: what names another store of the cluster goes on to it as it is.
-pub struct Forwarding<E: Engine> {
-    here: ServiceHandle<E>,
-    ways: Rc<Ways<E>>,
+pub struct Forwarding {
+    here: ServiceHandle,
+    ways: Rc<Ways>,
 }
 
 /// Connections to other stores, apart from those of raft.
-struct Ways<E: Engine> {
-    service: Rc<TikvService<E>>,
+struct Ways {
+    service: Rc<TikvService>,
     settings: net::ChannelConfig,
     /// By address, which the placement driver has confirmed; `None` is this store itself.
     known: RefCell<BTreeMap<String, Option<net::Channel>>>,
 }
 
-impl<E: Engine> Forwarding<E> {
+impl Forwarding {
     /// `service`, and the way to its like by connections with these settings.
-    pub fn new(service: Rc<TikvService<E>>, settings: net::ChannelConfig) -> Forwarding<E> {
+    pub fn new(service: Rc<TikvService>, settings: net::ChannelConfig) -> Forwarding {
         let ways = Ways { service: service.clone(), settings, known: RefCell::default() };
         Forwarding { here: ServiceHandle(service), ways: Rc::new(ways) }
     }
 }
 
-impl<E: Engine> Ways<E> {
+impl Ways {
     /// The way to the store at an address; `None` if that is this one.
     async fn to(&self, address: &str) -> Result<Option<net::Channel>, Status> {
         if let Some(way) = self.known.borrow().get(address) {
@@ -68,7 +67,7 @@ fn path_of(method: &str) -> Result<&'static str, Status> {
     paths.find(tikvpb::TIKV_NAME, method).ok_or_else(|| Status::no_method(tikvpb::TIKV_NAME, method))
 }
 
-impl<E: Engine> Service for Forwarding<E> {
+impl Service for Forwarding {
     fn name(&self) -> &'static str {
         self.here.name()
     }

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
 use crate::core::{Control, CoreHost, RegionError, reply};
-use crate::engine::Engine;
 
 /// How long a transaction waits for the placement driver. One that restarts, or hands over, is back by then; and some
 /// clients tell their user where the server says that it is busy.
@@ -88,7 +87,7 @@ impl TxnMemory {
     }
 
     /// Whether `max_ts` covers all reads of what this core serves.
-    pub(crate) fn is_synced<E: Engine>(&self, host: &CoreHost<E>) -> bool {
+    pub(crate) fn is_synced(&self, host: &CoreHost) -> bool {
         self.synced_in.get() == Some(host.clock_life())
     }
 
@@ -96,7 +95,7 @@ impl TxnMemory {
     ///
     /// # Errors
     /// [`RegionError::MaxTimestampNotSynced`] if the placement driver does not answer in time.
-    pub(crate) async fn sync<E: Engine>(&self, host: &CoreHost<E>, region: RegionId) -> Result<(), RegionError> {
+    pub(crate) async fn sync(&self, host: &CoreHost, region: RegionId) -> Result<(), RegionError> {
         let started = executor::now();
         while !self.is_synced(host) {
             let life = host.clock_life();
@@ -113,7 +112,7 @@ impl TxnMemory {
     ///
     /// # Errors
     /// [`RegionError::InvalidMaxTs`], [`RegionError::ServerIsBusy`] if the placement driver does not answer.
-    pub(crate) async fn allow<E: Engine>(&self, host: &CoreHost<E>, ts: TimeStamp) -> Result<(), RegionError> {
+    pub(crate) async fn allow(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
         // What raises nothing needs no placement driver.
         if ts.is_max() || ts <= self.max_ts() || self.is_plausible(ts) {
             return Ok(());
@@ -127,7 +126,7 @@ impl TxnMemory {
     ///
     /// # Errors
     /// [`RegionError::ServerIsBusy`] if that takes too long.
-    pub(crate) async fn give_out<E: Engine>(&self, host: &CoreHost<E>, ts: TimeStamp) -> Result<(), RegionError> {
+    pub(crate) async fn give_out(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
         let started = executor::now();
         while self.max_ts() < ts {
             let left = WAIT.saturating_sub(executor::now().since(started));
@@ -144,7 +143,7 @@ impl TxnMemory {
     ///
     /// # Errors
     /// Why there is none.
-    pub(crate) async fn timestamp<E: Engine>(&self, host: &CoreHost<E>) -> Result<TimeStamp, String> {
+    pub(crate) async fn timestamp(&self, host: &CoreHost) -> Result<TimeStamp, String> {
         self.fetch(host, WAIT).await
     }
 
@@ -155,7 +154,7 @@ impl TxnMemory {
         })
     }
 
-    async fn fetch<E: Engine>(&self, host: &CoreHost<E>, wait: Duration) -> Result<TimeStamp, String> {
+    async fn fetch(&self, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
         let (place, answer) = reply();
         host.control(CoreId(0), Control::Timestamps { count: 1, reply: place });
         let answer = executor::timeout(wait, answer.wait()).await;

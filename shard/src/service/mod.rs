@@ -39,7 +39,6 @@ use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Sha
 use proto::{kvrpcpb, shallow};
 
 use crate::core::{Answered, Control, CoreHost, RegionError, RemoteRequest, Reply};
-use crate::engine::Engine;
 use clock::CausalClock;
 pub use forward::Forwarding;
 use ledger::{Ledger, ServiceMetrics, count};
@@ -55,8 +54,8 @@ const REROUTE_LIMIT: Duration = Duration::from_secs(1);
 const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
 
 /// The service on one core.
-pub struct TikvService<E: Engine> {
-    pub(crate) host: Rc<CoreHost<E>>,
+pub struct TikvService {
+    pub(crate) host: Rc<CoreHost>,
     metrics: ServiceMetrics,
     memory: TxnMemory,
     waits: Rc<TxnWaits>,
@@ -68,9 +67,9 @@ pub struct TikvService<E: Engine> {
     requests: RequestRoom,
 }
 
-impl<E: Engine> TikvService<E> {
+impl TikvService {
     /// The service of `host`'s core.
-    pub fn new(host: Rc<CoreHost<E>>) -> Rc<TikvService<E>> {
+    pub fn new(host: Rc<CoreHost>) -> Rc<TikvService> {
         Rc::new(TikvService {
             host,
             metrics: ServiceMetrics::default(),
@@ -235,7 +234,7 @@ fn refusal(error: &proto::errorpb::Error) -> Bytes {
     kvrpcpb::RawPutResponse { region_error: Some(error.clone()), ..Default::default() }.encode_to_vec().into()
 }
 
-impl<E: Engine> Service for ServiceHandle<E> {
+impl Service for ServiceHandle {
     fn name(&self) -> &'static str {
         "tikvpb.Tikv"
     }
@@ -326,10 +325,10 @@ impl<E: Engine> Service for ServiceHandle<E> {
 }
 
 /// The service as `net` takes it.
-pub struct ServiceHandle<E: Engine>(pub Rc<TikvService<E>>);
+pub struct ServiceHandle(pub Rc<TikvService>);
 
 /// Serves requests that another core sent.
-pub fn serve_remote<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, requests: Vec<RemoteRequest>) {
+pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<RemoteRequest>) {
     let gather = |requests: Vec<RemoteRequest>, tag| {
         together::gather(requests, |request| {
             (request.tag == tag && request.deadline.is_none()).then_some(&request.body)
@@ -363,7 +362,7 @@ pub fn serve_remote<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, reque
     serve_each(service, from, alone);
 }
 
-fn serve_each<E: Engine>(service: &Rc<TikvService<E>>, from: CoreId, requests: Vec<RemoteRequest>) {
+fn serve_each(service: &Rc<TikvService>, from: CoreId, requests: Vec<RemoteRequest>) {
     use futures_util::FutureExt as _;
     for request in requests {
         let RemoteRequest { token, tag, deadline, arrived, body } = request;

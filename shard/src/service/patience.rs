@@ -9,9 +9,8 @@ use proto::kvrpcpb::Context;
 
 use super::raw::{Outcome, Request};
 use crate::core::Latched;
-use crate::engine::Engine;
 
-impl<E: Engine> Request<E> {
+impl Request {
     /// Waits for the latches of `keys`.
     ///
     /// # Errors

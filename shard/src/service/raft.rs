@@ -8,7 +8,6 @@ use proto::rpc::{CallContext, Inbound, Outbound, RawInbound, RawOutbound, Status
 use proto::tikvpb::BatchRaftMessage;
 
 use crate::core::{CLUSTER, CoreHost, snapshots};
-use crate::engine::Engine;
 
 /// Messages that are taken in before other tasks get their turn.
 const MESSAGES_PER_PASS: usize = 256;
@@ -23,8 +22,8 @@ pub(super) fn is_of_another(cluster: ClusterId, cx: &CallContext) -> bool {
 }
 
 /// Serves one stream of another store. Streams of messages have no end of their own.
-pub(super) async fn serve<E: Engine>(
-    host: Rc<CoreHost<E>>,
+pub(super) async fn serve(
+    host: Rc<CoreHost>,
     method: String,
     inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
@@ -37,8 +36,8 @@ pub(super) async fn serve<E: Engine>(
     Outbound::new(outbound).send(&done).await
 }
 
-async fn messages<E: Engine, M: prost::Message + Default>(
-    host: &Rc<CoreHost<E>>,
+async fn messages<M: prost::Message + Default>(
+    host: &Rc<CoreHost>,
     mut inbound: Inbound<M>,
     unpack: impl Fn(M) -> Vec<RaftMessage>,
 ) -> Result<Done, Status> {

@@ -23,7 +23,7 @@ use crate::core::{
     Answered, ApiMode, KeyKind, PlantedFault, RegionError, RegionRead, Row, Shard, SplitError, check_store,
     cuts_inside, split_at,
 };
-use crate::engine::{Engine, RegionView, Tier};
+use crate::engine::{RegionView, Tier};
 
 /// Longest key, as the client sends it (`storage.max-key-size` of TiKV).
 const KEY_BYTES_MAX: usize = 8 << 10;
@@ -135,8 +135,8 @@ fn message(text: String) -> proto::errorpb::Error {
 pub(super) type Outcome<T> = Result<T, Refusal>;
 
 /// One request at the core of its region.
-pub(super) struct Request<E: Engine> {
-    pub(super) service: Rc<TikvService<E>>,
+pub(super) struct Request {
+    pub(super) service: Rc<TikvService>,
     pub(super) deadline: Option<Instant>,
     pub(super) ledger: Ledger,
     /// What the answer takes while it is made.
@@ -144,7 +144,7 @@ pub(super) struct Request<E: Engine> {
 }
 
 /// Serves one encoded request on this core.
-pub(super) fn execute<E: Engine>(request: Request<E>, number: u32, body: Bytes) -> LocalFuture<Answered> {
+pub(super) fn execute(request: Request, number: u32, body: Bytes) -> LocalFuture<Answered> {
     use command as own;
     match number {
         tag::RAW_GET => request.serve(number, body, async |r, m: kv::RawGetRequest| r.get(m).await),
@@ -165,8 +165,8 @@ pub(super) fn execute<E: Engine>(request: Request<E>, number: u32, body: Bytes) 
     }
 }
 
-impl<E: Engine> Request<E> {
-    pub(super) fn new(service: Rc<TikvService<E>>, deadline: Option<Instant>, ledger: Ledger) -> Request<E> {
+impl Request {
+    pub(super) fn new(service: Rc<TikvService>, deadline: Option<Instant>, ledger: Ledger) -> Request {
         Request { service, deadline, ledger, share: Share::default() }
     }
 
@@ -176,7 +176,7 @@ impl<E: Engine> Request<E> {
         mut self,
         number: u32,
         body: Bytes,
-        handler: impl AsyncFnOnce(&mut Request<E>, M) -> Outcome<A> + 'static,
+        handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<A> + 'static,
     ) -> LocalFuture<Answered>
     where
         M: prost::Message + Default + 'static,
@@ -191,7 +191,7 @@ impl<E: Engine> Request<E> {
         &mut self,
         number: u32,
         body: Bytes,
-        handler: impl AsyncFnOnce(&mut Request<E>, M) -> Outcome<A>,
+        handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<A>,
     ) -> Answered
     where
         M: prost::Message + Default,
@@ -241,7 +241,7 @@ impl<E: Engine> Request<E> {
         Answered::Bytes(self.service.room.answer(answer.encode_to_vec()))
     }
 
-    pub(super) fn shard(&self, context: &Context) -> Result<Rc<Shard<E>>, RegionError> {
+    pub(super) fn shard(&self, context: &Context) -> Result<Rc<Shard>, RegionError> {
         let longest = context.max_execution_duration_ms;
         let own = (longest > 0).then(|| self.ledger.arrived + Duration::from_millis(longest));
         if let Some(deadline) = [self.deadline, own].into_iter().flatten().min()
@@ -337,11 +337,7 @@ impl<E: Engine> Request<E> {
     }
 
     /// A client's keys as the region's bounds know them.
-    pub(super) fn check_keys<'a>(
-        &self,
-        read: &RegionRead<E>,
-        keys: impl IntoIterator<Item = &'a Bytes>,
-    ) -> Outcome<()> {
+    pub(super) fn check_keys<'a>(&self, read: &RegionRead, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
         let mode = self.mode();
         for key in keys {
             let (start, end) = (&read.region.start_key, &read.region.end_key);
@@ -358,7 +354,7 @@ impl<E: Engine> Request<E> {
     }
 
     /// A view for a read, which any peer may serve if the client says so.
-    async fn view(&mut self, context: &Context) -> Result<(Rc<Shard<E>>, RegionRead<E>), RegionError> {
+    async fn view(&mut self, context: &Context) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         if !context.replica_read && !context.stale_read {
             return self.view_of_leader(context).await;
         }
@@ -372,7 +368,7 @@ impl<E: Engine> Request<E> {
     pub(super) fn view_of_leader(
         &mut self,
         context: &Context,
-    ) -> impl Future<Output = Result<(Rc<Shard<E>>, RegionRead<E>), RegionError>> {
+    ) -> impl Future<Output = Result<(Rc<Shard>, RegionRead), RegionError>> {
         self.view_of_leader_at(context, TimeStamp::MAX)
     }
 
@@ -381,7 +377,7 @@ impl<E: Engine> Request<E> {
         &mut self,
         context: &Context,
         ts: TimeStamp,
-    ) -> Result<(Rc<Shard<E>>, RegionRead<E>), RegionError> {
+    ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         let shard = self.shard(context)?;
         shard.lease(RegionId(context.region_id)).await?;
         let read = shard.read(context, ts)?;
@@ -393,11 +389,11 @@ impl<E: Engine> Request<E> {
     /// found without there being room for it (`bytes` tells its size) is given up and read again later.
     pub(super) async fn look<T: Send + 'static>(
         &mut self,
-        read: &RegionRead<E>,
+        read: &RegionRead,
         bytes: fn(&T) -> usize,
-        work: impl Fn(&RegionView<E::Snapshot>) -> Result<T, ReadError> + Send + Sync + 'static,
+        work: impl Fn(&RegionView) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Outcome<T> {
-        let view = region_view::<E>(read, Tier::Cache);
+        let view = region_view(read, Tier::Cache);
         // What it will take, if that is known and there was no room for it.
         let mut wanted = 0;
         match work(&view) {
@@ -427,7 +423,7 @@ impl<E: Engine> Request<E> {
         super::ledger::count(&self.service.metrics.cache_misses);
     }
 
-    fn found(&mut self, shard: &Shard<E>, read: &RegionRead<E>, keys: u64, bytes: u64) {
+    fn found(&mut self, shard: &Shard, read: &RegionRead, keys: u64, bytes: u64) {
         self.ledger.keys += keys;
         self.ledger.bytes += bytes;
         shard.note_read(RegionId(read.region.id), keys, bytes);
@@ -494,8 +490,8 @@ impl<E: Engine> Request<E> {
     /// The value of a raw key, if it was read lately and there is room for it beside `before` bytes of the same answer.
     fn find_row(
         &self,
-        shard: &Shard<E>,
-        read: &RegionRead<E>,
+        shard: &Shard,
+        read: &RegionRead,
         reader: RawReader,
         key: &[u8],
         before: usize,
@@ -540,10 +536,10 @@ impl<E: Engine> Request<E> {
     /// Walks over a range in slices: on the core while it is short and in memory, else on a helper.
     ///
     /// `before` are the bytes of the answer that were gathered by earlier scans of the same request.
-    pub(super) async fn walk<W: Walk>(&mut self, read: &RegionRead<E>, mut scan: W, before: u64) -> Outcome<W> {
+    pub(super) async fn walk<W: Walk>(&mut self, read: &RegionRead, mut scan: W, before: u64) -> Outcome<W> {
         // Whoever must wait does so with empty hands.
         self.room().await?;
-        let view = region_view::<E>(read, Tier::Cache);
+        let view = region_view(read, Tier::Cache);
         let mut step = scan.step(&view, SCAN_SLICE);
         for left in (0..SLICES_ON_CORE * SCAN_SLICE / SHORT_SLICE).rev() {
             match step {
@@ -632,7 +628,7 @@ impl<E: Engine> Request<E> {
         Ok(kv::RawScanResponse { kvs: self.pairs(&shard, &read, pairs), ..Default::default() })
     }
 
-    fn pairs(&mut self, shard: &Shard<E>, read: &RegionRead<E>, pairs: Vec<(Bytes, RawValue)>) -> Vec<kv::KvPair> {
+    fn pairs(&mut self, shard: &Shard, read: &RegionRead, pairs: Vec<(Bytes, RawValue)>) -> Vec<kv::KvPair> {
         let bytes = pairs.iter().map(|(key, value)| (key.len() + value.value.len()) as u64).sum();
         self.found(shard, read, pairs.len() as u64, bytes);
         pairs.into_iter().map(|(key, value)| kv::KvPair { key, value: value.value, ..Default::default() }).collect()
@@ -675,7 +671,7 @@ impl<E: Engine> Request<E> {
             let range = RawRange { start: range.start_key, end: range.end_key };
             let options = ScanOptions { reverse: false, key_only: false, limit: usize::MAX };
             let mut scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
-            let view = region_view::<E>(&read, Tier::Disk).fill_cache(false);
+            let view = region_view(&read, Tier::Disk).fill_cache(false);
             let work = move || {
                 let mut sum = Checksum::default();
                 loop {
@@ -918,17 +914,11 @@ impl<E: Engine> Request<E> {
     }
 }
 
-pub(super) fn region_view<E: Engine>(read: &RegionRead<E>, tier: Tier) -> RegionView<E::Snapshot> {
+pub(super) fn region_view(read: &RegionRead, tier: Tier) -> RegionView {
     RegionView::new(read.snapshot.clone(), tier, read.region.start_key.clone(), read.region.end_key.clone())
 }
 
-pub(super) fn keep_row<E: Engine>(
-    shard: &Shard<E>,
-    read: &RegionRead<E>,
-    reader: RawReader,
-    key: &[u8],
-    found: &RawValue,
-) {
+pub(super) fn keep_row(shard: &Shard, read: &RegionRead, reader: RawReader, key: &[u8], found: &RawValue) {
     if reader.cf == Cf::Default {
         let row = Row { value: found.value.clone(), time: found.expires };
         shard.keep_row(read, KeyKind::Raw, &reader.mode.prefix(key), &row);
@@ -936,11 +926,7 @@ pub(super) fn keep_row<E: Engine>(
 }
 
 /// Gets of one region in one pass: few calls of the engine where keys have one version.
-fn get_many<S: crate::engine::EngineSnapshot>(
-    view: &RegionView<S>,
-    reader: RawReader,
-    keys: &[Bytes],
-) -> Result<Vec<(Bytes, RawValue)>, ReadError> {
+fn get_many(view: &RegionView, reader: RawReader, keys: &[Bytes]) -> Result<Vec<(Bytes, RawValue)>, ReadError> {
     let mut out = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     if reader.mode == RawMode::V2 {

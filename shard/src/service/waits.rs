@@ -23,7 +23,6 @@ use proto::{deadlock, kvrpcpb as kv};
 
 use super::deadlock::entry_of;
 use crate::core::{Answer, Control, CoreHost, reply};
-use crate::engine::Engine;
 
 /// Requests of one core that wait at most.
 const WAITERS_MAX: usize = 10_000;
@@ -130,7 +129,7 @@ impl Place {
     ///
     /// # Errors
     /// [`TxnError::Deadlock`] if `edge` closes a circle.
-    pub(crate) async fn wait<E: Engine>(mut self, mut edge: Edge<E>) -> Result<Woken, TxnError> {
+    pub(crate) async fn wait(mut self, mut edge: Edge) -> Result<Woken, TxnError> {
         loop {
             let word = {
                 let left = self.until.since(executor::now());
@@ -157,8 +156,8 @@ impl Drop for Place {
 }
 
 /// A wait as the detector of deadlocks knows it, until this is dropped.
-pub(crate) struct Edge<E: Engine> {
-    host: Rc<CoreHost<E>>,
+pub(crate) struct Edge {
+    host: Rc<CoreHost>,
     wait: Wait,
     name: u64,
     /// The first lock of a transaction closes no circle: nobody waits for one that holds nothing. It is told of for those who list
@@ -169,14 +168,14 @@ pub(crate) struct Edge<E: Engine> {
     is_confirmed: bool,
 }
 
-impl<E: Engine> Edge<E> {
+impl Edge {
     /// Tells core 0 of a wait.
-    pub(crate) fn note(host: &Rc<CoreHost<E>>, wait: Wait, is_first: bool) -> Edge<E> {
+    pub(crate) fn note(host: &Rc<CoreHost>, wait: Wait, is_first: bool) -> Edge {
         let (name, refused) = Self::tell(host, &wait, is_first);
         Edge { host: host.clone(), wait, name, is_first, refused, is_confirmed: false }
     }
 
-    fn tell(host: &CoreHost<E>, wait: &Wait, is_first: bool) -> (u64, Answer<Vec<Wait>>) {
+    fn tell(host: &CoreHost, wait: &Wait, is_first: bool) -> (u64, Answer<Vec<Wait>>) {
         let (place, refused) = reply();
         let name = host.next_number();
         let place = Some(place).filter(|_| !is_first);
@@ -217,7 +216,7 @@ impl<E: Engine> Edge<E> {
     }
 }
 
-impl<E: Engine> Drop for Edge<E> {
+impl Drop for Edge {
     fn drop(&mut self) {
         self.end();
     }
@@ -227,7 +226,7 @@ impl<E: Engine> Drop for Edge<E> {
 ///
 /// # Errors
 /// If the node is closing.
-pub(crate) async fn all<E: Engine>(host: &CoreHost<E>) -> Result<Vec<deadlock::WaitForEntry>, String> {
+pub(crate) async fn all(host: &CoreHost) -> Result<Vec<deadlock::WaitForEntry>, String> {
     let (place, answer) = reply();
     host.control(CoreId(0), Control::Waits { reply: place });
     let waits = answer.wait().await.ok_or("TiKV is Closing")?;

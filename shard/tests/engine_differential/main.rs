@@ -30,7 +30,7 @@ fn seed_of_life(seed: u64, life: u64) -> u64 {
 }
 
 /// One life up to its end, which is a clean close now and then.
-fn live<E: Engine>(engine: &E, model: &mut Model, folder: &Path, marks: &mut Marks, seed: u64, life: u64) {
+fn live(engine: &Engine, model: &mut Model, folder: &Path, marks: &mut Marks, seed: u64, life: u64) {
     let mut script = Script::new(engine, model, folder, marks, seed_of_life(seed, life));
     script.check_restart();
     script.run(STEPS);
@@ -52,9 +52,9 @@ fn the_twin_answers_and_forgets_like_the_model() {
             let mut prng = Prng::new(seed_of_life(seed, life));
             let faults = TwinFaults::arbitrary(&mut prng);
             let engine = TwinEngine::open(&disk, prng.next_u64(), faults).expect("the disk is free");
-            live(&engine, &mut model, Path::new("/twin"), &mut marks, seed, life);
+            live(&engine.clone().into(), &mut model, Path::new("/twin"), &mut marks, seed, life);
             engine.kill();
-            assert!(engine.get(mvcc::Cf::Default, b"z", shard::engine::Tier::Disk).is_err());
+            assert!(Engine::Twin(engine).get(mvcc::Cf::Default, b"z", shard::engine::Tier::Disk).is_err());
         }
         std::mem::forget(told);
     }
@@ -117,7 +117,8 @@ fn child() {
             Ok(text) => Model::from_json(&text),
             Err(_) => Model::default(),
         };
-        let engine = RocksEngine::open(&folder.join("db"), &cache, &options).expect("the database opens");
+        let engine =
+            RocksEngine::open(&folder.join("db"), &cache, &options).map(Engine::Rocks).expect("the database opens");
         live(&engine, &mut model, &folder, &mut marks, seed, life);
         std::fs::write(&saved, model.to_json()).expect("a file");
         // Open until the end, so that nothing is flushed on the way out.

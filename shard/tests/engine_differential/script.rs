@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use base::Prng;
 use bytes::Bytes;
 use mvcc::{Cf, Cursor, ReadError, ReadView};
-use shard::engine::{Engine, EngineIter, EngineSnapshot, Entry, RegionView, Tier, WriteBatch, WriteError, WriteMode};
+use shard::engine::{Engine, EngineIter, EngineSnapshot, Entry, RegionView, Tier, WriteError, WriteMode};
 
 use super::model::{Model, Op, State};
 
@@ -21,18 +21,24 @@ pub(crate) struct Marks {
     pub erases: u64,
 }
 
-pub(crate) struct Script<'a, E: Engine> {
-    pub engine: &'a E,
+pub(crate) struct Script<'a> {
+    pub engine: &'a Engine,
     pub model: &'a mut Model,
     pub folder: &'a Path,
     pub marks: &'a mut Marks,
     prng: Prng,
-    snapshots: Vec<(E::Snapshot, State)>,
+    snapshots: Vec<(EngineSnapshot, State)>,
     tables: u32,
 }
 
-impl<'a, E: Engine> Script<'a, E> {
-    pub(crate) fn new(engine: &'a E, model: &'a mut Model, folder: &'a Path, marks: &'a mut Marks, seed: u64) -> Self {
+impl<'a> Script<'a> {
+    pub(crate) fn new(
+        engine: &'a Engine,
+        model: &'a mut Model,
+        folder: &'a Path,
+        marks: &'a mut Marks,
+        seed: u64,
+    ) -> Self {
         Script { engine, model, folder, marks, prng: Prng::new(seed), snapshots: Vec::new(), tables: 0 }
     }
 
@@ -129,7 +135,7 @@ impl<'a, E: Engine> Script<'a, E> {
     }
 
     /// A kept snapshot, or one of now.
-    fn any_snapshot(&mut self) -> (E::Snapshot, State) {
+    fn any_snapshot(&mut self) -> (EngineSnapshot, State) {
         let old = self.prng.one_in(2);
         match self.prng.pick(&self.snapshots) {
             Some(kept) if old => kept.clone(),
@@ -162,7 +168,7 @@ impl<'a, E: Engine> Script<'a, E> {
             if choice >= 4 && !sought {
                 continue;
             }
-            let go = |iter: &mut <E::Snapshot as EngineSnapshot>::Iter| {
+            let go = |iter: &mut EngineIter| {
                 let found = match choice {
                     0 => iter.first(),
                     1 => iter.last(),

@@ -17,7 +17,7 @@ use proto::{kvrpcpb, metapb};
 use shard::core::directory::Tombstone;
 use shard::core::{GcConfig, Outlet, PlantedFault, RegionReport, Shard, ShardConfig, living_data, open, stored_data};
 use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
-use shard::engine::{Engine as _, RegionView, Tier};
+use shard::engine::{Engine, RegionView, Tier};
 use shard::log::LogConfig;
 
 const STORE: StoreId = StoreId(1);
@@ -52,7 +52,7 @@ fn context() -> kvrpcpb::Context {
     kvrpcpb::Context { region_id: region.id, region_epoch: region.region_epoch, ..Default::default() }
 }
 
-async fn start(engine: TwinEngine, config: ShardConfig, seed: u64) -> Rc<Shard<TwinEngine>> {
+async fn start(engine: Engine, config: ShardConfig, seed: u64) -> Rc<Shard> {
     let log = LogConfig { segment_bytes: 64 << 10, ..LogConfig::default() };
     let (log_dir, snap_dir) = (Path::new("/log"), Path::new("/snap"));
     let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, Rc::new(Alone), seed).await;
@@ -100,7 +100,7 @@ impl World {
         let ended = Rc::new(RefCell::new(false));
         let life = Life {
             what: format!("seed {}", self.seed),
-            engine,
+            engine: engine.into(),
             prng: self.prng.fork(),
             planted: self.planted,
             truth: self.truth.clone(),
@@ -116,7 +116,7 @@ impl World {
         self.sim.run_until(lasts, || *ended.borrow());
         assert!(!last || *ended.borrow(), "seed {}: the last life hangs", self.seed);
         let garbage = self.engine.take().expect("just opened");
-        self.truth.borrow_mut().dropped += garbage.garbage().dropped_total();
+        self.truth.borrow_mut().dropped += Engine::Twin(garbage.clone()).garbage().dropped_total();
         self.sim.kill(self.node);
         garbage.kill();
         self.sim.run_for(Duration::from_millis(100));
@@ -125,11 +125,11 @@ impl World {
 
 struct Life {
     what: String,
-    engine: TwinEngine,
+    engine: Engine,
     prng: Prng,
     planted: Option<PlantedFault>,
     truth: Rc<RefCell<Truth>>,
-    shard: Option<Rc<Shard<TwinEngine>>>,
+    shard: Option<Rc<Shard>>,
 }
 
 impl Life {
@@ -175,7 +175,7 @@ impl Life {
     }
 
     /// A transaction on one key that commits, or is rolled back, in one entry.
-    async fn write(&mut self, shard: &Rc<Shard<TwinEngine>>) {
+    async fn write(&mut self, shard: &Rc<Shard>) {
         let name = Bytes::from(format!("key-{:02}", self.prng.below(KEYS)));
         let encoded = key::encode(&name);
         let (start_ts, commit_ts) = {
@@ -245,7 +245,7 @@ impl Life {
     }
 
     /// In the end nothing is left that goes at the safe point.
-    async fn wait_until_clean(&self, shard: &Rc<Shard<TwinEngine>>) {
+    async fn wait_until_clean(&self, shard: &Rc<Shard>) {
         let safe_point = {
             let mut truth = self.truth.borrow_mut();
             truth.safe_point = truth.now;
@@ -302,7 +302,8 @@ fn a_collector_that_drops_what_lives_is_found() {
 fn the_region_whose_reads_step_over_most_is_collected_first() {
     const NAMES: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
     let story = async |read: usize| {
-        let engine = TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default()).expect("the disk is free");
+        let engine =
+            TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default()).map(Engine::Twin).expect("the disk is free");
         let shard = start(engine.clone(), ShardConfig::default(), 1).await;
         let place = |at: usize, ts| key::versioned(&key::encode(NAMES[at]), TimeStamp(ts));
         for at in 0..3 {

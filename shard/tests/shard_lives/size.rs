@@ -45,7 +45,7 @@ struct Machine {
 
 impl Machine {
     /// Opens the shard after whatever happened before.
-    fn open(&mut self) -> Opened<TwinEngine> {
+    fn open(&mut self) -> Opened {
         let engine = TwinEngine::open(&self.disk, 1, TwinFaults::default()).expect("the disk is free");
         self.engine = Some(engine.clone());
         let config = ShardConfig { replay_cap_bytes: CAP, flush_at_bytes: CAP / 2, ..ShardConfig::default() };
@@ -57,7 +57,7 @@ impl Machine {
         };
         let opening = async move {
             let (log_dir, snap_dir) = (Path::new(LOG), Path::new("/data/snap"));
-            open(ShardId(0), StoreId(1), engine, log_dir, snap_dir, config, log, Rc::new(Alone), 1).await
+            open(ShardId(0), StoreId(1), engine.into(), log_dir, snap_dir, config, log, Rc::new(Alone), 1).await
         };
         let opened = self.sim.block_on(self.node, opening, LIMIT).expect("in time").expect("it opens");
         assert_eq!(opened.damage, None);
@@ -68,7 +68,7 @@ impl Machine {
         self.sim.block_on(self.node, work, LIMIT).expect("in time")
     }
 
-    fn start(&self, opened: Opened<TwinEngine>) -> Rc<Shard<TwinEngine>> {
+    fn start(&self, opened: Opened) -> Rc<Shard> {
         let shard = self.run(async move { opened.start(&[]).await.expect("it starts") });
         let serving = shard.clone();
         self.run(async move {
@@ -92,17 +92,17 @@ fn context(region: &metapb::Region) -> kvrpcpb::Context {
     kvrpcpb::Context { region_id: region.id, region_epoch: region.region_epoch, peer, ..Default::default() }
 }
 
-fn serves(shard: &Shard<TwinEngine>, region: &metapb::Region) -> bool {
+fn serves(shard: &Shard, region: &metapb::Region) -> bool {
     shard.region(&context(region)).is_ok()
 }
 
-fn regions(shard: &Shard<TwinEngine>) -> Vec<metapb::Region> {
+fn regions(shard: &Shard) -> Vec<metapb::Region> {
     let described = shard.describe(CoreId(0)).regions;
     let metas = described.iter().map(|region| shard.region_by_id(RegionId(region.id)).expect("described"));
     metas.map(|meta| (*meta).clone()).collect()
 }
 
-fn states(shard: &Shard<TwinEngine>) -> BTreeMap<u64, HardState> {
+fn states(shard: &Shard) -> BTreeMap<u64, HardState> {
     let described = shard.describe(CoreId(0)).regions;
     described.iter().map(|r| (r.id, shard.hard_state(RegionId(r.id)).expect("described"))).collect()
 }
@@ -122,7 +122,7 @@ fn first_region() -> metapb::Region {
 }
 
 /// Cuts the last region, which keeps the id 1, a hundred times at once until there are enough.
-async fn split_all(shard: Rc<Shard<TwinEngine>>) {
+async fn split_all(shard: Rc<Shard>) {
     shard.create(first_region()).await.expect("created");
     let mut next = 2;
     while next <= REGIONS {
@@ -147,7 +147,7 @@ fn put(region: &metapb::Region, key: &[u8], value: Vec<u8>) -> Modify {
     Modify::Put { cf: Cf::Default, key: key.into(), value: value.into() }
 }
 
-async fn write_each_once(shard: Rc<Shard<TwinEngine>>) {
+async fn write_each_once(shard: Rc<Shard>) {
     for some in regions(&shard).chunks(500) {
         let writes = some.iter().map(|region| {
             let (shard, context, change) = (shard.clone(), context(region), put(region, b"k", vec![7; 20]));
@@ -160,7 +160,7 @@ async fn write_each_once(shard: Rc<Shard<TwinEngine>>) {
 }
 
 /// Writes ten times the cap to the last region; returns the greatest length of the log's files on the way.
-async fn write_hot(shard: Rc<Shard<TwinEngine>>, disk: SimDisk) -> u64 {
+async fn write_hot(shard: Rc<Shard>, disk: SimDisk) -> u64 {
     let hot = shard.region_by_id(RegionId(1)).expect("it is there");
     let mut largest = 0u64;
     for round in 0..10 * CAP / VALUE as u64 / 8 {
@@ -227,7 +227,7 @@ fn ten_thousand_sleeping_regions_and_a_hot_one_leave_the_log_small_and_every_pro
         let snapshot = shard.engine.clone();
         for region in regions(&shard) {
             let key = base::keys::data_key(&[region.start_key.as_ref(), b"\0k"].concat());
-            let value = shard::engine::Engine::get(&snapshot, Cf::Default, &key, shard::engine::Tier::Disk);
+            let value = snapshot.get(Cf::Default, &key, shard::engine::Tier::Disk);
             assert_eq!(value, Ok(Some(Bytes::from(vec![7; 20]))), "region {}", region.id);
         }
     });

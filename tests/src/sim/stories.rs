@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use proto::metapb;
 use shard::core::PlantedFault;
-use shard::engine::Engine as _;
 use shard::engine::twin::TwinFaults;
 
 use super::lead::Lead;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base::{PeerId, Prng, RegionId, ShardId};
 use executor::sim::{Sim, SimNode};
 use executor::{Io, IoKind};
+use shard::engine::Engine;
 use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
 use shard::node::{EngineSource, Node, NodeConfig, run_core};
 
@@ -80,8 +81,8 @@ impl TwinSource {
     }
 
     /// The engines of the node's present life.
-    pub(super) fn engines(&self) -> Vec<TwinEngine> {
-        self.with(|twins| twins.open.clone())
+    pub(super) fn engines(&self) -> Vec<Engine> {
+        self.with(|twins| twins.open.iter().cloned().map(Engine::Twin).collect())
     }
 
     /// How many own this, the caller included.
@@ -90,26 +91,23 @@ impl TwinSource {
     }
 }
 
-/// Starts a storage node without faults, for tests that set their own scene. Here, since each crate that names the type of its
-/// engines compiles the whole node once more.
+/// Starts a storage node without faults, for tests that set their own scene.
 pub fn start_calm_node(sim: &Sim, at: SimNode, config: NodeConfig) {
     let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };
     let cores = config.cores;
-    let node = Node::new(config, TwinSource::default(), io, |_| {});
-    sim.start(at, cores, move |core| Box::pin(run_core(node.clone(), core)));
+    let node = Node::new(config, Arc::new(TwinSource::default()), io, |_| {});
+    sim.start(at, cores, move |core| run_core(node.clone(), core));
 }
 
 impl EngineSource for TwinSource {
-    type Engine = TwinEngine;
-
-    fn open(&self, shard: ShardId, _dir: &Path) -> Result<TwinEngine, String> {
+    fn open(&self, shard: ShardId, _dir: &Path) -> Result<Engine, String> {
         self.with(|twins| {
             twins.lives += 1;
             let seed = base::hash::fold(twins.seed, twins.lives);
             let disk = twins.disks.entry(shard).or_default();
             let engine = TwinEngine::open(disk, seed, twins.faults).map_err(|error| error.to_string())?;
             twins.open.push(engine.clone());
-            Ok(engine)
+            Ok(engine.into())
         })
     }
 

@@ -7,9 +7,7 @@ use std::sync::atomic::Ordering;
 use base::{PeerId, RegionId, StoreId};
 use proto::metapb;
 use shard::core::{StoredPair, StoredPeer, living_data, stored_peers};
-use shard::engine::Engine as _;
-use shard::engine::data_range;
-use shard::engine::twin::TwinEngine;
+use shard::engine::{Engine, data_range};
 
 use super::world::Member;
 
@@ -72,12 +70,12 @@ impl Lives {
 /// A node that serves, for one look at it.
 pub(super) struct NodeView {
     pub(super) store: StoreId,
-    pub(super) engines: Vec<TwinEngine>,
+    pub(super) engines: Vec<Engine>,
 }
 
 struct Place<'a> {
     store: StoreId,
-    engine: &'a TwinEngine,
+    engine: &'a Engine,
     peer: StoredPeer,
 }
 

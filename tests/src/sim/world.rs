@@ -472,8 +472,8 @@ impl World {
         let serves = self.nodes[at].serves.clone();
         serves.store(0, Ordering::Relaxed);
         let ready = move |ready: NodeReady| serves.store(ready.store_id, Ordering::Relaxed);
-        let node = Node::new(config, self.nodes[at].twins.clone(), io, ready);
-        self.sim.start(self.nodes[at].sim, cores, move |core| Box::pin(run_core(node.clone(), core)));
+        let node = Node::new(config, Arc::new(self.nodes[at].twins.clone()), io, ready);
+        self.sim.start(self.nodes[at].sim, cores, move |core| run_core(node.clone(), core));
     }
 
     pub(super) fn restart_node(&mut self, at: usize) {

@@ -17,6 +17,7 @@ use std::path::Path;
 
 use base::{PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use prost::Message as _;
 
 use super::{Found, LogConfig, OpenError, Recovering, Replay, find, log_failed, put_event};
@@ -79,73 +80,75 @@ pub struct DamagedRegion {
 ///
 /// # Errors
 /// See [`OpenError`]. What was accepted by then stays so; it can be done again.
-pub async fn examine<E: Engine>(
+pub fn examine<'a>(
     id: ShardId,
     store: StoreId,
-    engine: &E,
-    log_dir: &Path,
-    snap_dir: &Path,
+    engine: &'a Engine,
+    log_dir: &'a Path,
+    snap_dir: &'a Path,
     log_config: LogConfig,
-    accept: Option<&Acceptance>,
-) -> Result<DamageReport, OpenError> {
-    let found = find(id, store, engine, log_dir, snap_dir, log_config, None).await?;
-    let Found { log, mut replay, lifecycle, last_logged, damage } = found;
-    let damaged: BTreeMap<RegionId, PeerId> = replay.damaged_peers();
-    let held = replay.peers.iter().map(|(region, peer)| (*region, peer.meta.peer_id()));
-    // A vote in the name of a peer that was still to come leaves a state alone, see `absent.rs`.
-    let logged = replay.logged.iter().filter(|(_, peer)| peer.truncated.index > 0);
-    let logged = logged.map(|(region, peer)| (*region, peer.peer));
-    let mut report = DamageReport { peers: held.chain(logged).collect(), ..DamageReport::default() };
-    for (&region, &peer) in &damaged {
-        let applied = replay.peers.get(&region).map_or(0, |peer| peer.meta.applied_index);
-        let logged = replay.logged.get(&region).and_then(|peer| peer.hard_state).map_or(0, |state| state.commit);
-        let committed = replay.peers.get(&region).map_or(logged, |peer| peer.hard_state.commit.max(logged));
-        report.regions.push(DamagedRegion { region, peer, committed, applied, is_accepted: false });
-    }
-    if let Some(damage) = &damage {
-        report.evidence.clone_from(&damage.what);
-    }
-    let Some(Acceptance { elsewhere, shared }) = accept.filter(|_| damage.is_some() || !damaged.is_empty()) else {
-        return Ok(report);
-    };
-    replay.accepting = true;
-    replay.shared.clone_from(shared);
-    replay.damaged = true;
-    replay.run(lifecycle).await?;
-    let last_event = replay.last_event.max(last_logged);
-    put_event(&mut replay.batch, last_event);
-    for (&region, &peer) in damaged.iter().filter(|(region, _)| !replay.peers.contains_key(region)) {
-        if !elsewhere.contains(&(region, peer)) {
-            PeerMeta::entomb_unknown(region, peer, store, &mut replay.batch);
+    accept: Option<&'a Acceptance>,
+) -> LocalBoxFuture<'a, Result<DamageReport, OpenError>> {
+    Box::pin(async move {
+        let found = find(id, store, engine, log_dir, snap_dir, log_config, None).await?;
+        let Found { log, mut replay, lifecycle, last_logged, damage } = found;
+        let damaged: BTreeMap<RegionId, PeerId> = replay.damaged_peers();
+        let held = replay.peers.iter().map(|(region, peer)| (*region, peer.meta.peer_id()));
+        // A vote in the name of a peer that was still to come leaves a state alone, see `absent.rs`.
+        let logged = replay.logged.iter().filter(|(_, peer)| peer.truncated.index > 0);
+        let logged = logged.map(|(region, peer)| (*region, peer.peer));
+        let mut report = DamageReport { peers: held.chain(logged).collect(), ..DamageReport::default() };
+        for (&region, &peer) in &damaged {
+            let applied = replay.peers.get(&region).map_or(0, |peer| peer.meta.applied_index);
+            let logged = replay.logged.get(&region).and_then(|peer| peer.hard_state).map_or(0, |state| state.commit);
+            let committed = replay.peers.get(&region).map_or(logged, |peer| peer.hard_state.commit.max(logged));
+            report.regions.push(DamagedRegion { region, peer, committed, applied, is_accepted: false });
         }
-    }
-    replay.write().await?;
-    replay.flush().await?;
-    let failed = |error| log_failed(id, &error);
-    if let Some(damage) = &damage {
-        log.accept_damage(damage).await.map_err(failed)?;
-    }
-    append_marks(&log, &replay, &damaged, last_event).map_err(failed)?;
-    log.commit().await.map_err(failed)?;
-    for region in &mut report.regions {
-        if let Some(peer) = replay.peers.get(&region.region).filter(|peer| is_open(peer, &replay, &damaged)) {
-            region.applied = peer.meta.applied_index;
-            region.is_accepted = true;
+        if let Some(damage) = &damage {
+            report.evidence.clone_from(&damage.what);
         }
-    }
-    Ok(report)
+        let Some(Acceptance { elsewhere, shared }) = accept.filter(|_| damage.is_some() || !damaged.is_empty()) else {
+            return Ok(report);
+        };
+        replay.accepting = true;
+        replay.shared.clone_from(shared);
+        replay.damaged = true;
+        replay.run(lifecycle).await?;
+        let last_event = replay.last_event.max(last_logged);
+        put_event(&mut replay.batch, last_event);
+        for (&region, &peer) in damaged.iter().filter(|(region, _)| !replay.peers.contains_key(region)) {
+            if !elsewhere.contains(&(region, peer)) {
+                PeerMeta::entomb_unknown(region, peer, store, &mut replay.batch);
+            }
+        }
+        replay.write().await?;
+        replay.flush().await?;
+        let failed = |error| log_failed(id, &error);
+        if let Some(damage) = &damage {
+            log.accept_damage(damage).await.map_err(failed)?;
+        }
+        append_marks(&log, &replay, &damaged, last_event).map_err(failed)?;
+        log.commit().await.map_err(failed)?;
+        for region in &mut report.regions {
+            if let Some(peer) = replay.peers.get(&region.region).filter(|peer| is_open(peer, &replay, &damaged)) {
+                region.applied = peer.meta.applied_index;
+                region.is_accepted = true;
+            }
+        }
+        Ok(report)
+    })
 }
 
 /// Whether an operator's word is enough: nobody else has a replica, and the log is not that of a later peer.
-fn is_open<E: Engine>(peer: &Recovering, replay: &Replay<'_, E>, damaged: &BTreeMap<RegionId, PeerId>) -> bool {
+fn is_open(peer: &Recovering, replay: &Replay<'_>, damaged: &BTreeMap<RegionId, PeerId>) -> bool {
     let is_latest = damaged.get(&peer.meta.region_id()).is_none_or(|logged| *logged <= peer.meta.peer_id());
     peer.is_alone(&replay.shared) && is_latest
 }
 
 /// What the log has to say of each peer from now on.
-fn append_marks<E: Engine>(
+fn append_marks(
     log: &RaftLog,
-    replay: &Replay<'_, E>,
+    replay: &Replay<'_>,
     damaged: &BTreeMap<RegionId, PeerId>,
     last_event: u64,
 ) -> Result<(), crate::log::LogError> {
@@ -187,7 +190,7 @@ impl Recovering {
     }
 }
 
-impl<E: Engine> Replay<'_, E> {
+impl Replay<'_> {
     /// The peers whose log lost records.
     fn damaged_peers(&self) -> BTreeMap<RegionId, PeerId> {
         let held = self.peers.iter().filter(|(_, peer)| peer.damaged);

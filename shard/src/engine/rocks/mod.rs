@@ -1,4 +1,4 @@
-//! RocksDB behind [`Engine`]: its log off, its families flushed together, its waits made visible.
+//! RocksDB behind [`Engine`](super::Engine): its log off, its families flushed together, its waits made visible.
 //!
 //! Open databases on a helper: RocksDB's background threads are started by the first one that is opened and inherit
 //! its thread's CPUs. They give way to the cores. The choice of the binding stands in `docs/decisions/0001-rocksdb-binding.md`.
@@ -18,9 +18,7 @@ use mvcc::{Cf, ReadError};
 use rocksdb::properties as property;
 use rocksdb::{DB, ErrorKind, FlushOptions, IngestExternalFileOptions, Range, SstFileWriter, WriteOptions};
 
-use super::{
-    EncodedBatch, Engine, EngineError, EngineStats, Garbage, TableInfo, Tier, WriteBatch, WriteError, WriteMode,
-};
+use super::{EncodedBatch, EngineError, EngineStats, Garbage, TableInfo, Tier, WriteError, WriteMode};
 
 pub use calls::{EngineCalls, with_calls};
 pub use options::{BlockCache, RocksOptions};
@@ -159,11 +157,9 @@ impl RocksEngine {
     }
 }
 
-impl Engine for RocksEngine {
-    type Snapshot = RocksSnapshot;
-    type Batch = EncodedBatch;
-
-    fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError<EncodedBatch>> {
+/// The backend of [`Engine`](crate::engine::Engine), which documents these methods.
+impl RocksEngine {
+    pub(crate) fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         self.check_open()?;
         let (options, _inside) = match mode {
             WriteMode::Core if self.shared.helpers_inside.load(Ordering::Acquire) > 0 => {
@@ -192,19 +188,24 @@ impl Engine for RocksEngine {
         }
     }
 
-    fn snapshot(&self) -> RocksSnapshot {
+    pub(crate) fn snapshot(&self) -> RocksSnapshot {
         RocksSnapshot::new(self.shared.handle.clone())
     }
 
-    fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
         self.shared.handle.get(cf, key, tier)
     }
 
-    fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
+    pub(crate) fn multi_get<K: AsRef<[u8]>>(
+        &self,
+        cf: Cf,
+        keys: &[K],
+        tier: Tier,
+    ) -> Vec<Result<Option<Bytes>, ReadError>> {
         self.shared.handle.multi_get(cf, keys, tier)
     }
 
-    fn flush(&self) -> Result<(), EngineError> {
+    pub(crate) fn flush(&self) -> Result<(), EngineError> {
         self.check_open()?;
         let sequence = self.last_sequence();
         let memtable = &self.shared.memtable_bytes;
@@ -225,7 +226,7 @@ impl Engine for RocksEngine {
         Ok(())
     }
 
-    fn build_table<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
+    pub(crate) fn build_table<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
     where
         I: IntoIterator<Item = (Bytes, Bytes)>,
     {
@@ -244,7 +245,7 @@ impl Engine for RocksEngine {
         Ok(TableInfo { entries: count, file_bytes: writer.file_size() })
     }
 
-    fn tables(&self, folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
+    pub(crate) fn tables(&self, folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
         let entries = match fs::read_dir(folder) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.map_err(|error| io_error(folder, &error))?,
@@ -260,14 +261,14 @@ impl Engine for RocksEngine {
         Ok(tables)
     }
 
-    fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
+    pub(crate) fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
         match fs::remove_file(path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io_error(path, &error)),
             _ => Ok(()),
         }
     }
 
-    fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
+    pub(crate) fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
         self.check_open()?;
         if files.is_empty() {
             return Ok(());
@@ -284,7 +285,7 @@ impl Engine for RocksEngine {
         )
     }
 
-    fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
+    pub(crate) fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         self.check_open()?;
         let last = below(end);
         if !end.is_empty() && last.as_slice() < start {
@@ -294,7 +295,7 @@ impl Engine for RocksEngine {
         self.db().delete_file_in_range_cf(self.shared.handle.family(cf), start, &last).map_err(engine_error)
     }
 
-    fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
+    pub(crate) fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         self.check_open()?;
         fn bound(key: &[u8]) -> Option<&[u8]> {
             (!key.is_empty()).then_some(key)
@@ -310,29 +311,29 @@ impl Engine for RocksEngine {
         Ok(())
     }
 
-    fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
+    pub(crate) fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         let ranges: Vec<Range<'_>> =
             ranges.iter().map(|(start, end)| Range::new(start, if end.is_empty() { INFINITY } else { end })).collect();
         self.db().get_approximate_sizes_cf(self.shared.handle.family(cf), &ranges)
     }
 
-    fn memtable_bytes(&self) -> u64 {
+    pub(crate) fn memtable_bytes(&self) -> u64 {
         self.shared.memtable_bytes.load(Ordering::Relaxed)
     }
 
-    fn disk_bytes(&self) -> u64 {
+    pub(crate) fn disk_bytes(&self) -> u64 {
         self.sum(property::TOTAL_SST_FILES_SIZE)
     }
 
-    fn last_sequence(&self) -> u64 {
+    pub(crate) fn last_sequence(&self) -> u64 {
         self.db().latest_sequence_number()
     }
 
-    fn flushed_sequence(&self) -> u64 {
+    pub(crate) fn flushed_sequence(&self) -> u64 {
         self.shared.flushed_sequence.load(Ordering::Acquire)
     }
 
-    fn stats(&self) -> EngineStats {
+    pub(crate) fn stats(&self) -> EngineStats {
         let one = |name| self.property(Cf::Default, name);
         let l0_files = Cf::ALL.iter().map(|cf| self.property(*cf, property::num_files_at_level(0))).max();
         EngineStats {
@@ -352,11 +353,11 @@ impl Engine for RocksEngine {
         }
     }
 
-    fn garbage(&self) -> Arc<Garbage> {
+    pub(crate) fn garbage(&self) -> Arc<Garbage> {
         self.shared.garbage.clone()
     }
 
-    fn close(&self) -> Result<(), EngineError> {
+    pub(crate) fn close(&self) -> Result<(), EngineError> {
         let flushed = self.flush();
         self.shared.closed.store(true, Ordering::Release);
         self.db().cancel_all_background_work(true);
@@ -454,7 +455,7 @@ mod tests {
         let engine = RocksEngine::open(folder.path(), &BlockCache::new(1 << 20), &RocksOptions::default())
             .expect("the database opens");
         let batch = || {
-            let mut batch = engine.batch();
+            let mut batch = EncodedBatch::new();
             batch.put(Cf::Default, b"zk", b"v");
             batch
         };

@@ -13,7 +13,7 @@ use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ReadOptions, Rea
 
 use super::calls::count;
 use super::read_error;
-use crate::engine::{EngineIter, EngineSnapshot, Entry, Tier, versions_range};
+use crate::engine::{Entry, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
 const COPY_BELOW: usize = 4096;
@@ -197,22 +197,26 @@ impl RocksSnapshot {
     }
 }
 
-impl EngineSnapshot for RocksSnapshot {
-    type Iter = RocksIter;
-
-    fn sequence(&self) -> u64 {
+/// The backend of [`EngineSnapshot`](crate::engine::EngineSnapshot), which documents these methods.
+impl RocksSnapshot {
+    pub(crate) fn sequence(&self) -> u64 {
         self.inner.snapshot.sequence_number()
     }
 
-    fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
         self.inner.handle.get_with(cf, key, self.reads(tier))
     }
 
-    fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
+    pub(crate) fn multi_get<K: AsRef<[u8]>>(
+        &self,
+        cf: Cf,
+        keys: &[K],
+        tier: Tier,
+    ) -> Vec<Result<Option<Bytes>, ReadError>> {
         self.inner.handle.multi_get_with(cf, keys, tier, self.reads(tier))
     }
 
-    fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
+    pub(crate) fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
         let mut options = read_options(tier, Some(&self.inner.snapshot));
         if !lower.is_empty() {
             options.set_iterate_lower_bound(lower);
@@ -225,7 +229,7 @@ impl EngineSnapshot for RocksSnapshot {
         self.iter_with(cf, options, tier, fill_cache)
     }
 
-    fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
+    pub(crate) fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
         let mut options = read_options(tier, Some(&self.inner.snapshot));
         let (lower, upper) = versions_range(key);
         options.set_iterate_lower_bound(lower);
@@ -250,44 +254,45 @@ impl RocksIter {
     }
 }
 
-impl EngineIter for RocksIter {
-    fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
+/// The backend of [`EngineIter`](crate::engine::EngineIter), which documents these methods.
+impl RocksIter {
+    pub(crate) fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
         self.iter.seek_to_first();
         self.here()
     }
 
-    fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
         self.iter.seek_to_last();
         self.here()
     }
 
-    fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
         self.iter.seek(key);
         self.here()
     }
 
-    fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
         self.iter.seek_for_prev(key);
         self.here()
     }
 
-    fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.steps_total, 1);
         self.iter.next();
         self.here()
     }
 
-    fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.steps_total, 1);
         self.iter.prev();
         self.here()
     }
 
-    fn entry(&self) -> Option<Entry<'_>> {
+    pub(crate) fn entry(&self) -> Option<Entry<'_>> {
         self.iter.item()
     }
 }

@@ -1,4 +1,4 @@
-//! RocksDB's twin in plain Rust, for the simulator: same trait, same promises, seeded whims.
+//! RocksDB's twin in plain Rust, for the simulator: same methods, same promises, seeded whims.
 //!
 //! A [`TwinDisk`] is what survives; a [`TwinEngine`] is one life of a process on it. [`TwinEngine::kill`], or dropping
 //! the engine, forgets what was not durable. What RocksDB does when it likes, the twin does when its seed says so:
@@ -21,9 +21,7 @@ use base::Prng;
 use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
-use super::{
-    EncodedBatch, Engine, EngineError, EngineStats, Garbage, TableInfo, Tier, TtlFilter, WriteError, WriteMode,
-};
+use super::{EncodedBatch, EngineError, EngineStats, Garbage, TableInfo, Tier, TtlFilter, WriteError, WriteMode};
 
 pub use read::{TwinIter, TwinSnapshot};
 use store::{Durable, Store};
@@ -187,11 +185,9 @@ impl TwinEngine {
     }
 }
 
-impl Engine for TwinEngine {
-    type Snapshot = TwinSnapshot;
-    type Batch = EncodedBatch;
-
-    fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError<EncodedBatch>> {
+/// The backend of [`Engine`](crate::engine::Engine), which documents these methods.
+impl TwinEngine {
+    pub(crate) fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let faults = store.faults;
@@ -217,20 +213,25 @@ impl Engine for TwinEngine {
         Ok(())
     }
 
-    fn snapshot(&self) -> TwinSnapshot {
+    pub(crate) fn snapshot(&self) -> TwinSnapshot {
         TwinSnapshot::new(self.shared.clone())
     }
 
-    fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
         self.shared.lock().read(cf, key, u64::MAX, tier)
     }
 
-    fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
+    pub(crate) fn multi_get<K: AsRef<[u8]>>(
+        &self,
+        cf: Cf,
+        keys: &[K],
+        tier: Tier,
+    ) -> Vec<Result<Option<Bytes>, ReadError>> {
         let mut store = self.shared.lock();
         keys.iter().map(|key| store.read(cf, key.as_ref(), u64::MAX, tier)).collect()
     }
 
-    fn flush(&self) -> Result<(), EngineError> {
+    pub(crate) fn flush(&self) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
         self.shared.disk.lock().check_room()?;
@@ -246,7 +247,7 @@ impl Engine for TwinEngine {
         Ok(())
     }
 
-    fn build_table<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
+    pub(crate) fn build_table<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
     where
         I: IntoIterator<Item = (Bytes, Bytes)>,
     {
@@ -265,19 +266,19 @@ impl Engine for TwinEngine {
         Ok(info)
     }
 
-    fn tables(&self, folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
+    pub(crate) fn tables(&self, folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
         self.shared.lock().check_alive()?;
         let disk = self.shared.disk.lock();
         Ok(disk.tables.keys().filter(|path| path.parent() == Some(folder)).cloned().collect())
     }
 
-    fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
+    pub(crate) fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
         self.shared.lock().check_alive()?;
         self.shared.disk.lock().tables.remove(path);
         Ok(())
     }
 
-    fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
+    pub(crate) fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let mut disk = self.shared.disk.lock();
@@ -300,14 +301,14 @@ impl Engine for TwinEngine {
         Ok(())
     }
 
-    fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
+    pub(crate) fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
         store.drop_files(cf, start, end, &mut self.shared.disk.lock());
         Ok(())
     }
 
-    fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
+    pub(crate) fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let mut disk = self.shared.disk.lock();
@@ -320,29 +321,29 @@ impl Engine for TwinEngine {
         Ok(())
     }
 
-    fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
+    pub(crate) fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         let disk = self.shared.disk.lock();
         ranges.iter().map(|(start, end)| disk.bytes_in(cf, start, end)).collect()
     }
 
-    fn memtable_bytes(&self) -> u64 {
+    pub(crate) fn memtable_bytes(&self) -> u64 {
         self.shared.lock().memtable_bytes
     }
 
-    fn disk_bytes(&self) -> u64 {
+    pub(crate) fn disk_bytes(&self) -> u64 {
         let disk = self.shared.disk.lock();
         Cf::ALL.iter().map(|cf| disk.bytes_in(*cf, b"", b"")).sum()
     }
 
-    fn last_sequence(&self) -> u64 {
+    pub(crate) fn last_sequence(&self) -> u64 {
         self.shared.lock().sequence
     }
 
-    fn flushed_sequence(&self) -> u64 {
+    pub(crate) fn flushed_sequence(&self) -> u64 {
         self.shared.lock().flushed_sequence
     }
 
-    fn stats(&self) -> EngineStats {
+    pub(crate) fn stats(&self) -> EngineStats {
         let disk_bytes = self.disk_bytes();
         let store = self.shared.lock();
         EngineStats {
@@ -355,11 +356,11 @@ impl Engine for TwinEngine {
         }
     }
 
-    fn garbage(&self) -> Arc<Garbage> {
+    pub(crate) fn garbage(&self) -> Arc<Garbage> {
         self.shared.garbage.clone()
     }
 
-    fn close(&self) -> Result<(), EngineError> {
+    pub(crate) fn close(&self) -> Result<(), EngineError> {
         let flushed = self.flush();
         self.shared.lock().closed = true;
         flushed

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::Shared;
-use crate::engine::{EngineIter, EngineSnapshot, Entry, Tier};
+use crate::engine::{Entry, Tier};
 
 /// A frozen state of a [`super::TwinEngine`].
 #[derive(Clone, Debug)]
@@ -35,24 +35,28 @@ impl TwinSnapshot {
     }
 }
 
-impl EngineSnapshot for TwinSnapshot {
-    type Iter = TwinIter;
-
-    fn sequence(&self) -> u64 {
+/// The backend of [`EngineSnapshot`](crate::engine::EngineSnapshot), which documents these methods.
+impl TwinSnapshot {
+    pub(crate) fn sequence(&self) -> u64 {
         self.open.sequence
     }
 
-    fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
         let mut store = self.open.shared.lock();
         store.read(cf, key, self.open.sequence, tier)
     }
 
-    fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
+    pub(crate) fn multi_get<K: AsRef<[u8]>>(
+        &self,
+        cf: Cf,
+        keys: &[K],
+        tier: Tier,
+    ) -> Vec<Result<Option<Bytes>, ReadError>> {
         let mut store = self.open.shared.lock();
         keys.iter().map(|key| store.read(cf, key.as_ref(), self.open.sequence, tier)).collect()
     }
 
-    fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, _fill_cache: bool) -> TwinIter {
+    pub(crate) fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, _fill_cache: bool) -> TwinIter {
         TwinIter {
             snapshot: self.clone(),
             cf,
@@ -96,22 +100,23 @@ fn upper_bound(upper: &[u8]) -> Bound<&[u8]> {
     if upper.is_empty() { Bound::Unbounded } else { Bound::Excluded(upper) }
 }
 
-impl EngineIter for TwinIter {
-    fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
+/// The backend of [`EngineIter`](crate::engine::EngineIter), which documents these methods.
+impl TwinIter {
+    pub(crate) fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         self.seek(&[])
     }
 
-    fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         let (lower, upper) = (self.lower.clone(), self.upper.clone());
         self.go(Bound::Included(&lower), upper_bound(&upper), false)
     }
 
-    fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         let (lower, upper) = (self.lower.clone(), self.upper.clone());
         self.go(Bound::Included(key.max(&lower)), upper_bound(&upper), true)
     }
 
-    fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         let (lower, upper) = (self.lower.clone(), self.upper.clone());
         let to = if upper.is_empty() || key < upper.as_ref() {
             Bound::Included(key)
@@ -121,7 +126,7 @@ impl EngineIter for TwinIter {
         self.go(Bound::Included(&lower), to, false)
     }
 
-    fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         let Ok(Some((key, _))) = self.at.clone() else {
             return self.here();
         };
@@ -129,7 +134,7 @@ impl EngineIter for TwinIter {
         self.go(Bound::Excluded(&key), upper_bound(&upper), true)
     }
 
-    fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
+    pub(crate) fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         let Ok(Some((key, _))) = self.at.clone() else {
             return self.here();
         };
@@ -137,7 +142,7 @@ impl EngineIter for TwinIter {
         self.go(Bound::Included(&lower), Bound::Excluded(&key), false)
     }
 
-    fn entry(&self) -> Option<Entry<'_>> {
+    pub(crate) fn entry(&self) -> Option<Entry<'_>> {
         self.here().ok().flatten()
     }
 }

@@ -10,7 +10,7 @@ use mvcc::{Cf, ReadError};
 
 use super::TwinFaults;
 use crate::engine::ttl::TOMBSTONE_V2;
-use crate::engine::{BatchOp, EncodedBatch, EngineError, GarbageFilter, Tier, TtlFilter, Verdict, WriteBatch as _};
+use crate::engine::{BatchOp, EncodedBatch, EngineError, GarbageFilter, Tier, TtlFilter, Verdict};
 
 /// Entries of one family.
 type Family<V> = BTreeMap<Bytes, V>;

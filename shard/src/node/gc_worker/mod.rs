@@ -21,7 +21,6 @@ use proto::rpc::Status;
 
 use super::core_zero::CoreZero;
 use crate::core::ApiMode;
-use crate::engine::Engine;
 use crate::pd_client::{PdClient, PdClientError};
 use locks::Settler;
 
@@ -44,7 +43,7 @@ enum GcWorkerError {
 }
 
 /// Raises the safe point again and again, to `life` ago; never if that is zero, or where nothing is transactional.
-pub(super) async fn run<E: Engine>(zero: Rc<CoreZero<E>>, api: ApiMode, life: Duration) {
+pub(super) async fn run(zero: Rc<CoreZero>, api: ApiMode, life: Duration) {
     let (Ok(host), Ok(pd)) = (zero.host(), zero.pd()) else { return };
     let Some(outlet) = host.shards().first().map(|shard| shard.outlet.clone()) else { return };
     if life.is_zero() || api == ApiMode::V1Ttl {

@@ -15,7 +15,7 @@ use proto::shallow::wire::{Fields, bytes_len, put_bytes};
 
 use super::Together;
 use crate::core::{KeyKind, RegionRead, Row, Shard};
-use crate::engine::{Engine, RegionView, Tier};
+use crate::engine::{RegionView, Tier};
 use crate::service::TikvService;
 use crate::service::ledger::Ledger;
 use crate::service::raw::{Request, keep_row, region_view};
@@ -25,7 +25,7 @@ const KEY: u32 = 2;
 const CF: u32 = 3;
 const VALUE: u32 = 3;
 
-impl<E: Engine> TikvService<E> {
+impl TikvService {
     /// The answer to each of these gets, in their order; nothing for one that is to be served by itself. `get`: the body of a request.
     pub(in crate::service) fn get_together<T>(
         self: &Rc<Self>,
@@ -62,19 +62,19 @@ fn key_of(body: &Bytes) -> Option<Bytes> {
 }
 
 /// What the gets share.
-struct Reading<E: Engine> {
-    request: Request<E>,
+struct Reading {
+    request: Request,
     context: Context,
     reader: RawReader,
-    shard: Rc<Shard<E>>,
-    read: RegionRead<E>,
+    shard: Rc<Shard>,
+    read: RegionRead,
     /// Until a block is missing: then others may be, and whoever goes alone would look for them a second time.
-    view: Option<RegionView<E::Snapshot>>,
+    view: Option<RegionView>,
 }
 
-impl<E: Engine> Reading<E> {
+impl Reading {
     /// If the region's leader is here, and may read now.
-    fn begin(service: &Rc<TikvService<E>>, context: &Bytes, arrived: Instant) -> Option<Reading<E>> {
+    fn begin(service: &Rc<TikvService>, context: &Bytes, arrived: Instant) -> Option<Reading> {
         let context = Context::decode(context.clone()).ok()?;
         let request =
             Request::new(service.clone(), None, Ledger { arrived, started: executor::now(), ..Ledger::default() });
@@ -84,7 +84,7 @@ impl<E: Engine> Reading<E> {
             return None;
         }
         let read = shard.read(&context, TimeStamp::MAX).ok()?;
-        Some(Reading { request, context, reader, shard, view: Some(region_view::<E>(&read, Tier::Cache)), read })
+        Some(Reading { request, context, reader, shard, view: Some(region_view(&read, Tier::Cache)), read })
     }
 
     fn answer(&mut self, body: &Bytes) -> Option<Bytes> {
@@ -117,7 +117,7 @@ impl<E: Engine> Reading<E> {
 }
 
 /// The answer with this value, if there is room for it.
-fn found<E: Engine>(request: &mut Request<E>, value: &[u8]) -> Option<Bytes> {
+fn found(request: &mut Request, value: &[u8]) -> Option<Bytes> {
     let room = Some(&request.service.room).filter(|room| room.has_room(value.len()))?;
     request.ledger.keys += 1;
     request.ledger.bytes += value.len() as u64;

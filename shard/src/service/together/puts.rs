@@ -11,7 +11,6 @@ use proto::shallow::wire::Fields;
 
 use super::Together;
 use crate::core::RegionError;
-use crate::engine::Engine;
 use crate::service::errors::region_error;
 use crate::service::ledger::{Ledger, count};
 use crate::service::raw::{Outcome, Refusal, Request, put_change};
@@ -44,7 +43,7 @@ impl Put<'_> {
     }
 }
 
-impl<E: Engine> TikvService<E> {
+impl TikvService {
     /// Writes these puts as one. The answer to each of them, or nothing if nothing was written: then each is to be served by
     /// itself. `put`: the body of a request.
     pub(in crate::service) async fn put_together<T>(
@@ -75,7 +74,7 @@ impl<E: Engine> TikvService<E> {
     }
 }
 
-impl<E: Engine> Request<E> {
+impl Request {
     async fn put_all(&mut self, context: &Context, puts: &[Put<'_>]) -> Outcome<()> {
         let ts = self.timestamp(self.reader(context, "", [])?).await?;
         let mut changes = Vec::with_capacity(puts.len());

@@ -11,7 +11,6 @@ use mvcc::{Cf, Modify};
 use proto::kvrpcpb::Context;
 
 use crate::core::{Latched, PlantedFault, RegionError};
-use crate::engine::Engine;
 use crate::service::raw::{Outcome, Request};
 
 /// What a command wants to have changed.
@@ -30,7 +29,7 @@ pub(super) struct Change {
     pub(super) latched: Latched,
 }
 
-impl<E: Engine> Request<E> {
+impl Request {
     /// Carries a change out, and tells those who wait for its keys.
     pub(super) async fn carry_out(&mut self, change: Change) -> Outcome<()> {
         let Change { term, is_atomic, context, changes, released, met_stored_lock, is_pipelined, latched } = change;

@@ -17,10 +17,9 @@ use mvcc::txn::command::Flashback;
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::write::awaited;
-use crate::engine::Engine;
 use crate::service::raw::{Outcome, Request};
 
-impl<E: Engine> Request<E> {
+impl Request {
     pub(super) async fn kv_prepare_flashback(
         &mut self,
         message: kv::PrepareFlashbackToVersionRequest,

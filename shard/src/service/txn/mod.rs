@@ -32,7 +32,7 @@ use proto::shallow::tag;
 use super::command as own;
 use super::raw::{self, Outcome, Refusal, Request};
 use crate::core::{Answered, ApiMode, PlantedFault, RegionError, RegionRead};
-use crate::engine::{Engine, EngineSnapshot, RegionView, Tier};
+use crate::engine::{RegionView, Tier};
 
 /// Longest key in its encoded form (`storage.max-key-size` of TiKV).
 const KEY_BYTES_MAX: usize = 8 << 10;
@@ -41,7 +41,7 @@ const KEY_BYTES_MAX: usize = 8 << 10;
 const STEPS_ON_CORE: u64 = 2048;
 
 /// Serves one encoded request on this core.
-pub(super) fn execute<E: Engine>(r: Request<E>, number: u32, body: Bytes) -> LocalFuture<Answered> {
+pub(super) fn execute(r: Request, number: u32, body: Bytes) -> LocalFuture<Answered> {
     match number {
         tag::GET => r.serve(number, body, async |r, m: kv::GetRequest| r.kv_get(m).await),
         tag::BATCH_GET => r.serve(number, body, async |r, m| r.kv_batch_get(m).await),
@@ -76,7 +76,7 @@ impl From<TxnError> for Refusal {
     }
 }
 
-impl<E: Engine> Request<E> {
+impl Request {
     /// The checks of `compat/4-store.md` 4.2 and 4.5: API version, the mode byte of every key, its length.
     fn check_txn<'a>(&self, context: &Context, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
         let storage = self.storage_version();
@@ -122,7 +122,7 @@ impl<E: Engine> Request<E> {
     }
 
     /// Whether keys are in the region that was read; the epoch has said so already.
-    fn check_inside<'a>(&self, read: &RegionRead<E>, encoded: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
+    fn check_inside<'a>(&self, read: &RegionRead, encoded: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
         for key in encoded {
             if !base::keys::contains(&read.region.start_key, &read.region.end_key, key) {
                 let (key, region) = (key.to_vec(), Box::new((*read.region).clone()));
@@ -144,7 +144,7 @@ impl<E: Engine> Request<E> {
         context: &Context,
         options: &ReadOptions,
         ranges: impl FnOnce() -> Vec<kv::KeyRange>,
-    ) -> Outcome<RegionRead<E>> {
+    ) -> Outcome<RegionRead> {
         let service = self.service.clone();
         service.memory.allow(&service.host, options.ts).await?;
         let beside = match (context.stale_read, context.replica_read) {
@@ -179,7 +179,7 @@ impl<E: Engine> Request<E> {
 }
 
 /// A reader that does not hold the core for long: what takes many steps goes on on a helper, as what is not in memory does.
-fn reader<S: EngineSnapshot>(view: &RegionView<S>) -> Reader<'_, RegionView<S>> {
+fn reader(view: &RegionView) -> Reader<'_, RegionView> {
     match view.tier() {
         Tier::Cache => Reader::limited(view, STEPS_ON_CORE),
         Tier::Disk => Reader::new(view),

@@ -11,10 +11,10 @@ use proto::kvrpcpb as kv;
 use super::write::Job;
 use super::{encode_all, reader};
 use crate::core::Control;
-use crate::engine::{Engine, RegionView};
+use crate::engine::RegionView;
 use crate::service::raw::{Outcome, Request, check_answer};
 
-impl<E: Engine> Request<E> {
+impl Request {
     pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let job = Job::new(message.context.clone(), keys).reading_at(command::flush_reads_at(&message));
@@ -31,7 +31,7 @@ impl<E: Engine> Request<E> {
         self.check_txn(&context, &keys)?;
         let read = self.view_of_leader(&context).await?.1;
         self.check_inside(&read, &encode_all(&keys))?;
-        let work = move |view: &RegionView<E::Snapshot>| {
+        let work = move |view: &RegionView| {
             let reader = reader(view);
             let (mut found, mut bytes) = (Vec::new(), 0);
             for key in &keys {

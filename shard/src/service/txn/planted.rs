@@ -6,10 +6,9 @@ use mvcc::{Cf, Modify};
 use proto::kvrpcpb::{self as kv, Context};
 
 use crate::core::PlantedFault;
-use crate::engine::Engine;
 use crate::service::raw::Request;
 
-impl<E: Engine> Request<E> {
+impl Request {
     /// Whether a mistake is to be made.
     pub(super) fn is_planted(&self, context: &Context, fault: PlantedFault) -> bool {
         self.planted(context) == Some(fault)

@@ -10,14 +10,14 @@ use proto::kvrpcpb as kv;
 use super::answers::pair;
 use super::{encode_all, ranges_of, reader};
 use crate::core::{KeyKind, RegionRead, Row};
-use crate::engine::{Engine, RegionView};
+use crate::engine::RegionView;
 use crate::service::raw::{Outcome, Request, check_answer};
 use crate::service::walk::TxnWalk;
 
 /// What is found of a key, or why it cannot be read.
 type Found = Result<txn::Found, TxnError>;
 
-impl<E: Engine> Request<E> {
+impl Request {
     pub(super) async fn kv_get(&mut self, message: kv::GetRequest) -> Outcome<kv::GetResponse> {
         let context = message.context.unwrap_or_default();
         let key = message.key;
@@ -30,7 +30,7 @@ impl<E: Engine> Request<E> {
         let found = match self.find_committed(&read, &encoded, &options, 0) {
             Some(value) => Some(value),
             None => {
-                let work = move |view: &RegionView<E::Snapshot>| {
+                let work = move |view: &RegionView| {
                     let reader = reader(view);
                     Ok((one(txn::find(&reader, &key, &options))?, reader.stats().stepped))
                 };
@@ -72,7 +72,7 @@ impl<E: Engine> Request<E> {
             });
         }
         let names = keys.clone();
-        let work = move |view: &RegionView<E::Snapshot>| {
+        let work = move |view: &RegionView| {
             let reader = reader(view);
             let mut bytes = 0;
             let mut out: Vec<Found> = Vec::with_capacity(keys.len());
@@ -194,7 +194,7 @@ impl<E: Engine> Request<E> {
     /// beside `before` bytes of the same answer.
     fn find_committed(
         &self,
-        read: &RegionRead<E>,
+        read: &RegionRead,
         encoded: &Bytes,
         options: &ReadOptions,
         before: usize,
@@ -207,7 +207,7 @@ impl<E: Engine> Request<E> {
         (row.time <= options.ts.0 && self.has_room_for_row(before, &row)).then_some(row.value)
     }
 
-    fn keep_committed(&self, read: &RegionRead<E>, encoded: &Bytes, found: &txn::Found) {
+    fn keep_committed(&self, read: &RegionRead, encoded: &Bytes, found: &txn::Found) {
         if let txn::Found { value: Some(value), lasts_from: Some(since) } = found
             && let Ok(shard) = self.service.host.local(RegionId(read.region.id))
         {
@@ -215,10 +215,10 @@ impl<E: Engine> Request<E> {
         }
     }
 
-    async fn info(&mut self, read: &RegionRead<E>, key: Bytes) -> Outcome<kv::MvccInfo> {
+    async fn info(&mut self, read: &RegionRead, key: Bytes) -> Outcome<kv::MvccInfo> {
         let shard = self.service.host.local(RegionId(read.region.id))?;
         let locks = shard.look_beside(RegionId(read.region.id), |locks| locks.of([&txn::key::encode(&key)]));
-        let work = move |view: &RegionView<E::Snapshot>| mvcc_by_key(&reader(view).beside(&locks), &key);
+        let work = move |view: &RegionView| mvcc_by_key(&reader(view).beside(&locks), &key);
         self.look(read, info_bytes, work).await
     }
 }

@@ -21,20 +21,19 @@ use proto::rpc::{CallContext, Status};
 use proto::tikvpb::TikvClient;
 
 use crate::core::{PlantedFault, RegionError, RegionRead, Shard};
-use crate::engine::Engine;
 use crate::service::raw::{Outcome, Refusal, Request};
 
 /// How long a read waits for its leader's answer.
 const ASK_WAIT: Duration = Duration::from_secs(1);
 
-impl<E: Engine> Request<E> {
+impl Request {
     /// A view at a peer that does not lead, for a read of `ranges`; `None` if it leads.
     pub(super) async fn view_beside_leader(
         &mut self,
         context: &Context,
         options: &ReadOptions,
         ranges: Vec<kv::KeyRange>,
-    ) -> Outcome<Option<RegionRead<E>>> {
+    ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
         let Some(leader) = shard.leader_beside(context)? else { return Ok(None) };
         let is_planted = |fault| shard.config.is_planted(fault);
@@ -79,8 +78,8 @@ fn inside(region: &metapb::Region, range: &kv::KeyRange) -> (Bytes, Bytes) {
 
 /// Asks the leader of a region up to where a peer must have applied the log for a read at `ts`; from then on nothing commits
 /// at or below `ts` but what has locks there.
-pub(super) async fn ask_leader<E: Engine>(
-    shard: &Shard<E>,
+pub(super) async fn ask_leader(
+    shard: &Shard,
     leader: metapb::Peer,
     context: &Context,
     ts: TimeStamp,

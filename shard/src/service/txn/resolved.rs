@@ -22,7 +22,6 @@ use proto::rpc::CallContext;
 use proto::tikvpb::TikvClient;
 
 use crate::core::{PlantedFault, RegionRead, Resolved, Shard};
-use crate::engine::Engine;
 use crate::service::TikvService;
 use crate::service::ledger::Ledger;
 use crate::service::raw::{Outcome, Request};
@@ -33,7 +32,7 @@ const REGIONS_AT_ONCE: usize = 64;
 /// How long a store may take to hear it. The next round tells it more.
 const TELL_WAIT: Duration = Duration::from_secs(1);
 
-impl<E: Engine> TikvService<E> {
+impl TikvService {
     /// Resolves the regions that this core leads, up to `fresh` at most, and tells their other peers. Returns what is known then of
     /// all regions here.
     ///
@@ -59,7 +58,7 @@ impl<E: Engine> TikvService<E> {
     /// Resolves a region: what others are told, and who they are. `None` unless it is served here.
     async fn resolve_one(
         self: &Rc<Self>,
-        shard: &Shard<E>,
+        shard: &Shard,
         region: RegionId,
         fresh: TimeStamp,
     ) -> Option<(kv::LeaderInfo, Vec<StoreId>)> {
@@ -80,9 +79,9 @@ impl<E: Engine> TikvService<E> {
     }
 }
 
-impl<E: Engine> Request<E> {
+impl Request {
     /// A leader's view at `ts`, and when the oldest transaction began that has prewritten there, or is about to; `ts` at most.
-    async fn oldest_lock(&mut self, context: &Context, ts: TimeStamp) -> Outcome<(RegionRead<E>, TimeStamp)> {
+    async fn oldest_lock(&mut self, context: &Context, ts: TimeStamp) -> Outcome<(RegionRead, TimeStamp)> {
         let read = self.view_at(context, &ReadOptions::of(context, ts.0), Vec::new).await?;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let start_ts = self.service.memory.oldest(start, end).map_or(ts, |oldest| oldest.min(ts));
@@ -93,7 +92,7 @@ impl<E: Engine> Request<E> {
 }
 
 /// The answer is of no interest: the lease has said who leads.
-fn tell<E: Engine>(shard: &Shard<E>, store: StoreId, request: kv::CheckLeaderRequest) {
+fn tell(shard: &Shard, store: StoreId, request: kv::CheckLeaderRequest) {
     let channel = shard.outlet.channel(store);
     let call = async move { TikvClient::new(channel.await?).check_leader(CallContext::default(), &request).await.ok() };
     executor::spawn_local(Class::Background, executor::timeout(TELL_WAIT, call));

@@ -21,7 +21,6 @@ use proto::kvrpcpb::{self as kv, Context};
 
 use super::replica::ask_leader;
 use crate::core::{RegionRead, Shard};
-use crate::engine::Engine;
 use crate::service::TikvService;
 use crate::service::raw::{Outcome, Refusal, Request};
 
@@ -39,14 +38,14 @@ pub(crate) struct StaleReads {
     is_running: Cell<bool>,
 }
 
-impl<E: Engine> Request<E> {
+impl Request {
     /// A view for a stale read of `ranges`; `None` at the leader, which reads as always.
     pub(super) async fn view_of_past(
         &mut self,
         context: &Context,
         options: &ReadOptions,
         ranges: impl FnOnce() -> Vec<kv::KeyRange>,
-    ) -> Outcome<Option<RegionRead<E>>> {
+    ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
         let region = RegionId(context.region_id);
         let leader = shard.leader_beside(context);
@@ -65,7 +64,7 @@ impl<E: Engine> Request<E> {
     }
 }
 
-impl<E: Engine> TikvService<E> {
+impl TikvService {
     /// The lowest safe timestamp of this core's peers that have keys of encoded `[start, end)`.
     pub(crate) fn least_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
         self.host.shards().iter().filter_map(|shard| shard.least_safe_ts(start, end)).min()
@@ -94,7 +93,7 @@ impl<E: Engine> TikvService<E> {
 }
 
 /// Has the safe timestamp of a region move on for a while.
-fn want<E: Engine>(service: &Rc<TikvService<E>>, region: RegionId) {
+fn want(service: &Rc<TikvService>, region: RegionId) {
     let stale = &service.stale;
     let mut wanted = stale.wanted.borrow_mut();
     if wanted.len() < REGIONS_MAX || wanted.contains_key(&region) {
@@ -112,7 +111,7 @@ fn want<E: Engine>(service: &Rc<TikvService<E>>, region: RegionId) {
 }
 
 /// Moves all safe timestamps on that are wanted; false if there are none.
-async fn move_on<E: Engine>(service: &Rc<TikvService<E>>) -> bool {
+async fn move_on(service: &Rc<TikvService>) -> bool {
     let now = executor::now();
     service.stale.wanted.borrow_mut().retain(|_, last| now.since(*last) < WANTED_FOR);
     let regions: Vec<RegionId> = service.stale.wanted.borrow().keys().copied().collect();
@@ -131,7 +130,7 @@ async fn move_on<E: Engine>(service: &Rc<TikvService<E>>) -> bool {
     true
 }
 
-async fn move_one_on<E: Engine>(shard: &Rc<Shard<E>>, region: RegionId, ts: TimeStamp) -> Outcome<()> {
+async fn move_one_on(shard: &Rc<Shard>, region: RegionId, ts: TimeStamp) -> Outcome<()> {
     let Some((context, version)) = shard.context_of(region) else { return Ok(()) };
     let Some(leader) = shard.leader_beside(&context)? else { return Ok(()) };
     let ask = || ask_leader(shard, leader, &context, ts, vec![kv::KeyRange::default()]);

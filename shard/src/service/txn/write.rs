@@ -18,7 +18,7 @@ use proto::kvrpcpb::{self as kv, Context};
 use super::change::Change;
 use super::{check_length, encode_all, planted, reader};
 use crate::core::{PlantedFault, RegionError, Standing};
-use crate::engine::{Engine, RegionView};
+use crate::engine::RegionView;
 use crate::service::raw::{Outcome, Refusal, Request, frees};
 use crate::service::waits::{Edge, Place};
 
@@ -88,12 +88,12 @@ impl Job {
     }
 }
 
-impl<E: Engine> Request<E> {
+impl Request {
     /// Runs a command to its end.
     pub(super) async fn command<A: Send + 'static>(
         &mut self,
         job: Job,
-        work: impl Fn(&Reader<'_, RegionView<E::Snapshot>>) -> Result<Planned<A>, TxnError> + Send + Sync + 'static,
+        work: impl Fn(&Reader<'_, RegionView>) -> Result<Planned<A>, TxnError> + Send + Sync + 'static,
     ) -> Outcome<A> {
         self.latched(job, work, |planned, _| planned).await?.done()
     }
@@ -104,7 +104,7 @@ impl<E: Engine> Request<E> {
     async fn latched<T: Send + 'static, A: 'static>(
         &mut self,
         job: Job,
-        work: impl Fn(&Reader<'_, RegionView<E::Snapshot>>) -> Result<T, TxnError> + Send + Sync + 'static,
+        work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A> + 'static,
     ) -> Outcome<Ran<A>> {
         self.check_txn(&job.context, &job.keys)?;
@@ -121,7 +121,7 @@ impl<E: Engine> Request<E> {
     async fn run<T: Send + 'static, A>(
         &mut self,
         job: Job,
-        work: impl Fn(&Reader<'_, RegionView<E::Snapshot>>) -> Result<T, TxnError> + Send + Sync + 'static,
+        work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A>,
     ) -> Outcome<Ran<A>> {
         let Job { context, keys, reads_at, picks_ts, waits, is_pipelined } = job;
@@ -146,7 +146,7 @@ impl<E: Engine> Request<E> {
             self.check_inside(&read, &encoded)?;
             let locks = shard.look_beside(region, |locks| locks.of(&encoded));
             let work = work.clone();
-            let look = move |view: &RegionView<E::Snapshot>| {
+            let look = move |view: &RegionView| {
                 let reader = reader(view).beside(&locks);
                 match work(&reader) {
                     Err(TxnError::Read(error)) => Err(error),
@@ -420,11 +420,7 @@ impl<E: Engine> Request<E> {
         &mut self,
         context: Option<Context>,
         whose: Whose,
-        work: impl Fn(&Reader<'_, RegionView<E::Snapshot>>, &[Bytes]) -> Result<Plan, TxnError>
-        + Send
-        + Sync
-        + Clone
-        + 'static,
+        work: impl Fn(&Reader<'_, RegionView>, &[Bytes]) -> Result<Plan, TxnError> + Send + Sync + Clone + 'static,
     ) -> Outcome<()> {
         let context = context.unwrap_or_default();
         self.check_txn(&context, [])?;

@@ -13,7 +13,7 @@ use raftstore::eraftpb::{Entry, Message, MessageType};
 use shard::core::directory::MoveTicket;
 use shard::core::records::{ApplyingRecord, HomeRecord};
 use shard::core::{AbsentVote, MoveError, moves, note_vote, reply};
-use shard::engine::{Engine as _, EngineSnapshot as _, Tier};
+use shard::engine::Tier;
 
 use super::world::{Life, STORE, Store};
 

@@ -7,7 +7,7 @@ use executor::Class;
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
 use shard::core::{DiskUsage, RegionError};
-use shard::engine::{Engine as _, Tier};
+use shard::engine::Tier;
 
 use super::world::{Life, STORE, Twins, context};
 

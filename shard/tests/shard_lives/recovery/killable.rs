@@ -1,13 +1,10 @@
 //! An engine whose every durable step is counted, and which dies before one of them.
 
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use base::Prng;
-use bytes::Bytes;
-use mvcc::Cf;
-use shard::engine::{Engine, EngineError, EngineStats, Garbage, ReadError, TableInfo, Tier, WriteError, WriteMode};
+use shard::engine::{EncodedBatch, Engine, EngineError, EngineHook, WriteError, WriteMode};
 
 /// Counts the steps of one life: engine writes, flushes, ingests, table files, writes and syncs of the log. The life
 /// is over before the step with the number it was given.
@@ -72,122 +69,47 @@ impl Steps {
 }
 
 /// See the module.
-#[derive(Clone)]
-pub(crate) struct Killable<E> {
-    inner: Arc<Mutex<Option<E>>>,
+pub(crate) struct Killable {
+    inner: Arc<Mutex<Option<Engine>>>,
     steps: Arc<Steps>,
 }
 
-impl<E: Engine> Killable<E> {
-    pub(crate) fn new(engine: E, steps: Arc<Steps>) -> Killable<E> {
+impl Killable {
+    /// Puts `engine` behind a hook that counts in `steps`.
+    pub(crate) fn wrap(engine: Engine, steps: Arc<Steps>) -> Engine {
         let inner = Arc::new(Mutex::new(Some(engine)));
         let held = inner.clone();
         let close = move || drop(held.lock().expect("no call panics while it holds the engine").take());
         steps.closers.lock().expect("no closer panics").push(Box::new(close));
-        Killable { inner, steps }
+        Engine::Hooked(Arc::new(Killable { inner, steps }))
     }
 
-    fn inner(&self) -> E {
-        let inner = self.inner.lock().expect("no call panics while it holds the engine");
-        inner.clone().expect("nothing runs after the end of the process")
+    fn flush(&self) -> Result<(), EngineError> {
+        self.steps.step()?;
+        self.engine().flush()
     }
 }
 
-impl<E: Engine> Engine for Killable<E> {
-    type Snapshot = E::Snapshot;
-    type Batch = E::Batch;
+impl EngineHook for Killable {
+    fn engine(&self) -> Engine {
+        let inner = self.inner.lock().expect("no call panics while it holds the engine");
+        inner.clone().expect("nothing runs after the end of the process")
+    }
 
-    fn write(&self, batch: E::Batch, mode: WriteMode) -> Result<(), WriteError<E::Batch>> {
+    fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         let (flush, before) = self.steps.flushes();
         if flush && before {
             self.flush()?;
         }
         self.steps.step()?;
-        self.inner().write(batch, mode)?;
+        self.engine().write(batch, mode)?;
         if flush && !before {
             self.flush()?;
         }
         Ok(())
     }
 
-    fn snapshot(&self) -> E::Snapshot {
-        self.inner().snapshot()
-    }
-
-    fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
-        self.inner().get(cf, key, tier)
-    }
-
-    fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
-        self.inner().multi_get(cf, keys, tier)
-    }
-
-    fn flush(&self) -> Result<(), EngineError> {
-        self.steps.step()?;
-        self.inner().flush()
-    }
-
-    fn build_table<I>(&self, cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
-    where
-        I: IntoIterator<Item = (Bytes, Bytes)>,
-    {
-        self.steps.step()?;
-        self.inner().build_table(cf, path, entries)
-    }
-
-    fn tables(&self, folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
-        self.inner().tables(folder)
-    }
-
-    fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
-        self.steps.step()?;
-        self.inner().remove_table(path)
-    }
-
-    fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
-        self.steps.step()?;
-        self.inner().ingest(cf, files)
-    }
-
-    fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
-        self.steps.step()?;
-        self.inner().delete_files_in_range(cf, start, end)
-    }
-
-    fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
-        self.inner().compact(cf, start, end)
-    }
-
-    fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
-        self.inner().approximate_bytes(cf, ranges)
-    }
-
-    fn memtable_bytes(&self) -> u64 {
-        self.inner().memtable_bytes()
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.inner().disk_bytes()
-    }
-
-    fn last_sequence(&self) -> u64 {
-        self.inner().last_sequence()
-    }
-
-    fn flushed_sequence(&self) -> u64 {
-        self.inner().flushed_sequence()
-    }
-
-    fn stats(&self) -> EngineStats {
-        self.inner().stats()
-    }
-
-    fn garbage(&self) -> Arc<Garbage> {
-        self.inner().garbage()
-    }
-
-    fn close(&self) -> Result<(), EngineError> {
-        self.steps.step()?;
-        self.inner().close()
+    fn before_durable_change(&self) -> Result<(), EngineError> {
+        self.steps.step()
     }
 }

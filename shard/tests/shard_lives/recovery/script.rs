@@ -16,7 +16,6 @@ use shard::core::directory::MoveTicket;
 use shard::core::moves;
 use shard::core::records::{ApplyingRecord, HomeRecord};
 use shard::core::{Done, RegionError};
-use shard::engine::Engine as _;
 
 use super::killable::Steps;
 use super::model::{Data, Region};

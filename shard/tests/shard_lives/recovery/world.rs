@@ -20,7 +20,7 @@ use shard::core::{
 };
 use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
 use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
-use shard::engine::{Engine, EngineIter as _, EngineSnapshot as _, Tier};
+use shard::engine::{Engine, Tier};
 use shard::log::LogConfig;
 
 use super::killable::{Killable, Steps};
@@ -35,8 +35,7 @@ const LIFE_LIMIT: Duration = Duration::from_secs(120);
 
 /// Where the engines keep what they keep.
 pub(crate) trait Store: 'static {
-    type Engine: Engine;
-    fn open(&self, shard: ShardId, seed: u64) -> Self::Engine;
+    fn open(&self, shard: ShardId, seed: u64) -> Engine;
     /// The end of the process that has them open.
     fn kill(&self);
     /// Where table files lie.
@@ -57,14 +56,12 @@ impl Twins {
 }
 
 impl Store for Twins {
-    type Engine = TwinEngine;
-
-    fn open(&self, shard: ShardId, seed: u64) -> TwinEngine {
+    fn open(&self, shard: ShardId, seed: u64) -> Engine {
         let faults = TwinFaults { incomplete_one_in: 10, not_cached_one_in: 4, ..TwinFaults::default() };
         let mut disks = self.disks.borrow_mut();
         let engine = TwinEngine::open(disks.entry(shard).or_default(), seed, faults).expect("the disk is free");
         self.open.borrow_mut().push(engine.clone());
-        engine
+        engine.into()
     }
 
     fn kill(&self) {
@@ -95,12 +92,10 @@ impl Rocks {
 }
 
 impl Store for Rocks {
-    type Engine = RocksEngine;
-
-    fn open(&self, shard: ShardId, _seed: u64) -> RocksEngine {
+    fn open(&self, shard: ShardId, _seed: u64) -> Engine {
         let options = RocksOptions { memtable_bytes_max: 64 << 10, ..RocksOptions::default() };
         let path = self.folder.path().join(format!("engine-{shard}"));
-        RocksEngine::open(&path, &self.cache, &options).expect("the database opens")
+        RocksEngine::open(&path, &self.cache, &options).expect("the database opens").into()
     }
 
     fn kill(&self) {}
@@ -205,7 +200,7 @@ impl<S: Store> World<S> {
         let outcome = self.run(&steps, async move {
             let open = |shard: ShardId| {
                 let engine = inner.store.open(shard, seed ^ u64::from(shard.0));
-                (shard, Killable::new(engine, life_steps.clone()))
+                (shard, Killable::wrap(engine, life_steps.clone()))
             };
             let engines: Vec<_> = (0..SHARDS).map(ShardId).map(open).collect();
             let look = async |at: usize, accept: Option<&Acceptance>| {
@@ -308,7 +303,7 @@ impl<S: Store> World<S> {
 /// The node of one life.
 pub(crate) struct Life<S: Store> {
     pub(crate) world: Rc<Inner<S>>,
-    pub(crate) host: Rc<CoreHost<Killable<S::Engine>>>,
+    pub(crate) host: Rc<CoreHost>,
     failure: Rc<RefCell<Option<String>>>,
 }
 
@@ -346,7 +341,7 @@ impl<S: Store> Life<S> {
         };
         let mut opened = Vec::new();
         for shard in (0..SHARDS).map(ShardId) {
-            let engine = Killable::new(world.store.open(shard, seed ^ u64::from(shard.0)), steps.clone());
+            let engine = Killable::wrap(world.store.open(shard, seed ^ u64::from(shard.0)), steps.clone());
             let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), world.store.snap_dir(shard));
             let (config, log) = (world.config.clone(), world.log.clone());
             let result =
@@ -383,7 +378,7 @@ impl<S: Store> Life<S> {
         Ok(Life { world, host, failure })
     }
 
-    pub(crate) fn shard(&self, shard: u32) -> Rc<Shard<Killable<S::Engine>>> {
+    pub(crate) fn shard(&self, shard: u32) -> Rc<Shard> {
         self.host.shard(ShardId(shard)).expect("all shards are here")
     }
 
@@ -442,11 +437,7 @@ impl<S: Store> Life<S> {
     }
 }
 
-fn check_promises<S: Store, E: Engine>(
-    world: &Inner<S>,
-    opened: &[Opened<E>],
-    erase: &[(ShardId, RegionId)],
-) -> Result<(), String> {
+fn check_promises<S: Store>(world: &Inner<S>, opened: &[Opened], erase: &[(ShardId, RegionId)]) -> Result<(), String> {
     let model = world.model.borrow();
     for shard in opened {
         let shard = &shard.shard;
@@ -471,7 +462,7 @@ pub(crate) fn context(region: &proto::metapb::Region) -> kvrpcpb::Context {
     }
 }
 
-fn handle<E: Engine>(host: &Rc<CoreHost<E>>, control: Control) {
+fn handle(host: &Rc<CoreHost>, control: Control) {
     if let Control::MovePrepare { .. }
     | Control::MoveCancel { .. }
     | Control::MoveData { .. }
@@ -484,7 +475,7 @@ fn handle<E: Engine>(host: &Rc<CoreHost<E>>, control: Control) {
 }
 
 /// All regions of a shard with their data; an error if there is data of none of them.
-fn regions_of<E: Engine>(shard: &Shard<E>) -> Result<Vec<Region>, String> {
+fn regions_of(shard: &Shard) -> Result<Vec<Region>, String> {
     let mut regions = Vec::new();
     for description in shard.describe(CoreId(0)).regions {
         let meta = shard.region_by_id(RegionId(description.id)).ok_or("a region without a meta")?;
