@@ -1,4 +1,4 @@
-//! The program of the README, which `tests/readme.rs` compares with it.
+//! The program of the README, which `tests/it/readme.rs` compares with it.
 #![allow(clippy::result_large_err, reason = "the error is the client's")]
 
 use tikv_client::RawClient;

@@ -104,7 +104,7 @@ pub struct Start {
     pub flags: Vec<String>,
 }
 
-/// The binary: beside the test's own, where `make test` has built it.
+/// The binary: in the target directory that `scripts/env.sh` names, or with plain cargo beside the test's own.
 ///
 /// # Panics
 /// If it is not there.
@@ -112,8 +112,13 @@ pub fn binary() -> PathBuf {
     let own = std::env::current_exe().expect("the path of this program");
     let is_below = |folder: &Path| folder.ends_with("deps") || folder.ends_with("examples");
     let folder = own.parent().and_then(|folder| if is_below(folder) { folder.parent() } else { Some(folder) });
-    let binary = folder.expect("a folder").join("basalt");
-    assert!(binary.exists(), "{} is missing: run `cargo build --release --bin basalt` first", binary.display());
+    let folder = folder.expect("a folder");
+    // With a separate build directory, tests stay there and only final programs reach the target directory.
+    let binary = match std::env::var_os("BASALT_TARGET_DIR") {
+        Some(target) => Path::new(&target).join(folder.file_name().expect("a profile")).join("basalt"),
+        None => folder.join("basalt"),
+    };
+    assert!(binary.exists(), "{} is missing: run `make build` first", binary.display());
     binary
 }
 

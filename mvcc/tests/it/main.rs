@@ -1,0 +1,11 @@
+//! The integration tests of `mvcc`, in one program so that they are linked once.
+
+mod raw_model;
+mod raw_reads;
+mod raw_support;
+mod txn_codec;
+mod txn_gc;
+mod txn_model;
+mod txn_reads;
+mod txn_scripts;
+mod txn_support;

@@ -1,0 +1,15 @@
+//! What is called on the port of a placement driver that is alone: by stores and stock clients of every age, by etcd's
+//! clients, and by tools over HTTP. `service` goes through all of it once; the others go point by point: who asks, and
+//! what they depend on. One program, since each would compile the member anew.
+
+mod clients;
+mod etcd;
+mod global_config;
+mod newer_calls;
+mod newer_safe_points;
+mod placement;
+mod regions;
+mod rest;
+mod safe_points;
+mod service;
+mod stores;

@@ -1,0 +1,10 @@
+//! The integration tests of `pd`, in one program so that they are linked once.
+
+mod calls;
+mod common;
+mod gc_model;
+mod members;
+mod raft_model;
+mod schedule_model;
+mod scripts;
+mod simulated;

@@ -1,0 +1,32 @@
+//! Members in the simulator, one or a group, with clients that know only their URLs: power failures, clocks that step,
+//! networks that part.
+//!
+//! The client's module is compiled here from `shard`'s folder, so that this needs no storage engine.
+
+#[path = "../../../../shard/src/pd_client/mod.rs"]
+#[allow(dead_code, unreachable_pub, reason = "a module of another crate, of which this uses a part")]
+mod pd_client;
+
+mod calls;
+mod group;
+mod single;
+
+use base::Prng;
+use executor::sim::{Sim, SimConfig};
+use proto::metapb;
+
+/// An empty world. Those of odd seeds have settings that are drawn.
+fn empty_world(seed: u64, prng: &mut Prng) -> Sim {
+    let config = if seed.is_multiple_of(2) { SimConfig::default() } else { SimConfig::arbitrary(prng) };
+    Sim::new(seed, config)
+}
+
+/// The region that a cluster begins with: one peer, on store 1.
+fn first_region() -> metapb::Region {
+    metapb::Region {
+        id: 2,
+        region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
+        peers: vec![metapb::Peer { id: 3, store_id: 1, ..metapb::Peer::default() }],
+        ..metapb::Region::default()
+    }
+}

@@ -1,0 +1,5 @@
+//! The integration tests of `proto`, in one program so that they are linked once.
+
+mod facts;
+mod rpc;
+mod shallow;

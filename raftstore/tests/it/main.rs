@@ -1,0 +1,6 @@
+//! The integration tests of `raftstore`, in one program so that they are linked once.
+
+mod commands;
+mod harness;
+mod model;
+mod scripts;

@@ -1,0 +1,337 @@
+//! Snapshots between real processes: all of them together keep to the node's bandwidth, and writes do not wait for them.
+//! And streams that do not add up, or come too late: nothing of them stays.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::common::clients::Clients;
+use crate::common::rpc::{Failure, Rpc, code};
+use crate::common::{bytes, on_a_runtime};
+use basalt_wire::certificates::secured;
+use basalt_wire::fleet::{Fleet, Plan, are_whole, settings};
+use basalt_wire::process::wait_for;
+use basalt_wire::stolen::Stolen;
+use prost::Message as _;
+use proto::metapb::{Peer, Region};
+use proto::raft_serverpb::{KeyValue, RaftMessage, RaftSnapshotData, SnapshotCfFile, SnapshotChunk, SnapshotMeta};
+use serde_json::json;
+use tikv_client::{Config, RawClient};
+
+const MIB: u64 = 1 << 20;
+/// Bytes per second of the node's snapshots, and what the node holds.
+const RATE: u64 = 4 * MIB;
+const VALUES: u64 = 64;
+const VALUE_BYTES: u64 = 256 << 10;
+/// What is granted at once: a tenth of a second, or a piece that one snapshot reads.
+const BURST: u64 = RATE / 10 + 2 * VALUE_BYTES;
+/// Writes wait for no snapshot. A busy machine, and elections as members come, get this much.
+const WRITE_MAX: Duration = Duration::from_secs(3);
+
+const CONFIG: &str = "[server]\nsnap-io-max-bytes-per-sec = \"4MiB\"\n\
+                      [raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
+const READ_BYTES: &str = "basalt_shard_snapshot_read_bytes_total";
+
+/// Puts small values until it is told to stop; the longest that one took.
+async fn write(client: RawClient, stop: Arc<AtomicBool>) -> Duration {
+    let mut longest = Duration::ZERO;
+    let mut number = 0u64;
+    while !stop.load(Ordering::Relaxed) {
+        let begun = Instant::now();
+        client.put(format!("small-{}", number % 100), number.to_string()).await.expect("a put");
+        longest = longest.max(begun.elapsed());
+        number += 1;
+    }
+    assert!(number > 100, "{number} writes");
+    longest
+}
+
+#[test]
+fn flushes_for_small_memtables_leave_the_log_to_followers() {
+    let fleet = Fleet::replicated(3, 1, &format!("{CONFIG}[basalt]\nflush-min-size = \"1MiB\"\n"));
+    on_a_runtime(async {
+        let client = RawClient::new_with_config(vec![fleet.pd.clone()], secured(Config::default())).await;
+        let client = client.expect("a client");
+        let flushes = || fleet.metric(0, "basalt_shard_flushes_total");
+        let (before, mut written) = (flushes(), 0);
+        while flushes() < before + 8 {
+            assert!(written < 100 * MIB, "too few flushes");
+            client.put("key".to_owned(), vec![7; VALUE_BYTES as usize]).await.expect("a put");
+            written += VALUE_BYTES;
+        }
+        wait_for("the log to have all of it", || fleet.metric(0, "basalt_shard_log_unflushed_bytes") >= written);
+    });
+}
+
+#[test]
+fn copies_for_new_nodes_share_the_bandwidth_and_writes_go_on() {
+    let mut fleet = Fleet::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
+    fleet.post("/pd/api/v1/config", &settings());
+    on_a_runtime(async {
+        let client = RawClient::new_with_config(vec![fleet.pd.clone()], secured(Config::default())).await;
+        let client = client.expect("a client");
+        for number in 0..VALUES {
+            client.put(format!("large-{number:03}"), vec![7; VALUE_BYTES as usize]).await.expect("a put");
+        }
+        let stop = Arc::new(AtomicBool::new(false));
+        let stolen = Stolen::now();
+        let writes = tokio::spawn(write(client, stop.clone()));
+        for number in 1..3 {
+            let folder = fleet.members[0].data_dir.with_file_name(format!("node-{number}"));
+            fleet.add(folder, "127.0.0.1:0");
+        }
+        // What was read for snapshots, at some time in between.
+        let look = |fleet: &Fleet| {
+            let before = Instant::now();
+            let bytes = fleet.metric(0, READ_BYTES);
+            (before, bytes, Instant::now())
+        };
+        let mut seen = vec![look(&fleet)];
+        let limit = Instant::now() + Duration::from_secs(120);
+        while !are_whole(&fleet.get("/pd/api/v1/regions"), 3) {
+            assert!(Instant::now() < limit, "no three replicas; {:?} bytes were read", seen.last());
+            seen.push(look(&fleet));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        stop.store(true, Ordering::Relaxed);
+        let longest = writes.await.expect("the writes go on");
+        seen.push(look(&fleet));
+
+        let total = seen[seen.len() - 1].1;
+        assert!(total >= 2 * VALUES * VALUE_BYTES, "two copies: {total} bytes");
+        for (i, (begun, before, _)) in seen.iter().enumerate() {
+            for (_, after, ended) in &seen[i..] {
+                let time = *ended - *begun;
+                let share = (time.as_secs_f64() * RATE as f64) as u64;
+                assert!(after - before <= share + BURST, "{} bytes in {time:?}", after - before);
+            }
+        }
+        println!("{total} bytes in {:?}, longest write {longest:?}", seen[seen.len() - 1].2 - seen[0].0);
+        assert!(longest < WRITE_MAX + stolen.since(), "a write took {longest:?}");
+    });
+}
+
+/// raft's own part of a snapshot's first message, as far as it must be there.
+mod eraftpb {
+    #[derive(Clone, PartialEq, prost::Message)]
+    pub(crate) struct Message {
+        #[prost(int32, tag = "1")]
+        pub(crate) msg_type: i32,
+        #[prost(uint64, tag = "2")]
+        pub(crate) to: u64,
+        #[prost(uint64, tag = "3")]
+        pub(crate) from: u64,
+        #[prost(uint64, tag = "4")]
+        pub(crate) term: u64,
+        #[prost(message, optional, tag = "9")]
+        pub(crate) snapshot: Option<Snapshot>,
+    }
+
+    #[derive(Clone, PartialEq, prost::Message)]
+    pub(crate) struct Snapshot {
+        #[prost(bytes = "vec", tag = "1")]
+        pub(crate) data: Vec<u8>,
+        #[prost(message, optional, tag = "2")]
+        pub(crate) metadata: Option<SnapshotMetadata>,
+    }
+
+    #[derive(Clone, PartialEq, prost::Message)]
+    pub(crate) struct SnapshotMetadata {
+        #[prost(uint64, tag = "2")]
+        pub(crate) index: u64,
+        #[prost(uint64, tag = "3")]
+        pub(crate) term: u64,
+    }
+
+    pub(crate) const MSG_SNAPSHOT: i32 = 7;
+}
+
+/// CRC-32C, bit by bit.
+fn crc32c(bytes: &[u8]) -> u32 {
+    let shift = |crc: u32, _| (crc >> 1) ^ (0x82f6_3b78 & (crc & 1).wrapping_neg());
+    !bytes.iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), shift))
+}
+
+/// A snapshot of `region` at an early index for its member `to`: values of raw keys, one in each chunk, and sums that are
+/// right.
+fn stream(region: &Region, to: Peer, values: &[Vec<u8>]) -> Vec<SnapshotChunk> {
+    let from = region.peers.iter().find(|peer| **peer != to).copied();
+    let data = RaftSnapshotData { region: Some(region.clone()), version: 2, ..Default::default() }.encode_to_vec();
+    let metadata = Some(eraftpb::SnapshotMetadata { index: 6, term: 1 });
+    let message = eraftpb::Message {
+        msg_type: eraftpb::MSG_SNAPSHOT,
+        to: to.id,
+        from: from.map_or(0, |peer| peer.id),
+        term: 1,
+        snapshot: Some(eraftpb::Snapshot { data, metadata }),
+    };
+    let message = RaftMessage {
+        region_id: region.id,
+        from_peer: from,
+        to_peer: Some(to),
+        message: message.encode_to_vec().into(),
+        region_epoch: region.region_epoch,
+        ..Default::default()
+    };
+    let mut chunks = vec![SnapshotChunk { message: Some(message), ..Default::default() }];
+    let (mut size, mut summed) = (0, Vec::new());
+    for (number, value) in values.iter().enumerate() {
+        let key = format!("zstray-{number}");
+        size += (key.len() + value.len()) as u64;
+        let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes).concat();
+        summed.extend([&lengths[..], key.as_bytes(), value].concat());
+        // In front of the key stands the number of its family.
+        let pair = KeyValue { key: bytes(format!("\0{key}")), value: bytes(value) };
+        chunks.push(chunk(RaftSnapshotData { data: vec![pair], ..Default::default() }));
+    }
+    let file = |cf: &str, size, sum: &[u8]| SnapshotCfFile { cf: cf.into(), size, checksum: crc32c(sum) };
+    let cf_files = vec![file("default", size, &summed), file("lock", 0, &[]), file("write", 0, &[])];
+    let meta = Some(SnapshotMeta { cf_files, ..Default::default() });
+    chunks.push(chunk(RaftSnapshotData { meta, ..Default::default() }));
+    chunks
+}
+
+fn chunk(data: RaftSnapshotData) -> SnapshotChunk {
+    SnapshotChunk { data: data.encode_to_vec().into(), ..Default::default() }
+}
+
+/// Sends a stream, and answers how the node ended it.
+async fn offer(node: &Rpc, chunks: &[SnapshotChunk]) -> Failure {
+    offer_half(node, chunks, true).await
+}
+
+/// As [`offer`], but the stream need not end. Its range may still be kept for the one before.
+async fn offer_half(node: &Rpc, chunks: &[SnapshotChunk], is_all: bool) -> Failure {
+    for _ in 0..500 {
+        let mut call = node.open("/tikvpb.Tikv/Snapshot", &[]).await;
+        chunks.iter().for_each(|chunk| call.send(&chunk.encode_to_vec(), false));
+        if is_all {
+            call.close();
+        }
+        let end = call.end().await;
+        if !end.message.contains("another snapshot of its range is under way") {
+            return end;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("the range stays taken for ten seconds");
+}
+
+/// The peer of the only region on a store, once both replicas are whole and it is another one than `before`.
+fn replica_on(fleet: &Fleet, store: u64, before: u64) -> u64 {
+    let mut found = 0;
+    wait_for("a new replica", || {
+        let regions = fleet.get("/pd/api/v1/regions");
+        let peers = regions["regions"][0]["peers"].as_array().cloned().unwrap_or_default();
+        let peer = peers.iter().find(|peer| peer["store_id"] == store);
+        found = peer.and_then(|peer| peer["id"].as_u64()).unwrap_or(before);
+        are_whole(&regions, 2) && found != before
+    });
+    found
+}
+
+#[test]
+fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
+    // With fewer nodes than replicas nothing is placed: the second one stays empty.
+    let fleet = Fleet::start(Plan { nodes: 2, config: CONFIG.into(), ..Plan::default() });
+    let store = fleet.members[1].store_id;
+    on_a_runtime(async {
+        let clients = Clients::connect(&fleet).await;
+        let mut region = clients.put(b"kept", b"1").await.region;
+        let to = Peer { id: 1 << 32, store_id: store, ..Default::default() };
+        region.peers.push(to);
+        let node = clients.store(to);
+        // What is small comes in one record, what is larger as files.
+        for size in [100, 100 << 10] {
+            let whole = stream(&region, to, &[vec![1; size], vec![2; size], vec![3; size]]);
+            let mut flipped = whole.clone();
+            let mut data = flipped[2].data.to_vec();
+            *data.last_mut().expect("a value") ^= 1;
+            flipped[2].data = data.into();
+            let mut lacking = whole.clone();
+            lacking.remove(2);
+            let mut garbage = whole.clone();
+            garbage[3].data = bytes("no message");
+            let cases = [
+                ("a bit is another", &flipped[..], code::DATA_LOSS),
+                ("a chunk is lacking", &lacking[..], code::DATA_LOSS),
+                ("it ends before its sums", &whole[..4], code::DATA_LOSS),
+                ("a chunk cannot be read", &garbage[..], code::INVALID_ARGUMENT),
+                ("there is nothing but its beginning", &whole[..1], code::DATA_LOSS),
+            ];
+            for (what, chunks, code) in cases {
+                let end = offer(node, chunks).await;
+                assert_eq!(end.code, code, "{what}, {size} bytes: {end:?}");
+            }
+            // The sender dies.
+            let mut call = node.open("/tikvpb.Tikv/Snapshot", &[]).await;
+            whole[..3].iter().for_each(|chunk| call.send(&chunk.encode_to_vec(), false));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            drop(call);
+        }
+        // The sender is gone, and nobody says so: the range is free long before the connection is found dead.
+        let silent = stream(&region, to, &[vec![1; 100]]);
+        let end = offer_half(node, &silent[..2], false).await;
+        assert_eq!(end.code, code::DEADLINE_EXCEEDED, "{end:?}");
+        tokio::task::block_in_place(|| {
+            assert_eq!(fleet.metric(1, "basalt_shard_regions"), 0, "nothing has come of them");
+            let files = fleet.members[1].data_dir.join("shard-000/snap");
+            wait_for("their files to go", || files.read_dir().expect("a folder").next().is_none());
+            // Nor does anything of them stand in the way of a real one.
+            fleet.post("/pd/api/v1/config", &json!({ "max-replicas": 2, "low-space-ratio": 0.999 }));
+        });
+
+        let first = tokio::task::block_in_place(|| replica_on(&fleet, store, 0));
+        let stale = async |id: u64| {
+            let to = Peer { id, ..to };
+            let mut region = clients.place(b"kept").await.region;
+            region.peers.retain(|peer| peer.store_id != store);
+            region.peers.push(to);
+            let end = offer(node, &stream(&region, to, &[])).await;
+            assert_eq!(end.code, code::FAILED_PRECONDITION, "{end:?}");
+            end.message
+        };
+        // It would empty the replica.
+        let told = stale(first).await;
+        assert!(told.contains("stale"), "{told}");
+        let order = json!({ "name": "remove-peer", "region_id": region.id, "store_id": store });
+        let second = tokio::task::block_in_place(|| {
+            wait_for("an order to be taken", || fleet.order(&order));
+            replica_on(&fleet, store, first)
+        });
+        let told = stale(first).await;
+        assert!(told.contains("has ended here"), "{told}");
+
+        let place = clients.put(b"more", b"2").await;
+        let replica = place.region.peers.iter().find(|peer| peer.id == second).expect("it is a member");
+        for (key, value) in [("kept", Some("1")), ("more", Some("2")), ("stray-0", None)] {
+            let found = clients.get(&place.context(*replica), key.as_bytes()).await.0;
+            assert_eq!(found, value.map(bytes), "{key}");
+        }
+    });
+    fleet.compare();
+}
+
+/// Our stores send batches; others may send one message at a time.
+#[test]
+fn a_message_of_the_plain_raft_stream_reaches_its_peer() {
+    let fleet = Fleet::replicated(3, 1, CONFIG);
+    let (region, store_id) = (fleet.regions().remove(0), fleet.members[0].store_id);
+    let peer = region["peers"].as_array().into_iter().flatten().find(|peer| peer["store_id"] == store_id);
+    let id = peer.and_then(|peer| peer["id"].as_u64()).expect("a peer");
+    let removal = RaftMessage {
+        region_id: region["id"].as_u64().expect("an id"),
+        from_peer: Some(Peer::default()),
+        to_peer: Some(Peer { id, store_id, ..Peer::default() }),
+        region_epoch: Some(proto::metapb::RegionEpoch { conf_ver: 1000, version: 1 }),
+        is_tombstone: true,
+        ..RaftMessage::default()
+    };
+    let is_told = || fleet.node_log(0).contains("this peer is no member any more");
+    assert!(!is_told());
+    on_a_runtime(async {
+        let store = Rpc::connect(fleet.members[0].address.parse().expect("an address")).await;
+        store.bytes("/tikvpb.Tikv/Raft", &removal.encode_to_vec(), &[]).await.expect("it is taken");
+    });
+    wait_for("the peer to hear of it", is_told);
+}

@@ -1,0 +1,723 @@
+//! Transactions through the third-party crate `tikv-client`, against real processes: each thing that it offers on one node, and
+//! everything again on three while regions change and nodes are killed.
+
+#![allow(clippy::result_large_err, reason = "the errors are the client's")]
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::common::raw::SMALL_REGIONS;
+use crate::common::txn::{
+    account, client, impatient, name, open_bank, optimistic, pairs, pessimistic, run_bank, use_bank,
+};
+use crate::common::{on_a_runtime, start};
+use basalt_wire::certificates::{secured, shared};
+use basalt_wire::fleet::Fleet;
+use basalt_wire::http;
+use basalt_wire::kills::CONFIG;
+use basalt_wire::process::Cluster;
+use serde_json::{Value, json};
+use tikv_client::transaction::{HeartbeatOption, Mutation, ResolveLocksOptions};
+use tikv_client::{Backoff, Config, Error, Key, Result, TimestampExt as _, TransactionClient};
+
+/// Regions of fifty keys or more, and nodes that report often and know keyspaces. Locks that a client has outlive their leader.
+const KEYSPACES: &str = "[coprocessor]\nregion-max-keys = 100\nregion-split-keys = 50\n\
+                         [raftstore]\nregion-split-check-diff = \"1KiB\"\n\
+                         pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n\
+                         [storage]\napi-version = 2\n[pessimistic-txn]\npipelined = false\n";
+
+/// Runs `test` with a client of a cluster of one node, where nothing may fail.
+fn with_client(cores: usize, config: &str, test: impl AsyncFnOnce(&TransactionClient, &Cluster) -> Result<()>) {
+    let (cluster, _dir) = start(cores, "auto", config, &[]);
+    on_a_runtime(async {
+        let client = client(&cluster.pd).await;
+        test(&client, &cluster).await.expect("nothing is in the way");
+    });
+    cluster.stop();
+}
+
+/// Leaves no locks. The client commits secondaries behind its caller's back, and who waits for one of those with a pessimistic lock is
+/// told of a conflict, as by TiKV (`compat/6-transactions.md`, scenario 40); a read sees them through.
+async fn put(client: &TransactionClient, pairs: &[(&str, &str)]) -> Result<()> {
+    let mut txn = client.begin_with_options(optimistic()).await?;
+    for (key, value) in pairs {
+        txn.put(name(key), value.as_bytes().to_vec()).await?;
+    }
+    txn.commit().await?;
+    for (key, value) in pairs {
+        assert_eq!(get(client, key).await?.as_deref(), Some(*value));
+    }
+    Ok(())
+}
+
+async fn get(client: &TransactionClient, key: &str) -> Result<Option<String>> {
+    let now = client.current_timestamp().await?;
+    let found = client.snapshot(now, optimistic().read_only()).get(name(key)).await?;
+    Ok(found.map(|value| String::from_utf8(value).expect("text")))
+}
+
+/// Whether an error is about a region or a node that was lost sight of: "caused by changes of region information", as the
+/// crate puts it, which tries again after these by itself, and gives up after a second or two.
+fn is_passing(error: &Error) -> bool {
+    match error {
+        Error::RegionError(_) | Error::LeaderNotFound { .. } | Error::RegionForKeyNotFound { .. } => true,
+        Error::Grpc(_) | Error::GrpcAPI(_) => true,
+        Error::UndeterminedError(inner) | Error::PessimisticLockError { inner, .. } => is_passing(inner),
+        Error::ExtractedErrors(all) | Error::MultipleKeyErrors(all) => !all.is_empty() && all.iter().all(is_passing),
+        _ => false,
+    }
+}
+
+/// The words of a refusal; that of a region or node which was lost sight of is none.
+#[track_caller]
+fn refusal<T>(result: Result<T>) -> Result<String> {
+    match result {
+        Ok(_) => panic!("it must be refused"),
+        Err(error) if is_passing(&error) => Err(error),
+        Err(error) => Ok(format!("{error:?}")),
+    }
+}
+
+#[test]
+fn what_is_committed_is_read_by_later_snapshots_and_not_by_earlier_ones() {
+    with_client(2, "", async |client, _| snapshots(client).await);
+}
+
+async fn snapshots(client: &TransactionClient) -> Result<()> {
+    put(client, &[("a", "1"), ("b", "1")]).await?;
+    let before = client.current_timestamp().await?;
+    for options in [optimistic(), optimistic().use_async_commit(), optimistic().try_one_pc()] {
+        let mut txn = client.begin_with_options(options).await?;
+        assert!(txn.get(name("a")).await?.is_some());
+        txn.put(name("a"), "x".repeat(1000)).await?;
+        txn.delete(name("b")).await?;
+        assert_eq!(txn.get(name("b")).await?, None);
+        let commit_ts = txn.commit().await?.expect("it has written");
+        assert!(commit_ts.version() > before.version());
+        assert_eq!(get(client, "a").await?.map(|value| value.len()), Some(1000));
+        assert_eq!(get(client, "b").await?, None);
+        put(client, &[("b", "2")]).await?;
+    }
+    let mut old = client.snapshot(before, optimistic().read_only());
+    assert_eq!(old.get(name("a")).await?, Some(b"1".to_vec()));
+    assert_eq!(old.get(name("b")).await?, Some(b"1".to_vec()));
+    Ok(())
+}
+
+#[test]
+fn of_two_writers_of_a_key_the_later_one_fails() {
+    with_client(1, "", async |client, _| conflicts(client).await);
+}
+
+async fn conflicts(client: &TransactionClient) -> Result<()> {
+    for options in [optimistic(), optimistic().use_async_commit(), optimistic().try_one_pc()] {
+        let mut first = client.begin_with_options(options.clone()).await?;
+        let mut second = client.begin_with_options(options).await?;
+        first.put(name("k"), "first").await?;
+        // Who has read nothing may be ordered after a commit at the very timestamp that it began with: this client
+        // lets async commit and one-phase commit choose timestamps without fetching one first.
+        second.get(name("k")).await?;
+        second.put(name("k"), "second").await?;
+        second.put(name("other"), "second").await?;
+        first.commit().await?;
+        let error = refusal(second.commit().await)?;
+        assert!(error.contains("WriteConflict"), "{error}");
+        second.rollback().await?;
+        assert_eq!(get(client, "k").await?.as_deref(), Some("first"));
+        assert_eq!(get(client, "other").await?, None);
+    }
+    Ok(())
+}
+
+#[test]
+fn an_insert_of_what_is_there_fails() {
+    with_client(1, "", async |client, _| inserts(client).await);
+}
+
+async fn inserts(client: &TransactionClient) -> Result<()> {
+    put(client, &[("k", "v")]).await?;
+    let mut txn = client.begin_with_options(optimistic()).await?;
+    txn.insert(name("k"), "w").await?;
+    let error = refusal(txn.commit().await)?;
+    assert!(error.contains("AlreadyExist"), "{error}");
+    txn.rollback().await?;
+    let mut txn = client.begin_with_options(optimistic()).await?;
+    txn.insert(name("l"), "w").await?;
+    txn.commit().await?;
+    assert_eq!(get(client, "k").await?.as_deref(), Some("v"));
+    assert_eq!(get(client, "l").await?.as_deref(), Some("w"));
+    Ok(())
+}
+
+#[test]
+fn a_locked_key_keeps_who_has_read_it_from_write_skew() {
+    with_client(1, "", async |client, _| locked_reads(client).await);
+}
+
+async fn locked_reads(client: &TransactionClient) -> Result<()> {
+    put(client, &[("a", "on call"), ("b", "on call")]).await?;
+    let mut one = client.begin_with_options(optimistic()).await?;
+    let mut two = client.begin_with_options(optimistic()).await?;
+    for (txn, own, other) in [(&mut one, "a", "b"), (&mut two, "b", "a")] {
+        assert_eq!(txn.get(name(other)).await?, Some(b"on call".to_vec()));
+        txn.lock_keys([name(other)]).await?;
+        txn.put(name(own), "home").await?;
+    }
+    one.commit().await?;
+    // The other one went home.
+    refusal(two.commit().await)?;
+    two.rollback().await?;
+    assert_eq!(get(client, "b").await?.as_deref(), Some("on call"));
+    Ok(())
+}
+
+#[test]
+fn scans_go_both_ways_over_many_regions() {
+    with_client(4, SMALL_REGIONS, async |client, cluster| {
+        scans(client).await?;
+        assert!(cluster.metric("basalt_shard_splits_total") > 5, "there are many regions");
+        Ok(())
+    });
+}
+
+async fn scans(client: &TransactionClient) -> Result<()> {
+    const KEYS: u32 = 600;
+    for first in (0..KEYS).step_by(50) {
+        let mut txn = client.begin_with_options(optimistic()).await?;
+        for i in first..first + 50 {
+            txn.put(account(i), format!("{i}")).await?;
+        }
+        txn.commit().await?;
+    }
+    let expected: Vec<_> = (0..KEYS).map(|i| (account(i), format!("{i}").into_bytes())).collect();
+    let mut reversed = expected.clone();
+    reversed.reverse();
+    for _ in 0..5 {
+        let now = client.current_timestamp().await?;
+        let mut snapshot = client.snapshot(now, optimistic().read_only());
+        let all = account(0)..account(KEYS);
+        assert_eq!(pairs(snapshot.scan(all.clone(), KEYS).await?), expected);
+        assert_eq!(pairs(snapshot.scan_reverse(all.clone(), KEYS).await?), reversed);
+        assert_eq!(pairs(snapshot.scan(account(7)..account(300), 20).await?), expected[7..27]);
+        let keys: Vec<Vec<u8>> = snapshot.scan_keys(account(100)..account(200), 200).await?.map(Into::into).collect();
+        assert_eq!(keys.len(), 100);
+        let asked = (0..KEYS).step_by(3).map(account).chain([b"absent".to_vec()]);
+        let mut some = pairs(snapshot.batch_get(asked).await?);
+        some.sort();
+        assert_eq!(some.len(), 200);
+    }
+    Ok(())
+}
+
+/// A client dies between its prewrites and its commit: whoever meets its locks later finds out.
+#[test]
+fn locks_of_a_dead_client_are_resolved() {
+    with_client(2, "", async |client, _| dead_clients(client).await);
+}
+
+/// Both keys are in one region, and so both are locked or none: of a lock whose primary was never written, a reader does not get
+/// rid with this crate (0.4.0), which does not know its own "transaction not found" when it comes back.
+async fn dead_clients(client: &TransactionClient) -> Result<()> {
+    put(client, &[("a", "old"), ("aa", "old")]).await?;
+    let mut txn = client.begin_with_options(optimistic()).await?;
+    txn.put(name("a"), "new").await?;
+    txn.put(name("aa"), "new").await?;
+    // The commit is cut off anywhere on its way.
+    for micros in [0, 300, 1000, 2000, 3000, 5000] {
+        let mut txn = client.begin_with_options(impatient()).await?;
+        txn.put(name("a"), format!("{micros}")).await?;
+        txn.put(name("aa"), format!("{micros}")).await?;
+        let _ = tokio::time::timeout(Duration::from_micros(micros), txn.commit()).await;
+        drop(txn);
+        let now = client.current_timestamp().await?;
+        let read = async || {
+            let mut snapshot = client.snapshot(now.clone(), optimistic().read_only());
+            let pairs = snapshot.batch_get([name("a"), name("aa")]).await?;
+            Ok::<_, Error>(pairs.map(|pair| pair.1).collect::<Vec<_>>())
+        };
+        let mut found = read().await;
+        for _ in 1..100 {
+            if found.is_ok() {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            found = read().await;
+        }
+        let found = found.expect("locks are resolved in ten seconds");
+        assert_eq!(found.len(), 2);
+        assert_eq!(found[0], found[1], "all of a transaction or nothing");
+    }
+    // A prewrite that was cut off may still be on its way, and lock behind a collection: the next one finds that.
+    let mut left = usize::MAX;
+    for _ in 0..100 {
+        let now = client.current_timestamp().await?;
+        assert!(client.gc(now.clone()).await?);
+        left = client.scan_locks(&now, .., 100).await?.len();
+        if left == 0 {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(left, 0, "locks are resolved in ten seconds");
+    let _ = txn.rollback().await;
+    Ok(())
+}
+
+#[test]
+fn who_locks_a_key_makes_the_next_one_wait() {
+    with_client(2, "", async |client, _| waits(client).await);
+}
+
+async fn waits(client: &TransactionClient) -> Result<()> {
+    put(client, &[("k", "old")]).await?;
+    let mut first = client.begin_with_options(pessimistic()).await?;
+    assert_eq!(first.get_for_update(name("k")).await?, Some(b"old".to_vec()));
+    let started = Instant::now();
+    let second = async {
+        // A conflict says: look again.
+        loop {
+            let mut txn = client.begin_with_options(pessimistic()).await?;
+            match txn.get_for_update(name("k")).await {
+                Ok(found) => {
+                    txn.put(name("k"), "newer").await?;
+                    txn.commit().await?;
+                    return Ok((found, started.elapsed()));
+                }
+                Err(error) => {
+                    let _ = txn.rollback().await;
+                    if started.elapsed() > Duration::from_secs(10) {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+    };
+    let commit = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        first.put(name("k"), "new").await?;
+        first.commit().await
+    };
+    let ((found, waited), _) = tokio::try_join!(second, commit)?;
+    assert_eq!(found, Some(b"new".to_vec()));
+    assert!(waited >= Duration::from_millis(300), "{waited:?}");
+    assert_eq!(get(client, "k").await?.as_deref(), Some("newer"));
+    Ok(())
+}
+
+#[test]
+fn two_that_wait_for_each_other_are_told_so() {
+    with_client(4, "", async |client, _| {
+        put(client, &[("a", "0"), ("b", "0")]).await?;
+        let mut one = client.begin_with_options(pessimistic()).await?;
+        let mut two = client.begin_with_options(pessimistic()).await?;
+        one.lock_keys([name("a")]).await?;
+        two.lock_keys([name("b")]).await?;
+        let started = Instant::now();
+        let first = async {
+            let locked = one.lock_keys([name("b")]).await;
+            if locked.is_err() {
+                one.rollback().await.expect("a rollback");
+            }
+            locked
+        };
+        let second = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let locked = two.lock_keys([name("a")]).await;
+            if locked.is_err() {
+                two.rollback().await.expect("a rollback");
+            }
+            locked
+        };
+        let (first, second) = tokio::join!(first, second);
+        // The other one has its way then, or is told to look at the key anew.
+        let refused = [first, second].into_iter().filter_map(|locked| locked.err().map(|error| format!("{error:?}")));
+        let circles = refused.filter(|error| error.contains("deadlock: Some"));
+        assert_eq!(circles.count(), 1, "one of them would wait for ever");
+        assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_counter_under_locks_counts_all() {
+    with_client(2, "", async |client, cluster| {
+        counts(client).await?;
+        assert_eq!(cluster.metric("basalt_service_lock_waits"), 0);
+        Ok(())
+    });
+}
+
+async fn counts(client: &TransactionClient) -> Result<()> {
+    const CLIENTS: u32 = 8;
+    const ROUNDS: u32 = 10;
+    put(client, &[("counter", "0")]).await?;
+    let mut tasks = Vec::new();
+    for number in 0..CLIENTS {
+        let client = client.clone();
+        tasks.push(tokio::spawn(async move {
+            let own = name(&format!("rounds-{number}"));
+            for round in 1..=ROUNDS {
+                let started = Instant::now();
+                while let Err(error) = increment(&client, &own, round).await {
+                    assert!(started.elapsed() < Duration::from_secs(60), "{error:?}");
+                }
+            }
+        }));
+    }
+    for task in tasks {
+        task.await.expect("a client");
+    }
+    assert_eq!(get(client, "counter").await?, Some((CLIENTS * ROUNDS).to_string()));
+    Ok(())
+}
+
+/// Counts one more, and notes in the client's `own` key which round that was: the answer to a commit may be lost.
+async fn increment(client: &TransactionClient, own: &Key, round: u32) -> Result<()> {
+    let round = round.to_string();
+    let mut txn = client.begin_with_options(pessimistic()).await?;
+    let done = async {
+        let value = txn.get_for_update(name("counter")).await?.expect("it is there");
+        if txn.get_for_update(own.clone()).await?.is_some_and(|noted| noted == round.as_bytes()) {
+            return txn.rollback().await;
+        }
+        let next = String::from_utf8(value).expect("text").parse::<u32>().expect("a number") + 1;
+        txn.put(name("counter"), next.to_string()).await?;
+        txn.put(own.clone(), round).await?;
+        txn.commit().await.map(drop)
+    }
+    .await;
+    if done.is_err() {
+        let _ = txn.rollback().await;
+    }
+    done
+}
+
+#[test]
+fn a_bank_loses_nothing_while_regions_split_and_move() {
+    with_client(4, SMALL_REGIONS, async |_, cluster| {
+        let (transfers, looks) = run_bank(&cluster.pd, Duration::from_secs(10)).await;
+        println!("{transfers} transfers, {looks} snapshots");
+        assert!(transfers > 100 && looks > 10, "{transfers} {looks}");
+        assert!(cluster.metric("basalt_shard_moves_in_total") > 0);
+        Ok(())
+    });
+}
+
+/// Moves leaders and replicas and merges regions until it is `done`; counts what was ordered and the regions that are gone.
+fn disturb(fleet: &Fleet, done: &AtomicBool, merged: &AtomicU64) -> u64 {
+    let (mut orders, mut turn, mut seen) = (0u64, 0usize, BTreeSet::new());
+    while !done.load(Ordering::Relaxed) {
+        std::thread::sleep(Duration::from_millis(200));
+        let regions = fleet.regions();
+        let here: BTreeSet<u64> = regions.iter().filter_map(|region| region["id"].as_u64()).collect();
+        let Some(region) = regions.get(turn % regions.len().max(1)) else { continue };
+        turn += 1;
+        seen.extend(&here);
+        merged.store(seen.difference(&here).count() as u64, Ordering::Relaxed);
+        let leader = region["leader"]["store_id"].as_u64();
+        let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
+        let other = peers.iter().filter_map(|peer| peer["store_id"].as_u64()).find(|id| Some(*id) != leader);
+        let Some(store) = other else { continue };
+        let id = &region["id"];
+        let next = regions.iter().find(|next| next["start_key"] == region["end_key"] && next["id"] != *id);
+        let order = match (turn % 6, next) {
+            (0 | 3, Some(next)) => {
+                json!({ "name": "merge-region", "source_region_id": id, "target_region_id": next["id"] })
+            }
+            // The placement driver then places another one.
+            (1, _) if peers.len() == 3 => json!({ "name": "remove-peer", "region_id": id, "store_id": store }),
+            _ => json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store }),
+        };
+        orders += u64::from(fleet.order(&order));
+    }
+    orders
+}
+
+/// Runs `test` while the regions of `fleet` change, which they must; it is told how many have merged so far.
+fn while_regions_change<T>(fleet: &Fleet, test: impl AsyncFnOnce(&AtomicU64) -> T) -> T {
+    let placed = || (0..3).map(|number| fleet.metric(number, "basalt_shard_snapshots_sent_total")).sum::<u64>();
+    let (done, merged, placed_before) = (AtomicBool::new(false), AtomicU64::new(0), placed());
+    let (used, orders) = std::thread::scope(|scope| {
+        let disturber = scope.spawn(|| disturb(fleet, &done, &merged));
+        let used = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| on_a_runtime(test(&merged))));
+        done.store(true, Ordering::Relaxed);
+        (used, disturber.join().expect("orders are given"))
+    });
+    let used = used.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let (merged, placed) = (merged.into_inner(), placed() - placed_before);
+    println!("{orders} orders, {merged} merged regions, {placed} replicas placed again");
+    assert!(orders > 5 && merged > 0 && placed > 0, "{orders} {merged} {placed}");
+    used
+}
+
+#[test]
+fn a_bank_on_three_nodes_loses_nothing_while_leaders_move_and_regions_merge() {
+    let fleet = Fleet::replicated(3, 1, CONFIG);
+    on_a_runtime(async { open_bank(&client(&fleet.pd).await).await });
+    let (transfers, looks) = while_regions_change(&fleet, async |merged| {
+        let client = client(&fleet.pd).await;
+        let over = async {
+            for second in 0..60 {
+                if second >= 15 && merged.load(Ordering::Relaxed) > 0 {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        use_bank(client, over).await
+    });
+    println!("{transfers} transfers, {looks} snapshots");
+    assert!(transfers > 50 && looks > 5, "{transfers} {looks}");
+}
+
+/// Kills the node with most leaders after a second, and starts it again two seconds later.
+fn kill_a_leader(fleet: &mut Fleet) {
+    std::thread::sleep(Duration::from_secs(1));
+    let leader = fleet.with_most_leaders();
+    fleet.kill(leader);
+    std::thread::sleep(Duration::from_secs(2));
+    fleet.launch(leader);
+}
+
+#[test]
+fn a_bank_on_three_nodes_loses_nothing_while_nodes_are_killed() {
+    let mut fleet = Fleet::replicated(3, 1, SMALL_REGIONS);
+    let (pd, is_open, done) = (fleet.pd.clone(), AtomicBool::new(false), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let bank = scope.spawn(|| {
+            on_a_runtime(async {
+                let client = client(&pd).await;
+                open_bank(&client).await;
+                is_open.store(true, Ordering::Relaxed);
+                let over = async {
+                    // A minute at most: whoever kills may have failed.
+                    for _ in 0..1200 {
+                        if done.load(Ordering::Relaxed) {
+                            break;
+                        }
+                        tokio::time::sleep(Duration::from_millis(50)).await;
+                    }
+                };
+                use_bank(client, over).await
+            })
+        });
+        while !is_open.load(Ordering::Relaxed) && !bank.is_finished() {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        for _ in 0..3 {
+            kill_a_leader(&mut fleet);
+        }
+        std::thread::sleep(Duration::from_secs(2));
+        done.store(true, Ordering::Relaxed);
+        let (transfers, looks) = bank.join().expect("the bank is as it was");
+        println!("{transfers} transfers, {looks} snapshots");
+        assert!(transfers > 50 && looks > 5, "{transfers} {looks}");
+    });
+}
+
+/// A client with a keyspace of its own, whose keys from "b" on are in other regions than those before.
+async fn in_new_keyspace(pd: &str) -> TransactionClient {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    let keyspace = format!("keyspace_{}", COUNT.fetch_add(1, Ordering::Relaxed));
+    let post = |path: &str, body: &Value| -> Value {
+        let answer = http::ask(pd, shared(), &http::post(path, body)).expect_ok(path);
+        serde_json::from_str(&answer).expect("JSON")
+    };
+    tokio::task::block_in_place(|| {
+        let id = post("/pd/api/v2/keyspaces", &json!({ "name": keyspace }))["id"].as_u64().expect("an id");
+        let key = [b"x", &id.to_be_bytes()[5..], b"b"].concat();
+        let digits: String = base::codec::memcomparable(&key).iter().map(|byte| format!("{byte:02x}")).collect();
+        post("/pd/api/v1/regions/split", &json!({ "split_keys": [digits], "retry_limit": 1 }));
+    });
+    let config = Config::default().with_timeout(Duration::from_secs(10)).with_keyspace(&keyspace);
+    TransactionClient::new_with_config(vec![pd.to_string()], secured(config)).await.expect("a client")
+}
+
+/// Runs `test` in a keyspace of its own, and begins anew in another one where a region or a node was lost sight of.
+async fn anew(pd: &str, test: impl AsyncFn(&TransactionClient) -> Result<()>) {
+    const TRIES: u32 = 10;
+    for _ in 0..TRIES {
+        let Err(error) = test(&in_new_keyspace(pd).await).await else { return };
+        assert!(is_passing(&error), "{error:?}");
+        println!("begun anew after {error:?}");
+    }
+    panic!("all of {TRIES} tries met with changes");
+}
+
+/// All that the tests of one node do, in turn, but one thing: who of two that wait for each other is told so depends on who
+/// leads.
+async fn use_everything(pd: &str) {
+    let is_over = AtomicBool::new(false);
+    let in_turn = async {
+        let mut rounds = 0;
+        while !is_over.load(Ordering::Relaxed) {
+            anew(pd, snapshots).await;
+            anew(pd, conflicts).await;
+            anew(pd, inserts).await;
+            anew(pd, locked_reads).await;
+            anew(pd, scans).await;
+            anew(pd, waits).await;
+            anew(pd, counts).await;
+            anew(pd, many_keys).await;
+            anew(pd, async |client| large_transactions(client, 4_000).await).await;
+            anew(pd, dead_clients).await;
+            rounds += 1;
+        }
+        println!("{rounds} rounds");
+    };
+    // This waits for a lock to die of age, and reads nothing that the others could collect.
+    let beside = async {
+        anew(pd, requests_about_locks).await;
+        is_over.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(in_turn, beside);
+}
+
+#[test]
+fn everything_works_on_three_nodes_while_regions_split_merge_and_move() {
+    let fleet = Fleet::replicated(3, 1, KEYSPACES);
+    while_regions_change(&fleet, async |merged| {
+        for _ in 0..3 {
+            use_everything(&fleet.pd).await;
+            if merged.load(Ordering::Relaxed) > 0 {
+                break;
+            }
+        }
+    });
+}
+
+#[test]
+fn everything_works_on_three_nodes_while_nodes_are_killed() {
+    let mut fleet = Fleet::replicated(3, 1, KEYSPACES);
+    let pd = fleet.pd.clone();
+    std::thread::scope(|scope| {
+        let user = scope.spawn(|| on_a_runtime(use_everything(&pd)));
+        while !user.is_finished() {
+            kill_a_leader(&mut fleet);
+            std::thread::sleep(Duration::from_secs(6));
+        }
+        user.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
+}
+
+/// What TiDB does when a table was dropped: it asks every store.
+#[test]
+fn a_destroyed_range_is_gone_from_every_store_and_stays_so() {
+    let check = async |client: &TransactionClient| {
+        for (key, value) in [("a", Some("1")), ("b", None), ("c", None), ("d", Some("4"))] {
+            assert_eq!(get(client, key).await.expect("a read").as_deref(), value, "{key}");
+        }
+    };
+    let mut fleet = Fleet::replicated(3, 2, SMALL_REGIONS);
+    fleet.wait_for_replicas(3);
+    on_a_runtime(async {
+        let client = client(&fleet.pd).await;
+        put(&client, &[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]).await.expect("a commit");
+        // Every replica has applied that.
+        fleet.compare();
+        client.unsafe_destroy_range(name("b")..name("d")).await.expect("every store does it");
+        check(&client).await;
+    });
+    for number in 0..3 {
+        fleet.kill(number);
+        fleet.launch(number);
+    }
+    on_a_runtime(async { check(&client(&fleet.pd).await).await });
+    fleet.compare();
+}
+
+#[test]
+fn keys_are_changed_locked_and_looked_for_together() {
+    with_client(2, "", async |client, _| many_keys(client).await);
+}
+
+async fn many_keys(client: &TransactionClient) -> Result<()> {
+    for (options, absent) in [(optimistic(), "x"), (pessimistic(), "y"), (pessimistic().use_async_commit(), "z")] {
+        put(client, &[("a", "1"), ("b", "2"), ("c", "3")]).await?;
+        let mut txn = client.begin_with_options(options).await?;
+        let found = txn.batch_get_for_update([name("a"), name("b"), name(absent)]).await?;
+        let mut found = pairs(found.into_iter());
+        found.sort();
+        assert_eq!(found, [(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), b"2".to_vec())]);
+        let changes = [Mutation::Put(name("a"), b"changed".to_vec()), Mutation::Delete(name("c"))];
+        txn.batch_mutate(changes).await?;
+        assert!(txn.key_exists(name("a")).await? && !txn.key_exists(name("c")).await?);
+        txn.commit().await?;
+        let now = client.current_timestamp().await?;
+        let mut snapshot = client.snapshot(now, optimistic().read_only());
+        let keys = snapshot.scan_keys_reverse(name("a")..name("z"), 10).await?;
+        assert_eq!(keys.collect::<Vec<_>>(), [name("b"), name("a")]);
+        assert!(!snapshot.key_exists(name("c")).await?);
+        assert_eq!(get(client, "a").await?.as_deref(), Some("changed"));
+    }
+    Ok(())
+}
+
+/// A client that dies with pessimistic locks, and others who do something about them by calls of their own.
+#[test]
+fn locks_are_kept_alive_cleaned_up_and_resolved_on_request() {
+    with_client(2, "", async |client, _| requests_about_locks(client).await);
+}
+
+async fn requests_about_locks(client: &TransactionClient) -> Result<()> {
+    let locks = async |keys: &[&str]| {
+        let options = pessimistic().heartbeat_option(HeartbeatOption::NoHeartbeat);
+        let mut txn = client.begin_with_options(options).await?;
+        // A lock may be granted before it is applied, where a scan would miss it; who asks once more waits for that.
+        for _ in 0..2 {
+            txn.lock_keys(keys.iter().map(|key| name(key))).await?;
+        }
+        Ok::<_, Error>(txn)
+    };
+    let left = async || {
+        let now = client.current_timestamp().await?;
+        let mut found = client.scan_locks(&now, .., 100).await?;
+        // Of two regions that merge meanwhile, the client may ask for the first one's keys twice.
+        found.sort_by(|one, other| one.key.cmp(&other.key));
+        found.dedup();
+        Ok::<_, Error>(found)
+    };
+    let mut txn = locks(&["a", "b"]).await?;
+    assert!(txn.send_heart_beat().await? > 0);
+    drop(txn);
+    assert_eq!(left().await?.len(), 2);
+    let now = client.current_timestamp().await?;
+    client.cleanup_locks(.., &now, ResolveLocksOptions::default()).await?;
+    assert_eq!(left().await?.len(), 0);
+    drop(locks(&["c"]).await?);
+    let now = client.current_timestamp().await?;
+    // They live for some seconds yet.
+    let patience = Backoff::no_jitter_backoff(200, 1000, 40);
+    let alive = client.resolve_locks(left().await?, now, patience).await?;
+    assert_eq!((alive.len(), left().await?.len()), (0, 0));
+    Ok(())
+}
+
+#[test]
+fn a_large_transaction_over_many_regions_comes_as_a_whole() {
+    let config = "[coprocessor]\nregion-max-keys = 2000\nregion-split-keys = 1000\n\
+                  [raftstore]\nregion-split-check-diff = \"64KiB\"\n";
+    with_client(2, config, async |client, cluster| {
+        large_transactions(client, 20_000).await?;
+        assert!(cluster.metric("basalt_shard_splits_total") > 5, "there are many regions");
+        Ok(())
+    });
+}
+
+async fn large_transactions(client: &TransactionClient, keys: u32) -> Result<()> {
+    let key = |i: u32| format!("large-{i:05}").into_bytes();
+    for round in 0..2 {
+        let mut txn = client.begin_with_options(optimistic()).await?;
+        for i in 0..keys {
+            txn.put(key(i), format!("{round}").repeat(100)).await?;
+        }
+        txn.commit().await?;
+        let now = client.current_timestamp().await?;
+        let mut snapshot = client.snapshot(now, optimistic().read_only());
+        let found = snapshot.scan(key(0)..key(keys), keys).await?;
+        let wanted = format!("{round}").repeat(100).into_bytes();
+        assert_eq!(found.filter(|pair| pair.1 == wanted).count(), keys as usize);
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! A thousand transactions that want one key, through plain gRPC to a real process: all of them get it, one after the other,
+//! and the oldest first.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::common::rpc::Rpc;
+use crate::common::{bytes, with_node};
+use bytes::Bytes;
+use proto::kvrpcpb as kv;
+use tokio::task::LocalSet;
+
+const CLIENTS: usize = 1000;
+/// Connections that they share.
+const CONNECTIONS: usize = 10;
+const FIRST: u64 = 1000;
+/// How often one may come back: it waits for up to a second each time, and its turn comes in a fraction of a minute.
+const TRIES: usize = 120;
+/// A client that has just been told to come back is passed over: by so many places at most, but for a few, since those who began
+/// to wait together give up together.
+const PLACES: usize = 50;
+
+struct Hot {
+    key: Bytes,
+    context: kv::Context,
+}
+
+impl Hot {
+    async fn lock(&self, store: &Rpc, start_ts: u64) -> bool {
+        let mut mutation = kv::Mutation { key: self.key.clone(), ..Default::default() };
+        mutation.set_op(kv::Op::PessimisticLock);
+        let mut request = kv::PessimisticLockRequest {
+            context: Some(self.context.clone()),
+            mutations: vec![mutation],
+            primary_lock: self.key.clone(),
+            start_version: start_ts,
+            for_update_ts: start_ts,
+            lock_ttl: 60_000,
+            is_first_lock: true,
+            ..Default::default()
+        };
+        request.set_wake_up_mode(kv::PessimisticLockWakeUpMode::WakeUpModeForceLock);
+        let answer: kv::PessimisticLockResponse = store.tikv("KvPessimisticLock", &request).await;
+        assert_eq!(answer.region_error, None);
+        match &answer.errors[..] {
+            [] => true,
+            [error] => {
+                assert!(error.locked.is_some(), "{error:?}");
+                false
+            }
+            _ => panic!("one key, {:?}", answer.errors),
+        }
+    }
+
+    async fn unlock(&self, store: &Rpc, start_ts: u64) {
+        let request = kv::PessimisticRollbackRequest {
+            context: Some(self.context.clone()),
+            keys: vec![self.key.clone()],
+            start_version: start_ts,
+            for_update_ts: start_ts,
+        };
+        let answer: kv::PessimisticRollbackResponse = store.tikv("KVPessimisticRollback", &request).await;
+        assert_eq!((answer.region_error, answer.errors), (None, Vec::new()));
+    }
+}
+
+#[test]
+fn a_thousand_get_one_key_in_turn() {
+    with_node(2, "", async |node| {
+        let key = bytes("hot");
+        let context = node.context(&key).await;
+        let mut stores = Vec::new();
+        for _ in 0..CONNECTIONS {
+            stores.push(Rpc::connect(node.cluster.address).await);
+        }
+        let hot = Rc::new(Hot { key, context });
+        assert!(hot.lock(&stores[0], 1).await, "nobody else is here");
+        let (order, holders, all) = (Rc::new(RefCell::new(Vec::new())), Rc::new(Cell::new(0)), LocalSet::new());
+        for client in 0..CLIENTS {
+            let (hot, order, holders) = (hot.clone(), order.clone(), holders.clone());
+            let store = stores[client % CONNECTIONS].clone();
+            all.spawn_local(async move {
+                let start_ts = FIRST + client as u64;
+                for _ in 0..TRIES {
+                    if hot.lock(&store, start_ts).await {
+                        assert_eq!(holders.replace(1), 0, "two hold the key");
+                        order.borrow_mut().push(client);
+                        holders.set(0);
+                        return hot.unlock(&store, start_ts).await;
+                    }
+                }
+                panic!("client {client} never gets the key");
+            });
+        }
+        let release = async {
+            while node.cluster.metric("basalt_service_lock_waits") < CLIENTS as u64 / 2 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            hot.unlock(&stores[0], 1).await;
+        };
+        all.run_until(release).await;
+        all.await;
+        let order = order.take();
+        assert_eq!(order.len(), CLIENTS);
+        let passed_over = order.iter().enumerate().filter(|(place, client)| place.abs_diff(**client) > PLACES).count();
+        println!("{passed_over} of {CLIENTS} more than {PLACES} places from their turn");
+        assert!(passed_over < CLIENTS / 10, "{order:?}");
+        assert_eq!(node.cluster.metric("basalt_service_lock_waits"), 0);
+    });
+}
