@@ -1,12 +1,10 @@
-# The verbs of the project. CI, the README and people run the same ones.
+# The project's commands. CI, the README and people run the same ones.
 
 SHELL := /bin/bash
-# RocksDB's C++ goes through ccache where it is installed, so that a clean clone does not pay for it again.
-CCACHE := $(shell command -v ccache 2>/dev/null)
-ifneq ($(CCACHE),)
-export CC := ccache cc
-export CXX := ccache c++
-endif
+# Cargo in the build environment. Selecting feature-set gives every target the same features, so that nothing compiles twice.
+BUILD := . scripts/env.sh && cargo build --release --package feature-set
+TARGET := $(or $(CARGO_TARGET_DIR),target)
+CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/basalt
 
 N ?= 200
 SIM_NODES ?= 1
@@ -18,52 +16,69 @@ NODES ?= 3
 CORES ?= 0
 PD_PORT ?= 2379
 DATA_DIR ?= basalt-data
+SUITE ?= all
 
-.PHONY: run build deps test python interop check sim bench measure clean
+.PHONY: run build deps test test-one python interop ycsb check audit sim bench measure clean distclean
 
 ## Build, start a cluster on this machine, and say how to reach it.
 run: build
-	exec target/release/basalt dev --nodes $(NODES) --cores $(CORES) --pd-port $(PD_PORT) --data-dir $(DATA_DIR)
+	exec $(TARGET)/release/basalt dev --nodes $(NODES) --cores $(CORES) --pd-port $(PD_PORT) --data-dir $(DATA_DIR)
 
-build: deps
-	cargo build --release -p feature-set -p basalt --bin basalt
+build:
+	$(BUILD) --package basalt --bin basalt
 
-## Install what the build needs and is missing (with apt, as root or by sudo), or say what to install.
+## Install what the build needs and is missing, or say what to install. Every target that builds does this by itself.
 deps:
-	@scripts/deps.sh
+	@. scripts/env.sh
 
-## Everything that CI checks.
-test: deps
+## Everything that CI checks, apart from `interop`.
+test:
 	scripts/test.sh
+
+## One crate's tests: `make test-one CRATE=shard FILTER=crash`. SUITE=lib or SUITE=it builds only one test program.
+test-one:
+	scripts/test-one.sh '$(CRATE)' '$(SUITE)' $(FILTER)
 
 ## The client in Python (tests/python) against the binary that `make build` has built. Without Python there is nothing to do.
 python: build
 	scripts/python.sh
 
 ## Basalt under the stock placement driver, which is built from its Go module. Without Go there is nothing to do.
-interop: deps
+interop:
 	scripts/interop.sh
 
-## Formatting, lints, layering.
-check: deps
+## Stock go-ycsb, workload A, raw and transactional, on three nodes. RECORDS, OPERATIONS and THREADS size it. Needs Go.
+ycsb:
+	scripts/ycsb.sh
+
+## Formatting, layering, features, lints, licences, documentation.
+check:
 	scripts/check.sh
 
+## Security advisories and yanked crates. Needs the internet.
+audit:
+	scripts/deny.sh advisories
+
 ## The simulator: `make sim SEED=42` replays one seed, `make sim N=2000` runs many, `SIM_FLAGS=--drawn` with what each chooses.
-sim: deps
-	cargo build --release -p feature-set -p basalt-tests --bin sim
-	target/release/sim $(if $(SEED),--seed $(SEED),--count $(N)) $(SIM_FLAGS)
+sim:
+	$(BUILD) --package basalt-tests --bin sim
+	$(TARGET)/release/sim $(if $(SEED),--seed $(SEED),--count $(N)) $(SIM_FLAGS)
 
 ## Measure this machine's limits, and how near Basalt comes; etcd and Redis beside it where they are installed.
 ## BENCH_FLAGS are those of `basalt perf bench`: `--steady 3600` for an hour of steady load.
-bench: deps
-	cargo build --release -p feature-set -p basalt --bin basalt
-	target/release/basalt perf bench --json target/bench.json --html target/bench.html $(BENCH_FLAGS)
+bench: build
+	$(TARGET)/release/basalt perf bench --json $(TARGET)/bench.json --html $(TARGET)/bench.html $(BENCH_FLAGS)
 
 ## Measure failures and growth on real processes: WHAT=kills, restarts, disk, balance, scale, moves (of a region between cores) or
 ## replica-moves (the same with three replicas); NUMBER of kills, rounds, regions or MiB.
-measure: deps
-	cargo build --release --workspace --bin basalt --example measure
-	target/release/examples/measure $(WHAT) $(NUMBER)
+measure:
+	$(BUILD) --package basalt --package basalt-wire --bin basalt --example measure
+	$(TARGET)/release/examples/measure $(WHAT) $(NUMBER)
 
+## Remove all that cargo has built, here and in the build directory that the checkouts share. Downloaded tools stay.
 clean:
-	cargo clean
+	CARGO_BUILD_BUILD_DIR="$${CARGO_BUILD_BUILD_DIR:-$(CACHE)/build}" cargo clean
+
+## Also remove the rest of the cache: the prebuilt RocksDB, linters, Python environments and Go programs.
+distclean: clean
+	rm -rf "$(CACHE)"

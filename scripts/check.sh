@@ -1,9 +1,14 @@
 #!/usr/bin/env bash
-# Formatting, lints and the walls between the crates.
+# Formatting, layering, features, lints, licences and documentation; the cheap checks come first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+. scripts/lib.sh
+scripts/deps.sh check
 
-cargo fmt --all --check
-cargo clippy --release --workspace --all-targets -- -D warnings
-python3 scripts/layering.py
-scripts/features.sh
+step "format" cargo fmt --all --check
+step "layering" python3 scripts/layering.py
+step "features" scripts/features.sh
+step "Go, Python and shell" scripts/lint.sh
+step "cargo deny" scripts/deny.sh
+step "clippy" cargo clippy --release --workspace --all-targets -- -D warnings
+step "cargo doc" env RUSTDOCFLAGS="${RUSTDOCFLAGS:-} -D warnings" cargo doc --release --workspace --no-deps

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes sure that a build can begin: a C++ compiler, libclang for RocksDB's bindings, and cargo.
-# ccache is installed too, since it saves half an hour of CPU on the second clone.
+# Installs the system packages that a build needs: a C++ compiler, libclang for RocksDB's bindings, and ccache.
+# `deps.sh check` adds those of `make check`, and `deps.sh shellcheck` that one program.
 set -euo pipefail
 
 missing=()
@@ -8,7 +8,15 @@ command -v c++ >/dev/null || missing+=(g++)
 command -v make >/dev/null || missing+=(make)
 command -v clang >/dev/null || missing+=(clang)
 command -v ccache >/dev/null || missing+=(ccache)
-ls /usr/lib/llvm-*/lib/libclang*.so* /usr/lib/*/libclang*.so* >/dev/null 2>&1 || missing+=(libclang-dev)
+compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || compgen -G '/usr/lib/*/libclang*.so*' >/dev/null ||
+  missing+=(libclang-dev)
+case ${1:-} in
+  check)
+    command -v git >/dev/null || missing+=(git)
+    python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3 python3-venv)
+    ;;
+  shellcheck) command -v shellcheck >/dev/null || missing+=(shellcheck) ;;
+esac
 
 if [ ${#missing[@]} -gt 0 ]; then
   sudo=

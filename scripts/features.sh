@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 
 # One line for each third-party package and feature list. Build dependencies have feature lists of their own.
 resolved() {
-  cargo tree --locked --prefix none --format '{p} [{f}]' "$@" | sed -e '/^$/d' -e '\| (/|d' -e 's/ (\*)$//' | sort -u
+  cargo tree --locked --color never --prefix none --format '{p} [{f}]' "$@" | sed -e '/^$/d' -e '\| (/|d' -e 's/ (\*)$//' | sort -u
 }
 
 selected=$(resolved --package feature-set --edges normal,build)

@@ -3,3 +3,5 @@
 //! Cargo unifies features over the selected packages, but compiles only what the selected targets need. So
 //! `cargo build -p feature-set -p basalt --bin basalt` uses the features of `cargo test --workspace` and compiles no
 //! test-only crate. No crate depends on this one.
+
+fn main() {}

@@ -1,0 +1,72 @@
+# shellcheck shell=bash
+# What the scripts share: the build environment and a few functions. It is sourced from the root of the checkout.
+
+. scripts/env.sh
+
+# step NAME COMMAND...: runs the command and says how long it took.
+step() {
+  local name=$1 started=$SECONDS
+  shift
+  echo "== $name"
+  "$@"
+  echo "== $name: $((SECONDS - started)) s"
+}
+
+# Builds target/release/basalt. Selecting feature-set gives it the features of the whole workspace.
+build_basalt() {
+  cargo build --release --package feature-set --package basalt --bin basalt
+}
+
+# filtered_tests CARGO_ARGUMENT... -- FILTER... [OPTION...]: `cargo test`, but a filter that selects no test is an error.
+filtered_tests() {
+  local cargo=(cargo test --release --package feature-set) filters=() filter listed
+  while [ "$1" != -- ]; do
+    cargo+=("$1")
+    shift
+  done
+  shift
+  while [[ $# -gt 0 && $1 != -* ]]; do
+    filters+=("$1")
+    shift
+  done
+  "${cargo[@]}" --no-run || return
+  for filter in "${filters[@]}"; do
+    listed=$("${cargo[@]}" --quiet -- --list "$filter" "$@" --format terse) || return
+    if ! grep -q ': test$' <<<"$listed"; then
+      echo "no test matches '$filter'" >&2
+      return 1
+    fi
+  done
+  "${cargo[@]}" -- "${filters[@]}" "$@"
+}
+
+# wire_tests FILTER... [OPTION...]: those of the wire and process tests.
+wire_tests() {
+  filtered_tests --package basalt-wire --test it -- "$@"
+}
+
+# Puts the installed Go on the path, or fails if there is none. No other toolchain is downloaded.
+use_go() {
+  export PATH=$PATH:/usr/local/go/bin GOTOOLCHAIN=local
+  command -v go >/dev/null
+}
+
+# with_go_module MODULE@VERSION SUM COMMAND...: runs the command in a temporary copy of a Go module that has this sum.
+# A copy is needed because `go install` refuses a module whose go.mod replaces others.
+with_go_module() (
+  set -e
+  module=$1 sum=$2
+  shift 2
+  copy=$(mktemp -d "$BASALT_CACHE/go-build.XXXXXX")
+  trap 'chmod -R u+w "$copy"; rm -rf "$copy"' EXIT
+  cd "$copy"
+  if ! go mod download -json "$module" >module.json || ! grep -qF "\"Sum\": \"$sum\"" module.json; then
+    echo "failed to download $module with the sum $sum:" >&2
+    cat module.json >&2
+    exit 1
+  fi
+  cp -r "$(sed -n 's/^.*"Dir": "\(.*\)",*$/\1/p' module.json)" module
+  chmod -R u+w module
+  cd module
+  "$@"
+)

@@ -1,0 +1,91 @@
+#!/usr/bin/env bash
+# Lints every Go, Python and shell file that lint-exempt.txt does not list, and type-checks the Python that is no test.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/lib.sh
+
+shellcheck_version=0.11.0
+exempt=scripts/lint-exempt.txt
+
+lint_shell() {
+  local shellcheck=$BASALT_CACHE/shellcheck-$shellcheck_version/bin/shellcheck
+  if ! conda_install shellcheck "$shellcheck_version"; then
+    scripts/deps.sh shellcheck
+    shellcheck=shellcheck
+    echo "lint: using the system's shellcheck, since conda-forge's $shellcheck_version is not available"
+  fi
+  "$shellcheck" --external-sources "$@"
+}
+
+lint_python() {
+  local tools file sources=()
+  tools=$(python_environment scripts/lint-requirements.txt)
+  "$tools/bin/ruff" check --quiet --no-cache "$@"
+  for file in "$@"; do
+    [[ /$file == */tests/* || /$file == */test_*.py ]] || sources+=("$file")
+  done
+  if [ ${#sources[@]} -gt 0 ]; then
+    "$tools/bin/mypy" --strict --follow-imports=silent --cache-dir "$BASALT_TARGET_DIR/mypy" "${sources[@]}"
+  fi
+}
+
+# vet DIRECTORY [FLAG...]: go vet takes whole packages, so its findings in exempt files are dropped.
+vet() {
+  local directory=$1 output line failed=0
+  shift
+  output=$(cd "$directory" && go vet "$@" . 2>&1) && return
+  while read -r line; do
+    case $line in
+      '#'* | 'go: downloading '* | *'build constraints exclude all Go files'*) continue ;;
+    esac
+    line=${line#./}
+    if ! grep -qxF "$directory/${line%%:*}" "$exempt"; then
+      echo "$directory: $line" >&2
+      failed=1
+    fi
+  done <<<"$output"
+  return "$failed"
+}
+
+lint_go() {
+  local unformatted directories directory module
+  if ! use_go; then
+    echo "SKIPPED: gofmt and go vet, since Go is not installed (https://go.dev/dl)"
+    return
+  fi
+  unformatted=$(gofmt -l "$@")
+  if [ -n "$unformatted" ]; then
+    echo "lint: run gofmt -w on: $unformatted" >&2
+    return 1
+  fi
+  mapfile -t directories < <(dirname "$@" | sort -u)
+  for directory in "${directories[@]}"; do
+    vet "$directory"
+    # Files with the tag `newest` build against the dependencies of newest.mod.
+    module=$(dirname "$(cd "$directory" && go env GOMOD)")
+    [ ! -f "$module/newest.mod" ] || vet "$directory" -tags newest -modfile "$module/newest.mod"
+  done
+}
+
+files=$(git -c core.quotePath=false ls-files --cached --others --exclude-standard | grep -vxFf "$exempt")
+shell=() python=() go=()
+while read -r file; do
+  [ -f "$file" ] || continue
+  case $file in
+    *.sh) shell+=("$file") ;;
+    *.py) python+=("$file") ;;
+    *.go) go+=("$file") ;;
+    *)
+      [ -x "$file" ] || continue
+      case $(head -n 1 "$file" | tr -d '\0') in
+        '#!'*python*) python+=("$file") ;;
+        '#!'*sh) shell+=("$file") ;;
+      esac
+      ;;
+  esac
+done <<<"$files"
+
+[ ${#shell[@]} -eq 0 ] || lint_shell "${shell[@]}"
+[ ${#python[@]} -eq 0 ] || lint_python "${python[@]}"
+[ ${#go[@]} -eq 0 ] || lint_go "${go[@]}"
+echo "lint: ${#shell[@]} shell, ${#python[@]} Python and ${#go[@]} Go files"

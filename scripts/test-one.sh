@@ -1,0 +1,24 @@
+#!/usr/bin/env bash
+# Runs one crate's tests with the features of `make test`, and builds only what they need.
+#
+# Usage: scripts/test-one.sh CRATE [all|lib|it] [FILTER...] [OPTION...]    The options are those of the test harness.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+usage() {
+  echo "usage: make test-one CRATE=name [SUITE=all|lib|it] [FILTER=words]" >&2
+  exit 2
+}
+
+[ -n "${1:-}" ] || usage
+crate=$1
+case ${2:-all} in
+  all) targets=(--tests) ;;
+  lib) targets=(--lib) ;;
+  it) targets=(--test it) ;;
+  *) usage ;;
+esac
+
+. scripts/lib.sh
+[ "$crate" != basalt-wire ] || build_basalt
+filtered_tests --package "$crate" "${targets[@]}" -- "${@:3}"

@@ -1,0 +1,105 @@
+#!/usr/bin/env bash
+# Stock go-ycsb loads and runs workload A, raw and transactional, each on a new cluster of three nodes.
+# Any failed operation fails the run, except a write conflict between transactions.
+#
+# RECORDS, OPERATIONS and THREADS size the run. BASALT_BIN names another server than the one built here.
+# BASALT_YCSB names a directory that has the program `go-ycsb` and its `workloads`; by default they are built into the cache.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/lib.sh
+
+version=v1.0.3
+sum=h1:WP3/GwQWGBA148h+5s1ZpyF+pjqLTJY3SIIz8RkkbpQ=
+ycsb=${BASALT_YCSB:-$BASALT_CACHE/go-ycsb-$version}
+records=${RECORDS:-10000}
+operations=${OPERATIONS:-20000}
+threads=${THREADS:-16}
+# The time limit of one load or run, in seconds.
+limit=600
+
+fail() {
+  echo "ycsb: $1" >&2
+  tail -n 20 "$work"/*.log >&2
+  exit 1
+}
+
+build_ycsb() {
+  CGO_ENABLED=0 nice go build -p 2 -buildvcs=false -ldflags "-s -w" -o go-ycsb ./cmd/go-ycsb
+  mkdir -p "$ycsb"
+  cp -r workloads "$ycsb/"
+  mv go-ycsb "$ycsb/"
+}
+
+# Starts a cluster on free loopback ports, and sets `pd` to its address.
+start_cluster() {
+  local deadline=$((SECONDS + 120))
+  : >"$work/ready"
+  "$binary" dev --nodes 3 --cores 1 --pd-port 0 --data-dir "$work/data" --allow-buffered --die-with-parent \
+    >"$work/ready" 2>"$work/cluster.log" &
+  cluster=$!
+  pd=
+  while [ -z "$pd" ]; do
+    kill -0 "$cluster" 2>/dev/null || fail "the cluster ended before it was ready"
+    [ "$SECONDS" -lt "$deadline" ] || fail "the cluster was not ready in time"
+    sleep 0.1
+    pd=$(sed -n 's/^{"ready":.*"pd":"\([^"]*\)".*/\1/p' "$work/ready")
+  done
+}
+
+stop_processes() {
+  local pid
+  for pid in $client $cluster; do
+    kill "$pid" 2>/dev/null || true
+    wait "$pid" || true
+  done
+  client='' cluster=''
+}
+
+# phase raw|txn load|run COUNT: go-ycsb exits with 0 whatever fails, so its report must account for all COUNT operations.
+phase() {
+  local kind=$1 verb=$2 expected=$3 log=$work/ycsb.log setting settings=() succeeded conflicts=0
+  # By default go-ycsb hides errors, and serves pprof on all interfaces.
+  for setting in "tikv.pd=$pd" "tikv.type=$kind" tikv.conncount=2 "recordcount=$records" "operationcount=$operations" \
+    "threadcount=$threads" silence=false debug.pprof=127.0.0.1:0; do
+    settings+=(-p "$setting")
+  done
+  timeout --kill-after 15 "$limit" "$ycsb/go-ycsb" "$verb" tikv -P "$ycsb/workloads/workloada" --interval 9999 \
+    "${settings[@]}" >"$log" 2>&1 &
+  client=$!
+  wait "$client" || fail "$kind $verb: go-ycsb failed or took more than $limit s"
+  client=
+
+  grep -aE '^[A-Z_]+ +- ' "$log" || true
+  succeeded=$(sed -n 's/^TOTAL .* Count: \([0-9]*\),.*/\1/p' "$log" | tail -n 1)
+  if [ "$kind $verb" = "txn run" ]; then
+    conflicts=$(grep -aciE '^operation err: .*write ?conflict' "$log" || true)
+  fi
+  if [ $((${succeeded:-0} + conflicts)) -ne "$expected" ]; then
+    grep -a -m 10 '^operation err: ' "$log" | cut -c1-300 >&2 || true
+    fail "$kind $verb: ${succeeded:-0} of $expected operations succeeded, and $conflicts met a write conflict"
+  fi
+  echo "ycsb: $kind $verb: $succeeded operations succeeded, $conflicts write conflicts"
+}
+
+if [ ! -x "$ycsb/go-ycsb" ]; then
+  if ! use_go; then
+    echo "ycsb: Go is needed to build go-ycsb (https://go.dev/dl)" >&2
+    exit 1
+  fi
+  step "build go-ycsb $version" with_go_module "github.com/pingcap/go-ycsb@$version" "$sum" build_ycsb
+fi
+[ -n "${BASALT_BIN:-}" ] || build_basalt
+binary=${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}
+
+client='' cluster=''
+work=$(mktemp -d -t basalt-ycsb.XXXXXX)
+trap 'stop_processes; rm -rf "$work"' EXIT
+
+# Raw and transactional keys must not share a cluster.
+for kind in raw txn; do
+  start_cluster
+  step "$kind load" phase "$kind" load "$records"
+  step "$kind run" phase "$kind" run "$operations"
+  stop_processes
+  rm -rf "$work/data"
+done
