@@ -4,7 +4,7 @@
 //! its write-ahead log off; [`twin::TwinEngine`] is the same in plain Rust for the simulator, with RocksDB's habits
 //! that matter after a crash and a seeded choice of when they show.
 //!
-//! What both promise (and `tests/engine_differential.rs` compares):
+//! What both promise (and `tests/it/engine_differential` compares):
 //!
 //! - A batch is applied whole or not at all, and batches are visible in the order of the calls.
 //! - After a crash the state is a *prefix of the order of writes*, over all families together, which ends at or after

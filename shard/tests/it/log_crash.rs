@@ -1,16 +1,15 @@
 //! Power lost at every single operation of a run that has all of them, and what a torn, cut, full or failing disk
 //! does to the log.
 
-mod log_support;
-
 use std::pin::pin;
 use std::task::{Context, Waker};
 
 use base::{PeerId, Prng, RegionId};
-use log_support::block_on;
-use log_support::disk::{FaultyDisk, Survival};
-use log_support::driver::{CommitNow, Driver, SHARD, entry, lifecycle, open, small_config};
 use shard::log::{EngineState, HardState, LifecycleKind, LogConfig, LogEffect, LogError, Position, RaftLog, Record};
+
+use crate::log_support::block_on;
+use crate::log_support::disk::{FaultyDisk, Survival};
+use crate::log_support::driver::{CommitNow, Driver, SHARD, entry, lifecycle, open, small_config};
 
 const REGION: RegionId = RegionId(1);
 const PEER: PeerId = PeerId(9);

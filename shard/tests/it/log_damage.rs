@@ -1,12 +1,11 @@
 //! Durable blocks that are lost: reported, never cut silently, and no hard state cleared by it.
 
-mod log_support;
-
 use base::{PeerId, RegionId};
-use log_support::block_on;
-use log_support::disk::{FaultyDisk, Survival};
-use log_support::driver::{CommitNow, Driver, entry, lifecycle, open};
 use shard::log::{EngineState, HardState, LifecycleKind, LogEffect, LogError, Position, Record, RecoveredPeer};
+
+use crate::log_support::block_on;
+use crate::log_support::disk::{FaultyDisk, Survival};
+use crate::log_support::driver::{CommitNow, Driver, entry, lifecycle, open};
 
 /// A block on disk, read by the words of docs/formats.md alone.
 #[derive(Clone, Debug)]

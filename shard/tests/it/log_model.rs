@@ -1,11 +1,10 @@
 //! The log against a naive twin: random records, flushes, maintenance, kills and power losses at any operation.
 
-mod log_support;
-
-use log_support::block_on;
-use log_support::disk::Survival;
-use log_support::driver::{Driver, Reached, small_config};
 use shard::log::LogConfig;
+
+use crate::log_support::block_on;
+use crate::log_support::disk::Survival;
+use crate::log_support::driver::{Driver, Reached, small_config};
 
 /// One step of random work. False if power was lost in it.
 fn step(driver: &mut Driver) -> bool {

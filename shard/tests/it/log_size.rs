@@ -1,15 +1,14 @@
 //! How large the log and its index get: sleeping regions beside a hot one, and many small entries.
 
-mod log_support;
-
 use std::collections::BTreeMap;
 use std::task::Poll;
 
 use base::{PeerId, RegionId};
-use log_support::disk::{FaultyDisk, Survival};
-use log_support::driver::{CommitNow, SHARD, entry, lifecycle};
-use log_support::{block_on, block_on_both};
 use shard::log::{EngineState, HardState, LifecycleKind, LogConfig, LogEffect, Position, RaftLog, Record};
+
+use crate::log_support::disk::{FaultyDisk, Survival};
+use crate::log_support::driver::{CommitNow, SHARD, entry, lifecycle};
+use crate::log_support::{block_on, block_on_both};
 
 const IDLE: u64 = 10_000;
 const HOT: RegionId = RegionId(IDLE + 1);

@@ -9,7 +9,7 @@
 //! - a compaction after such a flush, over a part of family `write`, that drops garbage of transactions, snapshots or not;
 //! - files dropped by `delete_files_in_range` in any part of the range, so that older values reappear.
 //!
-//! It is only worth what `tests/engine_differential.rs` proves.
+//! It is only worth what `tests/it/engine_differential` proves.
 
 mod read;
 mod store;

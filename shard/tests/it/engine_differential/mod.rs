@@ -80,7 +80,7 @@ fn kill_child_after(folder: &Path, life: u64) {
     let program = std::env::current_exe().expect("this test");
     let order = format!("{} {} {life} {}", ROCKS_SEEDS.start, ROCKS_SEEDS.end, folder.display());
     let mut child = Command::new(program)
-        .args(["child", "--exact", "--nocapture"])
+        .args(["engine_differential::child", "--exact", "--nocapture"])
         .env(CHILD, order)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -19,7 +19,7 @@ const SECTOR: usize = 512;
 
 /// Which unsynced sectors survive a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Survival {
+pub(crate) enum Survival {
     None,
     All,
     /// Any of 512 bytes.
@@ -109,17 +109,17 @@ impl State {
 
 /// See the module. A clone is the same disk.
 #[derive(Clone)]
-pub struct FaultyDisk(Rc<RefCell<State>>);
+pub(crate) struct FaultyDisk(Rc<RefCell<State>>);
 
 /// A file on a [`FaultyDisk`].
-pub struct FaultyFile {
+pub(crate) struct FaultyFile {
     disk: FaultyDisk,
     name: String,
     len: u64,
 }
 
 impl FaultyDisk {
-    pub fn new(seed: u64) -> FaultyDisk {
+    pub(crate) fn new(seed: u64) -> FaultyDisk {
         FaultyDisk(Rc::new(RefCell::new(State {
             files: BTreeMap::new(),
             prng: Prng::new(seed),
@@ -135,47 +135,47 @@ impl FaultyDisk {
     }
 
     /// Power is lost in the operation `count` operations from now, 1 being the next one.
-    pub fn crash_after(&self, count: u64) {
+    pub(crate) fn crash_after(&self, count: u64) {
         let mut state = self.0.borrow_mut();
         state.crash_at = Some(state.operations + count);
     }
 
-    pub fn crashed(&self) -> bool {
+    pub(crate) fn crashed(&self) -> bool {
         self.0.borrow().crashed
     }
 
-    pub fn operations(&self) -> u64 {
+    pub(crate) fn operations(&self) -> u64 {
         self.0.borrow().operations
     }
 
     /// Durable writes and their bytes so far.
-    pub fn written(&self) -> (u64, u64) {
+    pub(crate) fn written(&self) -> (u64, u64) {
         let state = self.0.borrow();
         (state.writes, state.bytes_written)
     }
 
-    pub fn fail_next_sync(&self) {
+    pub(crate) fn fail_next_sync(&self) {
         let mut state = self.0.borrow_mut();
         state.fail_sync_at = Some(state.writes + 1);
     }
 
     /// Room for segment files in bytes.
-    pub fn set_capacity(&self, bytes: Option<u64>) {
+    pub(crate) fn set_capacity(&self, bytes: Option<u64>) {
         self.0.borrow_mut().capacity = bytes;
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let state = self.0.borrow();
         state.files.values().map(|file| file.durable.len() as u64).sum()
     }
 
-    pub fn advance(&self, by: Duration) {
+    pub(crate) fn advance(&self, by: Duration) {
         let mut state = self.0.borrow_mut();
         state.now = state.now + by;
     }
 
     /// The disk after power came back. Synced bytes are there; of the others, what `survival` says.
-    pub fn after_power_loss(&self, survival: Survival, seed: u64) -> FaultyDisk {
+    pub(crate) fn after_power_loss(&self, survival: Survival, seed: u64) -> FaultyDisk {
         let mut state = self.0.borrow().clone();
         let mut prng = Prng::new(seed);
         for file in state.files.values_mut() {
@@ -198,7 +198,7 @@ impl FaultyDisk {
     }
 
     /// The disk after the process was killed: what was written can be read, but power may still be lost.
-    pub fn after_kill(&self) -> FaultyDisk {
+    pub(crate) fn after_kill(&self) -> FaultyDisk {
         Self::restarted(self.0.borrow().clone())
     }
 
@@ -207,25 +207,25 @@ impl FaultyDisk {
         FaultyDisk(Rc::new(RefCell::new(state)))
     }
 
-    pub fn names(&self) -> Vec<String> {
+    pub(crate) fn names(&self) -> Vec<String> {
         self.0.borrow().files.keys().cloned().collect()
     }
 
     /// What a reader of the file sees.
-    pub fn content(&self, name: &str) -> Vec<u8> {
+    pub(crate) fn content(&self, name: &str) -> Vec<u8> {
         let state = self.0.borrow();
         let file = &state.files[name];
         file.read(0, file.durable.len())
     }
 
     /// Changes durable bytes behind everybody's back.
-    pub fn corrupt(&self, name: &str, at: usize, with: &[u8]) {
+    pub(crate) fn corrupt(&self, name: &str, at: usize, with: &[u8]) {
         let mut state = self.0.borrow_mut();
         let file = state.files.get_mut(name).expect("the file exists");
         file.durable[at..at + with.len()].copy_from_slice(with);
     }
 
-    pub fn delete(&self, name: &str) {
+    pub(crate) fn delete(&self, name: &str) {
         self.0.borrow_mut().files.remove(name);
     }
 

@@ -14,10 +14,10 @@ use super::disk::{FaultyDisk, Survival};
 use super::twin::Twin;
 use super::{block_on, block_on_both};
 
-pub const SHARD: ShardId = ShardId(4);
+pub(crate) const SHARD: ShardId = ShardId(4);
 
 /// A log small enough that all of its corners are met in a few hundred records.
-pub fn small_config() -> LogConfig {
+pub(crate) fn small_config() -> LogConfig {
     LogConfig {
         segment_bytes: 64 << 10,
         block_bytes: 5000,
@@ -28,11 +28,11 @@ pub fn small_config() -> LogConfig {
     }
 }
 
-pub fn entry(term: u64, data: Vec<u8>) -> LogEntry {
+pub(crate) fn entry(term: u64, data: Vec<u8>) -> LogEntry {
     LogEntry { term, data: Bytes::from(data) }
 }
 
-pub fn lifecycle(event: u64, kind: LifecycleKind, effects: Vec<LogEffect>) -> Lifecycle {
+pub(crate) fn lifecycle(event: u64, kind: LifecycleKind, effects: Vec<LogEffect>) -> Lifecycle {
     Lifecycle {
         event,
         kind,
@@ -45,7 +45,7 @@ pub fn lifecycle(event: u64, kind: LifecycleKind, effects: Vec<LogEffect>) -> Li
 }
 
 /// See the module.
-pub struct Driver {
+pub(crate) struct Driver {
     config: LogConfig,
     pub disk: FaultyDisk,
     pub log: RaftLog<FaultyDisk>,
@@ -62,7 +62,7 @@ pub struct Driver {
 
 /// How often rare branches were reached.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Reached {
+pub(crate) struct Reached {
     pub restarts: u64,
     pub segments_freed: u64,
     pub segments_copied: u64,
@@ -72,7 +72,7 @@ pub struct Reached {
 }
 
 impl Reached {
-    pub fn add(&mut self, other: Reached) {
+    pub(crate) fn add(&mut self, other: Reached) {
         self.restarts += other.restarts;
         self.segments_freed += other.segments_freed;
         self.segments_copied += other.segments_copied;
@@ -83,12 +83,12 @@ impl Reached {
 }
 
 impl Driver {
-    pub fn new(seed: u64) -> Driver {
+    pub(crate) fn new(seed: u64) -> Driver {
         Driver::with(seed, small_config())
     }
 
     /// The same with other settings of the log.
-    pub fn with(seed: u64, config: LogConfig) -> Driver {
+    pub(crate) fn with(seed: u64, config: LogConfig) -> Driver {
         let disk = FaultyDisk::new(seed);
         let engine = EngineState::default();
         let (log, recovered) =
@@ -109,19 +109,19 @@ impl Driver {
     }
 
     /// The twin with everything that was appended.
-    pub fn newest(&self) -> Twin {
+    pub(crate) fn newest(&self) -> Twin {
         let mut twin = self.acknowledged.clone();
         self.appended.iter().for_each(|record| twin.apply(record));
         twin
     }
 
-    pub fn append(&mut self, record: Record) {
+    pub(crate) fn append(&mut self, record: Record) {
         self.log.append(record.clone()).expect("a good record");
         self.appended.push(record);
     }
 
     /// A record that raft could write now.
-    pub fn random_record(&mut self) -> Record {
+    pub(crate) fn random_record(&mut self) -> Record {
         let newest = self.newest();
         let regions: Vec<RegionId> = newest.peers.keys().copied().collect();
         let existing = self.prng.pick(&regions).copied();
@@ -221,7 +221,7 @@ impl Driver {
     }
 
     /// The engine flushes some prefix of what is durable in the log.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         let mut peers = BTreeMap::new();
         for (&region, twin) in &self.acknowledged.peers {
             let low = self.applied(region, twin.peer).max(twin.truncated.index);
@@ -245,13 +245,13 @@ impl Driver {
         replaced.fold(last, u64::min)
     }
 
-    pub fn report_flush(&mut self) {
+    pub(crate) fn report_flush(&mut self) {
         let applied = self.engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
         self.log.flushed(applied, self.engine.last_event);
     }
 
     /// Runs something that commits, and maintenance at the same time if `maintain`. False if power was lost.
-    pub fn commit(&mut self, maintain: bool) -> bool {
+    pub(crate) fn commit(&mut self, maintain: bool) -> bool {
         let log = &self.log;
         let done = if maintain {
             let (commit, maintained) = block_on_both(log.commit(), log.maintain());
@@ -264,7 +264,7 @@ impl Driver {
     }
 
     /// Maintenance alone. False if power was lost.
-    pub fn maintain(&mut self) -> bool {
+    pub(crate) fn maintain(&mut self) -> bool {
         match block_on(self.log.maintain()) {
             Ok(maintained) => {
                 self.note(maintained);
@@ -279,7 +279,7 @@ impl Driver {
         self.reached.segments_copied += maintained.segments_copied;
     }
 
-    pub fn settle(&mut self, done: Result<(), LogError>) -> bool {
+    pub(crate) fn settle(&mut self, done: Result<(), LogError>) -> bool {
         match done {
             Ok(()) => {
                 self.acknowledged = self.newest();
@@ -296,7 +296,7 @@ impl Driver {
 
     /// Power is lost, or the process is killed, and the log is opened again. All acknowledged records must be there,
     /// the others up to some point.
-    pub fn restart(&mut self, survival: Option<Survival>) -> Recovered {
+    pub(crate) fn restart(&mut self, survival: Option<Survival>) -> Recovered {
         let seed = self.prng.next_u64();
         self.disk = match survival {
             Some(survival) => self.disk.after_power_loss(survival, seed),
@@ -338,7 +338,7 @@ impl Driver {
         self.last_event = self.last_event.max(recovered.last_event);
     }
 
-    pub fn idle(&mut self) {
+    pub(crate) fn idle(&mut self) {
         self.disk.advance(Duration::from_millis(10));
     }
 }
@@ -358,7 +358,7 @@ fn one_by_one(record: &Record) -> Vec<Record> {
     }
 }
 
-pub fn open(
+pub(crate) fn open(
     disk: &FaultyDisk,
     engine: &EngineState,
 ) -> Result<(RaftLog<FaultyDisk>, Recovered), shard::log::OpenError> {
@@ -366,7 +366,7 @@ pub fn open(
 }
 
 /// A commit that is expected to need no waiting.
-pub trait CommitNow {
+pub(crate) trait CommitNow {
     fn commit_now(&self) -> Result<(), LogError>;
 }
 

@@ -9,7 +9,7 @@ use super::block_on;
 
 /// A peer as records made it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct TwinPeer {
+pub(crate) struct TwinPeer {
     pub peer: PeerId,
     pub hard_state: Option<HardState>,
     pub truncated: Position,
@@ -18,7 +18,7 @@ pub struct TwinPeer {
 }
 
 impl TwinPeer {
-    pub fn last(&self) -> Position {
+    pub(crate) fn last(&self) -> Position {
         let last = self.entries.last_key_value();
         last.map_or(self.truncated, |(&index, entry)| Position { index, term: entry.term })
     }
@@ -26,7 +26,7 @@ impl TwinPeer {
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Twin {
+pub(crate) struct Twin {
     pub peers: BTreeMap<RegionId, TwinPeer>,
     pub lifecycle: BTreeMap<u64, Lifecycle>,
 }
@@ -41,7 +41,7 @@ impl Twin {
         slot
     }
 
-    pub fn apply(&mut self, record: &Record) {
+    pub(crate) fn apply(&mut self, record: &Record) {
         match record {
             Record::HardState { region, peer, state } => {
                 self.peer(*region, *peer).hard_state = Some(*state);
@@ -86,7 +86,7 @@ impl Twin {
     }
 
     /// Says how what was recovered differs from this twin, if it does.
-    pub fn difference(&self, recovered: &Recovered, engine: &EngineState) -> Option<String> {
+    pub(crate) fn difference(&self, recovered: &Recovered, engine: &EngineState) -> Option<String> {
         if !self.peers.keys().eq(recovered.peers.keys()) {
             return Some(format!("regions {:?}, recovered {:?}", self.peers.keys(), recovered.peers.keys()));
         }
@@ -118,7 +118,7 @@ impl Twin {
     }
 
     /// Reads everything that the log still has, and compares.
-    pub fn check_reads<D: Disk>(&self, log: &RaftLog<D>) {
+    pub(crate) fn check_reads<D: Disk>(&self, log: &RaftLog<D>) {
         for (&region, twin) in &self.peers {
             let summary = log.peer(region).expect("the region is in the log");
             assert_eq!(summary.last, twin.last(), "{region:?}");

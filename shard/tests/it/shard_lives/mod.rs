@@ -1,4 +1,4 @@
-//! One shard on the engine's twin, which is killed and opened again. One program, since each would compile the shard anew.
+//! One shard on the engine's twin, which is killed and opened again.
 
 mod collector;
 mod mail;

@@ -6,7 +6,7 @@
 //! What is compared: the set of regions with their ranges, epochs, peers and shards; all data, so that nothing
 //! acknowledged is missing and nothing of an ended peer is back; and that no peer takes back a term, a vote or a commit.
 //!
-//! More seeds: `BASALT_RECOVERY_SEEDS=200 cargo test --release -p shard --test shard_lives recovery`.
+//! More seeds: `BASALT_RECOVERY_SEEDS=200 cargo test --release -p shard --test it shard_lives::recovery`.
 //! Found by it: a vote that was forgotten when a peer's data came again as files (seed 51, cut before step 151).
 
 mod follower;

@@ -325,7 +325,7 @@ impl<S: Store> Life<S> {
     /// Opens all shards, settles who has what, and starts them.
     async fn begin(world: Rc<Inner<S>>, steps: Arc<Steps>, seed: u64) -> Result<Life<S>, String> {
         let (sender, mail) = executor::mailbox(1024);
-        let host = CoreHost::new(CoreId(0), crate::node(STORE, vec![sender]));
+        let host = CoreHost::new(CoreId(0), crate::shard_lives::node(STORE, vec![sender]));
         let failure: Rc<RefCell<Option<String>>> = Rc::default();
         let outlet = {
             let failure = failure.clone();
