@@ -265,7 +265,7 @@ fn the_same_seed_is_the_same_run_in_another_process() {
     for seed in [3, 4, 5] {
         let here = run(seed, Plan::default());
         let output = Command::new(&program)
-            .args(["--exact", "child_prints_a_hash", "--include-ignored", "--nocapture"])
+            .args(["--exact", "simulator::child_prints_a_hash", "--include-ignored", "--nocapture"])
             .env("BASALT_SIM_SEED", seed.to_string())
             .output()
             .expect("a child");
