@@ -18,7 +18,7 @@ pub enum Input {
         id: u64,
         /// The command, see [`command`](crate::command).
         data: Bytes,
-        /// Marks of the proposer, see [`ProposalContext`](crate::command::ProposalContext).
+        /// Marks of the proposer.
         context: Bytes,
     },
     /// Replicate a change of membership. Answered like `Propose`.

@@ -29,7 +29,7 @@ fn decimal(nanos: u128, unit: u128) -> String {
     }
 }
 
-/// Reads what [`print`] writes, and other mixtures of units such as `1.5h`; `None` for what is no duration.
+/// Reads what [`print()`] writes, and other mixtures of units such as `1.5h`; `None` for what is no duration.
 pub fn parse(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     if rest == "0" {

@@ -10,7 +10,7 @@ use raft::{ProgressState, StateRole};
 
 /// What others may know of a peer.
 impl Peer {
-    /// The region, as of the last [`Peer::set_region`] or [`Input::ConfChanged`].
+    /// The region, as of the last [`Peer::set_region`] or [`Input::ConfChanged`](crate::Input::ConfChanged).
     pub fn region(&self) -> &metapb::Region {
         &self.region
     }
