@@ -16,47 +16,38 @@
 //!
 //! It never: decides what a task does, retries an operation, or hides a failed sync.
 
-mod affinity;
-mod allocations;
-mod buf;
-mod config;
-mod context;
-mod epoll;
-mod fault;
-mod filesystem;
-pub mod fs;
-mod helpers;
-mod logfile;
-mod logio;
-mod mailbox;
-mod metrics;
-pub mod net;
-mod notify;
-mod oneshot;
-mod preflight;
-mod process;
-mod remote;
-mod rounds;
-mod run;
-mod signal;
-pub mod sim;
-mod task;
-mod time;
-mod uring;
-mod watchdog;
+mod backend;
+mod facade;
+mod pool;
+mod runtime;
+mod sync;
+mod system;
+mod types;
+
+use backend::glommio::rounds;
+use backend::{epoll, glommio as uring};
+use facade::{logfile, task, time};
+use pool::{log_thread as logio, workers as helpers};
+use runtime::{context, run, watchdog};
+use sync::{notify, oneshot, remote};
+use system::{affinity, filesystem, probe, process, signal};
+use types::{buf, config, fault};
+
+pub use backend::sim;
+pub use facade::{fs, net};
 
 pub use affinity::{behind_cores, give_way};
-pub use allocations::{Counting, allocations};
+pub use system::allocations::{Counting, allocations};
 pub use buf::{ALIGNMENT, AlignedBuf};
 pub use config::{Class, CoresConfig, Io, IoChoice, IoKind, UnknownIo};
 pub use context::{core, cores, io_kind, metrics, with_rng};
 pub use fault::LogFault;
 pub use helpers::blocking;
 pub use logfile::{Haste, LogFile, LogOp, LogSync};
-pub use mailbox::{Closed, Full, MailReceiver, MailSender, mailbox};
-pub use metrics::CoreMetrics;
+pub use sync::mailbox::{Closed, Full, MailReceiver, MailSender, mailbox};
+pub use types::metrics::CoreMetrics;
 pub use notify::{Notified, Notify};
-pub use preflight::{PreflightError, preflight};
+pub use probe::{PreflightError, preflight};
 pub use process::{allowed_cpus, die_with_parent, memory_bytes, open_files_max, request_shutdown, terminate};
 pub use run::{StartError, run_cores, run_one};
 pub use signal::shutdown_signal;

@@ -1,0 +1,3 @@
+pub(crate) mod epoll;
+pub(crate) mod glommio;
+pub mod sim;

@@ -1,0 +1,5 @@
+pub mod fs;
+pub(crate) mod logfile;
+pub mod net;
+pub(crate) mod task;
+pub(crate) mod time;

@@ -1,0 +1,2 @@
+pub(crate) mod log_thread;
+pub(crate) mod workers;

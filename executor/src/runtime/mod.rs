@@ -1,0 +1,3 @@
+pub(crate) mod context;
+pub(crate) mod run;
+pub(crate) mod watchdog;

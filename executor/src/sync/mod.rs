@@ -1,0 +1,4 @@
+pub(crate) mod mailbox;
+pub(crate) mod notify;
+pub(crate) mod oneshot;
+pub(crate) mod remote;
