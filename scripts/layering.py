@@ -26,6 +26,7 @@ OWNERS = {
     "rustls": {"net"},
     "x509-cert": {"net"},
     "glommio": {"executor"},
+    "io-uring": {"executor"},
     "tokio": {"executor"},
     "raft": {"raftstore"},
 }

@@ -25,7 +25,7 @@ pub(crate) struct DevArgs {
     /// Folder that holds everything of this cluster.
     #[arg(long, default_value = "basalt-data")]
     data_dir: PathBuf,
-    /// How cores do I/O: auto, uring or epoll.
+    /// How cores do I/O: auto, uring, uring-basic, glommio or epoll.
     #[arg(long, default_value = "auto")]
     io: String,
     /// Allow a filesystem without O_DIRECT (tmpfs). For tests.

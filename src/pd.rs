@@ -33,7 +33,7 @@ pub(crate) struct PdArgs {
     name: String,
     #[command(flatten)]
     security: SecurityArgs,
-    /// How it does I/O: auto, uring or epoll.
+    /// How it does I/O: auto, uring, uring-basic, glommio or epoll.
     #[arg(long, default_value = "auto")]
     io: executor::IoChoice,
     /// Allow a filesystem without O_DIRECT (tmpfs). For tests.

@@ -33,7 +33,7 @@ pub(crate) struct ServeArgs {
     /// Number of cores; 0 takes every CPU that this process may use.
     #[arg(long, default_value_t = 0)]
     cores: usize,
-    /// How cores do I/O: auto, uring or epoll.
+    /// How cores do I/O: auto, uring, uring-basic, glommio or epoll.
     #[arg(long, default_value = "auto")]
     io: executor::IoChoice,
     /// Do not pin cores to CPUs. More cores than CPUs are never pinned.

@@ -7,7 +7,11 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::{Class, IoKind, blocking, context, sim};
+use super::blocking::blocking;
+use crate::backend::sim;
+use crate::runtime::context;
+use crate::system::filesystem::sync_parent;
+use crate::types::{Class, IoKind};
 
 /// Runs `work` on the path at a helper, or the simulator's counterpart.
 macro_rules! on_disk {
@@ -150,15 +154,6 @@ enum Lock {
 impl std::fmt::Debug for Lock {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("..")
-    }
-}
-
-/// Syncs the folder that holds `path`, so that the name is durable, or durably gone.
-pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
-    match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => File::open(folder)?.sync_all(),
-        Some(_) => File::open(".")?.sync_all(),
-        None => Ok(()),
     }
 }
 

@@ -1,43 +1,23 @@
-//! Files for logs: preallocated, zero-filled, written around the page cache in units of [`ALIGNMENT`](crate::ALIGNMENT).
+//! Files for logs: preallocated, zero-filled, written around the page cache in units of [`ALIGNMENT`].
 
-use std::fs::{File, OpenOptions};
 use std::future::Future;
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
-use crate::buf::{ALIGNMENT, AlignedBuf};
-use crate::helpers::blocking;
-use crate::logio::{LogThread, Op, Work};
-use crate::sync::mailbox::Full;
+use super::blocking::blocking;
+use crate::backend::{sim, uring};
+use crate::pool::log_thread::LogThread;
+use crate::runtime::context;
+use crate::sync::oneshot::Filled;
+use crate::system::direct_file::{BUFFERED_ALLOWED, DirectFile};
+use crate::types::log::Work;
 use crate::types::metrics::{add, less};
-use crate::oneshot::{Filled, oneshot};
-use crate::run::keep;
-use crate::{Class, CoreMetrics, IoKind, LogFault, context, filesystem, fs, sim};
-
-/// What makes a write durable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LogSync {
-    /// [`LogFile::sync`] after the write: an `fdatasync` issued after the write has completed.
-    #[default]
-    Fdatasync,
-    /// The write itself: the file is opened with `O_DSYNC`.
-    Dsync,
-}
-
-/// Who waits for a new file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Haste {
-    /// A write.
-    Now,
-    /// Nobody yet. It is filled little by little, since the log's writes wait behind that in the disk's queue: with 16 MiB at once
-    /// their p99 was 5 ms meanwhile, so it is 0.7.
-    Ahead,
-}
+use crate::types::{ALIGNMENT, AlignedBuf, Class, CoreMetrics, Haste, IoKind, LogFault, LogSync};
 
 /// A file for a log, of fixed length. Operations own their buffers and run to their end though their future is dropped.
 ///
@@ -61,13 +41,17 @@ impl std::fmt::Debug for Kind {
 }
 
 struct RealFile {
-    file: Arc<File>,
+    driver: Driver,
     path: PathBuf,
     len: u64,
     sync: LogSync,
 }
 
-static BUFFERED_ALLOWED: AtomicBool = AtomicBool::new(false);
+/// What carries a real file's operations out.
+enum Driver {
+    Ring(uring::File),
+    LogThread(Arc<DirectFile>),
+}
 
 impl LogFile {
     /// Whether this process may write logs through the page cache where the filesystem refuses `O_DIRECT`, as tmpfs
@@ -76,12 +60,7 @@ impl LogFile {
         BUFFERED_ALLOWED.store(allowed, Ordering::Relaxed);
     }
 
-    /// Whether [`LogFile::allow_buffered`] is on.
-    pub(crate) fn buffered_allowed() -> bool {
-        BUFFERED_ALLOWED.load(Ordering::Relaxed)
-    }
-
-    /// Creates a file of `len_bytes` zeros, which must be a multiple of [`ALIGNMENT`](crate::ALIGNMENT). When this
+    /// Creates a file of `len_bytes` zeros, which must be a multiple of [`ALIGNMENT`]. When this
     /// returns, the file, its length and its name are durable. A crash on the way may leave a shorter file.
     ///
     /// # Errors
@@ -112,19 +91,14 @@ impl LogFile {
             return Ok(LogFile(Kind::Sim(sim::SimLogFile::create(&path, len_bytes, sync).await?)));
         }
         let created = blocking(Class::Raft, move || {
-            // Filled without `O_DSYNC`: one sync at the end instead of one per chunk.
-            let file = open_file(&path, LogSync::Fdatasync, true)?;
-            fill(&file, len_bytes, haste)?;
-            file.sync_all()?;
-            fs::sync_parent(&path)?;
-            let file = if sync == LogSync::Dsync { open_file(&path, sync, false)? } else { file };
-            Ok::<_, io::Error>(RealFile { file: Arc::new(file), path, len: len_bytes, sync })
+            Ok::<_, io::Error>((DirectFile::create(&path, len_bytes, sync, haste)?, path))
         });
-        Ok(LogFile(Kind::Real(created.await?)))
+        let (file, path) = created.await?;
+        Ok(LogFile::real(file, path, len_bytes, sync))
     }
 
     /// Opens an existing file. Its usable length is its size, rounded down to a multiple of
-    /// [`ALIGNMENT`](crate::ALIGNMENT).
+    /// [`ALIGNMENT`].
     ///
     /// # Errors
     /// `NotFound`; `Unsupported` if the filesystem has no `O_DIRECT`; and what the kernel says.
@@ -134,14 +108,22 @@ impl LogFile {
             return Ok(LogFile(Kind::Sim(sim::SimLogFile::open(&path, sync).await?)));
         }
         let opened = blocking(Class::Raft, move || {
-            let file = open_file(&path, sync, false)?;
-            let len = file.metadata()?.len() / ALIGNMENT as u64 * ALIGNMENT as u64;
-            Ok::<_, io::Error>(RealFile { file: Arc::new(file), path, len, sync })
+            let file = DirectFile::open(&path, sync)?;
+            Ok::<_, io::Error>((file.usable_len()?, file, path))
         });
-        Ok(LogFile(Kind::Real(opened.await?)))
+        let (len, file, path) = opened.await?;
+        Ok(LogFile::real(file, path, len, sync))
     }
 
-    /// The length in bytes, a multiple of [`ALIGNMENT`](crate::ALIGNMENT).
+    fn real(file: DirectFile, path: PathBuf, len: u64, sync: LogSync) -> LogFile {
+        let driver = match context::backend() {
+            IoKind::Uring => Driver::Ring(uring::File::new(Arc::new(file))),
+            _ => Driver::LogThread(Arc::new(file)),
+        };
+        LogFile(Kind::Real(RealFile { driver, path, len, sync }))
+    }
+
+    /// The length in bytes, a multiple of [`ALIGNMENT`].
     pub fn len_bytes(&self) -> u64 {
         match &self.0 {
             Kind::Real(file) => file.len,
@@ -150,7 +132,7 @@ impl LogFile {
     }
 
     /// Writes the buffer at `offset` and gives it back. Begins with this call, before the future is polled, though
-    /// behind what the core's log files were asked for before. Operations that were not awaited one after the other
+    /// behind this file's earlier operations. In the simulator, operations that were not awaited one after the other
     /// may happen in any order.
     ///
     /// # Errors
@@ -179,14 +161,13 @@ impl LogFile {
                 if durable || file.sync == LogSync::Dsync {
                     add(&core.metrics.log_durable_total, 1);
                 }
-                let sync = match LogFault::planted() {
-                    LogFault::None | LogFault::Hang | LogFault::Fail | LogFault::Slow => {
-                        durable && file.sync == LogSync::Fdatasync
-                    }
-                    LogFault::NoSync => false,
-                    LogFault::LateSync => durable,
-                };
-                file.start(Work::Write { offset, bytes, sync }, Ok)
+                let fault = LogFault::planted();
+                let sync = durable && file.sync == LogSync::Fdatasync && !fault.skips_sync();
+                let written = file.start(Work::Write { offset, bytes, sync }, Ok);
+                if durable && fault == LogFault::LateSync {
+                    drop(file.start(Work::Sync, Ok));
+                }
+                written
             }
             Kind::Sim(file) if durable => LogOp::sim(file.write_durable(offset, bytes)),
             Kind::Sim(file) => LogOp::sim(file.write_at(offset, bytes)),
@@ -208,7 +189,7 @@ impl LogFile {
         }
     }
 
-    /// Reads `len` bytes, rounded up to a multiple of [`ALIGNMENT`](crate::ALIGNMENT), at `offset`.
+    /// Reads `len` bytes, rounded up to a multiple of [`ALIGNMENT`], at `offset`.
     ///
     /// # Errors
     /// `InvalidInput` if the range is not aligned or reaches beyond the file; and what the kernel says.
@@ -238,28 +219,15 @@ impl RealFile {
 
     fn start<T: 'static>(&self, work: Work, finish: fn(AlignedBuf) -> io::Result<T>) -> LogOp<T> {
         let core = context::current();
-        let thread = match log_thread(&core) {
-            Ok(thread) => thread,
-            Err(error) => return LogOp::failed(error),
+        let pending = match &self.driver {
+            Driver::Ring(file) => Pending::Ring(file.start(work)),
+            Driver::LogThread(file) => match log_thread(&core) {
+                Ok(thread) => Pending::LogThread(thread.submit(Arc::clone(file), work)),
+                Err(error) => return LogOp::failed(error),
+            },
         };
-        let (fill, filled) = oneshot();
-        let op = Op { file: Arc::clone(&self.file), work, fill };
         add(&core.metrics.log_queued, 1);
-        let running = Running { filled, metrics: std::rc::Rc::clone(&core.metrics), finish };
-        match thread.ops().try_send(op) {
-            Ok(()) => LogOp(State::Running(running)),
-            Err(Full(op)) => {
-                // A task of its own carries it on, whatever becomes of the caller, and of all other tasks.
-                let (ops, owner) = (thread.ops().clone(), std::rc::Rc::clone(&core));
-                add(&core.log_unsent, 1);
-                keep(&core, async move {
-                    let sent = ops.send(op).await.is_ok();
-                    assert!(sent, "the log thread lives as long as its core");
-                    less(&owner.log_unsent);
-                });
-                LogOp(State::Running(running))
-            }
-        }
+        LogOp(State::Running(Running { pending, metrics: Rc::clone(&core.metrics), finish }))
     }
 }
 
@@ -281,9 +249,14 @@ enum State<T> {
     Boxed(Pin<Box<dyn Future<Output = io::Result<T>>>>),
 }
 
+enum Pending {
+    Ring(uring::FileOp),
+    LogThread(Filled<io::Result<AlignedBuf>>),
+}
+
 struct Running<T> {
-    filled: Filled<io::Result<AlignedBuf>>,
-    metrics: std::rc::Rc<CoreMetrics>,
+    pending: Pending,
+    metrics: Rc<CoreMetrics>,
     finish: fn(AlignedBuf) -> io::Result<T>,
 }
 
@@ -298,7 +271,11 @@ impl<T> Future for Running<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         let finish = self.finish;
-        Pin::new(&mut self.filled).poll(cx).map(|answer| answer.and_then(finish))
+        let polled = match &mut self.pending {
+            Pending::Ring(op) => Pin::new(op).poll(cx),
+            Pending::LogThread(filled) => Pin::new(filled).poll(cx),
+        };
+        polled.map(|result| result.and_then(finish))
     }
 }
 
@@ -338,55 +315,4 @@ impl<T> Future for LogOp<T> {
 
 fn is_aligned(bytes: u64) -> bool {
     bytes.is_multiple_of(ALIGNMENT as u64)
-}
-
-/// Opens the descriptor ourselves: `O_DIRECT`, and `O_DSYNC` if asked for.
-fn open_file(path: &Path, sync: LogSync, create: bool) -> io::Result<File> {
-    let is_healthy = !matches!(LogFault::planted(), LogFault::NoSync | LogFault::LateSync);
-    let dsync = if sync == LogSync::Dsync && is_healthy { libc::O_DSYNC } else { 0 };
-    let open = |flags| OpenOptions::new().read(true).write(true).create_new(create).custom_flags(flags).open(path);
-    match open(libc::O_DIRECT | dsync) {
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            let folder = path.parent().unwrap_or(Path::new("."));
-            let refused = filesystem::NoDirectIo::new(folder);
-            if create {
-                // Some kernels have created the file before they refuse the flag.
-                let _ = std::fs::remove_file(path);
-            }
-            if !LogFile::buffered_allowed() {
-                return Err(io::Error::new(io::ErrorKind::Unsupported, refused.to_string()));
-            }
-            tracing::warn!(path = %path.display(), filesystem = refused.filesystem, "log file goes through the page cache");
-            open(dsync)
-        }
-        opened => opened,
-    }
-}
-
-/// Allocates and writes zeros: later writes then change neither the file's length nor its extents.
-fn fill(file: &File, len: u64, haste: Haste) -> io::Result<()> {
-    use std::os::fd::AsRawFd;
-    let (size, pause) = match haste {
-        Haste::Now => (1 << 20, None),
-        Haste::Ahead => (64 << 10, Some(std::time::Duration::from_micros(100))),
-    };
-    let signed = i64::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
-    // SAFETY: the descriptor is open during the call.
-    let result = unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, signed) };
-    if result != 0 {
-        let error = io::Error::last_os_error();
-        // Filesystems without preallocation get their blocks from the zeros alone.
-        if error.raw_os_error() != Some(libc::EOPNOTSUPP) {
-            return Err(error);
-        }
-    }
-    let zeros = AlignedBuf::zeroed(size.min(len) as usize);
-    let mut at = 0;
-    while at < len {
-        let chunk = size.min(len - at) as usize;
-        file.write_all_at(&zeros.as_slice()[..chunk], at)?;
-        at += chunk as u64;
-        pause.into_iter().for_each(std::thread::sleep);
-    }
-    Ok(())
 }

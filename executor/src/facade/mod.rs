@@ -1,5 +1,11 @@
+//! The functions and types that other crates call. Only this layer chooses among the backends.
+
+pub(crate) mod blocking;
+pub(crate) mod current;
 pub mod fs;
+pub(crate) mod launch;
 pub(crate) mod logfile;
 pub mod net;
+pub(crate) mod shutdown;
 pub(crate) mod task;
 pub(crate) mod time;

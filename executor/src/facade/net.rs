@@ -2,18 +2,24 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use socket2::SockRef;
+use socket2::{SockAddr, SockRef};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{IoKind, context, epoll, sim, uring};
+use super::time::sleep;
+use crate::backend::glommio::net as glommio;
+use crate::backend::{epoll, sim, uring};
+use crate::runtime::context;
+use crate::system::socket::bound_listener;
+use crate::types::IoKind;
 
-/// Connections that the kernel holds for an acceptor that is late.
-const BACKLOG: i32 = 1024;
+/// How long, and how often, a bind waits for a port that is in use.
+const BIND_PAUSE: Duration = Duration::from_millis(10);
+const BIND_TRIES: u32 = 50;
 
 /// A listening socket of one core.
 #[derive(Debug)]
@@ -21,6 +27,7 @@ pub struct TcpListener(Listener);
 
 enum Listener {
     Uring(uring::Listener),
+    Glommio(glommio::Listener),
     Epoll(epoll::Listener),
     Sim(sim::SimListener),
 }
@@ -39,8 +46,9 @@ impl TcpListener {
     /// What the kernel says: the address is in use, or not of this machine.
     pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
         Ok(TcpListener(match context::backend() {
-            IoKind::Uring => Listener::Uring(uring::Listener::bind(address)?),
-            IoKind::Epoll => Listener::Epoll(epoll::Listener::bind(address)?),
+            IoKind::Uring => Listener::Uring(uring::Listener::new(bind(address).await?)),
+            IoKind::Glommio => Listener::Glommio(glommio::Listener::new(bind(address).await?)?),
+            IoKind::Epoll => Listener::Epoll(epoll::Listener::new(bind(address).await?)?),
             IoKind::Sim => Listener::Sim(sim::SimListener::bind(address).await?),
         }))
     }
@@ -52,6 +60,7 @@ impl TcpListener {
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
             Listener::Uring(listener) => listener.local_addr(),
+            Listener::Glommio(listener) => listener.local_addr(),
             Listener::Epoll(listener) => listener.local_addr(),
             Listener::Sim(listener) => listener.local_addr(),
         }
@@ -67,6 +76,10 @@ impl TcpListener {
             Listener::Uring(listener) => {
                 let (stream, peer) = listener.accept().await?;
                 (TcpStream(Stream::Uring(stream)), peer)
+            }
+            Listener::Glommio(listener) => {
+                let (stream, peer) = listener.accept().await?;
+                (TcpStream(Stream::Glommio(stream)), peer)
             }
             Listener::Epoll(listener) => {
                 let (stream, peer) = listener.accept().await?;
@@ -86,6 +99,7 @@ pub struct TcpStream(Stream);
 
 enum Stream {
     Uring(uring::Stream),
+    Glommio(glommio::Stream),
     Epoll(epoll::Stream),
     Sim(sim::SimStream),
 }
@@ -104,6 +118,7 @@ impl TcpStream {
     pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
         Ok(TcpStream(match context::backend() {
             IoKind::Uring => Stream::Uring(uring::connect(address).await?),
+            IoKind::Glommio => Stream::Glommio(glommio::connect(address).await?),
             IoKind::Epoll => Stream::Epoll(epoll::connect(address).await?),
             IoKind::Sim => Stream::Sim(sim::SimStream::connect(address).await?),
         }))
@@ -115,7 +130,8 @@ impl TcpStream {
     /// What the kernel says.
     pub fn set_nodelay(&self, on: bool) -> io::Result<()> {
         match &self.0 {
-            Stream::Uring(stream) => stream.set_nodelay(on),
+            Stream::Uring(stream) => SockRef::from(stream).set_tcp_nodelay(on),
+            Stream::Glommio(stream) => SockRef::from(stream).set_tcp_nodelay(on),
             Stream::Epoll(stream) => stream.set_nodelay(on),
             Stream::Sim(stream) => stream.set_nodelay(on),
         }
@@ -129,6 +145,7 @@ impl TcpStream {
     pub fn set_user_timeout(&self, limit: Duration) -> io::Result<()> {
         match &self.0 {
             Stream::Uring(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(limit)),
+            Stream::Glommio(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(limit)),
             Stream::Epoll(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(limit)),
             // Its links deliver what they held back as soon as they are whole.
             Stream::Sim(_) => Ok(()),
@@ -141,7 +158,8 @@ impl TcpStream {
     /// What the kernel says: there is none once the peer has reset the connection.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
-            Stream::Uring(stream) => stream.peer_addr(),
+            Stream::Uring(stream) => SockRef::from(stream).peer_addr().map(inet),
+            Stream::Glommio(stream) => SockRef::from(stream).peer_addr().map(inet),
             Stream::Epoll(stream) => stream.peer_addr(),
             Stream::Sim(stream) => stream.peer_addr(),
         }
@@ -153,19 +171,21 @@ impl TcpStream {
     /// What the kernel says.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
-            Stream::Uring(stream) => stream.local_addr(),
+            Stream::Uring(stream) => SockRef::from(stream).local_addr().map(inet),
+            Stream::Glommio(stream) => SockRef::from(stream).local_addr().map(inet),
             Stream::Epoll(stream) => stream.local_addr(),
             Stream::Sim(stream) => stream.local_addr(),
         }
     }
 
-    /// Takes the connection off its core, so that another core can serve it. What was read is gone from it.
+    /// Takes the connection off its core, so that another core can serve it. Only before its first read or write.
     ///
     /// # Errors
     /// What the kernel says (no descriptor free); the connection is closed then.
     pub fn into_handoff(self) -> io::Result<StreamHandoff> {
         Ok(StreamHandoff(match self.0 {
-            Stream::Uring(stream) => Handoff::Socket(uring::into_fd(stream)?),
+            Stream::Uring(stream) => Handoff::Socket(stream.into_fd()?),
+            Stream::Glommio(stream) => Handoff::Socket(glommio::into_fd(stream)?),
             Stream::Epoll(stream) => Handoff::Socket(epoll::into_fd(stream)?),
             Stream::Sim(stream) => Handoff::Sim(stream.into_handoff()),
         }))
@@ -178,7 +198,8 @@ impl TcpStream {
     pub fn from_handoff(handoff: StreamHandoff) -> io::Result<TcpStream> {
         Ok(TcpStream(match handoff.0 {
             Handoff::Socket(socket) => match context::backend() {
-                IoKind::Uring => Stream::Uring(uring::from_fd(socket)?),
+                IoKind::Uring => Stream::Uring(uring::Stream::new(socket.into())),
+                IoKind::Glommio => Stream::Glommio(glommio::from_fd(socket)?),
                 IoKind::Epoll => Stream::Epoll(epoll::from_fd(socket)?),
                 IoKind::Sim => unreachable!("the simulator has no sockets"),
             },
@@ -206,6 +227,7 @@ impl AsyncRead for TcpStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match &mut self.0 {
             Stream::Uring(stream) => stream.poll_read(cx, into),
+            Stream::Glommio(stream) => stream.poll_read(cx, into),
             Stream::Epoll(stream) => Pin::new(stream).poll_read(cx, into),
             Stream::Sim(stream) => Pin::new(stream).poll_read(cx, into),
         }
@@ -215,7 +237,8 @@ impl AsyncRead for TcpStream {
 impl AsyncWrite for TcpStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match &mut self.0 {
-            Stream::Uring(stream) => stream.poll_write(cx, bytes),
+            Stream::Uring(stream) => stream.poll_write(cx, &[io::IoSlice::new(bytes)]),
+            Stream::Glommio(stream) => stream.poll_write(cx, bytes),
             Stream::Epoll(stream) => Pin::new(stream).poll_write(cx, bytes),
             Stream::Sim(stream) => Pin::new(stream).poll_write(cx, bytes),
         }
@@ -227,7 +250,8 @@ impl AsyncWrite for TcpStream {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match &mut self.0 {
-            Stream::Uring(stream) => stream.poll_write_vectored(cx, slices),
+            Stream::Uring(stream) => stream.poll_write(cx, slices),
+            Stream::Glommio(stream) => stream.poll_write_vectored(cx, slices),
             Stream::Epoll(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
             Stream::Sim(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
         }
@@ -235,7 +259,7 @@ impl AsyncWrite for TcpStream {
 
     fn is_write_vectored(&self) -> bool {
         match &self.0 {
-            Stream::Uring(_) => true,
+            Stream::Uring(_) | Stream::Glommio(_) => true,
             Stream::Epoll(stream) => stream.is_write_vectored(),
             Stream::Sim(stream) => stream.is_write_vectored(),
         }
@@ -243,7 +267,8 @@ impl AsyncWrite for TcpStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.0 {
-            Stream::Uring(_) => Poll::Ready(Ok(())),
+            Stream::Uring(stream) => stream.poll_flush(cx),
+            Stream::Glommio(_) => Poll::Ready(Ok(())),
             Stream::Epoll(stream) => Pin::new(stream).poll_flush(cx),
             Stream::Sim(stream) => Pin::new(stream).poll_flush(cx),
         }
@@ -252,32 +277,25 @@ impl AsyncWrite for TcpStream {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.0 {
             Stream::Uring(stream) => stream.poll_shutdown(cx),
+            Stream::Glommio(stream) => stream.poll_shutdown(cx),
             Stream::Epoll(stream) => Pin::new(stream).poll_shutdown(cx),
             Stream::Sim(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }
 
-/// A listening socket that blocks.
-pub(crate) fn bound_listener(address: SocketAddr) -> io::Result<std::net::TcpListener> {
-    let listener = std::net::TcpListener::bind(address)?;
-    // A second `listen` only changes the backlog.
-    // SAFETY: the descriptor is a listening socket, open during the call.
-    if unsafe { libc::listen(listener.as_raw_fd(), BACKLOG) } != 0 {
-        return Err(io::Error::last_os_error());
+/// Binds a listening socket. The kernel closes the sockets on a ring a moment after their process has ended, so a port in
+/// use is tried again for half a second.
+async fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    for _ in 0..BIND_TRIES {
+        match bound_listener(address) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => sleep(BIND_PAUSE).await,
+            bound => return bound,
+        }
     }
-    Ok(listener)
+    bound_listener(address)
 }
 
-/// Sends what the socket takes without waiting.
-pub(crate) fn try_write_vectored(socket: RawFd, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
-    const SLICES_MAX: usize = 1024;
-    let slices = &slices[..slices.len().min(SLICES_MAX)];
-    // SAFETY: all-zero is a valid message header: no name, no control data, no flags.
-    let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-    header.msg_iov = slices.as_ptr().cast::<libc::iovec>().cast_mut();
-    header.msg_iovlen = slices.len() as _;
-    // SAFETY: `IoSlice` has the layout of `iovec`; the slices live through the call, which only reads them.
-    let sent = unsafe { libc::sendmsg(socket, &raw const header, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
-    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(sent as usize) }
+fn inet(address: SockAddr) -> SocketAddr {
+    address.as_socket().expect("a TCP socket has an IP address")
 }

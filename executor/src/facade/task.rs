@@ -7,16 +7,21 @@
 //! A runtime is given one type of future, with the task's own behind a pointer: of what runs a task there is one piece of
 //! machine code for each backend, instead of one for each task of the program.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
-use crate::context::{self, Core};
+use crate::backend::{epoll, glommio, sim, uring};
+use crate::runtime::context::{self, Core};
+use crate::runtime::registry::TaskState;
+use crate::runtime::watchdog;
+use crate::system::clock::Stopwatch;
+use crate::types::future::{Kept, reschedule};
 use crate::types::metrics::{add, less};
-use crate::{Class, IoKind, LocalFuture, epoll, sim, uring, watchdog};
+use crate::types::{Class, IoKind, LocalFuture};
 
 /// Starts a task on the running task's core. It first runs after the caller has yielded.
 ///
@@ -25,7 +30,7 @@ use crate::{Class, IoKind, LocalFuture, epoll, sim, uring, watchdog};
 pub fn spawn_local<T: 'static>(class: Class, future: impl Future<Output = T> + 'static) -> Task<T> {
     match context::backend() {
         IoKind::Sim => Task(Handle::Sim(sim::spawn_local(class, future))),
-        IoKind::Uring | IoKind::Epoll => Task(Handle::Core(start(&context::current(), class, future))),
+        _ => Task(Handle::Core(start(&context::current(), class, future))),
     }
 }
 
@@ -48,7 +53,7 @@ impl<T: 'static> Task<T> {
     /// Ends the task: its future is dropped at its next turn, not within this call. No effect on a task that is done.
     pub fn cancel(self) {
         match self.0 {
-            Handle::Core(shared) => shared.control.cancel(),
+            Handle::Core(shared) => shared.cancel(),
             Handle::Sim(task) => task.cancel(),
         }
     }
@@ -56,7 +61,7 @@ impl<T: 'static> Task<T> {
     /// True once the result is there.
     pub fn is_done(&self) -> bool {
         match &self.0 {
-            Handle::Core(shared) => shared.control.done.get(),
+            Handle::Core(shared) => shared.done.get(),
             Handle::Sim(task) => task.is_done(),
         }
     }
@@ -70,7 +75,7 @@ impl<T> Future for Task<T> {
             Handle::Core(shared) => match shared.output.take() {
                 Some(output) => Poll::Ready(output),
                 None => {
-                    shared.control.waiter.set(Some(cx.waker().clone()));
+                    shared.waiter.set(Some(cx.waker().clone()));
                     Poll::Pending
                 }
             },
@@ -81,113 +86,25 @@ impl<T> Future for Task<T> {
 
 impl<T> Unpin for Task<T> {}
 
-/// What a task shares with its handle.
-struct Shared<T> {
-    output: Cell<Option<T>>,
-    control: Rc<Control>,
-}
-
-/// What is the same for tasks of all results.
-#[derive(Default)]
-struct Control {
-    cancelled: Cell<bool>,
-    done: Cell<bool>,
-    /// Who waits for the result.
-    waiter: Cell<Option<Waker>>,
-    /// The task's own waker, from its first poll on; taken when it ends.
-    waker: Cell<Option<Waker>>,
-}
-
-impl Control {
-    fn cancel(&self) {
-        self.cancelled.set(true);
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
-    }
-}
-
-/// The live tasks of a core.
-#[derive(Default)]
-pub(crate) struct Registry {
-    places: RefCell<Vec<Option<Rc<Control>>>>,
-    free: RefCell<Vec<usize>>,
-}
-
-impl Registry {
-    fn add(&self, control: &Rc<Control>) -> usize {
-        let mut places = self.places.borrow_mut();
-        match self.free.borrow_mut().pop() {
-            Some(place) => {
-                places[place] = Some(Rc::clone(control));
-                place
-            }
-            None => {
-                places.push(Some(Rc::clone(control)));
-                places.len() - 1
-            }
-        }
-    }
-
-    fn remove(&self, place: usize) {
-        self.places.borrow_mut()[place] = None;
-        self.free.borrow_mut().push(place);
-    }
-
-    /// Cancels all tasks that live now; returns how many.
-    pub(crate) fn cancel_all(&self) -> usize {
-        let live: Vec<Rc<Control>> = self.places.borrow().iter().flatten().map(Rc::clone).collect();
-        for control in &live {
-            control.cancel();
-        }
-        live.len()
-    }
-}
-
-/// A future whose output is given to `keep`. An `async` block that did so would hold the future twice.
-pub(crate) struct Kept<F, K> {
-    future: F,
-    keep: Option<K>,
-}
-
-impl<F, K> Kept<F, K> {
-    pub(crate) fn new(future: F, keep: K) -> Kept<F, K> {
-        Kept { future, keep: Some(keep) }
-    }
-}
-
-impl<F: Future, K: FnOnce(F::Output)> Future for Kept<F, K> {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // SAFETY: `future` is pinned with what holds it: it is polled and dropped in place, never moved. `keep` is not pinned.
-        let (future, keep) = unsafe {
-            let this = self.get_unchecked_mut();
-            (Pin::new_unchecked(&mut this.future), &mut this.keep)
-        };
-        future.poll(cx).map(|output| {
-            if let Some(keep) = keep.take() {
-                keep(output);
-            }
-        })
-    }
-}
+/// What a task with a result of type `T` shares with its handle.
+type Shared<T> = TaskState<Cell<Option<T>>>;
 
 fn start<T: 'static>(core: &Rc<Core>, class: Class, future: impl Future<Output = T> + 'static) -> Rc<Shared<T>> {
-    let shared = Rc::new(Shared { output: Cell::new(None), control: Rc::default() });
+    let shared = Rc::new(Shared::default());
     let for_task = Rc::clone(&shared);
     let work = Box::pin(Kept::new(future, move |output| for_task.output.set(Some(output))));
-    launch(core, class, Rc::clone(&shared.control), work);
+    launch(core, class, Rc::clone(&shared) as Rc<TaskState>, work);
     shared
 }
 
-fn launch(core: &Rc<Core>, class: Class, control: Rc<Control>, work: LocalFuture<()>) {
+fn launch(core: &Rc<Core>, class: Class, control: Rc<TaskState>, work: LocalFuture<()>) {
     add(&core.metrics.tasks, 1);
     add(&core.metrics.tasks_spawned_total, 1);
-    let place = core.tasks.add(&control);
-    let runner = Runner { work: Some(work), control, core: Rc::clone(core), class, place };
+    let place = core.tasks.add(Rc::clone(&control));
+    let runner = Runner { work: Some(work), control: Some(control), core: Rc::clone(core), class, place };
     match core.kind {
-        IoKind::Uring => uring::spawn(core, class, runner),
+        IoKind::Uring => uring::spawn(class, Box::pin(runner)),
+        IoKind::Glommio => glommio::spawn(class, runner),
         IoKind::Epoll => epoll::spawn(class, runner),
         IoKind::Sim => unreachable!("the simulator starts its own tasks"),
     }
@@ -196,18 +113,22 @@ fn launch(core: &Rc<Core>, class: Class, control: Rc<Control>, work: LocalFuture
 /// The future that the runtime polls: the task's own, measured, cancellable, and kept from unwinding the core.
 struct Runner {
     work: Option<LocalFuture<()>>,
-    control: Rc<Control>,
+    /// Taken when the task ends.
+    control: Option<Rc<TaskState>>,
     core: Rc<Core>,
     class: Class,
     place: usize,
 }
 
 impl Runner {
-    fn finish(&self) {
-        if !self.control.done.replace(true) {
-            self.control.waker.take();
-            self.core.tasks.remove(self.place);
-            less(&self.core.metrics.tasks);
+    fn finish(&mut self) {
+        let Some(control) = self.control.take() else { return };
+        control.done.set(true);
+        control.waker.take();
+        self.core.tasks.remove(self.place);
+        less(&self.core.metrics.tasks);
+        if let Some(waiter) = control.waiter.take() {
+            waiter.wake();
         }
     }
 }
@@ -217,11 +138,8 @@ impl Future for Runner {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        if this.core.kind == IoKind::Uring && this.core.rounds.is_over(this.class, cx) {
-            return Poll::Pending;
-        }
-        let (control, work) = (&this.control, &mut this.work);
-        let began = watchdog::begin();
+        let (control, work) = (this.control.as_ref().expect("a task is not polled after its end"), &mut this.work);
+        let stopwatch = Stopwatch::start();
         let polled = catch_unwind(AssertUnwindSafe(|| {
             let polled = match control.cancelled.get() {
                 true => Poll::Ready(()),
@@ -233,7 +151,7 @@ impl Future for Runner {
             }
             polled
         }));
-        this.core.rounds.spend(this.class, watchdog::end(&this.core, this.class, began));
+        watchdog::record(&this.core, this.class, stopwatch.nanos());
         match polled {
             Ok(Poll::Pending) => {
                 let waker = control.waker.take().unwrap_or_else(|| cx.waker().clone());
@@ -252,9 +170,6 @@ impl Future for Runner {
             }
         }
         this.finish();
-        if let Some(waiter) = this.control.waiter.take() {
-            waiter.wake();
-        }
         Poll::Ready(())
     }
 }
@@ -272,13 +187,5 @@ pub async fn yield_now() {
     if context::backend() == IoKind::Sim {
         return sim::yield_now().await;
     }
-    let mut yielded = false;
-    std::future::poll_fn(|cx| {
-        if std::mem::replace(&mut yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
+    reschedule().await;
 }

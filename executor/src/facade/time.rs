@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use base::{Instant, UnixTime};
 
-use crate::{IoKind, context, epoll, sim, uring};
+use crate::backend::{epoll, glommio, sim, uring};
+use crate::runtime::context;
+use crate::system::clock::{monotonic_nanos, read_clock};
+use crate::types::IoKind;
 
 /// Monotonic time: `CLOCK_MONOTONIC`, or the simulated node's clock. Works on every thread.
 pub fn now() -> Instant {
@@ -55,18 +58,6 @@ pub fn clocks() -> Clocks {
     }
 }
 
-pub(crate) fn monotonic_nanos() -> u64 {
-    read_clock(libc::CLOCK_MONOTONIC)
-}
-
-fn read_clock(clock: libc::clockid_t) -> u64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a valid place for the result.
-    let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
-    assert_eq!(result, 0, "this clock exists on every Linux since 2.6.39");
-    (time.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as u64)
-}
-
 /// Waits for `duration`. On epoll, timers fire on whole milliseconds, never early.
 #[track_caller]
 pub fn sleep(duration: Duration) -> Sleep {
@@ -77,7 +68,8 @@ pub fn sleep(duration: Duration) -> Sleep {
 #[track_caller]
 pub fn sleep_until(deadline: Instant) -> Sleep {
     let timer = match context::backend() {
-        IoKind::Uring => Timer::Uring(None),
+        IoKind::Uring => Timer::Uring(uring::Timer::at(deadline.0)),
+        IoKind::Glommio => Timer::Glommio(None),
         IoKind::Epoll => Timer::Epoll(None),
         IoKind::Sim => Timer::Sim(sim::sleep_until(deadline)),
     };
@@ -92,7 +84,8 @@ pub struct Sleep {
 }
 
 enum Timer {
-    Uring(Option<uring::Timer>),
+    Uring(uring::Timer),
+    Glommio(Option<glommio::Timer>),
     Epoll(Option<epoll::Timer>),
     Sim(sim::Sleep),
 }
@@ -117,7 +110,8 @@ impl Future for Sleep {
         let deadline = self.deadline;
         match &mut self.timer {
             Timer::Sim(timer) => Pin::new(timer).poll(cx),
-            Timer::Uring(timer) => poll_timer(deadline, timer, cx, uring::timer),
+            Timer::Uring(timer) => Pin::new(timer).poll(cx),
+            Timer::Glommio(timer) => poll_timer(deadline, timer, cx, glommio::timer),
             Timer::Epoll(timer) => poll_timer(deadline, timer, cx, epoll::timer),
         }
     }

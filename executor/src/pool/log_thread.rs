@@ -1,55 +1,37 @@
-//! The thread that does one core's log I/O.
+//! The thread that does one core's log I/O on the epoll and glommio backends.
 //!
-//! A log write must not wait behind other blocking work, so each core has a thread of its own for it, started with the
-//! first log file. It serves both runtimes: glommio 0.9 can make neither its direct files from a descriptor of ours,
-//! nor its buffered ones write from aligned memory, and its own open is what design.md forbids. What that costs over a
-//! write in the ring is two thread switches; a write that is synced in the same operation pays them once.
+//! A log write must not wait behind other blocking work, so each core has its own thread, started with its first log file.
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use crate::buf::AlignedBuf;
-use crate::sync::mailbox::{MailReceiver, MailSender, mailbox};
-use crate::run::FATAL;
-use crate::{LogFault, affinity, oneshot};
-
-/// Operations that may wait for the thread; beyond, those who ask wait.
-const QUEUE_MAX: usize = 256;
+use crate::sync::oneshot::{Fill, Filled, oneshot};
+use crate::system::affinity::{self, CpuSet};
+use crate::system::direct_file::DirectFile;
+use crate::system::panic::FATAL;
+use crate::types::fault::Injected;
+use crate::types::log::Work;
+use crate::types::{AlignedBuf, LogFault};
 
 /// One operation, which owns all it needs.
-pub(crate) struct Op {
-    pub(crate) file: Arc<File>,
-    pub(crate) work: Work,
-    pub(crate) fill: oneshot::Fill<io::Result<AlignedBuf>>,
-}
-
-/// What to do with the file.
-pub(crate) enum Work {
-    /// Write the buffer, then `fdatasync` if `sync`.
-    Write {
-        offset: u64,
-        bytes: AlignedBuf,
-        sync: bool,
-    },
-    Read {
-        offset: u64,
-        bytes: AlignedBuf,
-    },
-    Sync,
+struct Op {
+    file: Arc<DirectFile>,
+    work: Work,
+    fill: Fill<io::Result<AlignedBuf>>,
 }
 
 /// One core's log thread. Dropping it lets the thread end after what it was given.
 #[derive(Debug)]
 pub(crate) struct LogThread {
-    ops: Option<MailSender<Op>>,
+    /// Bounded by the callers, each of which waits for its operation; `CoreMetrics::log_queued` counts them.
+    ops: Option<flume::Sender<Op>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl LogThread {
-    pub(crate) fn start(name: &str, cpus: affinity::CpuSet) -> io::Result<LogThread> {
-        let (ops, queue) = mailbox(QUEUE_MAX);
+    pub(crate) fn start(name: &str, cpus: CpuSet) -> io::Result<LogThread> {
+        let (ops, queue) = flume::unbounded();
         let fatal = FATAL.get();
         let thread = std::thread::Builder::new().name(format!("{name}-log")).spawn(move || {
             FATAL.set(fatal);
@@ -57,13 +39,19 @@ impl LogThread {
             let _ = cpus.apply();
             // So does one that has to wait for its CPU.
             let _ = affinity::ask_for_short_slices();
-            serve(queue);
+            for Op { file, mut work, fill } in queue {
+                let result = perform(&file, &mut work);
+                fill.fill(result.map(|()| work.into_bytes()));
+            }
         })?;
         Ok(LogThread { ops: Some(ops), thread: Some(thread) })
     }
 
-    pub(crate) fn ops(&self) -> &MailSender<Op> {
-        self.ops.as_ref().expect("taken only when dropped")
+    pub(crate) fn submit(&self, file: Arc<DirectFile>, work: Work) -> Filled<io::Result<AlignedBuf>> {
+        let (fill, filled) = oneshot();
+        let sent = self.ops.as_ref().expect("taken only when dropped").send(Op { file, work, fill });
+        assert!(sent.is_ok(), "the log thread lives as long as its core");
+        filled
     }
 }
 
@@ -76,35 +64,31 @@ impl Drop for LogThread {
     }
 }
 
-fn serve(mut queue: MailReceiver<Op>) {
-    while let Some(op) = queue.recv_blocking() {
-        let is_late = LogFault::planted() == LogFault::LateSync;
-        match op.work {
-            Work::Write { offset, bytes, sync: true } if is_late => {
-                op.fill.fill(perform(&op.file, Work::Write { offset, bytes, sync: false }));
-                let _ = op.file.sync_data();
-            }
-            work => op.fill.fill(perform(&op.file, work)),
-        }
-    }
-}
-
-fn perform(file: &File, work: Work) -> io::Result<AlignedBuf> {
-    if !matches!(work, Work::Read { .. }) {
-        LogFault::before_write()?;
+fn perform(file: &DirectFile, work: &mut Work) -> io::Result<()> {
+    if !work.is_read() {
+        apply_injected_fault()?;
     }
     match work {
         Work::Write { offset, bytes, sync } => {
-            file.write_all_at(bytes.as_slice(), offset)?;
-            if sync {
-                file.sync_data()?;
+            file.write_all_at(bytes.as_slice(), *offset)?;
+            if *sync { file.sync_data() } else { Ok(()) }
+        }
+        Work::Read { offset, bytes } => file.read_exact_at(bytes.as_mut_slice(), *offset),
+        Work::Sync => file.sync_data(),
+    }
+}
+
+fn apply_injected_fault() -> io::Result<()> {
+    loop {
+        match LogFault::before_write() {
+            Injected::Nothing => return Ok(()),
+            Injected::Error(error) => return Err(error),
+            Injected::Delay { duration, again } => {
+                std::thread::sleep(duration);
+                if !again {
+                    return Ok(());
+                }
             }
-            Ok(bytes)
         }
-        Work::Read { offset, mut bytes } => {
-            file.read_exact_at(bytes.as_mut_slice(), offset)?;
-            Ok(bytes)
-        }
-        Work::Sync => file.sync_data().map(|()| AlignedBuf::empty()),
     }
 }

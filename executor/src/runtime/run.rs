@@ -1,28 +1,30 @@
 //! Starting cores and waiting for their end.
 
 use std::any::Any;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::future::{Future, poll_fn};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Once, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use base::{CoreId, Prng};
 
-use crate::context::{self, Core};
-use crate::helpers::{HelperThreads, Helpers};
-use crate::types::metrics::CoreMetrics;
-use crate::system::probe::{PreflightError, preflight};
-use crate::remote::RemoteQueue;
-use crate::task::Registry;
-use crate::{
-    Class, CoresConfig, Io, IoChoice, IoKind, LocalFuture, affinity, epoll, spawn_local, time, uring, watchdog,
-};
+use super::context::{self, Core};
+use super::registry::Registry;
+use crate::facade::launch::{self, Launch, give_way};
+use crate::facade::task::spawn_local;
+use crate::facade::time;
+use crate::pool::{Pool, PoolClient, PoolThreads};
+use crate::system::panic::{FATAL, abort_on_panic};
+use crate::system::probe::{self, PreflightError, Selected};
+use crate::system::ring_setup::RingMode;
+use crate::system::{affinity, clock};
+use crate::types::{Class, CoreMetrics, CoresConfig, IoChoice, IoKind, LocalFuture};
 
 /// Why the cores did not start. None of them has run anything then.
 #[derive(Debug, thiserror::Error)]
@@ -61,26 +63,26 @@ pub fn run_cores(
     if config.cores == 0 || config.cores > usize::from(u16::MAX) {
         return Err(StartError::Count(config.cores));
     }
-    let io = preflight(config.io, None)?;
+    let io = probe::select(config.io)?;
     abort_on_panic();
     let main = Arc::new(main);
-    let node = Node::start(&config, &io, true)?;
+    let node = Node::start(&config, true)?;
     tracing::info!(
         cores = config.cores,
         pinned = !node.plan.cores.is_empty(),
         helpers = config.helpers.unwrap_or_else(|| default_helpers(config.cores)),
         io = %io.kind,
         reason = io.reason,
-        locked_memory_suffices = uring::locked_memory_suffices(config.cores),
         "cores start"
     );
+    launch::log_limits(io.kind, config.cores);
     let mut threads = Vec::new();
     let (report, reports) = channel();
     let mut started = Ok(());
     let mut gates = Vec::new();
     for number in 0..config.cores {
         let (gate, go) = channel();
-        let seat = node.seat(&config, io.kind, number, report.clone(), go);
+        let seat = node.seat(&config, &io, number, report.clone(), go);
         let main = Arc::clone(&main);
         let id = seat.id;
         let thread = std::thread::Builder::new().name(format!("{}-{number}", config.name)).spawn(move || {
@@ -139,11 +141,11 @@ fn run_alone(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Send>) {
         idle_spin: Duration::ZERO,
         ..CoresConfig::default()
     };
-    let io = preflight(config.io, None).unwrap_or_else(|error| panic!("{error}"));
-    let node = Node::start(&config, &io, false).unwrap_or_else(|error| panic!("{error:?}"));
+    let io = probe::select(config.io).unwrap_or_else(|error| panic!("{error}"));
+    let node = Node::start(&config, false).unwrap_or_else(|error| panic!("{error:?}"));
     let (report, reports) = channel();
     let (gate, go) = channel();
-    let seat = node.seat(&config, io.kind, 0, report, go);
+    let seat = node.seat(&config, &io, 0, report, go);
     gate.send(true).expect("the core listens");
     let thread = std::thread::spawn(move || seat.run(main));
     all_ready(&reports, 1).unwrap_or_else(|error| panic!("{error:?}"));
@@ -174,26 +176,24 @@ fn default_helpers(cores: usize) -> usize {
 /// What the cores of one process share.
 struct Node {
     plan: affinity::Plan,
-    helpers: HelperThreads,
+    pool: PoolThreads,
     seed: u64,
 }
 
 impl Node {
-    fn start(config: &CoresConfig, io: &Io, fatal: bool) -> Result<Node, StartError> {
-        debug_assert_ne!(io.kind, IoKind::Sim);
-        watchdog::prepare();
+    fn start(config: &CoresConfig, fatal: bool) -> Result<Node, StartError> {
+        clock::prepare();
         let plan = affinity::Plan::new(&affinity::CpuSet::allowed(), config.cores, config.pin);
         let count = config.helpers.unwrap_or_else(|| default_helpers(config.cores));
-        let helpers =
-            Helpers::start(count, config.cores, &config.name, &plan.helpers, fatal).map_err(StartError::Thread)?;
+        let pool = Pool::start(count, config.cores, &config.name, &plan.helpers, fatal).map_err(StartError::Thread)?;
         let seed = if config.seed == 0 { entropy() } else { config.seed };
-        Ok(Node { plan, helpers, seed })
+        Ok(Node { plan, pool, seed })
     }
 
     fn seat(
         &self,
         config: &CoresConfig,
-        kind: IoKind,
+        io: &Selected,
         number: usize,
         report: Sender<(CoreId, io::Result<()>)>,
         go: Receiver<bool>,
@@ -201,14 +201,15 @@ impl Node {
         let id = CoreId(u16::try_from(number).expect("counted in run_cores"));
         Seat {
             id,
-            kind,
+            kind: io.kind,
+            mode: io.mode,
             cores: config.cores,
             name: config.name.clone(),
             cpu: self.plan.cores.get(number).copied(),
             helper_cpus: self.plan.helpers.clone(),
             idle_spin: config.idle_spin,
             rng: Prng::new(base::hash::mix64(self.seed ^ base::hash::mix64(number as u64 + 1))),
-            helpers: self.helpers.helpers(),
+            pool: self.pool.pool(),
             report,
             go,
         }
@@ -219,13 +220,14 @@ impl Node {
 struct Seat {
     id: CoreId,
     kind: IoKind,
+    mode: RingMode,
     cores: usize,
     name: String,
     cpu: Option<usize>,
     helper_cpus: affinity::CpuSet,
     idle_spin: Duration,
     rng: Prng,
-    helpers: Arc<Helpers>,
+    pool: Arc<Pool>,
     report: Sender<(CoreId, io::Result<()>)>,
     go: Receiver<bool>,
 }
@@ -238,23 +240,20 @@ impl Seat {
         {
             tracing::warn!(core = self.id.0, cpu, %error, "cannot pin the core");
         }
+        let metrics = Rc::new(CoreMetrics::default());
         let core = Rc::new(Core {
             kind: self.kind,
             core: self.id,
             cores: self.cores,
             name: self.name,
-            metrics: Rc::new(CoreMetrics::default()),
+            pool: PoolClient::new(self.pool, usize::from(self.id.0), Rc::clone(&metrics)),
+            metrics,
             rng: RefCell::new(self.rng),
-            remote: Arc::new(RemoteQueue::default()),
-            helpers: self.helpers,
             helper_cpus: self.helper_cpus,
-            log_thread: OnceLock::new(),
-            log_unsent: Cell::new(0),
+            log_thread: OnceCell::new(),
             tasks: Registry::default(),
-            queues: OnceLock::new(),
             panic: Cell::new(None),
             main: Cell::new(None),
-            rounds: Rc::default(),
         });
         let _entered = context::enter(Rc::clone(&core));
         let (report, go, id) = (self.report, self.go, self.id);
@@ -262,12 +261,8 @@ impl Seat {
             let made = result.is_ok();
             report.send((id, result)).is_ok() && made && go.recv().unwrap_or(false)
         };
-        let life = live(&core, main);
-        let ended = match self.kind {
-            IoKind::Epoll => epoll::run(ready, life),
-            IoKind::Uring => uring::run(&uring::Settings { cpu: self.cpu, idle_spin: self.idle_spin }, ready, life),
-            IoKind::Sim => unreachable!("the simulator runs its own cores"),
-        };
+        let launch = Launch { mode: self.mode, cpu: self.cpu, idle_spin: self.idle_spin };
+        let ended = launch::run(&core, launch, ready, live(Rc::clone(&core), main));
         ended.map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 }
@@ -276,48 +271,11 @@ impl Seat {
 type Main = Box<dyn FnOnce() -> LocalFuture<()>>;
 type Ended = Result<(), Box<dyn Any + Send>>;
 
-/// The life of a core: what keeps it going, `main`, and the end of all that is left.
-async fn live(core: &Rc<Core>, main: Main) -> Ended {
-    let dispatcher_done = keep(core, {
-        let remote = Arc::clone(&core.remote);
-        poll_fn(move |cx| remote.poll_dispatch(cx))
-    });
-    let rounds_done = keep(core, Rc::clone(&core.rounds).serve(core.kind));
-    while !core.remote.is_open() {
-        give_way().await;
-    }
-    let result = run_main(core, main).await;
-    core.rounds.close();
-    end_tasks(core).await;
-    while core.log_unsent.get() > 0 {
-        // Asleep, so that the runtime hears of the room that the log thread makes.
-        time::sleep(Duration::from_millis(1)).await;
-    }
-    core.remote.close();
-    while !(dispatcher_done.get() && rounds_done.get()) {
-        give_way().await;
-    }
-    match core.panic.take() {
-        Some(panic) => Err(panic),
-        None => result,
-    }
-}
-
-/// Starts one of the core's own tasks, which are in no register and so are not dropped with the others; the flag is set
-/// when it has ended.
-pub(crate) fn keep(core: &Rc<Core>, work: impl Future<Output = ()> + 'static) -> Rc<Cell<bool>> {
-    let done = Rc::new(Cell::new(false));
-    let ended = Rc::clone(&done);
-    let task = async move {
-        work.await;
-        ended.set(true);
-    };
-    match core.kind {
-        IoKind::Uring => uring::spawn_own(core, task),
-        IoKind::Epoll => epoll::spawn(Class::Foreground, task),
-        IoKind::Sim => unreachable!("the simulator runs its own cores"),
-    }
-    done
+/// The life of a core: `main`, and the end of the tasks that are left.
+async fn live(core: Rc<Core>, main: Main) -> Ended {
+    let result = run_main(&core, main).await;
+    end_tasks(&core).await;
+    core.panic.take().map_or(result, Err)
 }
 
 /// Runs `main` as a task like any other, until it ends or any task panics.
@@ -347,48 +305,9 @@ async fn end_tasks(core: &Rc<Core>) {
     }
 }
 
-/// Lets the other tasks of the core run.
-async fn give_way() {
-    if context::backend() == IoKind::Uring {
-        // Waking ourselves would not do: glommio stays with a task queue for as long as that has something to run, and
-        // the others are in other queues. We saw each core spin for `uring::PREEMPT`, ten seconds, at its start and
-        // again at its end.
-        return uring::Looked::default().await;
-    }
-    let mut gave = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut gave, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
-
-thread_local! {
-    /// Whether a panic of this thread ends the process.
-    pub(crate) static FATAL: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Lets a panic of a core, helper or log thread end the process, after it has been printed and logged.
-fn abort_on_panic() {
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
-        let before = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| {
-            before(panic);
-            if FATAL.try_with(Cell::get).unwrap_or(false) {
-                tracing::error!(%panic, "a core panicked: the process ends");
-                std::process::abort();
-            }
-        }));
-    });
-}
-
 fn entropy() -> u64 {
     let mut bytes = [0u8; 8];
     // SAFETY: `bytes` is a valid place of the given length.
     let filled = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
-    if filled == 8 { u64::from_ne_bytes(bytes) } else { time::monotonic_nanos() ^ u64::from(std::process::id()) }
+    if filled == 8 { u64::from_ne_bytes(bytes) } else { clock::monotonic_nanos() ^ u64::from(std::process::id()) }
 }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use crossbeam_queue::ArrayQueue;
 use futures_util::task::AtomicWaker;
 
-use crate::remote::WakePlace;
+use super::remote::WakePlace;
 
 /// A channel of at most `capacity` messages (at least 1) with many senders and one receiver.
 ///
@@ -374,26 +374,6 @@ impl<T> Drop for Awake<'_, T> {
             self.receiver.awake();
         } else {
             self.receiver.place.clear();
-        }
-    }
-}
-
-impl<T: Send + 'static> MailReceiver<T> {
-    /// [`MailReceiver::recv`] for a thread that is no core: parks the thread while there is nothing.
-    pub(crate) fn recv_blocking(&mut self) -> Option<T> {
-        struct Unpark(std::thread::Thread);
-        impl std::task::Wake for Unpark {
-            fn wake(self: Arc<Self>) {
-                self.0.unpark();
-            }
-        }
-        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-        let mut cx = Context::from_waker(&waker);
-        loop {
-            match self.poll_recv(&mut cx) {
-                Poll::Ready(message) => return message,
-                Poll::Pending => std::thread::park(),
-            }
         }
     }
 }

@@ -3,11 +3,11 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use futures_util::task::AtomicWaker;
 
-use crate::remote::WakePlace;
+use super::remote::WakePlace;
 
 struct Shared<T> {
     value: Mutex<Option<T>>,
@@ -28,8 +28,15 @@ pub(crate) struct Fill<T> {
 impl<T> Fill<T> {
     /// Gives the value; it is dropped here if nobody waits any more.
     pub(crate) fn fill(self, value: T) {
+        if let Some(waker) = self.store(value) {
+            waker.wake();
+        }
+    }
+
+    /// [`Fill::fill`] without the wake-up, which the caller owes to the returned waker.
+    pub(crate) fn store(self, value: T) -> Option<Waker> {
         *self.shared.value.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
-        self.shared.waker.wake();
+        self.shared.waker.take()
     }
 }
 

@@ -1,4 +1,5 @@
-//! Wakes from other threads.
+//! Wakes from other threads, on glommio and epoll. The wakers of the io_uring backend and of the simulator may go to any
+//! thread, so there a [`WakePlace`] passes them through.
 //!
 //! A waker of a core's runtime never leaves its thread: glommio 0.9 counts a task's references from foreign threads
 //! in two steps (drop to zero, then queue the task once more), and a task that ends in between is freed under the
@@ -6,18 +7,55 @@
 //! it on a lock-free list of its core. One task per core, the dispatcher, takes the whole list and wakes the tasks
 //! locally. Only the push onto an empty list wakes the dispatcher, so a burst of wakes costs one.
 
-use std::cell::UnsafeCell;
+use std::cell::{RefCell, UnsafeCell};
+use std::future::{Future, poll_fn};
 use std::ptr;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
-use crate::context;
 use crate::types::metrics::add;
+use crate::types::{CoreMetrics, LocalFuture};
+
+thread_local! {
+    /// The queue of this thread's core, if its backend needs one.
+    static CURRENT: RefCell<Option<Arc<RemoteQueue>>> = const { RefCell::new(None) };
+}
+
+fn with_current<T>(read: impl FnOnce(&Arc<RemoteQueue>) -> T) -> Option<T> {
+    CURRENT.try_with(|queue| queue.borrow().as_ref().map(read)).ok().flatten()
+}
+
+/// Runs `main` beside this thread's dispatcher. `spawn` starts the dispatcher's task, and `give_way` lets that task run.
+pub(crate) async fn with_dispatcher<T>(
+    metrics: Rc<CoreMetrics>,
+    spawn: impl FnOnce(LocalFuture<()>),
+    give_way: impl AsyncFn(),
+    main: impl Future<Output = T>,
+) -> T {
+    let queue = Arc::new(RemoteQueue::default());
+    CURRENT.set(Some(Arc::clone(&queue)));
+    let running = Rc::new(());
+    let (served, token) = (Arc::clone(&queue), Rc::clone(&running));
+    spawn(Box::pin(async move {
+        poll_fn(|cx| served.poll_dispatch(cx, &metrics)).await;
+        drop(token);
+    }));
+    while !queue.is_open() {
+        give_way().await;
+    }
+    let output = main.await;
+    queue.close();
+    while Rc::strong_count(&running) > 1 {
+        give_way().await;
+    }
+    output
+}
 
 /// What one core's dispatcher drains.
 #[derive(Debug, Default)]
-pub(crate) struct RemoteQueue {
+struct RemoteQueue {
     /// Newest first; each entry is an `Arc<Slot>` turned into a pointer.
     head: AtomicPtr<Slot>,
     /// The dispatcher's own waker: the one waker of the runtime that other threads call. It is taken away, on the
@@ -28,7 +66,7 @@ pub(crate) struct RemoteQueue {
 
 /// One waiting place: a waker of the core's runtime that only the core's thread touches.
 #[derive(Debug)]
-pub(crate) struct Slot {
+struct Slot {
     owner: Arc<RemoteQueue>,
     queued: AtomicBool,
     next: AtomicPtr<Slot>,
@@ -50,7 +88,7 @@ impl Slot {
     }
 
     fn is_here(&self) -> bool {
-        context::try_with(|core| Arc::ptr_eq(&core.remote, &self.owner)).unwrap_or(false)
+        with_current(|queue| Arc::ptr_eq(queue, &self.owner)).unwrap_or(false)
     }
 
     /// Forgets the waker, so that the slot holds nothing of the runtime any more.
@@ -136,12 +174,12 @@ impl RemoteQueue {
     }
 
     /// True once the dispatcher can be woken.
-    pub(crate) fn is_open(&self) -> bool {
+    fn is_open(&self) -> bool {
         self.lock().is_some()
     }
 
     /// One pass of the dispatcher; runs on the owner's thread. Ready once the queue is closed.
-    pub(crate) fn poll_dispatch(&self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_dispatch(&self, cx: &mut Context<'_>, metrics: &CoreMetrics) -> Poll<()> {
         if self.closed.load(Ordering::Acquire) {
             return Poll::Ready(());
         }
@@ -151,13 +189,14 @@ impl RemoteQueue {
                 *dispatcher = Some(cx.waker().clone());
             }
         }
-        self.dispatch();
+        add(&metrics.remote_wakes_total, self.dispatch());
         Poll::Pending
     }
 
-    fn dispatch(&self) {
+    /// Returns the number of woken slots.
+    fn dispatch(&self) -> u64 {
         let slots = self.take_all();
-        context::try_with(|core| add(&core.metrics.remote_wakes_total, slots.len() as u64));
+        let count = slots.len() as u64;
         for slot in slots {
             // An exchange, not a store: whoever found the slot queued and left it to us has written what the task is
             // to see, and the task must not look before the next such writer would queue the slot again.
@@ -166,10 +205,11 @@ impl RemoteQueue {
                 waker.wake();
             }
         }
+        count
     }
 
     /// Ends the dispatcher. Only on the owner's thread, when no task of the core waits any more.
-    pub(crate) fn close(&self) {
+    fn close(&self) {
         self.closed.store(true, Ordering::Release);
         fence(Ordering::SeqCst);
         let dispatcher = self.lock().take();
@@ -197,8 +237,8 @@ pub(crate) struct WakePlace {
 impl WakePlace {
     /// A waker for the current task that may be woken, cloned and dropped on any thread.
     pub(crate) fn waker(&mut self, cx: &Context<'_>) -> Waker {
-        let Some(owner) = context::try_with(|core| Arc::clone(&core.remote)) else {
-            // The simulator, or a plain thread: its wakers may go anywhere.
+        let Some(owner) = with_current(Arc::clone) else {
+            // An io_uring core, the simulator, or a plain thread: its wakers may go anywhere.
             return cx.waker().clone();
         };
         if self.slot.as_ref().is_some_and(|slot| !Arc::ptr_eq(&slot.owner, &owner)) {
@@ -240,12 +280,11 @@ impl Drop for WakePlace {
 mod tests {
     use super::*;
     use crate::{IoChoice, preflight, run_one};
-    use std::future::poll_fn;
 
     /// A slot owns its core's queue, and the queue the slots in it: one that got in at the last moment would keep both.
     #[test]
     fn wakes_while_a_core_ends_leak_nothing() {
-        for io in [IoChoice::Epoll, IoChoice::Uring] {
+        for io in [IoChoice::Epoll, IoChoice::Glommio] {
             if preflight(io, None).is_err() {
                 continue;
             }
@@ -265,7 +304,7 @@ mod tests {
                     };
                     let threads = [thread(), thread()];
                     crate::yield_now().await;
-                    (Arc::downgrade(&context::current().remote), threads)
+                    (with_current(Arc::downgrade).expect("a dispatcher runs"), threads)
                 });
                 stop.store(true, Ordering::Relaxed);
                 for thread in threads {

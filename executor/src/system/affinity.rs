@@ -33,14 +33,20 @@ impl CpuSet {
         CpuSet(self.0.iter().copied().filter(|cpu| !others.contains(cpu)).collect())
     }
 
-    /// Lets the calling thread run on exactly this set.
-    pub(crate) fn apply(&self) -> io::Result<()> {
+    /// The set in the kernel's form.
+    pub(crate) fn mask(&self) -> libc::cpu_set_t {
         // SAFETY: all-zero is a valid, empty set.
         let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
         for cpu in self.0.iter().filter(|cpu| **cpu < libc::CPU_SETSIZE as usize) {
             // SAFETY: `cpu` is below the size of the set.
             unsafe { libc::CPU_SET(*cpu, &mut set) };
         }
+        set
+    }
+
+    /// Lets the calling thread run on exactly this set.
+    pub(crate) fn apply(&self) -> io::Result<()> {
+        let set = self.mask();
         // SAFETY: `set` is initialized and of the given size.
         match unsafe { libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set) } {
             0 => Ok(()),

@@ -64,3 +64,12 @@ pub(crate) fn has_direct_io(folder: &Path) -> io::Result<bool> {
         Err(error) => Err(error),
     }
 }
+
+/// Syncs the folder that holds `path`, so that the name is durable, or durably gone.
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    match path.parent() {
+        Some(folder) if !folder.as_os_str().is_empty() => std::fs::File::open(folder)?.sync_all(),
+        Some(_) => std::fs::File::open(".")?.sync_all(),
+        None => Ok(()),
+    }
+}

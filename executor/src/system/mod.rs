@@ -1,6 +1,13 @@
+//! Thin wrappers of the operating system. Nothing here knows of cores or tasks.
+
 pub(crate) mod affinity;
 pub(crate) mod allocations;
+pub(crate) mod clock;
+pub(crate) mod direct_file;
 pub(crate) mod filesystem;
+pub(crate) mod panic;
 pub(crate) mod probe;
 pub(crate) mod process;
+pub(crate) mod ring_setup;
 pub(crate) mod signal;
+pub(crate) mod socket;

@@ -1,16 +1,35 @@
 //! Looks, before anything starts, whether this machine allows what the cores need, and says how to allow it.
 
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
-use crate::{Io, IoChoice, IoKind, LogFile, filesystem};
+use io_uring::{IoUring, opcode};
 
-/// glommio refuses to start with less locked memory.
+use super::direct_file::BUFFERED_ALLOWED;
+use super::filesystem;
+use super::ring_setup::{self, RingMode};
+use crate::types::{Io, IoChoice, IoKind};
+
+/// Most kernels charge rings to the limit of locked memory, about 44 KiB per core. glommio refuses to start with less.
 const MEMLOCK_MIN: u64 = 512 << 10;
 
+/// The operations of [`RingMode::Basic`].
+const BASIC_OPERATIONS: &[u8] = &[
+    opcode::Accept::CODE,
+    opcode::AsyncCancel::CODE,
+    opcode::Connect::CODE,
+    opcode::Fsync::CODE,
+    opcode::Read::CODE,
+    opcode::Recv::CODE,
+    opcode::Send::CODE,
+    opcode::Timeout::CODE,
+    opcode::Write::CODE,
+];
+
 /// The operations that glommio 0.9 demands at start; it ends the process if one is missing.
-const OPERATIONS: &[u8] = &[0, 1, 2, 3, 4, 5, 6, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 26, 27];
+const GLOMMIO_OPERATIONS: &[u8] =
+    &[0, 1, 2, 3, 4, 5, 6, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 26, 27];
 
 /// Why a process cannot start here, with what to do about it.
 #[derive(Debug, thiserror::Error)]
@@ -56,26 +75,51 @@ pub enum PreflightError {
 /// [`PreflightError`] tells what is missing and how to allow it. With [`IoChoice::Auto`] a missing io_uring is no
 /// error: [`Io::reason`] tells it then.
 pub fn preflight(choice: IoChoice, data_dir: Option<&Path>) -> Result<Io, PreflightError> {
-    let (kind, reason) = match choice {
-        IoChoice::Epoll => (IoKind::Epoll, "epoll was asked for".to_owned()),
-        IoChoice::Uring => {
-            check_uring().map_err(|Missing { problem, remedy }| PreflightError::Uring { problem, remedy })?;
-            (IoKind::Uring, "io_uring was asked for, and works".to_owned())
-        }
-        IoChoice::Auto => match check_uring() {
-            Ok(()) => (IoKind::Uring, "io_uring works".to_owned()),
-            Err(Missing { problem, remedy }) => {
-                (IoKind::Epoll, format!("io_uring cannot be used: {problem}. {remedy}"))
-            }
-        },
-    };
+    let Selected { kind, reason, .. } = select(choice)?;
     let direct_files = data_dir.map_or(Ok(true), check_folder)?;
     Ok(Io { kind, reason, direct_files })
 }
 
+/// The backend that serves an [`IoChoice`] on this machine.
+pub(crate) struct Selected {
+    pub(crate) kind: IoKind,
+    /// Only meaningful with [`IoKind::Uring`].
+    pub(crate) mode: RingMode,
+    pub(crate) reason: String,
+}
+
+/// Tries the full ring, then the basic ring, then epoll, as far as `choice` allows.
+pub(crate) fn select(choice: IoChoice) -> Result<Selected, PreflightError> {
+    let selected = |kind, mode, reason: &str| Ok(Selected { kind, mode, reason: reason.to_owned() });
+    let operations = match choice {
+        IoChoice::Epoll => return selected(IoKind::Epoll, RingMode::Basic, "epoll was asked for"),
+        IoChoice::Glommio => GLOMMIO_OPERATIONS,
+        IoChoice::Auto | IoChoice::Uring | IoChoice::UringBasic => BASIC_OPERATIONS,
+    };
+    match (check_uring(operations), choice) {
+        (Err(Missing { problem, remedy }), IoChoice::Auto) => {
+            selected(IoKind::Epoll, RingMode::Basic, &format!("io_uring cannot be used: {problem}. {remedy}"))
+        }
+        (Err(Missing { problem, remedy }), _) => Err(PreflightError::Uring { problem, remedy }),
+        (Ok(()), IoChoice::Glommio) => selected(IoKind::Glommio, RingMode::Basic, "glommio was asked for, and works"),
+        (Ok(()), IoChoice::UringBasic) => {
+            selected(IoKind::Uring, RingMode::Basic, "io_uring with basic operations was asked for, and works")
+        }
+        (Ok(()), _) => match ring_setup::check_full() {
+            Ok(()) if choice == IoChoice::Auto => selected(IoKind::Uring, RingMode::Full, "io_uring works"),
+            Ok(()) => selected(IoKind::Uring, RingMode::Full, "io_uring was asked for, and works"),
+            Err(why) => {
+                let reason =
+                    format!("io_uring works with basic operations only, since {why}. Linux 6.1 has all features");
+                selected(IoKind::Uring, RingMode::Basic, &reason)
+            }
+        },
+    }
+}
+
 fn check_folder(folder: &Path) -> Result<bool, PreflightError> {
     match filesystem::has_direct_io(folder) {
-        Ok(false) if !LogFile::buffered_allowed() => {
+        Ok(false) if !BUFFERED_ALLOWED.load(Ordering::Relaxed) => {
             Err(PreflightError::NoDirectIo { folder: folder.to_owned(), filesystem: filesystem::name(folder) })
         }
         Ok(direct) => Ok(direct),
@@ -96,13 +140,13 @@ impl Missing {
     }
 }
 
-fn check_uring() -> Result<(), Missing> {
+fn check_uring(operations: &[u8]) -> Result<(), Missing> {
     check_memlock(memlock_limit())?;
-    let ring = set_up_ring().map_err(|error| {
+    let ring = IoUring::new(2).map_err(|error| {
         let sysctl = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok();
         explain_setup(&error, sysctl.as_deref().map(str::trim))
     })?;
-    check_operations(&ring)
+    check_operations(&ring, operations)
 }
 
 pub(crate) fn memlock_limit() -> u64 {
@@ -156,44 +200,18 @@ fn explain_setup(error: &io::Error, sysctl: Option<&str>) -> Missing {
     }
 }
 
-/// Size of the kernel's `struct io_uring_params`, all of it zero for a plain ring.
-const PARAMS_LEN: usize = 120;
-
-fn set_up_ring() -> io::Result<OwnedFd> {
-    let mut params = [0u64; PARAMS_LEN / 8];
-    // SAFETY: `params` is as large as the kernel's struct, which it fills.
-    let ring = unsafe { libc::syscall(libc::SYS_io_uring_setup, 8, params.as_mut_ptr()) };
-    if ring < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the kernel has just made this descriptor, and nobody else knows it.
-    Ok(unsafe { OwnedFd::from_raw_fd(ring as i32) })
-}
-
-fn check_operations(ring: &OwnedFd) -> Result<(), Missing> {
-    const REGISTER_PROBE: libc::c_uint = 8;
-    const SUPPORTED: u16 = 1;
-    // struct io_uring_probe: a head of 16 bytes, then 8 bytes for each operation, flags in bytes 2 and 3.
-    let mut probe = [0u8; 16 + 8 * 256];
-    // SAFETY: `probe` has room for 256 operations, as the last argument says.
-    let result = unsafe {
-        libc::syscall(libc::SYS_io_uring_register, ring.as_raw_fd(), REGISTER_PROBE, probe.as_mut_ptr(), 256)
-    };
+fn check_operations(ring: &IoUring, operations: &[u8]) -> Result<(), Missing> {
     let remedy = "Use Linux 5.8 or newer";
-    if result < 0 {
-        let error = io::Error::last_os_error();
-        return Err(match error.raw_os_error() {
-            Some(libc::EPERM | libc::EACCES) => explain_setup(&error, None),
-            _ => Missing::new(format!("the kernel cannot list its operations: {error}"), remedy),
-        });
-    }
-    let supported = |operation: u8| {
-        let at = 16 + 8 * usize::from(operation);
-        u16::from_le_bytes([probe[at + 2], probe[at + 3]]) & SUPPORTED != 0
-    };
-    match OPERATIONS.iter().find(|operation| !supported(**operation)) {
-        Some(missing) => Err(Missing::new(format!("the kernel lacks operation {missing}"), remedy)),
-        None => Ok(()),
+    match ring_setup::missing_operation(ring, operations) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EACCES)) => {
+            Err(explain_setup(&error, None))
+        }
+        Err(error) => Err(Missing::new(format!("the kernel cannot list its operations: {error}"), remedy)),
+        Ok(Some(missing)) => Err(Missing::new(format!("the kernel lacks operation {missing}"), remedy)),
+        Ok(None) if !ring.params().is_feature_nodrop() || !ring.params().is_feature_fast_poll() => {
+            Err(Missing::new("the kernel may drop completions, or needs a thread for each waiting socket", remedy))
+        }
+        Ok(None) => Ok(()),
     }
 }
 

@@ -2,18 +2,6 @@
 
 use std::io;
 
-use crate::{IoKind, context, signal, sim};
-
-/// Asks this process to stop, as SIGTERM does: every [`shutdown_signal`](crate::shutdown_signal) resolves. In the
-/// simulator, the node of the calling task.
-pub fn request_shutdown() {
-    if context::backend() == IoKind::Sim {
-        sim::request_shutdown();
-    } else {
-        signal::request();
-    }
-}
-
 /// Makes the kernel end this process (SIGTERM) when the one that started it ends, however that happens.
 ///
 /// # Errors
@@ -66,5 +54,5 @@ pub fn open_files_max() -> u64 {
 
 /// CPUs that this process may use: its affinity mask, which a cgroup's cpuset limits. At least 1.
 pub fn allowed_cpus() -> usize {
-    crate::affinity::CpuSet::allowed().cpus().len().max(1)
+    super::affinity::CpuSet::allowed().cpus().len().max(1)
 }

@@ -1,31 +1,10 @@
-//! SIGTERM and SIGINT, as a future.
+//! Catches SIGTERM and SIGINT, and wakes the tasks that wait for them.
 
-use std::future::Future;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::task::{Poll, Waker};
-
-use crate::remote::WakePlace;
-use crate::{IoKind, context, sim};
-
-/// Waits until the process is asked to stop, by SIGTERM or SIGINT; in the simulator, until the node is stopped.
-///
-/// The signals are caught from the first call on, for the rest of the process's life. Every waiter is woken, and who
-/// asks later is ready at once. A second SIGINT ends the process on the spot.
-#[track_caller]
-pub fn shutdown_signal() -> impl Future<Output = ()> {
-    let sim = (context::backend() == IoKind::Sim).then(sim::shutdown_signal);
-    let signals = sim.is_none().then(install);
-    async move {
-        match (sim, signals) {
-            (Some(sim), _) => sim.await,
-            (None, Some(signals)) => signals.wait().await,
-            (None, None) => unreachable!("either the simulator or the kernel sends signals"),
-        }
-    }
-}
 
 /// Does what a signal does.
 pub(crate) fn request() {
@@ -33,7 +12,7 @@ pub(crate) fn request() {
 }
 
 #[derive(Default)]
-struct Signals {
+pub(crate) struct Signals {
     stopped: AtomicBool,
     tickets: AtomicU64,
     /// Bounded by the tasks that wait.
@@ -44,7 +23,7 @@ struct Signals {
 static PIPE: AtomicI32 = AtomicI32::new(-1);
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-fn install() -> &'static Signals {
+pub(crate) fn install() -> &'static Signals {
     static SIGNALS: OnceLock<Signals> = OnceLock::new();
     static STARTED: OnceLock<()> = OnceLock::new();
     let signals = SIGNALS.get_or_init(Signals::default);
@@ -113,31 +92,31 @@ impl Signals {
         }
     }
 
-    async fn wait(&'static self) {
-        let mut line =
-            Line { signals: self, ticket: self.tickets.fetch_add(1, Ordering::Relaxed), place: WakePlace::default() };
-        std::future::poll_fn(|cx| {
-            let waker = line.place.waker(cx);
-            {
-                let mut waiters = line.signals.lock();
-                waiters.retain(|(ticket, _)| *ticket != line.ticket);
-                waiters.push((line.ticket, waker));
-            }
-            // Looked at after the entry: a signal in between wakes us, one before is seen here.
-            if line.signals.stopped.load(Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
+    pub(crate) fn waiter(&'static self) -> Waiter {
+        Waiter { signals: self, ticket: self.tickets.fetch_add(1, Ordering::Relaxed) }
     }
 }
 
-/// A waiter's entry.
-struct Line {
+/// One task's registration.
+pub(crate) struct Waiter {
     signals: &'static Signals,
     ticket: u64,
-    place: WakePlace,
 }
 
-impl Drop for Line {
+impl Waiter {
+    /// Ready once a signal has arrived. Otherwise `waker` is woken, on another thread, when one does.
+    pub(crate) fn poll(&self, waker: Waker) -> Poll<()> {
+        {
+            let mut waiters = self.signals.lock();
+            waiters.retain(|(ticket, _)| *ticket != self.ticket);
+            waiters.push((self.ticket, waker));
+        }
+        // Read after the registration: a later signal wakes the task, and an earlier one is seen here.
+        if self.signals.stopped.load(Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+impl Drop for Waiter {
     fn drop(&mut self) {
         self.signals.lock().retain(|(ticket, _)| *ticket != self.ticket);
     }

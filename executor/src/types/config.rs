@@ -8,8 +8,12 @@ pub enum IoChoice {
     /// io_uring where it works, else epoll, with the reason in [`Io::reason`].
     #[default]
     Auto,
-    /// io_uring or an error that tells how to allow it.
+    /// io_uring with the best features that the kernel has, or an error that tells how to allow it.
     Uring,
+    /// io_uring with only the operations of Linux 5.8.
+    UringBasic,
+    /// The glommio runtime, which uses io_uring only to wait.
+    Glommio,
     /// epoll, which works in every container.
     Epoll,
 }
@@ -21,6 +25,8 @@ impl std::str::FromStr for IoChoice {
         match text {
             "auto" => Ok(IoChoice::Auto),
             "uring" => Ok(IoChoice::Uring),
+            "uring-basic" => Ok(IoChoice::UringBasic),
+            "glommio" => Ok(IoChoice::Glommio),
             "epoll" => Ok(IoChoice::Epoll),
             _ => Err(UnknownIo(text.to_owned())),
         }
@@ -32,6 +38,8 @@ impl std::fmt::Display for IoChoice {
         f.write_str(match self {
             IoChoice::Auto => "auto",
             IoChoice::Uring => "uring",
+            IoChoice::UringBasic => "uring-basic",
+            IoChoice::Glommio => "glommio",
             IoChoice::Epoll => "epoll",
         })
     }
@@ -39,14 +47,16 @@ impl std::fmt::Display for IoChoice {
 
 /// A word that names no [`IoChoice`].
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is none of auto, uring, epoll")]
+#[error("{0:?} is none of auto, uring, uring-basic, glommio, epoll")]
 pub struct UnknownIo(String);
 
 /// How the cores do I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoKind {
-    /// io_uring, by glommio.
+    /// One io_uring ring per core, for sockets, log files, timers and wake-ups.
     Uring,
+    /// One glommio executor per core.
+    Glommio,
     /// epoll, by one tokio current-thread runtime per core.
     Epoll,
     /// The deterministic simulator.
@@ -57,6 +67,7 @@ impl std::fmt::Display for IoKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             IoKind::Uring => "uring",
+            IoKind::Glommio => "glommio",
             IoKind::Epoll => "epoll",
             IoKind::Sim => "sim",
         })
@@ -131,7 +142,7 @@ pub struct CoresConfig {
     pub helpers: Option<usize>,
     /// Prefix of the thread names; at most 9 bytes survive in the kernel's names.
     pub name: String,
-    /// How long an idle core spins before it sleeps. Only io_uring cores that are pinned do so.
+    /// How long an idle core spins before it sleeps. Only pinned cores do so, and none on epoll.
     pub idle_spin: Duration,
     /// Seed of every core's random numbers; 0 takes one from the operating system.
     pub seed: u64,

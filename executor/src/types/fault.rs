@@ -65,28 +65,34 @@ impl LogFault {
         }
     }
 
-    /// What a disk in trouble does to a write or sync before it is begun, on the log's own thread.
-    ///
-    /// # Errors
-    /// That of a disk that fails.
-    pub(crate) fn before_write() -> io::Result<()> {
+    /// Whether writes are reported as durable before any sync.
+    pub(crate) fn skips_sync(self) -> bool {
+        matches!(self, LogFault::NoSync | LogFault::LateSync)
+    }
+
+    /// What the injected fault does before a write or sync begins.
+    pub(crate) fn before_write() -> Injected {
         let is_on = || switch().is_some_and(|file| file.exists());
         match LogFault::planted() {
-            LogFault::Hang => {
-                while is_on() {
-                    std::thread::sleep(LOOK_EVERY);
-                }
-                Ok(())
-            }
-            LogFault::Fail if is_on() => Err(io::Error::other("a planted failure of the disk")),
-            LogFault::Slow => {
-                let millis = switch().and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
-                millis.map(Duration::from_millis).into_iter().for_each(std::thread::sleep);
-                Ok(())
-            }
-            _ => Ok(()),
+            LogFault::Hang if is_on() => Injected::Delay { duration: LOOK_EVERY, again: true },
+            LogFault::Fail if is_on() => Injected::Error(io::Error::other("a planted failure of the disk")),
+            LogFault::Slow => switch()
+                .and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok())
+                .map_or(Injected::Nothing, |ms| Injected::Delay { duration: Duration::from_millis(ms), again: false }),
+            _ => Injected::Nothing,
         }
     }
+}
+
+/// See [`LogFault::before_write`].
+pub(crate) enum Injected {
+    Nothing,
+    Error(io::Error),
+    /// Wait for `duration`; then ask again if `again` is set, or else go on.
+    Delay {
+        duration: Duration,
+        again: bool,
+    },
 }
 
 impl std::str::FromStr for LogFault {

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use crate::Class;
+use super::config::Class;
 
 /// Counters of one core: plain cells, as no other core writes them. Tables are indexed by [`Class::index`].
 #[derive(Debug, Default)]
@@ -25,14 +25,22 @@ pub struct CoreMetrics {
     pub blocking_queued: [Cell<u64>; Class::COUNT],
     /// Blocking jobs ever handed to helpers, per class.
     pub blocking_total: [Cell<u64>; Class::COUNT],
+    /// Groups of cache misses that were handed to the blocking pool together.
+    pub read_batches_total: Cell<u64>,
     /// Writes to log files.
     pub log_writes_total: Cell<u64>,
     /// Bytes written to log files.
     pub log_bytes_total: Cell<u64>,
     /// Operations on log files that made bytes durable: syncs, and writes to files opened with `O_DSYNC`.
     pub log_durable_total: Cell<u64>,
-    /// Log operations handed to the log thread and not yet finished.
+    /// Log operations started and not yet finished.
     pub log_queued: Cell<u64>,
+    /// Calls of `io_uring_enter` on the core's ring.
+    pub ring_enters_total: Cell<u64>,
+    /// Batches of completions that did not fit into the completion queue. The kernel keeps the rest for the next batch.
+    pub ring_overflows_total: Cell<u64>,
+    /// Receives that found no provided buffer free, and were started again.
+    pub ring_buffer_shortages_total: Cell<u64>,
 }
 
 /// Adds to a counter.

@@ -6,19 +6,24 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use executor::{
-    Class, CoresConfig, IoChoice, blocking, mailbox, metrics, run_cores, sleep, spawn_local, timeout, yield_now,
+    Class, CoresConfig, IoChoice, blocking, blocking_read, mailbox, metrics, run_cores, sleep, spawn_local, timeout,
+    yield_now,
 };
 
-use crate::support::{available, on_both, with_both};
+use crate::support::{available, on_all, with_all};
 
-on_both! {
+on_all! {
     work_runs_on_another_thread,
     work_of_a_caller_that_left_still_runs,
     more_work_than_helpers_and_queue_is_done,
     callers_that_leave_the_line_keep_nobody_out,
+    reads_submitted_together_are_one_batch,
+    more_reads_than_the_queue_holds_are_done,
+    reads_run_although_the_task_that_gathered_them_left,
+    a_hung_read_does_not_hold_later_ones,
 }
 
-with_both! {
+with_all! {
     a_panic_of_work_comes_back_to_the_caller,
     helpers_are_not_pinned_to_the_cpu_of_a_core,
     work_that_outlives_its_core_is_done,
@@ -181,4 +186,50 @@ fn helpers_are_not_pinned_to_the_cpu_of_a_core(io: IoChoice) {
         })
     })
     .expect("the core starts");
+}
+
+async fn sum_of_reads(count: u64) -> u64 {
+    let tasks: Vec<_> =
+        (0..count).map(|number| spawn_local(Class::Foreground, blocking_read(move || number))).collect();
+    let mut sum = 0;
+    for task in tasks {
+        sum += task.await;
+    }
+    sum
+}
+
+async fn reads_submitted_together_are_one_batch() {
+    assert_eq!(sum_of_reads(20).await, 190);
+    assert_eq!(metrics().read_batches_total.get(), 1);
+    assert_eq!(metrics().blocking_total[Class::Foreground.index()].get(), 20);
+}
+
+async fn more_reads_than_the_queue_holds_are_done() {
+    assert_eq!(sum_of_reads(5000).await, 5000 * 4999 / 2);
+}
+
+async fn reads_run_although_the_task_that_gathered_them_left() {
+    let mut first = Box::pin(blocking_read(|| ()));
+    let mut second = Box::pin(blocking_read(|| 7));
+    assert!(futures_util::poll!(&mut first).is_pending());
+    let second_result = futures_util::poll!(&mut second);
+    drop(first);
+    assert!(second_result == std::task::Poll::Ready(7) || second.await == 7);
+}
+
+async fn a_hung_read_does_not_hold_later_ones() {
+    let (running, mut runs) = mailbox(1);
+    let (go, gate) = std::sync::mpsc::channel::<()>();
+    let hung = spawn_local(
+        Class::Foreground,
+        blocking_read(move || {
+            running.try_send(()).expect("an empty mailbox");
+            gate.recv().expect("sent below");
+        }),
+    );
+    runs.recv().await.expect("the read has begun");
+    sleep(Duration::from_millis(2)).await;
+    assert_eq!(sum_of_reads(20).await, 190);
+    go.send(()).expect("the read waits");
+    hung.await;
 }

@@ -1,25 +1,29 @@
 //! Log files and the small file calls.
 
 use std::io::ErrorKind;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
-use executor::{ALIGNMENT, AlignedBuf, IoChoice, LogFile, LogSync, fs, metrics};
+use executor::{ALIGNMENT, AlignedBuf, IoChoice, LogFile, LogSync, fs, metrics, timeout};
 
-use crate::support::{available, on_both, with_both};
+use crate::support::{available, on_all, with_all};
 
-on_both! {
+on_all! {
     what_was_written_is_read_after_a_reopen,
     a_new_log_file_is_all_zeros_and_there_once,
     writes_outside_of_the_file_or_between_units_are_refused,
     an_operation_that_nobody_awaits_is_done,
     many_operations_at_once_are_all_done,
     durable_operations_are_counted,
+    a_log_file_opens_only_after_other_processes_have_let_go,
     an_atomic_write_replaces_the_whole_file,
     folders_are_made_listed_and_removed,
     a_folder_is_locked_once,
     the_disk_has_room,
 }
 
-with_both! { what_was_begun_is_done_though_its_core_ends }
+with_all! { what_was_begun_is_done_though_its_core_ends, a_frozen_filesystem_holds_the_write_and_not_the_core }
 
 /// A buffer of `units` units, each filled with its own number from `first` on.
 fn filled(first: u8, units: usize) -> AlignedBuf {
@@ -82,7 +86,7 @@ async fn an_operation_that_nobody_awaits_is_done() {
     let folder = tempfile::tempdir().expect("folder");
     let file = LogFile::create(folder.path().join("log"), 4096, LogSync::Fdatasync).await.expect("create");
     drop(file.write_at(0, filled(9, 1)));
-    // The core's log files share one thread, so this read comes after the write.
+    // A file's operations run in order, so this read comes after the write.
     assert_eq!(file.read_at(0, 4096).await.expect("read").as_slice()[0], 9);
     assert_eq!(metrics().log_queued.get(), 0);
 }
@@ -158,7 +162,7 @@ async fn the_disk_has_room() {
     assert!(capacity > 0 && available <= capacity);
 }
 
-/// More operations than the log thread's queue holds, and nobody waits for any of them.
+/// More operations than a submission queue holds, and nobody waits for any of them.
 fn what_was_begun_is_done_though_its_core_ends(io: IoChoice) {
     const UNITS: u64 = 600;
     if !available(io) {
@@ -176,4 +180,77 @@ fn what_was_begun_is_done_though_its_core_ends(io: IoChoice) {
     let bytes = std::fs::read(&path).expect("read");
     let missing = bytes.chunks(ALIGNMENT).zip(0..UNITS).filter(|(unit, at)| unit[9] != (at % 200) as u8 + 1).count();
     assert_eq!(missing, 0, "of {UNITS} writes");
+}
+
+/// The lock stands for a write that a killed process has left in flight.
+async fn a_log_file_opens_only_after_other_processes_have_let_go() {
+    let folder = tempfile::tempdir().expect("folder");
+    let path = folder.path().join("log");
+    std::fs::write(&path, [0; 4096]).expect("write");
+    let other = std::fs::File::open(&path).expect("open");
+    other.lock_shared().expect("lock");
+    let mut opening = Box::pin(LogFile::open(&path, LogSync::Dsync));
+    assert!(timeout(Duration::from_millis(100), &mut opening).await.is_err());
+    drop(other);
+    let file = opening.await.expect("open");
+    assert!(std::fs::File::open(&path).expect("open").try_lock().is_err(), "an open log file holds the lock");
+    LogFile::open(&path, LogSync::Dsync).await.expect("this process may open it again");
+    drop(file);
+}
+
+/// An ext4 filesystem on a loop device, until it is dropped.
+struct LoopDisk(tempfile::TempDir);
+
+fn succeeds(program: &str, arguments: &[&str], path: &Path) -> bool {
+    let mut command = Command::new(program);
+    command.args(arguments).arg(path).stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().is_ok_and(|status| status.success())
+}
+
+impl LoopDisk {
+    fn mount() -> Option<LoopDisk> {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (image, mount) = (directory.path().join("image"), directory.path().join("mount"));
+        std::fs::File::create(&image).and_then(|file| file.set_len(32 << 20)).expect("an image");
+        std::fs::create_dir(&mount).expect("a mount point");
+        let is_mounted = succeeds("mkfs.ext4", &["-q", "-b", "4096"], &image)
+            && succeeds("mount", &["-o", "loop", image.to_str().expect("UTF-8")], &mount);
+        is_mounted.then(|| LoopDisk(directory))
+    }
+
+    fn path(&self) -> std::path::PathBuf {
+        self.0.path().join("mount")
+    }
+}
+
+impl Drop for LoopDisk {
+    fn drop(&mut self) {
+        succeeds("fsfreeze", &["--unfreeze"], &self.path());
+        succeeds("umount", &["--lazy"], &self.path());
+    }
+}
+
+fn a_frozen_filesystem_holds_the_write_and_not_the_core(io: IoChoice) {
+    let Some(disk) = LoopDisk::mount().filter(|_| available(io)) else {
+        return eprintln!("skipped: no loop device can be mounted here, which takes root");
+    };
+    let path = disk.path();
+    let (served, has_served) = std::sync::mpsc::channel();
+    let core = std::thread::spawn(move || {
+        executor::run_one(io, move || async move {
+            let file = LogFile::create(path.join("log"), 8192, LogSync::Dsync).await.expect("create");
+            file.write_durable(0, filled(1, 1)).await.expect("write");
+            assert!(succeeds("fsfreeze", &["--freeze"], &path));
+            let mut write = file.write_durable(4096, filled(2, 1));
+            assert!(timeout(Duration::from_millis(100), &mut write).await.is_err(), "the write hangs");
+            crate::net::bytes_come_back_from_an_echo().await;
+            served.send(()).expect("the test waits");
+            write.await.expect("the write completes after the thaw");
+            assert_eq!(file.read_at(4096, 4096).await.expect("read").as_slice()[0], 2);
+        });
+    });
+    let outcome = has_served.recv_timeout(Duration::from_secs(60));
+    succeeds("fsfreeze", &["--unfreeze"], &disk.path());
+    outcome.expect("timers and sockets work while the disk hangs");
+    core.join().expect("no panic");
 }

@@ -11,9 +11,9 @@ use executor::{
     yield_now,
 };
 
-use crate::support::{on_both, on_cores, with_both};
+use crate::support::{on_all, on_cores, with_all};
 
-on_both! {
+on_all! {
     messages_keep_their_order,
     a_full_mailbox_refuses_and_then_has_room,
     senders_in_wait_are_served_in_turn,
@@ -26,7 +26,7 @@ on_both! {
     results_of_short_work_reach_short_tasks,
 }
 
-with_both! {
+with_all! {
     four_cores_send_to_each_other,
     a_question_to_a_core_that_leaves_is_never_left_open,
 }

@@ -1,4 +1,4 @@
-//! The same tests on io_uring and on epoll. Where io_uring is forbidden, its half says so and passes.
+//! The same tests on every real backend. Where io_uring is forbidden, the tests that need it say so and pass.
 
 mod blocking;
 mod files;

@@ -1,4 +1,4 @@
-//! TCP on both runtimes.
+//! TCP on every backend.
 
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::net::SocketAddr;
@@ -9,9 +9,9 @@ use executor::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use executor::net::{StreamHandoff, TcpListener, TcpStream};
 use executor::{Class, IoChoice, LocalFuture, mailbox, spawn_local, timeout};
 
-use crate::support::{on_both, on_cores, with_both};
+use crate::support::{on_all, on_cores, with_all};
 
-on_both! {
+on_all! {
     bytes_come_back_from_an_echo,
     much_data_passes_through_small_buffers,
     the_end_of_one_side_is_seen_by_the_other,
@@ -23,7 +23,7 @@ on_both! {
     a_handoff_keeps_the_connection,
 }
 
-with_both! { another_core_takes_over_a_connection }
+with_all! { another_core_takes_over_a_connection }
 
 fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
@@ -53,7 +53,7 @@ async fn echo(mut stream: TcpStream) {
     }
 }
 
-async fn bytes_come_back_from_an_echo() {
+pub(crate) async fn bytes_come_back_from_an_echo() {
     let (server, mut client) = pair().await;
     let server = spawn_local(Class::Foreground, echo(server));
     for round in 0..100u32 {

@@ -10,7 +10,7 @@ use executor::{
     sleep, spawn_local, yield_now,
 };
 
-use crate::support::available;
+use crate::support::{BACKENDS, available};
 
 const PART: &str = "EXECUTOR_TEST_PART";
 
@@ -36,23 +36,30 @@ fn plays_its_part() {
     let Ok(part) = std::env::var(PART) else {
         return;
     };
+    if let Some((part, io)) = part.split_once(" on ") {
+        let main = match part {
+            "core panics" => panics,
+            "task panics" => task_panics,
+            "helper panics" => helper_panics,
+            "waits for a signal" => waits,
+            "ends after a long turn" => ends_after_a_long_turn,
+            "rests" => rests,
+            _ => panic!("no part {part}"),
+        };
+        return cores(io.parse().expect("a backend"), main);
+    }
     match part.as_str() {
-        "core panics on uring" => cores(IoChoice::Uring, panics),
-        "core panics on epoll" => cores(IoChoice::Epoll, panics),
-        "task panics on uring" => cores(IoChoice::Uring, task_panics),
-        "task panics on epoll" => cores(IoChoice::Epoll, task_panics),
-        "helper panics on uring" => cores(IoChoice::Uring, helper_panics),
-        "helper panics on epoll" => cores(IoChoice::Epoll, helper_panics),
-        "waits for a signal on uring" => cores(IoChoice::Uring, waits),
-        "waits for a signal on epoll" => cores(IoChoice::Epoll, waits),
-        "ends after a long turn on uring" => cores(IoChoice::Uring, ends_after_a_long_turn),
-        "ends after a long turn on epoll" => cores(IoChoice::Epoll, ends_after_a_long_turn),
-        "rests on uring" => cores(IoChoice::Uring, rests),
-        "rests on epoll" => cores(IoChoice::Epoll, rests),
         "ignores signals" => cores(IoChoice::Epoll, ignores),
         "has no io_uring" => {
-            forbid_uring();
+            forbid(libc::SYS_io_uring_setup, None, libc::EPERM);
             tell_preflight();
+        }
+        "has no provided buffers" => {
+            const REGISTER_PBUF_RING: u32 = 22;
+            forbid(libc::SYS_io_uring_register, Some(REGISTER_PBUF_RING), libc::EINVAL);
+            let io = preflight(IoChoice::Auto, None).expect("auto finds a way");
+            println!("auto: {} because {}", io.kind, io.reason);
+            cores(IoChoice::Auto, || Box::pin(crate::net::bytes_come_back_from_an_echo()));
         }
         "has little locked memory" => {
             limit_memlock();
@@ -169,19 +176,22 @@ fn limit_memlock() {
     assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const limit) }, 0);
 }
 
-/// Forbids `io_uring_setup` to this process as Docker's default filter does: EPERM.
-fn forbid_uring() {
-    let statement = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
+/// Makes a system call fail with `errno` in this process, as a container's filter or an older kernel does. With
+/// `second_argument`, only the calls with that value fail.
+fn forbid(call: libc::c_long, second_argument: Option<u32>, errno: i32) {
+    // Offsets in `struct seccomp_data`.
+    const NUMBER: u32 = 0;
+    const SECOND_ARGUMENT: u32 = 24;
+    let instruction = |code: u32, k: u32, jf: u8| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let load = |offset| instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset, 0);
+    let skip_unless = |value, skipped| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, value, skipped);
     let mut filter = [
-        statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0), // the number of the system call
-        libc::sock_filter {
-            code: (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16,
-            jt: 0,
-            jf: 1,
-            k: libc::SYS_io_uring_setup as u32,
-        },
-        statement(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ERRNO | libc::EPERM as u32),
-        statement(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW),
+        load(NUMBER),
+        skip_unless(call as u32, 3),
+        load(SECOND_ARGUMENT),
+        skip_unless(second_argument.unwrap_or(0), u8::from(second_argument.is_some())),
+        instruction(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ERRNO | errno as u32, 0),
+        instruction(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW, 0),
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
     // SAFETY: no pointer is involved.
@@ -199,10 +209,10 @@ fn a_panic_ends_the_process(part: &str) {
 
 #[test]
 fn a_panic_on_any_core_ends_the_process() {
-    for (io, name) in [(IoChoice::Uring, "uring"), (IoChoice::Epoll, "epoll")] {
+    for io in BACKENDS {
         if available(io) {
             for who in ["core", "task", "helper"] {
-                a_panic_ends_the_process(&format!("{who} panics on {name}"));
+                a_panic_ends_the_process(&format!("{who} panics on {io}"));
             }
         }
     }
@@ -228,12 +238,12 @@ fn micros(text: &str, label: &str) -> u64 {
 /// The processor time of an end is what it costs, however busy the machine is.
 #[test]
 fn a_core_ends_at_once_though_its_turn_is_over() {
-    for (io, name) in [(IoChoice::Uring, "uring"), (IoChoice::Epoll, "epoll")] {
+    for io in BACKENDS {
         if available(io) {
-            let (status, text) = run(&format!("ends after a long turn on {name}"));
+            let (status, text) = run(&format!("ends after a long turn on {io}"));
             assert!(status.success(), "{text}");
             let used = micros(&text, "in all");
-            assert!(used < 500_000, "two cores took {used} us of processor time to start and end on {name}");
+            assert!(used < 500_000, "two cores took {used} us of processor time to start and end on {io}");
         }
     }
 }
@@ -242,12 +252,12 @@ fn a_core_ends_at_once_though_its_turn_is_over() {
 /// is slow at it.
 #[test]
 fn a_resting_core_takes_no_processor() {
-    for (io, name) in [(IoChoice::Uring, "uring"), (IoChoice::Epoll, "epoll")] {
+    for io in BACKENDS {
         if available(io) {
-            let (status, text) = run(&format!("rests on {name}"));
+            let (status, text) = run(&format!("rests on {io}"));
             assert!(status.success(), "{text}");
             let used = micros(&text, "at rest");
-            assert!(used < REST.as_micros() as u64 / 20, "two resting cores took {used} us of {REST:?} on {name}");
+            assert!(used < REST.as_micros() as u64 / 20, "two resting cores took {used} us of {REST:?} on {io}");
         }
     }
 }
@@ -270,10 +280,10 @@ fn ready(output: &mut impl BufRead, count: usize) {
 
 #[test]
 fn a_signal_wakes_every_waiter() {
-    for (io, name) in [(IoChoice::Uring, "uring"), (IoChoice::Epoll, "epoll")] {
+    for io in BACKENDS {
         for signal in [libc::SIGTERM, libc::SIGINT] {
             if available(io) {
-                let mut child = child(&format!("waits for a signal on {name}")).spawn().expect("the child runs");
+                let mut child = child(&format!("waits for a signal on {io}")).spawn().expect("the child runs");
                 let mut output = BufReader::new(child.stdout.take().expect("piped"));
                 ready(&mut output, 2);
                 send(signal, &child);
@@ -309,4 +319,13 @@ fn with_little_locked_memory_auto_serves_on_epoll_and_says_why() {
     assert!(status.success(), "{text}");
     assert!(text.contains("the limit of locked memory is 64 KiB, and 512 KiB are needed"), "{text}");
     assert!(text.contains("ulimit -l") && text.contains("serves"), "{text}");
+}
+
+#[test]
+fn without_provided_buffers_auto_serves_on_a_basic_ring_and_says_why() {
+    if available(IoChoice::Uring) {
+        let (status, text) = run("has no provided buffers");
+        assert!(status.success(), "{text}");
+        assert!(text.contains("auto: uring because io_uring works with basic operations only, since"), "{text}");
+    }
 }

@@ -34,28 +34,37 @@ pub(crate) fn on_cores(
     }
 }
 
-/// Makes two tests of one async function: `uring::name` and `epoll::name`.
-macro_rules! on_both {
-    ($($name:ident),* $(,)?) => {
-        mod uring {
-            $(#[test] fn $name() { crate::support::on(executor::IoChoice::Uring, super::$name); })*
-        }
-        mod epoll {
-            $(#[test] fn $name() { crate::support::on(executor::IoChoice::Epoll, super::$name); })*
-        }
-    };
-}
-pub(crate) use on_both;
+/// The real backends, as `--io` names them.
+pub(crate) const BACKENDS: [IoChoice; 4] = [IoChoice::Uring, IoChoice::UringBasic, IoChoice::Glommio, IoChoice::Epoll];
 
-/// Makes two tests of one function of an `IoChoice`.
-macro_rules! with_both {
-    ($($name:ident),* $(,)?) => {
-        mod with_uring {
-            $(#[test] fn $name() { super::$name(executor::IoChoice::Uring); })*
-        }
-        mod with_epoll {
-            $(#[test] fn $name() { super::$name(executor::IoChoice::Epoll); })*
+/// Makes a test of each async function for each backend: `uring::name`, `epoll::name` and so on.
+macro_rules! on_all {
+    (@ $module:ident, $io:ident, $($name:ident),*) => {
+        mod $module {
+            $(#[test] fn $name() { crate::support::on(executor::IoChoice::$io, super::$name); })*
         }
     };
+    ($($name:ident),* $(,)?) => {
+        on_all!(@ uring, Uring, $($name),*);
+        on_all!(@ uring_basic, UringBasic, $($name),*);
+        on_all!(@ glommio, Glommio, $($name),*);
+        on_all!(@ epoll, Epoll, $($name),*);
+    };
 }
-pub(crate) use with_both;
+pub(crate) use on_all;
+
+/// The same for functions of an `IoChoice`.
+macro_rules! with_all {
+    (@ $module:ident, $io:ident, $($name:ident),*) => {
+        mod $module {
+            $(#[test] fn $name() { super::$name(executor::IoChoice::$io); })*
+        }
+    };
+    ($($name:ident),* $(,)?) => {
+        with_all!(@ with_uring, Uring, $($name),*);
+        with_all!(@ with_uring_basic, UringBasic, $($name),*);
+        with_all!(@ with_glommio, Glommio, $($name),*);
+        with_all!(@ with_epoll, Epoll, $($name),*);
+    };
+}
+pub(crate) use with_all;

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use executor::{Class, IoChoice, Notify, Task, metrics, now, spawn_local, yield_now};
 
-use crate::support::{available, on_both, with_both};
+use crate::support::{available, on_all, with_all};
 
-on_both! {
+on_all! {
     a_task_gives_its_result,
     a_dropped_handle_lets_the_task_run,
     a_cancelled_task_is_dropped_and_never_polled_again,
@@ -30,7 +30,7 @@ on_both! {
     random_numbers_differ_from_draw_to_draw,
 }
 
-with_both! {
+with_all! {
     the_end_of_main_drops_what_is_left,
     tasks_started_by_dropped_tasks_end_too,
     a_panic_of_a_task_ends_the_core,

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use executor::{Class, Elapsed, clocks, now, sleep, sleep_until, spawn_local, timeout, unix_time, yield_now};
 
-use crate::support::on_both;
+use crate::support::on_all;
 
-on_both! {
+on_all! {
     timers_fire_in_order_and_never_early,
     a_deadline_that_has_passed_is_ready,
     a_timeout_ends_what_is_not_ready,

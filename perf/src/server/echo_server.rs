@@ -10,7 +10,7 @@ use proto::rpc::LocalFuture;
 /// How the echo server runs.
 #[derive(clap::Args)]
 pub(crate) struct EchoServerArgs {
-    /// How it does I/O: auto, uring or epoll.
+    /// How it does I/O: auto, uring, uring-basic, glommio or epoll.
     #[arg(long, default_value = "auto")]
     io: IoChoice,
 }

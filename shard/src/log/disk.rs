@@ -77,9 +77,10 @@ pub struct SyncProbe {
 }
 
 impl SyncProbe {
-    /// The faster way.
+    /// `O_DSYNC`, unless it took more than twice as long. It needs one operation where `fdatasync` needs two and a thread,
+    /// and the probe is too short to judge a smaller difference.
     pub fn choice(&self) -> LogSync {
-        if self.dsync < self.fdatasync { LogSync::Dsync } else { LogSync::Fdatasync }
+        if self.dsync <= 2 * self.fdatasync { LogSync::Dsync } else { LogSync::Fdatasync }
     }
 }
 

@@ -282,6 +282,10 @@ fn core_lines(line: &mut impl FnMut(&str, &str, u64)) {
         ("basalt_core_log_bytes_total", &metrics.log_bytes_total),
         ("basalt_core_log_durable_total", &metrics.log_durable_total),
         ("basalt_core_log_queued", &metrics.log_queued),
+        ("basalt_core_read_batches_total", &metrics.read_batches_total),
+        ("basalt_core_ring_enters_total", &metrics.ring_enters_total),
+        ("basalt_core_ring_overflows_total", &metrics.ring_overflows_total),
+        ("basalt_core_ring_buffer_shortages_total", &metrics.ring_buffer_shortages_total),
     ];
     for (name, cell) in cells {
         line(name, "", cell.get());

@@ -8,10 +8,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::time::Duration;
 
-use crate::Class;
-use crate::net::bound_listener;
+use crate::sync::remote::with_dispatcher;
+use crate::types::future::reschedule;
+use crate::types::{Class, CoreMetrics};
 
 /// A timer of the runtime.
 pub(crate) type Timer = Pin<Box<tokio::time::Sleep>>;
@@ -21,7 +23,11 @@ pub(crate) fn timer(duration: Duration) -> Timer {
 }
 
 /// Makes the runtime of this thread, then runs `main` on it if `ready` says so.
-pub(crate) fn run<T>(ready: impl FnOnce(io::Result<()>) -> bool, main: impl Future<Output = T>) -> Option<T> {
+pub(crate) fn run<T>(
+    metrics: Rc<CoreMetrics>,
+    ready: impl FnOnce(io::Result<()>) -> bool,
+    main: impl Future<Output = T>,
+) -> Option<T> {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -33,6 +39,7 @@ pub(crate) fn run<T>(ready: impl FnOnce(io::Result<()>) -> bool, main: impl Futu
         return None;
     }
     let tasks = tokio::task::LocalSet::new();
+    let main = with_dispatcher(metrics, |dispatcher| spawn(Class::Foreground, dispatcher), reschedule, main);
     Some(runtime.block_on(tasks.run_until(main)))
 }
 
@@ -53,8 +60,7 @@ pub(crate) struct Listener(tokio::net::TcpListener);
 pub(crate) use tokio::net::TcpStream as Stream;
 
 impl Listener {
-    pub(crate) fn bind(address: SocketAddr) -> io::Result<Listener> {
-        let listener = bound_listener(address)?;
+    pub(crate) fn new(listener: std::net::TcpListener) -> io::Result<Listener> {
         listener.set_nonblocking(true)?;
         Ok(Listener(tokio::net::TcpListener::from_std(listener)?))
     }

@@ -1,11 +1,11 @@
-//! Turns of an io_uring core: how long tasks run before the rings are looked at again.
+//! Turns of a glommio core: how long tasks run before the rings are looked at again.
 //!
 //! glommio 0.9 limits a turn by a timer in its latency ring, and takes any completion there for "the time is up". If
 //! one is there before the first task of a turn has begun (the thread lost its CPU in between, or another thread's wake
 //! arrived late), it concludes that nothing was runnable and sleeps until something else happens: we saw a core hang
 //! in 8% of runs on a busy machine with a limit of one millisecond. So that timer is put out of reach, and turns are
-//! limited here: when tasks have had [`TURN_NANOS`], those that come next are put off, the queues run empty, glommio
-//! looks at its rings, and [`uring::Looked`] lets the tasks go on.
+//! limited here: when tasks have used their [`Budget`], those that come next are put off, the queues run empty, glommio
+//! looks at its rings, and [`Looked`] lets the tasks go on.
 //!
 //! Each class has a budget of its own in a turn, by its shares. glommio's shares would not do here: a queue that becomes
 //! runnable again begins at the virtual time of the one that runs, so of several that begin a turn together the same one
@@ -23,15 +23,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use crate::{Class, IoKind, uring};
-
-/// Time that the tasks of the class with the most shares have in one turn, and those of any class at least.
-const TURN_NANOS: u64 = 500_000;
-const TURN_NANOS_MIN: u64 = 20_000;
-
-/// The most polls of one turn, and what any class may have, for tasks so short that their time hardly counts.
-const TURN_POLLS: u32 = 1024;
-const TURN_POLLS_MIN: u32 = 16;
+use super::timer::{Looked, Timer, timer};
+use crate::system::clock::Stopwatch;
+use crate::types::Class;
+use crate::types::budget::Budget;
 
 /// The longest sleep of a busy core, which it is until it has run no task since the last beat, and of another one.
 const BEAT_BUSY: Duration = Duration::from_millis(10);
@@ -42,29 +37,13 @@ const BUSY_POLLS: u64 = (BEAT_IDLE.as_millis() / BEAT_BUSY.as_millis()) as u64;
 /// What a core's tasks have used of their turn, and who waits for the next.
 #[derive(Default)]
 pub(crate) struct Rounds {
-    used: [Used; Class::COUNT],
+    budget: Budget,
     /// Polls ever, for the heartbeat.
     total: Cell<u64>,
     /// In the order in which they came; bounded by the tasks of the core.
     put_off: RefCell<Vec<Waker>>,
     server: Cell<Option<Waker>>,
     closed: Cell<bool>,
-}
-
-/// What the tasks of one class have used of the turn.
-#[derive(Default)]
-struct Used {
-    nanos: Cell<u64>,
-    polls: Cell<u32>,
-}
-
-impl Used {
-    fn is_all(&self, class: Class) -> bool {
-        let most = u64::from(Class::ALL.map(Class::shares).into_iter().max().unwrap_or(1));
-        let part = |whole: u64| whole * u64::from(class.shares()) / most;
-        self.nanos.get() >= part(TURN_NANOS).max(TURN_NANOS_MIN)
-            || u64::from(self.polls.get()) >= part(TURN_POLLS.into()).max(TURN_POLLS_MIN.into())
-    }
 }
 
 enum Event {
@@ -75,8 +54,8 @@ enum Event {
 
 impl Rounds {
     /// True if the turn is over for a task of `class`, which is then woken in the next.
-    pub(crate) fn is_over(&self, class: Class, cx: &Context<'_>) -> bool {
-        if self.closed.get() || !self.used[class.index()].is_all(class) {
+    fn is_over(&self, class: Class, cx: &Context<'_>) -> bool {
+        if self.closed.get() || !self.budget.is_spent(class) {
             return false;
         }
         let mut put_off = self.put_off.borrow_mut();
@@ -87,12 +66,22 @@ impl Rounds {
         true
     }
 
-    /// Counts a poll.
-    pub(crate) fn spend(&self, class: Class, nanos: u64) {
-        let used = &self.used[class.index()];
-        used.nanos.set(used.nanos.get() + nanos);
-        used.polls.set(used.polls.get() + 1);
-        self.total.set(self.total.get() + 1);
+    /// Polls `future` only while its class has budget left in the turn.
+    pub(crate) fn limit(
+        self: Rc<Rounds>,
+        class: Class,
+        mut future: impl Future<Output = ()> + Unpin,
+    ) -> impl Future<Output = ()> {
+        poll_fn(move |cx| {
+            if self.is_over(class, cx) {
+                return Poll::Pending;
+            }
+            let stopwatch = Stopwatch::start();
+            let polled = Pin::new(&mut future).poll(cx);
+            self.budget.spend(class, stopwatch.nanos());
+            self.total.set(self.total.get() + 1);
+            polled
+        })
     }
 
     /// Ends [`Rounds::serve`], and the limit of turns with it: a core that ends has only drops left for its tasks, and
@@ -115,12 +104,9 @@ impl Rounds {
         }
     }
 
-    /// The task that begins the turns and beats. Other backends have no need of it.
-    pub(crate) async fn serve(self: Rc<Rounds>, kind: IoKind) {
-        if kind != IoKind::Uring {
-            return;
-        }
-        let mut beat = uring::timer(BEAT_BUSY);
+    /// The task that begins the turns and beats.
+    pub(crate) async fn serve(self: Rc<Rounds>) {
+        let mut beat = timer(BEAT_BUSY);
         let (mut seen, mut is_busy) = (0, true);
         loop {
             match poll_fn(|cx| self.poll_event(&mut beat, cx)).await {
@@ -128,22 +114,19 @@ impl Rounds {
                 Event::Beat => {
                     is_busy = self.total.get() - seen >= if is_busy { 1 } else { BUSY_POLLS };
                     seen = self.total.get();
-                    beat = uring::timer(if is_busy { BEAT_BUSY } else { BEAT_IDLE });
+                    beat = timer(if is_busy { BEAT_BUSY } else { BEAT_IDLE });
                 }
                 Event::TurnOver => {
-                    let mut looked = uring::Looked::default();
+                    let mut looked = Looked::default();
                     poll_fn(|cx| self.poll_unless_closed(&mut looked, cx)).await;
-                    for used in &self.used {
-                        used.nanos.set(0);
-                        used.polls.set(0);
-                    }
+                    self.budget.reset();
                     self.wake_put_off();
                 }
             }
         }
     }
 
-    fn poll_unless_closed(&self, looked: &mut uring::Looked, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_unless_closed(&self, looked: &mut Looked, cx: &mut Context<'_>) -> Poll<()> {
         if self.closed.get() || Pin::new(looked).poll(cx).is_ready() {
             return Poll::Ready(());
         }
@@ -151,7 +134,7 @@ impl Rounds {
         Poll::Pending
     }
 
-    fn poll_event(&self, beat: &mut uring::Timer, cx: &mut Context<'_>) -> Poll<Event> {
+    fn poll_event(&self, beat: &mut Timer, cx: &mut Context<'_>) -> Poll<Event> {
         if self.closed.get() {
             return Poll::Ready(Event::Closed);
         }

@@ -2,7 +2,7 @@
 
 use super::node::Node;
 use super::world::World;
-use crate::CoreMetrics;
+use crate::types::CoreMetrics;
 use base::{CoreId, Prng};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -8,7 +8,7 @@ use super::node::Node;
 use super::process::Ending;
 use super::task;
 use super::world::World;
-use crate::{Class, LocalFuture};
+use crate::types::{Class, LocalFuture};
 use base::{CoreId, Instant, UnixTime};
 use std::cell::{Cell, RefCell};
 use std::future::Future;

@@ -37,7 +37,7 @@ mod timer;
 mod world;
 
 use crate::types::metrics::{add, less};
-use crate::{Class, CoreMetrics, LocalFuture};
+use crate::types::{Class, CoreMetrics, LocalFuture};
 use base::{CoreId, Instant, Prng, UnixTime};
 use std::rc::Rc;
 

@@ -7,7 +7,7 @@ use super::node::Node;
 use super::task::{self, TaskId};
 use super::timer::Event;
 use super::world::{Note, World};
-use crate::{Class, LocalFuture};
+use crate::types::{Class, LocalFuture};
 use base::CoreId;
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};

@@ -3,9 +3,9 @@
 use super::answer::{self, Answer};
 use super::context::{self, Core};
 use super::world::Note;
-use crate::Class;
+use crate::types::Class;
+use crate::types::future::Kept;
 use crate::types::metrics::{add, less};
-use crate::task::Kept;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;

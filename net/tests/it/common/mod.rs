@@ -23,7 +23,7 @@ use std::time::Duration;
 pub(crate) fn kinds() -> Vec<IoChoice> {
     let mut kinds = vec![IoChoice::Epoll];
     match executor::preflight(IoChoice::Uring, None) {
-        Ok(_) => kinds.push(IoChoice::Uring),
+        Ok(_) => kinds.extend([IoChoice::Uring, IoChoice::UringBasic, IoChoice::Glommio]),
         Err(error) => eprintln!("io_uring is left out: {error}"),
     }
     kinds

@@ -36,6 +36,9 @@ fn check(
     planted: &str,
     look: impl AsyncFnOnce(&Node, &Context, &Syncs) -> Result<(), String>,
 ) -> Result<(), String> {
+    // A basic ring posts completions outside of `io_uring_enter`, where the tracer does not see them.
+    let is_basic = executor::preflight(executor::IoChoice::Auto, None).is_ok_and(|io| io.reason.contains("basic"));
+    let io = if io == "auto" && is_basic { "glommio" } else { io };
     let config = format!("[basalt]\nlog-sync = \"{log_sync}\"\n");
     let (cluster, dir) = start(1, io, &config, &["--plant", planted]);
     let syncs = Syncs::follow(cluster.node_pid);

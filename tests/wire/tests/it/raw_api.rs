@@ -43,6 +43,16 @@ fn the_raw_api_works_on_uring_and_4_cores() {
 }
 
 #[test]
+fn the_raw_api_works_on_a_basic_ring_and_4_cores() {
+    everything_on(executor::IoChoice::UringBasic, 4);
+}
+
+#[test]
+fn the_raw_api_works_on_glommio_and_4_cores() {
+    everything_on(executor::IoChoice::Glommio, 4);
+}
+
+#[test]
 fn the_raw_api_works_on_epoll_and_1_core() {
     everything_on(executor::IoChoice::Epoll, 1);
 }

@@ -2,12 +2,12 @@
 
 use super::file::{File, PAGE};
 use super::{FileRef, begin, clean, start_sync, sync_error};
-use crate::types::metrics::add;
 use crate::backend::sim::answer::{Answer, promise};
 use crate::backend::sim::context::{self, Core};
 use crate::backend::sim::node::Node;
 use crate::backend::sim::world::{Note, World};
-use crate::{AlignedBuf, LogSync};
+use crate::types::metrics::add;
+use crate::types::{AlignedBuf, LogSync};
 use std::cell::RefCell;
 use std::future::Future;
 use std::io::{self, ErrorKind};

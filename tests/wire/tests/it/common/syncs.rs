@@ -1,10 +1,11 @@
-//! What the kernel sees of a node's log: its log threads are traced (ptrace), every durable write is counted when it
-//! has returned, and can be held back before it begins. No counter of ours has a say in it.
+//! What the kernel sees of a node's log. The threads that write it are traced (ptrace): the log threads, or else the cores,
+//! whose rings are read from /proc at each `io_uring_enter`. Every durable write is counted when it has completed, and the
+//! node can be kept from learning that. No counter of ours has a say in it.
 //!
 //! A durable write is an `fdatasync` of a log file that was written before, or a write to a log file that is open with
 //! O_DSYNC.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -30,18 +31,88 @@ enum Operation {
     Write(u64),
 }
 
+impl Operation {
+    fn is_durable(self) -> bool {
+        !matches!(self, Operation::Write(_))
+    }
+}
+
+#[derive(Default)]
+struct ThreadState {
+    /// Log files that were written since their last sync.
+    unsynced: BTreeSet<u64>,
+    /// The system call in progress, if it is an operation on a log file.
+    running: Option<Operation>,
+    /// The ring of the `io_uring_enter` in progress, and whether that call submits a durable write.
+    entered: Option<(u64, bool)>,
+    /// Operations on log files that are in flight on the ring, by their `user_data`.
+    on_ring: BTreeMap<String, Operation>,
+}
+
+impl ThreadState {
+    fn succeeded(&mut self, operation: Operation, shared: &Shared) {
+        let is_durable = match operation {
+            Operation::Write(file) => {
+                self.unsynced.insert(file);
+                false
+            }
+            Operation::Sync(file) => self.unsynced.remove(&file),
+            Operation::DurableWrite => true,
+        };
+        shared.done.fetch_add(u64::from(is_durable), Ordering::SeqCst);
+    }
+
+    fn enter_ring(&mut self, pid: u32, ring: u64) {
+        let mut is_durable = false;
+        for entry in ring_entries(pid, ring).iter().filter(|entry| entry.contains_key("opcode")) {
+            let call = match entry["opcode"].as_str() {
+                "WRITE" => libc::SYS_pwrite64,
+                "FSYNC" => libc::SYS_fdatasync,
+                _ => continue,
+            };
+            if let Some(operation) = operation(pid, call, entry["fd"].parse().expect("a descriptor")) {
+                is_durable |= operation.is_durable();
+                self.on_ring.insert(entry["user_data"].clone(), operation);
+            }
+        }
+        self.entered = Some((ring, is_durable));
+    }
+
+    fn leave_ring(&mut self, pid: u32, shared: &Shared) {
+        let Some((ring, is_durable)) = self.entered.take() else { return };
+        for entry in ring_entries(pid, ring).iter().filter(|entry| entry.contains_key("res")) {
+            if let Some(operation) = self.on_ring.remove(&entry["user_data"])
+                && !entry["res"].starts_with('-')
+            {
+                self.succeeded(operation, shared);
+            }
+        }
+        if is_durable {
+            wait_if_held(shared);
+        }
+    }
+}
+
+/// The entries in a ring's submission and completion queues, from lines like `7: user_data:12, res:4096, flags:0`.
+fn ring_entries(pid: u32, ring: u64) -> Vec<BTreeMap<String, String>> {
+    let info = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{ring}")).unwrap_or_default();
+    let field = |field: &str| field.split_once(':').map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let entry = |line: &str| line.split([' ', ',']).filter_map(field).collect();
+    info.lines().filter(|line| line.contains("user_data:")).map(entry).collect()
+}
+
 impl Syncs {
-    /// Follows the log threads of a process that this one has started.
+    /// Follows the log writers of a process that this one has started.
     pub(crate) fn follow(pid: u32) -> Syncs {
         let shared = Arc::new(Shared::default());
         let (attached, is_attached) = mpsc::channel();
         let mut tracers = Vec::new();
-        for thread in log_threads(pid) {
+        for thread in log_writers(pid) {
             let (shared, attached) = (shared.clone(), attached.clone());
             // A thread is traced by the thread that asked for it, and by no other.
             tracers.push(std::thread::spawn(move || trace(pid, thread, &shared, &attached)));
         }
-        assert!(!tracers.is_empty(), "a node has log threads");
+        assert!(!tracers.is_empty(), "a node has log threads or cores");
         for _ in &tracers {
             is_attached.recv_timeout(Duration::from_secs(60)).expect("the thread is traced");
         }
@@ -53,7 +124,8 @@ impl Syncs {
         self.shared.done.load(Ordering::SeqCst)
     }
 
-    /// Holds the next durable write back before the kernel sees it.
+    /// Holds the next durable write back: a log thread before the kernel sees the write, a core before it sees the completion.
+    /// All that the core has submitted together with the write goes ahead, a premature acknowledgement included.
     pub(crate) fn hold(&self) {
         self.shared.held.store(false, Ordering::SeqCst);
         self.shared.hold.store(true, Ordering::SeqCst);
@@ -77,12 +149,18 @@ impl Syncs {
     }
 }
 
-fn log_threads(pid: u32) -> Vec<libc::pid_t> {
+fn log_writers(pid: u32) -> Vec<libc::pid_t> {
+    let log_threads = threads(pid, |name| name.ends_with("-log"));
+    let is_core = |name: &str| name.strip_prefix("basalt-").is_some_and(|number| number.parse::<u16>().is_ok());
+    if log_threads.is_empty() { threads(pid, is_core) } else { log_threads }
+}
+
+fn threads(pid: u32, is_wanted: impl Fn(&str) -> bool) -> Vec<libc::pid_t> {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the node runs");
     let mut threads = Vec::new();
     for task in tasks {
         let task = task.expect("a thread").path();
-        if std::fs::read_to_string(task.join("comm")).is_ok_and(|name| name.trim().ends_with("-log")) {
+        if std::fs::read_to_string(task.join("comm")).is_ok_and(|name| is_wanted(name.trim())) {
             let id = task.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok());
             threads.push(id.expect("a thread's number"));
         }
@@ -106,8 +184,7 @@ fn trace(pid: u32, thread: libc::pid_t, shared: &Shared, attached: &mpsc::Sender
     ptrace(libc::PTRACE_SEIZE, thread, 0, libc::PTRACE_O_TRACESYSGOOD as usize)
         .expect("a process may trace those that it started (docker: --cap-add SYS_PTRACE)");
     ptrace(libc::PTRACE_INTERRUPT, thread, 0, 0).expect("the thread runs");
-    let mut unsynced = BTreeSet::new();
-    let mut running = None;
+    let mut state = ThreadState::default();
     let mut is_first = true;
     loop {
         let mut status = 0;
@@ -122,7 +199,7 @@ fn trace(pid: u32, thread: libc::pid_t, shared: &Shared, attached: &mpsc::Sender
         }
         let mut signal = 0;
         match libc::WSTOPSIG(status) {
-            SYSCALL_STOP => look(pid, thread, shared, &mut running, &mut unsynced),
+            SYSCALL_STOP => look(pid, thread, shared, &mut state),
             _ if status >> 16 == EVENT_STOP => {}
             other => signal = other,
         }
@@ -132,7 +209,7 @@ fn trace(pid: u32, thread: libc::pid_t, shared: &Shared, attached: &mpsc::Sender
 }
 
 /// The thread stands at the beginning or the end of a system call.
-fn look(pid: u32, thread: libc::pid_t, shared: &Shared, running: &mut Option<Operation>, unsynced: &mut BTreeSet<u64>) {
+fn look(pid: u32, thread: libc::pid_t, shared: &Shared, state: &mut ThreadState) {
     let mut info = std::mem::MaybeUninit::<libc::ptrace_syscall_info>::zeroed();
     let size = size_of::<libc::ptrace_syscall_info>();
     if ptrace(libc::PTRACE_GET_SYSCALL_INFO, thread, size, info.as_mut_ptr() as usize).is_err() {
@@ -144,26 +221,21 @@ fn look(pid: u32, thread: libc::pid_t, shared: &Shared, running: &mut Option<Ope
         libc::PTRACE_SYSCALL_INFO_ENTRY => {
             // SAFETY: the operation says which member is valid.
             let entry = unsafe { info.u.entry };
-            *running = operation(pid, entry.nr as libc::c_long, entry.args[0]);
-            if matches!(running, Some(Operation::Sync(_) | Operation::DurableWrite)) {
+            if entry.nr as libc::c_long == libc::SYS_io_uring_enter {
+                state.enter_ring(pid, entry.args[0]);
+            }
+            state.running = operation(pid, entry.nr as libc::c_long, entry.args[0]);
+            if state.running.is_some_and(Operation::is_durable) {
                 wait_if_held(shared);
             }
         }
         libc::PTRACE_SYSCALL_INFO_EXIT => {
             // SAFETY: the operation says which member is valid.
             let failed = unsafe { info.u.exit }.is_error != 0;
-            match running.take().filter(|_| !failed) {
-                Some(Operation::Write(file)) => {
-                    unsynced.insert(file);
-                }
-                Some(Operation::Sync(file)) if unsynced.remove(&file) => {
-                    shared.done.fetch_add(1, Ordering::SeqCst);
-                }
-                Some(Operation::DurableWrite) => {
-                    shared.done.fetch_add(1, Ordering::SeqCst);
-                }
-                _ => {}
+            if let Some(operation) = state.running.take().filter(|_| !failed) {
+                state.succeeded(operation, shared);
             }
+            state.leave_ring(pid, shared);
         }
         _ => {}
     }

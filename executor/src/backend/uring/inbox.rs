@@ -1,0 +1,141 @@
+//! Wake-ups from other threads.
+//!
+//! The waking thread pushes the task's id and then reads the `sleeping` flag; the core sets the flag and then reads the
+//! queue. A fence stands between the two steps on each side, so at least one side sees the other and no wake-up is lost.
+//! Only a sleeping core is notified: by another core through its own ring, and by other threads through an eventfd.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering, fence};
+
+use crossbeam_queue::SegQueue;
+use io_uring::opcode;
+use io_uring::types::Fd;
+
+use super::ring::{Completion, Handler, IGNORED, Ring};
+use crate::system::ring_setup::RingMode;
+use crate::types::metrics::add;
+
+/// The part that other threads hold.
+pub(super) struct Inbox {
+    /// Ids of woken tasks. Each task is in it at most once.
+    tasks: SegQueue<(usize, Arc<AtomicBool>)>,
+    sleeping: AtomicBool,
+    eventfd: File,
+    /// The core's ring, if other rings can post completions to it.
+    ring: Option<OwnedFd>,
+}
+
+impl Inbox {
+    /// Wakes `task`, unless `is_queued` says that it is in the queue already.
+    pub(super) fn wake(self: &Arc<Inbox>, task: usize, is_queued: &Arc<AtomicBool>) {
+        if is_queued.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.tasks.push((task, Arc::clone(is_queued)));
+        fence(Ordering::SeqCst);
+        if self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::AcqRel) {
+            self.notify();
+        }
+    }
+
+    fn notify(self: &Arc<Inbox>) {
+        let own = Ring::try_current().filter(|own| own.mode() == RingMode::Full && !own.is_closing());
+        let (Some(own), Some(target)) = (own, &self.ring) else { return self.signal_eventfd() };
+        let entry = opcode::MsgRingData::new(Fd(target.as_raw_fd()), 0, IGNORED, None).build();
+        // SAFETY: the handler keeps the inbox, and so the descriptor, alive. No memory is involved.
+        unsafe { own.start(Rc::new(RingMessage(Arc::clone(self))), 0, entry) };
+        own.set_urgent();
+    }
+
+    fn signal_eventfd(&self) {
+        (&self.eventfd).write_all(&1u64.to_ne_bytes()).expect("the counter of an eventfd is far from its limit");
+    }
+}
+
+/// A notification on its way from this core's ring to the ring of the inbox.
+struct RingMessage(Arc<Inbox>);
+
+impl Handler for RingMessage {
+    fn complete(self: Rc<Self>, _ring: &Ring, completion: Completion) {
+        if completion.result < 0 {
+            self.0.signal_eventfd();
+        }
+    }
+
+    fn runs_to_completion(&self) -> bool {
+        true
+    }
+}
+
+/// The core's own end. It keeps a read of the eventfd in flight.
+pub(super) struct InboxReader {
+    inbox: Arc<Inbox>,
+    counter: Cell<u64>,
+    ring: Rc<Ring>,
+}
+
+impl InboxReader {
+    pub(super) fn new(ring: &Rc<Ring>) -> io::Result<Rc<InboxReader>> {
+        // SAFETY: no pointer is involved.
+        let eventfd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
+        if eventfd < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: the kernel has just created the descriptor, and nothing else owns it.
+        let eventfd = unsafe { File::from_raw_fd(eventfd) };
+        let target = (ring.mode() == RingMode::Full).then(|| ring.duplicate_fd()).transpose()?;
+        let inbox = Inbox { tasks: SegQueue::new(), sleeping: AtomicBool::new(false), eventfd, ring: target };
+        Ok(Rc::new(InboxReader { inbox: Arc::new(inbox), counter: Cell::new(0), ring: Rc::clone(ring) }))
+    }
+
+    pub(super) fn inbox(&self) -> Arc<Inbox> {
+        Arc::clone(&self.inbox)
+    }
+
+    /// Starts the read of the eventfd.
+    pub(super) fn start(self: &Rc<Self>, ring: &Ring) {
+        let entry = opcode::Read::new(Fd(self.inbox.eventfd.as_raw_fd()), self.counter.as_ptr().cast(), 8).build();
+        // SAFETY: the reader owns the descriptor and the counter, which nothing else accesses.
+        unsafe { ring.start(Rc::clone(self) as Rc<dyn Handler>, 0, entry) };
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.inbox.tasks.is_empty()
+    }
+
+    /// Announces that the core is about to sleep. Returns false if a task was woken and the core must not sleep.
+    pub(super) fn begin_sleep(&self) -> bool {
+        self.inbox.sleeping.store(true, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        self.is_empty()
+    }
+
+    pub(super) fn end_sleep(&self) {
+        self.inbox.sleeping.store(false, Ordering::Relaxed);
+    }
+
+    /// Passes the ids of the woken tasks to `schedule`.
+    pub(super) fn drain(&self, mut schedule: impl FnMut(usize)) {
+        for _ in 0..self.inbox.tasks.len() {
+            let Some((task, is_queued)) = self.inbox.tasks.pop() else { return };
+            // A swap, not a store: it acquires what a thread wrote before it found the flag set.
+            is_queued.swap(false, Ordering::AcqRel);
+            add(&self.ring.metrics().remote_wakes_total, 1);
+            schedule(task);
+        }
+    }
+}
+
+impl Handler for InboxReader {
+    fn complete(self: Rc<Self>, ring: &Ring, completion: Completion) {
+        if !ring.is_closing() {
+            assert!(completion.result > 0 || completion.is_retryable(), "cannot read the eventfd: {completion:?}");
+            self.start(ring);
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! Work that blocks, run on the pool's threads.
+
+use crate::backend::sim;
+use crate::pool::Lane;
+use crate::runtime::context;
+use crate::types::{Class, IoKind};
+
+/// Runs `work` on a helper thread and waits for its result.
+///
+/// The work begins when this is first polled and runs to its end, even if the future is dropped. A panic in it ends
+/// the process. In the simulator it runs on the simulated core's own thread.
+pub async fn blocking<T: Send + 'static>(class: Class, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if context::backend() == IoKind::Sim {
+        return sim::blocking(class, work).await;
+    }
+    context::current().pool.run(Lane::Class(class), work).await
+}
+
+/// [`blocking`] for a foreground point read that missed the cache. Reads that are submitted together share a thread and
+/// their wake-ups while they are fast, so `work` must wait for nothing but a few disk reads.
+pub async fn blocking_read<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    if context::backend() == IoKind::Sim {
+        return sim::blocking(Class::Foreground, work).await;
+    }
+    context::current().pool.run(Lane::Reads, work).await
+}

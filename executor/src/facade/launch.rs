@@ -1,0 +1,57 @@
+//! Starts a backend on a core's thread.
+
+use std::future::Future;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::backend::{epoll, glommio, uring};
+use crate::runtime::context::{self, Core};
+use crate::system::ring_setup::RingMode;
+use crate::types::IoKind;
+use crate::types::future::reschedule;
+
+/// What a backend needs to know besides its [`Core`].
+pub(crate) struct Launch {
+    pub(crate) mode: RingMode,
+    /// The CPU that the thread is pinned to.
+    pub(crate) cpu: Option<usize>,
+    pub(crate) idle_spin: Duration,
+}
+
+/// Sets the core's backend up and reports the result to `ready`. If that returns true, runs `main` to its end.
+pub(crate) fn run<T: 'static>(
+    core: &Core,
+    Launch { mode, cpu, idle_spin }: Launch,
+    ready: impl FnOnce(io::Result<()>) -> bool,
+    main: impl Future<Output = T> + 'static,
+) -> Option<T> {
+    let metrics = Rc::clone(&core.metrics);
+    match core.kind {
+        IoKind::Uring => {
+            // An unpinned core would spin on a CPU that other threads are waiting for.
+            let idle_spin = if cpu.is_some() { idle_spin } else { Duration::ZERO };
+            let (sizes, worker_cpus) = (uring::RingSizes::default(), core.helper_cpus.clone());
+            uring::run(uring::Settings { mode, sizes, idle_spin, worker_cpus, metrics }, ready, main)
+        }
+        IoKind::Glommio => glommio::run(&glommio::Settings { cpu, idle_spin, metrics }, ready, main),
+        IoKind::Epoll => epoll::run(metrics, ready, main),
+        IoKind::Sim => unreachable!("the simulator runs its own cores"),
+    }
+}
+
+/// Lets the core's tasks run. For the future that was given to [`run`].
+pub(crate) async fn give_way() {
+    match context::backend() {
+        // glommio stays with a task queue for as long as it has a runnable task, so a self-wake would starve the others.
+        IoKind::Glommio => glommio::Looked::default().await,
+        _ => reschedule().await,
+    }
+}
+
+/// Logs what only this kind of backend cares about.
+pub(crate) fn log_limits(kind: IoKind, cores: usize) {
+    if kind == IoKind::Glommio {
+        tracing::info!(locked_memory_suffices = glommio::locked_memory_suffices(cores), "glommio's registered buffers");
+    }
+}

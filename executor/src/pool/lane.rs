@@ -1,0 +1,67 @@
+//! The kinds of blocking work, and the order in which a worker serves them.
+
+use crate::types::Class;
+
+/// A kind of blocking work with queues of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// Jobs of any length, each of which gets a worker.
+    Class(Class),
+    /// Short foreground reads, served in batches.
+    Reads,
+}
+
+impl Lane {
+    pub(super) const COUNT: usize = Class::COUNT + 1;
+    pub(super) const ALL: [Lane; Lane::COUNT] = [
+        Lane::Class(Class::Foreground),
+        Lane::Class(Class::Raft),
+        Lane::Class(Class::Scan),
+        Lane::Class(Class::Background),
+        Lane::Reads,
+    ];
+
+    pub(super) fn index(self) -> usize {
+        match self {
+            Lane::Class(class) => class.index(),
+            Lane::Reads => Class::COUNT,
+        }
+    }
+
+    /// The class whose shares and metrics apply.
+    pub(super) fn class(self) -> Class {
+        match self {
+            Lane::Class(class) => class,
+            Lane::Reads => Class::Foreground,
+        }
+    }
+
+    /// Whether its jobs may hold a worker for long.
+    pub(super) fn is_long(self) -> bool {
+        matches!(self.class(), Class::Scan | Class::Background)
+    }
+}
+
+/// One worker's choice among lanes, by stride scheduling.
+#[derive(Default)]
+pub(super) struct Strides {
+    /// The virtual time of each lane: jobs served, divided by its shares.
+    served: [u64; Lane::COUNT],
+    now: u64,
+}
+
+impl Strides {
+    /// The lanes, most deserving first.
+    pub(super) fn order(&self) -> [Lane; Lane::COUNT] {
+        let mut lanes = Lane::ALL;
+        lanes.sort_by_key(|lane| self.served[lane.index()]);
+        lanes
+    }
+
+    /// Charges one job to `lane`. A lane that was idle does not bring its unused share along.
+    pub(super) fn charge(&mut self, lane: Lane) {
+        let served = &mut self.served[lane.index()];
+        self.now = self.now.max(*served);
+        *served = self.now + u64::from(1_000_000 / lane.class().shares());
+    }
+}

@@ -1,0 +1,223 @@
+//! The queues of the pool, and the lists of those that have work.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+use std::task::Waker;
+
+use crossbeam_queue::ArrayQueue;
+
+use super::lane::{Lane, Strides};
+
+/// Jobs that one core may have waiting in one lane. Beyond it, callers wait.
+const QUEUE_MAX: usize = 1024;
+
+/// Does the work and stores its result. Returns the waker of the task that waits for it.
+pub(super) type Job = Box<dyn FnOnce() -> Option<Waker> + Send>;
+
+/// The jobs of one core in one lane.
+pub(super) struct Queue {
+    pub(super) sender: flume::Sender<Job>,
+    pub(super) receiver: flume::Receiver<Job>,
+    /// Whether the core is in its lane's list, or a worker has just taken it from there.
+    is_listed: AtomicBool,
+}
+
+struct LaneQueues {
+    cores: Vec<Queue>,
+    /// Cores that have jobs, in the order in which they are served.
+    listed: ArrayQueue<usize>,
+    /// Workers in this lane; only counted for long lanes.
+    running: AtomicUsize,
+}
+
+pub(super) struct Queues {
+    lanes: [LaneQueues; Lane::COUNT],
+    /// Workers in long lanes, and the limits for one such lane and for all.
+    long_running: AtomicUsize,
+    long_lane_max: usize,
+    long_max: usize,
+}
+
+/// A worker's claim on a queue. The worker calls [`Queues::release`] when it is done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Claim {
+    pub(super) lane: Lane,
+    pub(super) core: usize,
+}
+
+impl Queues {
+    pub(super) fn new(cores: usize, workers: usize) -> Queues {
+        let queue = |_| {
+            let (sender, receiver) = flume::bounded(QUEUE_MAX);
+            Queue { sender, receiver, is_listed: AtomicBool::new(false) }
+        };
+        let lane = |_| LaneQueues {
+            cores: (0..cores).map(queue).collect(),
+            listed: ArrayQueue::new(cores),
+            running: AtomicUsize::new(0),
+        };
+        Queues {
+            lanes: Lane::ALL.map(lane),
+            long_running: AtomicUsize::new(0),
+            long_lane_max: (workers / 2).max(1),
+            long_max: (workers - 1).max(1),
+        }
+    }
+
+    pub(super) fn queue(&self, lane: Lane, core: usize) -> &Queue {
+        &self.lanes[lane.index()].cores[core]
+    }
+
+    /// Puts a queue on its lane's list if it has jobs and is not there yet. Returns whether it has jobs.
+    pub(super) fn list(&self, lane: Lane, core: usize) -> bool {
+        let queue = self.queue(lane, core);
+        let has_jobs = !queue.receiver.is_empty();
+        if has_jobs && !queue.is_listed.swap(true, Ordering::SeqCst) {
+            self.lanes[lane.index()].listed.push(core).expect("each core is listed at most once");
+        }
+        has_jobs
+    }
+
+    /// Takes the next queue that may be served off its list.
+    pub(super) fn claim(&self, strides: &mut Strides) -> Option<Claim> {
+        let claim = strides.order().into_iter().find_map(|lane| self.claim_in(lane))?;
+        strides.charge(claim.lane);
+        Some(claim)
+    }
+
+    fn claim_in(&self, lane: Lane) -> Option<Claim> {
+        let queues = &self.lanes[lane.index()];
+        while !queues.listed.is_empty() && self.reserve(lane) {
+            if let Some(core) = queues.listed.pop() {
+                queues.cores[core].is_listed.store(false, Ordering::SeqCst);
+                fence(Ordering::SeqCst);
+                return Some(Claim { lane, core });
+            }
+            self.release(lane);
+        }
+        None
+    }
+
+    /// Whether a worker that asked now would get a claim.
+    pub(super) fn has_claimable(&self) -> bool {
+        Lane::ALL.into_iter().any(|lane| {
+            let queues = &self.lanes[lane.index()];
+            let is_within_limits = || {
+                queues.running.load(Ordering::SeqCst) < self.long_lane_max
+                    && self.long_running.load(Ordering::SeqCst) < self.long_max
+            };
+            !queues.listed.is_empty() && (!lane.is_long() || is_within_limits())
+        })
+    }
+
+    fn reserve(&self, lane: Lane) -> bool {
+        if !lane.is_long() {
+            return true;
+        }
+        let take = |count: &AtomicUsize, max| {
+            count.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| (count < max).then_some(count + 1)).is_ok()
+        };
+        let running = &self.lanes[lane.index()].running;
+        if !take(running, self.long_lane_max) {
+            return false;
+        }
+        let is_reserved = take(&self.long_running, self.long_max);
+        if !is_reserved {
+            running.fetch_sub(1, Ordering::SeqCst);
+        }
+        is_reserved
+    }
+
+    pub(super) fn release(&self, lane: Lane) {
+        if lane.is_long() {
+            self.long_running.fetch_sub(1, Ordering::SeqCst);
+            self.lanes[lane.index()].running.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Takes one job of a claimed queue, and lists the queue again if it has more.
+    pub(super) fn take_one(&self, Claim { lane, core }: Claim) -> Option<Job> {
+        let job = self.queue(lane, core).receiver.try_recv().ok();
+        self.list(lane, core);
+        job
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Class;
+
+    const WORKERS: usize = 4;
+
+    /// The queues, and one worker's view of them.
+    struct Fixture(Queues, Strides);
+
+    impl Fixture {
+        fn new(cores: usize) -> Fixture {
+            Fixture(Queues::new(cores, WORKERS), Strides::default())
+        }
+
+        fn submit(&self, class: Class, core: usize, jobs: usize) {
+            for _ in 0..jobs {
+                assert!(self.0.queue(Lane::Class(class), core).sender.try_send(Box::new(|| None)).is_ok());
+                self.0.list(Lane::Class(class), core);
+            }
+        }
+
+        fn begin(&mut self) -> Option<Claim> {
+            let claim = self.0.claim(&mut self.1)?;
+            assert!(self.0.take_one(claim).is_some());
+            Some(claim)
+        }
+
+        fn serve(&mut self, jobs: usize) -> Vec<Claim> {
+            let mut serve_one = |_| self.begin().inspect(|claim| self.0.release(claim.lane)).expect("more work");
+            (0..jobs).map(&mut serve_one).collect()
+        }
+    }
+
+    fn count(claims: &[Claim], class: Class) -> usize {
+        claims.iter().filter(|claim| claim.lane == Lane::Class(class)).count()
+    }
+
+    #[test]
+    fn long_work_never_takes_all_helpers() {
+        let mut pool = Fixture::new(1);
+        pool.submit(Class::Scan, 0, 10);
+        pool.submit(Class::Background, 0, 10);
+        let taken: Vec<Claim> = std::iter::from_fn(|| pool.begin()).collect();
+        assert_eq!(taken.len(), WORKERS - 1);
+        assert!(count(&taken, Class::Scan) <= WORKERS / 2 && count(&taken, Class::Background) <= WORKERS / 2);
+        assert!(!pool.0.has_claimable());
+        pool.submit(Class::Foreground, 0, 1);
+        assert_eq!(count(&pool.serve(1), Class::Foreground), 1);
+    }
+
+    #[test]
+    fn classes_are_served_by_their_shares() {
+        let mut pool = Fixture::new(1);
+        pool.submit(Class::Foreground, 0, 200);
+        pool.submit(Class::Scan, 0, 200);
+        let served = pool.serve(120);
+        assert_eq!((count(&served, Class::Foreground), count(&served, Class::Scan)), (100, 20));
+    }
+
+    #[test]
+    fn a_class_that_was_idle_does_not_catch_up() {
+        let mut pool = Fixture::new(1);
+        pool.submit(Class::Background, 0, 110);
+        pool.serve(100);
+        pool.submit(Class::Foreground, 0, 100);
+        assert_eq!(count(&pool.serve(22), Class::Background), 2);
+    }
+
+    #[test]
+    fn cores_of_a_class_are_served_in_turn() {
+        let mut pool = Fixture::new(3);
+        for (core, jobs) in [(0, 3), (1, 1), (2, 1)] {
+            pool.submit(Class::Raft, core, jobs);
+        }
+        assert_eq!(pool.serve(5).iter().map(|claim| claim.core).collect::<Vec<_>>(), [0, 1, 2, 0, 0]);
+        assert_eq!(pool.begin(), None);
+    }
+}

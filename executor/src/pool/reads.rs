@@ -1,0 +1,104 @@
+//! Batching of one core's cache misses.
+//!
+//! A read from the page cache takes about as long as the two thread switches of handing it over. So one worker runs such
+//! reads one after another, and wakes the core once for all of them. Reads from a disk must overlap instead. The recent
+//! read time decides between the two: the queue gets one worker for each [`BATCH_NANOS`] of expected work.
+//!
+//! An unexpectedly slow read delays the rest of its batch until it ends, or until the core submits its next read.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::task::Waker;
+
+use crossbeam_queue::SegQueue;
+
+/// The work that one worker does before it hands the results back.
+const BATCH_NANOS: u64 = 300_000;
+/// The weight of the past in the average read time, against 1 for the newest read.
+const HISTORY: u64 = 15;
+
+#[derive(Default)]
+pub(super) struct ReadBatches {
+    /// Workers in a batch of this core.
+    workers: AtomicUsize,
+    /// A moving average. Concurrent updates may lose a sample.
+    read_nanos: AtomicU64,
+    /// When a read last began or ended.
+    progress: AtomicU64,
+    /// Tasks whose results are ready. Any worker that ends a batch wakes them all.
+    finished: SegQueue<Waker>,
+}
+
+impl ReadBatches {
+    /// Whether `queued` reads need a worker beyond those that are in a batch.
+    pub(super) fn needs_worker(&self, queued: usize, now: u64) -> bool {
+        let workers = self.workers.load(Ordering::SeqCst) as u64;
+        let is_stalled = now.saturating_sub(self.progress.load(Ordering::Relaxed)) > BATCH_NANOS;
+        let expected = (queued as u64 + workers) * self.read_nanos.load(Ordering::Relaxed);
+        queued > 0 && (workers == 0 || is_stalled || expected > workers * BATCH_NANOS)
+    }
+
+    pub(super) fn begin(&self, now: u64) {
+        self.progress.store(now, Ordering::Relaxed);
+        self.workers.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Records a finished read. Returns whether the batch that started at `batch_began` has time for another.
+    pub(super) fn finish(&self, waker: Option<Waker>, batch_began: u64, read_began: u64, now: u64) -> bool {
+        if let Some(waker) = waker {
+            self.finished.push(waker);
+        }
+        // Capped, so that one preemption of the worker does not look like a slow disk.
+        let sample = (now - read_began).min(BATCH_NANOS);
+        let average = (self.read_nanos.load(Ordering::Relaxed) * HISTORY + sample) / (HISTORY + 1);
+        self.read_nanos.store(average, Ordering::Relaxed);
+        self.progress.store(now, Ordering::Relaxed);
+        now - batch_began + average < BATCH_NANOS
+    }
+
+    pub(super) fn end(&self) {
+        self.workers.fetch_sub(1, Ordering::SeqCst);
+        while let Some(waker) = self.finished.pop() {
+            waker.wake();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A worker in a batch, after many reads of `nanos` each; and the time.
+    fn after_reads_of(nanos: u64) -> (ReadBatches, u64) {
+        let reads = ReadBatches::default();
+        reads.begin(0);
+        for read in 0..200 {
+            reads.finish(None, 0, read * nanos, (read + 1) * nanos);
+        }
+        (reads, 200 * nanos)
+    }
+
+    #[test]
+    fn page_cache_reads_share_a_worker() {
+        let (reads, now) = after_reads_of(8_000);
+        assert!(!reads.needs_worker(30, now));
+        assert!(reads.needs_worker(60, now));
+        assert!(reads.finish(None, now, now, now + 8_000));
+    }
+
+    #[test]
+    fn disk_reads_get_a_worker_each_and_return_at_once() {
+        let (reads, now) = after_reads_of(1_000_000);
+        assert!(reads.needs_worker(1, now));
+        assert!(!reads.needs_worker(0, now));
+        assert!(!reads.finish(None, now, now, now + 1_000_000));
+    }
+
+    #[test]
+    fn a_stalled_or_absent_worker_is_replaced() {
+        let (reads, now) = after_reads_of(8_000);
+        assert!(!reads.needs_worker(1, now));
+        assert!(reads.needs_worker(1, now + 2 * BATCH_NANOS));
+        reads.end();
+        assert!(reads.needs_worker(1, now));
+    }
+}

@@ -1,0 +1,50 @@
+//! Small futures that need no runtime.
+
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+/// A boxed future that stays on its core.
+pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// Moves the calling task to the back of its run queue.
+pub(crate) async fn reschedule() {
+    let mut yielded = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// A future whose output is given to `keep`. An `async` block that did so would hold the future twice.
+pub(crate) struct Kept<F, K> {
+    future: F,
+    keep: Option<K>,
+}
+
+impl<F, K> Kept<F, K> {
+    pub(crate) fn new(future: F, keep: K) -> Kept<F, K> {
+        Kept { future, keep: Some(keep) }
+    }
+}
+
+impl<F: Future, K: FnOnce(F::Output)> Future for Kept<F, K> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        // SAFETY: `future` is pinned with what holds it: it is polled and dropped in place, never moved. `keep` is not pinned.
+        let (future, keep) = unsafe {
+            let this = self.get_unchecked_mut();
+            (Pin::new_unchecked(&mut this.future), &mut this.keep)
+        };
+        future.poll(cx).map(|output| {
+            if let Some(keep) = keep.take() {
+                keep(output);
+            }
+        })
+    }
+}
