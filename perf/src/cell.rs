@@ -256,7 +256,7 @@ pub(crate) async fn observe(load: &Load, server: &Watched, window: Duration) -> 
 
 /// The server's system calls for one operation, and those of `io_uring_enter` among them, while the load goes on and nothing else
 /// is measured.
-async fn calls_per_operation(pids: &[u32], load: &Load) -> Option<[f64; 2]> {
+pub(crate) async fn calls_per_operation(pids: &[u32], load: &Load) -> Option<[f64; 2]> {
     let mut counters = [SyscallCounter::open(pids)?, SyscallCounter::open_for(pids, libc::SYS_io_uring_enter)?];
     let mut look = || (counters.each_mut().map(SyscallCounter::count), load.recorder.operations.get());
     let (calls, operations) = look();

@@ -112,7 +112,8 @@ pub(crate) fn run(args: VersusArgs, security: net::TlsConfig) -> Result<(), Stri
         table
     })?;
     println!(
-        "{}Medians of the turns. ×: over the first build's in the same round, with the quartiles.",
+        "{}Medians of the turns. ×: over the first build's in the same round, with the quartiles. \
+         Allocations, context switches and system calls are for one operation.",
         table.render()
     );
     Ok(())
@@ -123,19 +124,21 @@ async fn compare(args: &VersusArgs, fleets: &[Fleet<'_>]) -> Result<Table, Strin
     for fleet in fleets {
         sides.push(Side::load(args, fleet).await?);
     }
-    let mut table = Table::new(&["path", "build", "ops/s", "×", "CPU µs", "×", "p50 µs", "allocations"], 2);
+    let mut table =
+        Table::new(&["path", "build", "ops/s", "×", "CPU µs", "×", "p50 µs", "allocations", "switches", "calls"], 2);
     for path in &args.paths {
         eprintln!("{path:?}");
         let cells = in_turn(sides.len(), args.rounds.into(), async |side| sides[side].turn(*path).await).await?;
-        for (build, own) in args.builds.iter().zip(&cells) {
+        for ((build, own), side) in args.builds.iter().zip(&cells).zip(&mut sides) {
             let names = [format!("{path:?}"), build.display().to_string()];
-            table.row(names.into_iter().chain(figures(&Pairs::of(own, &cells[0]))).collect());
+            let calls = side.system_calls(*path).await?.map_or_else(|| "-".to_owned(), short);
+            table.row(names.into_iter().chain(figures(&Pairs::of(own, &cells[0]))).chain([calls]).collect());
         }
     }
     Ok(table)
 }
 
-fn figures(pairs: &Pairs) -> [String; 6] {
+fn figures(pairs: &Pairs) -> [String; 7] {
     type Figure = fn(&Cell) -> f64;
     let median = |of: Figure| pairs.medians(of)[0];
     let ratio = |of: Figure| {
@@ -144,7 +147,9 @@ fn figures(pairs: &Pairs) -> [String; 6] {
     };
     let (rate, cpu): (Figure, Figure) = (|cell| cell.operations_per_second, |cell| cell.per_operation.cpu_micros);
     let (p50, allocations) = (median(|cell| cell.latency.p50), median(|cell| cell.per_operation.allocations));
-    [grouped(median(rate)), ratio(rate), short(median(cpu)), ratio(cpu), short(p50), short(allocations)]
+    let switches = median(|cell| cell.per_operation.context_switches);
+    let [cpu_micros, p50, allocations, switches] = [median(cpu), p50, allocations, switches].map(short);
+    [grouped(median(rate)), ratio(rate), cpu_micros, ratio(cpu), p50, allocations, switches]
 }
 
 /// The cluster of one build, with its keys.
@@ -173,14 +178,14 @@ impl<'a> Side<'a> {
         Ok(Side { args, client, watched: fleet.watched()?, snapshot, prng })
     }
 
-    async fn turn(&mut self, path: Path) -> Result<Cell, String> {
+    fn start(&mut self, path: Path) -> Load {
         let (client, keys, many) = (&self.client, self.args.keys, usize::from(self.args.in_flight));
         let prng = &mut self.prng;
         let raw = |operation, carriage, prng| {
             closed(RawWork::crew(client, (operation, carriage), raw::spread(carriage, many), keys, prng))
         };
         let txn = |kind, prng| closed(TxnWork::crew(client, kind, many, (keys, self.snapshot), prng));
-        let load = match path {
+        match path {
             Path::Get => raw(RawOperation::Get, Carriage::Unary, prng),
             Path::BatchedGet => raw(RawOperation::Get, Carriage::Batched, prng),
             Path::Put => raw(RawOperation::Put, Carriage::Unary, prng),
@@ -190,7 +195,19 @@ impl<'a> Side<'a> {
             Path::SnapshotScan => txn(Kind::Scan, prng),
             Path::OnePhase => txn(Kind::OnePhase, prng),
             Path::TwoPhase => txn(Kind::TwoPhase, prng),
-        };
+        }
+    }
+
+    /// System calls for one operation, counted apart from the turns since counting slows them. `None` without the right to trace.
+    async fn system_calls(&mut self, path: Path) -> Result<Option<f64>, String> {
+        let load = self.start(path);
+        let calls = cell::calls_per_operation(&self.watched.pids, &load).await;
+        load.stop().await?;
+        Ok(calls.map(|[calls, _]| calls))
+    }
+
+    async fn turn(&mut self, path: Path) -> Result<Cell, String> {
+        let load = self.start(path);
         let window = Duration::from_millis(self.args.millis);
         executor::sleep(window / 4).await;
         let mut cell = cell::observe(&load, &self.watched, window).await;
