@@ -45,10 +45,10 @@ const MARKS: usize = 16;
 /// A chain as records and messages carry it.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ChainRecord {
-    /// See [`Chain`].
+    /// See `Chain`.
     #[prost(fixed64, tag = "1")]
     pub origin: u64,
-    /// See [`Chain`].
+    /// See `Chain`.
     #[prost(fixed64, tag = "2")]
     pub hash: u64,
 }

@@ -57,7 +57,7 @@ pub enum Answered {
 pub struct RemoteRequest {
     /// Names the request among those of its sender.
     pub token: u64,
-    /// Which command: see [`crate::service::Command`].
+    /// Which command: its tag in `BatchCommands`.
     pub tag: u32,
     /// When the client stops waiting; `None` if it did not say.
     pub deadline: Option<base::Instant>,

@@ -25,7 +25,7 @@ pub enum Verdict {
     Keep,
     /// Drops it.
     Remove,
-    /// Replaces its value by [`TOMBSTONE_V2`].
+    /// Replaces its value by `TOMBSTONE_V2`.
     Bury,
 }
 
