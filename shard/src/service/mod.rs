@@ -15,6 +15,7 @@ pub(crate) mod deadlock;
 mod errors;
 mod forward;
 mod ledger;
+mod lookup;
 mod memory;
 mod patience;
 mod raft;
@@ -64,6 +65,7 @@ pub struct TikvService {
     fates: RefCell<Option<Arc<Fates>>>,
     clock: CausalClock,
     room: AnswerRoom,
+    miss_rate: lookup::MissRate,
     requests: RequestRoom,
 }
 
@@ -79,6 +81,7 @@ impl TikvService {
             fates: RefCell::default(),
             clock: CausalClock::default(),
             room: AnswerRoom::default(),
+            miss_rate: lookup::MissRate::default(),
             requests: RequestRoom::default(),
         })
     }

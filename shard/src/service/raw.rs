@@ -1,7 +1,6 @@
 //! The raw commands at the core of their region: decode, check, read or write, encode.
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Instant, RegionId};
@@ -140,7 +139,7 @@ pub(super) struct Request {
     pub(super) deadline: Option<Instant>,
     pub(super) ledger: Ledger,
     /// What the answer takes while it is made.
-    share: Share,
+    pub(super) share: Share,
 }
 
 /// Serves one encoded request on this core.
@@ -385,40 +384,7 @@ impl Request {
         Ok((shard, read))
     }
 
-    /// Reads on the core, from memory; if that does not suffice, once more on a helper, on the same snapshot. What is
-    /// found without there being room for it (`bytes` tells its size) is given up and read again later.
-    pub(super) async fn look<T: Send + 'static>(
-        &mut self,
-        read: &RegionRead,
-        bytes: fn(&T) -> usize,
-        work: impl Fn(&RegionView) -> Result<T, ReadError> + Send + Sync + 'static,
-    ) -> Outcome<T> {
-        let view = region_view(read, Tier::Cache);
-        // What it will take, if that is known and there was no room for it.
-        let mut wanted = 0;
-        match work(&view) {
-            Err(ReadError::NotCached) => self.missed(),
-            Ok(found) if !self.service.room.has_room(bytes(&found)) => wanted = bytes(&found),
-            other => return Ok(other?),
-        }
-        let (work, view) = (Arc::new(work), view.at(Tier::Disk));
-        loop {
-            if wanted > 0 {
-                self.room().await?;
-                // Counted ahead: when there is room again, many wake at once.
-                self.service.room.count(&mut self.share, wanted as u64);
-            }
-            let (again, view) = (work.clone(), view.clone());
-            let found = executor::blocking(Class::Foreground, move || again(&view)).await?;
-            // The snapshot is the same, and so is what is found: the second time it is counted.
-            if wanted > 0 || self.service.room.has_room(bytes(&found)) {
-                return Ok(found);
-            }
-            wanted = bytes(&found);
-        }
-    }
-
-    fn missed(&mut self) {
+    pub(super) fn missed(&mut self) {
         self.ledger.cache_misses += 1;
         super::ledger::count(&self.service.metrics.cache_misses);
     }
@@ -439,7 +405,8 @@ impl Request {
             Some(value) => Some(value),
             None => {
                 let wanted = key.clone();
-                let found = self.look(&read, value_bytes, move |view| mvcc::raw::get(view, reader, &wanted)).await?;
+                let found =
+                    self.look_one(&read, value_bytes, move |view| mvcc::raw::get(view, reader, &wanted)).await?;
                 found.inspect(|value| keep_row(&shard, &read, reader, &key, value))
             }
         };
@@ -468,7 +435,7 @@ impl Request {
         let missing: Vec<Bytes> = missing.map(|(key, _)| key.clone()).collect();
         let mut looked = match missing.is_empty() {
             true => Vec::new(),
-            false => self.look(&read, pairs_bytes, move |view| get_many(view, reader, &missing)).await?,
+            false => self.look(&read, missing.len(), pairs_bytes, move |view| get_many(view, reader, &missing)).await?,
         }
         .into_iter()
         .peekable();
@@ -523,7 +490,7 @@ impl Request {
         let (_, read) = self.view(&context).await?;
         self.check_keys(&read, [&message.key])?;
         let key = message.key;
-        let found = self.look(&read, |_| 0, move |view| mvcc::raw::get(view, reader, &key)).await?;
+        let found = self.look(&read, 1, |_| 0, move |view| mvcc::raw::get(view, reader, &key)).await?;
         Ok(match found {
             Some(value) => {
                 let ttl = value.expires.saturating_sub(reader.now);
@@ -598,7 +565,7 @@ impl Request {
     }
 
     /// Waits until there is room for more of the answer.
-    async fn room(&mut self) -> Outcome<()> {
+    pub(super) async fn room(&mut self) -> Outcome<()> {
         Ok(self.service.room.wait(&mut self.share).await?)
     }
 
@@ -864,7 +831,7 @@ impl Request {
         let (_, read) = self.view_of_leader(&context).await?;
         self.check_keys(&read, [&message.key])?;
         let key = message.key.clone();
-        let found = self.look(&read, value_bytes, move |view| mvcc::raw::get(view, reader, &key)).await?;
+        let found = self.look(&read, 1, value_bytes, move |view| mvcc::raw::get(view, reader, &key)).await?;
         let expected = match &found {
             None => message.previous_not_exist,
             Some(value) => !message.previous_not_exist && value.value == message.previous_value,

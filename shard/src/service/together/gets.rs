@@ -107,7 +107,9 @@ impl Reading {
 
     /// If the engine has the key's blocks in memory.
     fn answer_by_engine(&mut self, key: &[u8]) -> Option<Bytes> {
-        let looked = mvcc::raw::get(self.view.as_ref()?, self.reader, key);
+        let miss_rate = &self.request.service.miss_rate;
+        let looked = mvcc::raw::get(self.view.as_ref().filter(|_| !miss_rate.is_high())?, self.reader, key);
+        miss_rate.record(&looked);
         let Some(value) = looked.inspect_err(|_| self.view = None).ok()? else {
             return Some(proto::rpc::encode(&RawGetResponse { not_found: true, ..Default::default() }));
         };

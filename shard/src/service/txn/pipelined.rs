@@ -45,7 +45,7 @@ impl Request {
         };
         let bytes =
             |found: &Vec<(Bytes, Bytes)>| found.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-        let found = self.look(&read, bytes, work).await?;
+        let found = self.look(&read, usize::MAX, bytes, work).await?;
         let pairs: Vec<kv::KvPair> =
             found.into_iter().map(|(key, value)| kv::KvPair { key, value, ..Default::default() }).collect();
         let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();

@@ -34,7 +34,7 @@ impl Request {
                     let reader = reader(view);
                     Ok((one(txn::find(&reader, &key, &options))?, reader.stats().stepped))
                 };
-                let (found, stepped) = self.look(&read, |(found, _)| value_bytes(found), work).await?;
+                let (found, stepped) = self.look_one(&read, |(found, _)| value_bytes(found), work).await?;
                 self.ledger.stepped += stepped;
                 self.note_stepped(&context, stepped, 1);
                 let found = found?;
@@ -88,7 +88,7 @@ impl Request {
             Ok((out, reader.stats().stepped))
         };
         let bytes = |(found, _): &(Vec<Found>, u64)| found.iter().map(value_bytes).sum::<usize>();
-        let (found, stepped) = self.look(&read, bytes, work).await?;
+        let (found, stepped) = self.look(&read, names.len(), bytes, work).await?;
         self.ledger.stepped += stepped;
         self.note_stepped(&context, stepped, found.len() as u64);
         let mut pairs = Vec::with_capacity(found.len());
@@ -219,7 +219,7 @@ impl Request {
         let shard = self.service.host.local(RegionId(read.region.id))?;
         let locks = shard.look_beside(RegionId(read.region.id), |locks| locks.of([&txn::key::encode(&key)]));
         let work = move |view: &RegionView| mvcc_by_key(&reader(view).beside(&locks), &key);
-        self.look(read, info_bytes, work).await
+        self.look(read, usize::MAX, info_bytes, work).await
     }
 }
 

@@ -153,7 +153,7 @@ impl Request {
                     looked => Ok((looked, reader.met_stored_lock(), reader.unseen(), reader.stats().stepped)),
                 }
             };
-            let (looked, met_stored_lock, unseen, stepped) = self.look(&read, |_| 0, look).await?;
+            let (looked, met_stored_lock, unseen, stepped) = self.look(&read, encoded.len(), |_| 0, look).await?;
             self.ledger.stepped += stepped;
             let looked = match (looked, waits) {
                 (Err(TxnError::KeyIsLocked(info)), Some(wait)) => return self.stand(info, wait, seen),
