@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shard::core::{ApiMode, GcConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
+use shard::engine::rocks::{Compression, RocksOptions};
 use toml::Value;
 
 /// Any error on its way to standard error.
@@ -90,6 +91,10 @@ pub struct Config {
     pub block_cache: Option<u64>,
     /// `basalt.row-cache`: memory for rows that were read lately, of all shards together.
     pub row_cache: Option<u64>,
+    /// `basalt.block-size`: of the data blocks of new SSTs, from 1 KiB to 1 MiB.
+    pub block_size: usize,
+    /// `basalt.bottommost-compression`: `lz4` or `zstd`.
+    pub bottommost_compression: Compression,
     /// `basalt.replay-cap`: log that a restart may have to replay, per shard.
     pub replay_cap: u64,
     /// `basalt.flush-min-size`: memtables at which a shard with little data flushes.
@@ -121,7 +126,7 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        let shard = ShardConfig::default();
+        let (shard, rocks) = (ShardConfig::default(), RocksOptions::default());
         Config {
             api_version: 1,
             enable_ttl: false,
@@ -137,6 +142,8 @@ impl Default for Config {
             gzip: false,
             block_cache: None,
             row_cache: None,
+            block_size: rocks.block_bytes,
+            bottommost_compression: rocks.bottommost_compression,
             replay_cap: shard.replay_cap_bytes,
             flush_min: shard.flush_bytes_min,
             log_stall: shard.log_stall,
@@ -257,6 +264,8 @@ impl Config {
             "basalt.gc-poll-interval" => self.gc.poll = span(key, value)?,
             "basalt.gc-io-max-bytes-per-sec" => self.gc.bytes_per_second = bytes(key, value)?,
             "basalt.row-cache" => self.row_cache = Some(bytes(key, value)?),
+            "basalt.block-size" => self.block_size = size(key, value)?,
+            "basalt.bottommost-compression" => self.bottommost_compression = sst_compression(key, value)?,
             "basalt.replay-cap" => self.replay_cap = bytes(key, value)?,
             "basalt.flush-min-size" => self.flush_min = bytes(key, value)?,
             "basalt.log-stall" => self.log_stall = span(key, value)?,
@@ -279,6 +288,9 @@ impl Config {
         }
         if self.batch_split_limit == 0 {
             return Err("coprocessor.batch-split-limit must not be 0".into());
+        }
+        if !(1 << 10..=1 << 20).contains(&self.block_size) {
+            return Err("basalt.block-size must be between 1KiB and 1MiB".into());
         }
         if self.flush_min < 1 << 20 {
             return Err("basalt.flush-min-size must be at least 1MiB".into());
@@ -408,6 +420,8 @@ impl Config {
                 "gc-life-time": format!("{}ms", self.gc.life.as_millis()),
                 "gc-poll-interval": format!("{}ms", self.gc.poll.as_millis()),
                 "gc-io-max-bytes-per-sec": mib(self.gc.bytes_per_second),
+                "block-size": format!("{}B", self.block_size),
+                "bottommost-compression": if self.bottommost_compression == Compression::Zstd { "zstd" } else { "lz4" },
                 "replay-cap": mib(self.replay_cap),
                 "flush-min-size": mib(self.flush_min),
                 "log-sync": self.log_sync,
@@ -459,6 +473,14 @@ fn flag(key: &str, value: &Value) -> Result<bool, String> {
 
 fn text(key: &str, value: &Value) -> Result<String, String> {
     value.as_str().map(str::to_string).ok_or_else(|| format!("{key} must be text, not {value}"))
+}
+
+fn sst_compression(key: &str, value: &Value) -> Result<Compression, String> {
+    match text(key, value)?.as_str() {
+        "lz4" => Ok(Compression::Lz4),
+        "zstd" => Ok(Compression::Zstd),
+        other => Err(format!("{key} is `{other}`; use lz4 or zstd")),
+    }
 }
 
 /// A list; from the environment, with commas.
@@ -569,6 +591,12 @@ mod tests {
     }
 
     #[test]
+    fn block_size_and_compression_can_be_set() {
+        let (config, _) = load("[basalt]\nblock-size = \"4KiB\"\nbottommost-compression = \"zstd\"").expect("valid");
+        assert_eq!((config.block_size, config.bottommost_compression), (4 << 10, Compression::Zstd));
+    }
+
+    #[test]
     fn snapshots_have_a_bandwidth_or_no_bound() {
         let rate = |text: &str| load(text).map(|(config, _)| config.snapshots.bytes_per_second);
         assert_eq!(rate(""), Ok(100 << 20));
@@ -584,6 +612,8 @@ mod tests {
             "[coprocessor]\nregion-max-keys = 5",
             "[coprocessor]\nregion-max-size = \"1parsec\"",
             "[basalt]\nlog-sync = \"never\"",
+            "[basalt]\nblock-size = 512",
+            "[basalt]\nbottommost-compression = \"snappy\"",
             "[server]\nsnap-io-max-bytes-per-sec = \"1023KiB\"",
             "[basalt]\ngc-io-max-bytes-per-sec = \"1023KiB\"",
             "[basalt]\ngc-poll-interval = \"99ms\"",

@@ -43,6 +43,8 @@ impl RocksSource {
             cache: BlockCache::new(block_cache_bytes(config)),
             options: RocksOptions {
                 ttl,
+                block_bytes: config.block_size,
+                bottommost_compression: config.bottommost_compression,
                 drops_garbage: config.gc_in_compactions,
                 memtable_bytes_max: usual.memtable_bytes_max.min(2 * config.replay_cap as usize),
                 ..usual

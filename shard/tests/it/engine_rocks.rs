@@ -88,6 +88,30 @@ fn a_cold_cache_says_so_and_never_that_there_is_nothing() {
 }
 
 #[test]
+fn a_full_cache_admits_a_block_only_when_it_is_read_repeatedly() {
+    const KEYS: u32 = 20_000;
+    // Keys this far apart are in different blocks.
+    const STEP: usize = 20;
+    let folder = tempfile::tempdir().expect("a folder");
+    let engine = open(folder.path());
+    (0..2 * KEYS).for_each(|number| put(&engine, Cf::Default, &numbered(number), &[9; 1000]));
+    engine.flush().expect("flushed");
+    let snapshot = engine.snapshot();
+    let is_cached_after = |reads: usize, number: u32| {
+        let read = |tier| snapshot.get(Cf::Default, &numbered(number), tier);
+        (0..reads).for_each(|_| assert_eq!(read(Tier::Disk).expect("readable").as_deref(), Some(&[9; 1000][..])));
+        read(Tier::Cache).is_ok()
+    };
+    let cached = |reads, from: u32, count: usize| {
+        (from..).step_by(STEP).take(count).filter(|number| is_cached_after(reads, *number)).count()
+    };
+    assert_eq!(cached(1, 0, 100), 100, "the cache has free space");
+    cached(1, 2000, 900);
+    assert_eq!(cached(1, KEYS, 100), 25);
+    assert_eq!(cached(4, KEYS + 2000, 100), 100);
+}
+
+#[test]
 fn blocks_of_replaced_files_leave_the_cache() {
     const KEYS: u32 = 2000;
     let (folder, cache) = (tempfile::tempdir().expect("a folder"), BlockCache::new(64 << 20));

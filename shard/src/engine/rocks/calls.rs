@@ -18,14 +18,10 @@ pub struct EngineCalls {
 }
 
 thread_local! {
-    static CALLS: EngineCalls = const {
-        EngineCalls {
-            gets_total: Cell::new(0),
-            iterators_total: Cell::new(0),
-            seeks_total: Cell::new(0),
-            steps_total: Cell::new(0),
-            writes_total: Cell::new(0),
-        }
+    static CALLS: EngineCalls = {
+        // These counters replace RocksDB's own per-thread ones, which cost a thread-local lookup for each comparison of keys.
+        rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
+        EngineCalls::default()
     };
 }
 

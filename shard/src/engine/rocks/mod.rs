@@ -3,6 +3,7 @@
 //! Open databases on a helper: RocksDB's background threads are started by the first one that is opened and inherit
 //! its thread's CPUs. They give way to the cores. The choice of the binding stands in `docs/decisions/0001-rocksdb-binding.md`.
 
+mod admission;
 mod calls;
 mod options;
 mod owned;
@@ -21,7 +22,7 @@ use rocksdb::{DB, ErrorKind, FlushOptions, IngestExternalFileOptions, Range, Sst
 use super::{EncodedBatch, EngineError, EngineStats, Garbage, TableInfo, Tier, WriteError, WriteMode};
 
 pub use calls::{EngineCalls, with_calls};
-pub use options::{BlockCache, RocksOptions};
+pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
 pub use owned::{RocksIter, RocksSnapshot};
 
@@ -96,7 +97,8 @@ impl RocksEngine {
         let database = options::database(options).map_err(engine_error)?;
         let families = options::families(options, cache, &garbage).map_err(engine_error)?;
         let db = executor::behind_cores(|| DB::open_cf_descriptors(&database, path, families)).map_err(engine_error)?;
-        let handle = Handle::new(db).ok_or_else(|| EngineError::Corruption("a column family is missing".into()))?;
+        let handle =
+            Handle::new(db, cache).ok_or_else(|| EngineError::Corruption("a column family is missing".into()))?;
         check_encoding(&handle)?;
         let mut core_writes = WriteOptions::default();
         core_writes.disable_wal(true);

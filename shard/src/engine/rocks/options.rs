@@ -55,11 +55,32 @@ pub struct RocksOptions {
     pub ttl: Option<TtlFilter>,
     /// Compactions drop records of transactions below the safe point (`gc.enable-compaction-filter`). Default true.
     pub drops_garbage: bool,
+    /// Uncompressed size of the data blocks of new SSTs. A get that misses the cache reads and decompresses a whole block, while
+    /// scans, the index and a cold page cache favour large ones. Default 16 KiB.
+    pub block_bytes: usize,
+    /// Compression of the last level, which holds nine tenths of the data. Default LZ4.
+    pub bottommost_compression: Compression,
+}
+
+/// A compression of SST blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    /// Cheap to read.
+    Lz4,
+    /// Smaller files, for more CPU on each cache miss.
+    Zstd,
 }
 
 impl Default for RocksOptions {
     fn default() -> RocksOptions {
-        RocksOptions { memtable_bytes_max: 512 << 20, background_jobs: 4, ttl: None, drops_garbage: true }
+        RocksOptions {
+            memtable_bytes_max: 512 << 20,
+            background_jobs: 4,
+            ttl: None,
+            drops_garbage: true,
+            block_bytes: 16 << 10,
+            bottommost_compression: Compression::Lz4,
+        }
     }
 }
 
@@ -127,7 +148,7 @@ fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garb
     // Blocks of files that a compaction has replaced leave the cache with them, for as long as one in twenty is found there. Else
     // a node with little data that is often overwritten fills the whole cache with what nobody can read.
     let mut family = Options::default().get_options_from_string("uncache_aggressiveness=300")?;
-    family.set_block_based_table_factory(&table(cf, &cache.cache));
+    family.set_block_based_table_factory(&table(cf, options, &cache.cache));
     family.set_write_buffer_size(options.memtable_bytes_max);
     // A stall begins when all but one wait for a flush. Ours come one at a time, so this is slack for slow disks.
     family.set_max_write_buffer_number(6);
@@ -143,10 +164,10 @@ fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garb
         DBCompressionType::Lz4,
         DBCompressionType::Lz4,
     ]);
-    family.set_bottommost_compression_type(match cf {
-        Cf::Default | Cf::Write => DBCompressionType::Zstd,
-        // Few and short-lived entries.
-        Cf::Lock | Cf::Raft => DBCompressionType::Lz4,
+    family.set_bottommost_compression_type(match (cf, options.bottommost_compression) {
+        (Cf::Default | Cf::Write, Compression::Zstd) => DBCompressionType::Zstd,
+        // The lock and Raft CFs have few and short-lived entries.
+        _ => DBCompressionType::Lz4,
     });
     // Levels sized from the last one upwards: at most about a tenth more space than the data.
     family.set_level_compaction_dynamic_level_bytes(true);
@@ -238,10 +259,12 @@ impl CompactionFilter for Filter {
     }
 }
 
-fn table(cf: Cf, cache: &Cache) -> BlockBasedOptions {
+fn table(cf: Cf, options: &RocksOptions, cache: &Cache) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
-    table.set_block_size(16 << 10);
+    table.set_block_size(options.block_bytes);
+    // Delta-encoded index entries: a smaller index, and fewer steps of its binary search, each of which waits for memory.
+    table.set_index_block_restart_interval(8);
     // Checksums that know which file and place a block belongs to, so that a misplaced one is caught.
     table.set_format_version(6);
     // Indexes and filters count against the cache, so a node's memory is bounded however large its data; those of

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ReadOptions, ReadTier, Snapshot};
 
+use super::admission::Admission;
 use super::calls::count;
+use super::options::BlockCache;
 use super::read_error;
 use crate::engine::{Entry, Tier, versions_range};
 
@@ -26,12 +28,13 @@ pub(super) struct Handle {
     families: [&'static ColumnFamily; 4],
     cache_reads: ReadOptions,
     disk_reads: ReadOptions,
+    admission: Admission,
     db: Arc<DB>,
 }
 
 impl Handle {
     /// `None` if a family is missing.
-    pub(super) fn new(db: DB) -> Option<Arc<Handle>> {
+    pub(super) fn new(db: DB, cache: &BlockCache) -> Option<Arc<Handle>> {
         let db = Arc::new(db);
         let mut families = Vec::with_capacity(4);
         for cf in Cf::ALL {
@@ -41,6 +44,7 @@ impl Handle {
             families: families.try_into().ok()?,
             cache_reads: read_options(Tier::Cache, None),
             disk_reads: read_options(Tier::Disk, None),
+            admission: Admission::new(cache.clone()),
             db,
         }))
     }
@@ -158,6 +162,8 @@ pub struct RocksSnapshot {
 struct OpenSnapshot {
     cache_reads: OnceLock<ReadOptions>,
     disk_reads: OnceLock<ReadOptions>,
+    /// For disk reads that leave the block cache as it is.
+    uncached_reads: OnceLock<ReadOptions>,
     snapshot: Snapshot<'static>,
     handle: Arc<Handle>,
 }
@@ -168,6 +174,7 @@ impl RocksSnapshot {
             inner: Arc::new(OpenSnapshot {
                 cache_reads: OnceLock::new(),
                 disk_reads: OnceLock::new(),
+                uncached_reads: OnceLock::new(),
                 snapshot: forever(&handle.db).snapshot(),
                 handle,
             }),
@@ -204,7 +211,17 @@ impl RocksSnapshot {
     }
 
     pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
-        self.inner.handle.get_with(cf, key, self.reads(tier))
+        let inner = &*self.inner;
+        // A write command reads the other CFs again soon after a get, so their blocks are always kept.
+        if tier == Tier::Cache || cf != Cf::Default || inner.handle.admission.admits() {
+            return inner.handle.get_with(cf, key, self.reads(tier));
+        }
+        let options = inner.uncached_reads.get_or_init(|| {
+            let mut options = read_options(tier, Some(&inner.snapshot));
+            options.fill_cache(false);
+            options
+        });
+        inner.handle.get_with(cf, key, options)
     }
 
     pub(crate) fn multi_get<K: AsRef<[u8]>>(
