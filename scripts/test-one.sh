@@ -21,4 +21,9 @@ esac
 
 . scripts/lib.sh
 [ "$crate" != basalt-wire ] || build_basalt
-filtered_tests --package "$crate" "${targets[@]}" -- "${@:3}"
+# Only the crate under test is compiled incrementally and with little optimisation, so a small change recompiles in seconds.
+quick=()
+for setting in incremental=true codegen-units=256 opt-level=1; do
+  quick+=(--config "profile.release.package.$crate.$setting")
+done
+filtered_tests --package "$crate" "${quick[@]}" "${targets[@]}" -- "${@:3}"
