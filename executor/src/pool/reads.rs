@@ -12,7 +12,7 @@ use std::task::Waker;
 use crossbeam_queue::SegQueue;
 
 /// The work that one worker does before it hands the results back.
-const BATCH_NANOS: u64 = 300_000;
+const BATCH_NANOS: u64 = 500_000;
 /// The weight of the past in the average read time, against 1 for the newest read.
 const HISTORY: u64 = 15;
 
@@ -80,8 +80,8 @@ mod tests {
     #[test]
     fn page_cache_reads_share_a_worker() {
         let (reads, now) = after_reads_of(8_000);
-        assert!(!reads.needs_worker(30, now));
-        assert!(reads.needs_worker(60, now));
+        assert!(!reads.needs_worker(50, now));
+        assert!(reads.needs_worker(80, now));
         assert!(reads.finish(None, now, now, now + 8_000));
     }
 

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod batch_commands;
+mod cold_reads;
 mod common;
 mod consistency;
 mod crash;
@@ -18,6 +19,7 @@ mod pd_members;
 mod raw_api;
 mod readme;
 mod replica_read;
+mod ring;
 mod rpc;
 mod snapshots;
 mod three_nodes;
