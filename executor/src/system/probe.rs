@@ -168,6 +168,12 @@ fn check_memlock(limit: u64) -> Result<(), Missing> {
     ))
 }
 
+/// Adds the remedy to the error of a core's ring, which may exceed a limit that the probe's small ring did not.
+pub(crate) fn explain_ring_error(error: io::Error) -> io::Error {
+    let Missing { problem, remedy } = explain_setup(&error, None);
+    io::Error::new(error.kind(), format!("{problem}. {remedy}. Or choose epoll (--io epoll)"))
+}
+
 /// What a failed `io_uring_setup` means. `sysctl` is the value of kernel.io_uring_disabled, if the kernel has it.
 fn explain_setup(error: &io::Error, sysctl: Option<&str>) -> Missing {
     match (error.raw_os_error(), sysctl) {

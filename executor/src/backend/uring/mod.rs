@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use crate::system::affinity::CpuSet;
 use crate::system::clock::monotonic_nanos;
+use crate::system::probe::explain_ring_error;
 use crate::system::ring_setup::RingMode;
 use crate::types::budget::Budget;
 use crate::types::{Class, CoreMetrics};
@@ -64,7 +65,7 @@ pub(crate) fn run<T: 'static>(
     let event_loop = match EventLoop::new(settings) {
         Ok(event_loop) => event_loop,
         Err(error) => {
-            ready(Err(error));
+            ready(Err(explain_ring_error(error)));
             return None;
         }
     };

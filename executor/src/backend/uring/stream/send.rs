@@ -13,7 +13,7 @@ use super::{Connection, SEND};
 use crate::backend::uring::ring::{Completion, Handler, OpId, Ring};
 use crate::system::ring_setup::RingMode;
 
-/// Bytes that may wait behind the send in flight.
+/// Bytes that may wait for the next send. None are added while the connection is blocked.
 const QUEUED_MAX: usize = 256 << 10;
 /// An empty buffer with a larger capacity is freed.
 const CAPACITY_KEPT: usize = 8 << 10;
@@ -46,7 +46,7 @@ impl Sender {
     }
 
     pub(super) fn poll_write(&mut self, cx: &Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        std::task::ready!(self.poll_until(cx, self.queued.len() < QUEUED_MAX))?;
+        std::task::ready!(self.poll_until(cx, !self.is_blocked && self.queued.len() < QUEUED_MAX))?;
         let before = self.queued.len();
         for slice in slices {
             self.queued.extend_from_slice(&slice[..slice.len().min(QUEUED_MAX - self.queued.len())]);
