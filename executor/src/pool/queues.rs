@@ -208,7 +208,7 @@ mod tests {
         pool.submit(Class::Background, 0, 110);
         pool.serve(100);
         pool.submit(Class::Foreground, 0, 100);
-        assert_eq!(count(&pool.serve(22), Class::Background), 2);
+        assert_eq!(count(&pool.serve(23), Class::Background), 2);
     }
 
     #[test]

@@ -104,9 +104,13 @@ async fn callers_that_leave_the_line_keep_nobody_out() {
     while metrics().polls_total[Class::Foreground.index()].get() < polls + WAITING as u64 {
         sleep(Duration::from_millis(1)).await;
     }
-    let mut stay = Vec::new();
+    let (mut stay, alive) = (Vec::new(), metrics().tasks.get());
     for (number, task) in tasks.into_iter().enumerate() {
         if number % 2 == 1 { task.cancel() } else { stay.push(task) }
+    }
+    // A cancelled task leaves the line when it is dropped, in its next turn.
+    while metrics().tasks.get() > alive - (QUEUE + WAITING) as u64 / 2 {
+        sleep(Duration::from_millis(1)).await;
     }
     for gate in gates {
         gate.send(()).expect("a helper waits");

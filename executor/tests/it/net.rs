@@ -169,6 +169,7 @@ async fn a_handoff_keeps_the_connection() {
     let mut bytes = [0; 10];
     server.read_exact(&mut bytes).await.expect("read");
     assert_eq!(&bytes, b"early late");
+    let (server, mut client) = pair().await;
     drop(server.into_handoff().expect("handoff"));
     assert_eq!(client.read(&mut bytes).await.expect("read"), 0, "a dropped handoff closes");
 }

@@ -146,7 +146,7 @@ fn the_same_seed_replays_in_another_process() {
     }
     let child = |seed: u64| {
         let output = std::process::Command::new(std::env::current_exe().expect("this program"))
-            .args(["sim::tests::replay::the_same_seed_replays_in_another_process", "--exact", "--nocapture"])
+            .args(["backend::sim::tests::replay::the_same_seed_replays_in_another_process", "--exact", "--nocapture"])
             .env(SEED, seed.to_string())
             .output()
             .expect("the child runs");

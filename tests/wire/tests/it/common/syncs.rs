@@ -43,8 +43,8 @@ struct ThreadState {
     unsynced: BTreeSet<u64>,
     /// The system call in progress, if it is an operation on a log file.
     running: Option<Operation>,
-    /// The ring of the `io_uring_enter` in progress, and whether that call submits a durable write.
-    entered: Option<(u64, bool)>,
+    /// The ring of the `io_uring_enter` in progress.
+    entered: Option<u64>,
     /// Operations on log files that are in flight on the ring, by their `user_data`.
     on_ring: BTreeMap<String, Operation>,
 }
@@ -63,7 +63,6 @@ impl ThreadState {
     }
 
     fn enter_ring(&mut self, pid: u32, ring: u64) {
-        let mut is_durable = false;
         for entry in ring_entries(pid, ring).iter().filter(|entry| entry.contains_key("opcode")) {
             let call = match entry["opcode"].as_str() {
                 "WRITE" => libc::SYS_pwrite64,
@@ -71,20 +70,21 @@ impl ThreadState {
                 _ => continue,
             };
             if let Some(operation) = operation(pid, call, entry["fd"].parse().expect("a descriptor")) {
-                is_durable |= operation.is_durable();
                 self.on_ring.insert(entry["user_data"].clone(), operation);
             }
         }
-        self.entered = Some((ring, is_durable));
+        self.entered = Some(ring);
     }
 
     fn leave_ring(&mut self, pid: u32, shared: &Shared) {
-        let Some((ring, is_durable)) = self.entered.take() else { return };
+        let Some(ring) = self.entered.take() else { return };
+        let mut is_durable = false;
         for entry in ring_entries(pid, ring).iter().filter(|entry| entry.contains_key("res")) {
             if let Some(operation) = self.on_ring.remove(&entry["user_data"])
                 && !entry["res"].starts_with('-')
             {
                 self.succeeded(operation, shared);
+                is_durable |= operation.is_durable();
             }
         }
         if is_durable {
@@ -125,7 +125,7 @@ impl Syncs {
     }
 
     /// Holds the next durable write back: a log thread before the kernel sees the write, a core before it sees the completion.
-    /// All that the core has submitted together with the write goes ahead, a premature acknowledgement included.
+    /// Until then the core goes on, a premature acknowledgement included.
     pub(crate) fn hold(&self) {
         self.shared.held.store(false, Ordering::SeqCst);
         self.shared.hold.store(true, Ordering::SeqCst);
