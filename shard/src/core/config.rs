@@ -63,6 +63,8 @@ pub struct ShardConfig {
     pub raft: raftstore::RaftConfig,
     /// How garbage is collected.
     pub gc: GcConfig,
+    /// Compaction checks, the scrub and flow control.
+    pub maintenance: MaintenanceConfig,
     /// Time between two rounds in which leaders resolve their regions (`resolved-ts.advance-ts-interval`); zero: there are none.
     /// TiKV's, by which TiDB's patience goes.
     pub resolve_every: Duration,
@@ -81,6 +83,42 @@ pub struct ShardConfig {
     pub line_faults: Option<LineFaults>,
     /// A fault to make, for tests that must find it.
     pub planted: Option<PlantedFault>,
+}
+
+/// Compaction checks, the scrub and flow control. Rates and sizes are configured per node; a [`ShardConfig`] holds the shard's part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MaintenanceConfig {
+    /// Time between checks for regions that need a compaction (`raftstore.region-compact-check-interval`); zero turns them off.
+    pub check_interval: Duration,
+    /// Least time between two compactions of a region for expired values (`storage.ttl-check-poll-interval`).
+    pub ttl_interval: Duration,
+    /// Read rate of the scrub (`basalt.scrub-max-bytes-per-sec`); 0 turns it off.
+    pub scrub_bytes_per_second: u64,
+    /// Time between two passes of the scrub (`basalt.scrub-interval`).
+    pub scrub_interval: Duration,
+    /// Whether writes are slowed while compactions lag (`storage.flow-control.enable`).
+    pub flow_control: bool,
+    /// Level-0 files from which writes are slowed (`storage.flow-control.l0-files-threshold`).
+    pub l0_files_threshold: u64,
+    /// Pending compaction bytes from which writes are slowed (`storage.flow-control.soft-pending-compaction-bytes-limit`).
+    pub soft_pending_bytes: u64,
+    /// Pending compaction bytes from which writes are refused (`storage.flow-control.hard-pending-compaction-bytes-limit`).
+    pub hard_pending_bytes: u64,
+}
+
+impl Default for MaintenanceConfig {
+    fn default() -> Self {
+        MaintenanceConfig {
+            check_interval: Duration::from_secs(10),
+            ttl_interval: Duration::from_secs(60),
+            scrub_bytes_per_second: 8 << 20,
+            scrub_interval: Duration::from_secs(24 * 3600),
+            flow_control: true,
+            l0_files_threshold: 20,
+            soft_pending_bytes: 192 << 30,
+            hard_pending_bytes: 1024 << 30,
+        }
+    }
 }
 
 /// What the snapshots of a node may take of it.
@@ -143,6 +181,7 @@ impl Default for ShardConfig {
             tick: Duration::from_millis(100),
             raft: raftstore::RaftConfig::default(),
             gc: GcConfig::default(),
+            maintenance: MaintenanceConfig::default(),
             resolve_every: Duration::from_secs(20),
             pessimistic: PessimisticConfig::default(),
             row_bytes: 8 << 20,

@@ -53,7 +53,7 @@ mod work;
 
 pub use absent::{AbsentPeers, AbsentVote, note_vote};
 pub use compare::RegionHash;
-pub use config::{ShardConfig, SnapshotConfig};
+pub use config::{MaintenanceConfig, ShardConfig, SnapshotConfig};
 pub use disk::{DiskGauge, DiskUsage};
 pub use error::RegionError;
 pub use gc::GcConfig;
