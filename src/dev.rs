@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use basalt::config::{Config, Error};
+use basalt::config::{Config, Error, MEMORY_LIMIT_VARIABLE, Machine};
 
 #[derive(clap::Args)]
 pub(crate) struct DevArgs {
@@ -65,13 +65,19 @@ pub(crate) fn run(args: DevArgs) -> Result<(), Error> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
+    let config = Config::load(args.config.as_deref())?;
+    if args.pd_port.checked_add(args.pds.saturating_sub(1)).is_none() {
+        return Err(
+            format!("--pd-port {} leaves no ports for --pds {}; use a lower one", args.pd_port, args.pds).into()
+        );
+    }
     std::fs::create_dir_all(&args.data_dir).map_err(|error| format!("{}: {error}", args.data_dir.display()))?;
     executor::run_one(executor::IoChoice::Epoll, move || async move {
         let mut children = Vec::new();
-        let result = match start(&args, &mut children).await {
+        let result = match start(&args, &config, &mut children).await {
             Ok(ready) => {
                 println!("{ready}");
-                print_hints(&ready, &args);
+                print_hints(&ready, &config);
                 watch(&mut children).await
             }
             Err(error) => Err(error),
@@ -81,16 +87,21 @@ pub(crate) fn run(args: DevArgs) -> Result<(), Error> {
     })
 }
 
-async fn start(args: &DevArgs, children: &mut Vec<Running>) -> Result<serde_json::Value, Error> {
+async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Running>) -> Result<serde_json::Value, Error> {
     let binary = std::env::current_exe()?;
     let data_dir = std::path::absolute(&args.data_dir)?;
-    let pds = start_pds(args, &binary, &data_dir, children).await?;
+    let pds = start_pds(args, config, &binary, &data_dir, children).await?;
     let address = |pd: &serde_json::Value| pd["address"].as_str().map(str::to_owned);
     let addresses: Option<Vec<String>> = pds.iter().map(address).collect();
     let pd_address = addresses.ok_or("pd did not say its address")?.join(",");
     let mut nodes = Vec::new();
     for number in 1..=args.nodes {
-        let command = node_command(args, &binary, &data_dir, number, &pd_address);
+        let mut command = node_command(args, &binary, &data_dir, number, &pd_address);
+        if args.nodes > 1 && config.memory_limit.is_none() {
+            // The nodes share one machine's memory.
+            let mib = (Machine::detect().default_budget_bytes() / args.nodes as u64) >> 20;
+            command.env(MEMORY_LIMIT_VARIABLE, format!("{}MiB", mib.max(1)));
+        }
         nodes.push(launch(format!("node {number}"), command, children).await?);
         if let Some(node) = children.last_mut() {
             node.is_spare = args.nodes > 1;
@@ -105,6 +116,7 @@ async fn start(args: &DevArgs, children: &mut Vec<Running>) -> Result<serde_json
 /// Starts the members of the placement driver.
 async fn start_pds(
     args: &DevArgs,
+    config: &Config,
     binary: &Path,
     data_dir: &Path,
     children: &mut Vec<Running>,
@@ -125,7 +137,6 @@ async fn start_pds(
     let folder = |at: usize| if at == 0 { "pd".to_owned() } else { format!("pd-{}", at + 1) };
     let members = ports.iter().enumerate().map(|(at, port)| format!("{}=127.0.0.1:{port}", folder(at)));
     let cluster = members.collect::<Vec<_>>().join(",");
-    let config = Config::load(args.config.as_deref())?;
     let mut pds = Vec::new();
     for (at, port) in ports.iter().enumerate() {
         let mut command = Command::new(binary);
@@ -232,7 +243,7 @@ async fn stop(children: &mut [Running]) {
     }
 }
 
-fn print_hints(ready: &serde_json::Value, args: &DevArgs) {
+fn print_hints(ready: &serde_json::Value, config: &Config) {
     let ready = &ready["ready"];
     let pd = ready["pd"].as_str().unwrap_or_default();
     eprintln!("placement driver  {pd}");
@@ -241,7 +252,7 @@ fn print_hints(ready: &serde_json::Value, args: &DevArgs) {
         eprintln!("node {:<13}{}   status page {}", node["store_id"].to_string(), text("address"), text("status"));
     }
     let binary = std::env::current_exe().map_or_else(|_| "basalt".into(), |path| path.display().to_string());
-    let flags = Config::load(args.config.as_deref()).map(|config| config.security.flags()).unwrap_or_default();
+    let flags = config.security.flags();
     let flags: String = flags.iter().map(|flag| format!(" {}", flag.to_string_lossy())).collect();
     let ctl = format!("{binary} ctl --pd {pd}{flags}");
     eprintln!("try               {ctl} put hello world && {ctl} get hello");

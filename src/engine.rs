@@ -10,7 +10,7 @@ use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
 use shard::engine::{Engine, RawFormat, TtlFilter};
 use shard::node::EngineSource;
 
-use crate::config::Config;
+use crate::config::{Config, Sizing};
 
 /// Opens RocksDB for each shard; the block cache is the node's.
 pub struct RocksSource {
@@ -30,7 +30,7 @@ impl EngineSource for RocksSource {
 
 impl RocksSource {
     /// For a node of this configuration.
-    pub fn new(config: &Config) -> RocksSource {
+    pub fn new(config: &Config, sizing: &Sizing) -> RocksSource {
         let unix_seconds = Arc::new(AtomicU64::new(0));
         let format = match config.api() {
             ApiMode::V1 => RawFormat::V1,
@@ -40,22 +40,17 @@ impl RocksSource {
         let usual = RocksOptions::default();
         let ttl = Some(TtlFilter::new(format, unix_seconds.clone())).filter(TtlFilter::is_needed);
         RocksSource {
-            cache: BlockCache::new(block_cache_bytes(config)),
+            cache: BlockCache::new(sizing.block_cache_bytes as usize),
             options: RocksOptions {
                 ttl,
                 block_bytes: config.block_size,
                 bottommost_compression: config.bottommost_compression,
                 drops_garbage: config.gc_in_compactions,
-                memtable_bytes_max: usual.memtable_bytes_max.min(2 * config.replay_cap as usize),
+                memtable_bytes_max: usual.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
+                background_jobs: sizing.background_jobs as i32,
                 ..usual
             },
             unix_seconds,
         }
     }
-}
-
-/// An eighth of the machine's memory, between 64 MiB and 4 GiB: taken only as it fills.
-pub fn block_cache_bytes(config: &Config) -> usize {
-    let bytes = config.block_cache.unwrap_or_else(|| (executor::memory_bytes() / 8).clamp(64 << 20, 4 << 30));
-    usize::try_from(bytes).unwrap_or(usize::MAX)
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use futures_util::FutureExt as _;
 
-use basalt::config::Error;
+use basalt::config::{Config, Error};
 use basalt::security::SecurityArgs;
 
 #[derive(clap::Args)]
@@ -56,6 +56,7 @@ pub(crate) fn run(args: PdArgs) -> Result<(), Error> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
+    let tls = args.security.or(Config::security_from_environment()?).load()?;
     std::fs::create_dir_all(&args.data_dir).map_err(|error| format!("{}: {error}", args.data_dir.display()))?;
     executor::LogFile::allow_buffered(args.allow_buffered);
     // Clients are many, and each is a file.
@@ -66,7 +67,7 @@ pub(crate) fn run(args: PdArgs) -> Result<(), Error> {
         advertise_url: Some(args.advertise_url).filter(|url| !url.is_empty()),
         data_dir: args.data_dir,
         name: args.name,
-        server: net::ServerConfig { tls: args.security.config().load()?, ..Default::default() },
+        server: net::ServerConfig { tls, ..Default::default() },
         initial_cluster: args.initial_cluster,
         join: args.join,
         ..Default::default()

@@ -21,14 +21,20 @@ pub struct SecurityArgs {
 }
 
 impl SecurityArgs {
+    /// The flags, with the value of `fallback` for each that is not given.
+    pub fn or(self, fallback: net::TlsConfig) -> net::TlsConfig {
+        let has_names = !self.cert_allowed_cn.is_empty();
+        net::TlsConfig {
+            ca_path: self.cacert.unwrap_or(fallback.ca_path),
+            cert_path: self.cert.unwrap_or(fallback.cert_path),
+            key_path: self.key.unwrap_or(fallback.key_path),
+            cert_allowed_cn: if has_names { self.cert_allowed_cn } else { fallback.cert_allowed_cn },
+        }
+    }
+
     /// The flags in the words of `net`.
     pub fn config(self) -> net::TlsConfig {
-        net::TlsConfig {
-            ca_path: self.cacert.unwrap_or_default(),
-            cert_path: self.cert.unwrap_or_default(),
-            key_path: self.key.unwrap_or_default(),
-            cert_allowed_cn: self.cert_allowed_cn,
-        }
+        self.or(net::TlsConfig::default())
     }
 }
 

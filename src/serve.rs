@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use basalt::config::{Config, Error, NodeLine};
-use basalt::engine::{RocksSource, block_cache_bytes};
-use shard::core::ShardConfig;
-use shard::node::{MAILBOX_LETTERS, Node, NodeConfig, NodeReady, run_core};
+use basalt::config::{Config, Error, FAULT_LABEL, Machine, NodeLine, Sizing};
+use basalt::engine::RocksSource;
+use shard::node::{MAILBOX_LETTERS, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
 #[derive(clap::Args)]
 pub(crate) struct ServeArgs {
@@ -30,17 +29,17 @@ pub(crate) struct ServeArgs {
     /// Where the status page is; port 0 picks a free one.
     #[arg(long, default_value = "127.0.0.1:20180")]
     status_addr: SocketAddr,
-    /// Number of cores; 0 takes every CPU that this process may use.
+    /// Number of cores; 0 takes every CPU that this process may use, within its cgroup's quota and its memory budget.
     #[arg(long, default_value_t = 0)]
     cores: usize,
     /// How cores do I/O: auto, uring, uring-basic, glommio or epoll.
     #[arg(long, default_value = "auto")]
     io: executor::IoChoice,
-    /// Do not pin cores to CPUs. More cores than CPUs are never pinned.
+    /// Do not pin cores to CPUs. They are pinned only if they take half to all of the allowed CPUs and no quota applies.
     #[arg(long)]
     no_pin: bool,
     /// Spin for a moment before a core sleeps: lower latency, more CPU when idle.
-    #[arg(long, default_value_t = 20)]
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(..=u64::from(u32::MAX)))]
     idle_spin_us: u64,
     /// Allow a filesystem without O_DIRECT (tmpfs): every write goes through the page cache. For tests.
     #[arg(long)]
@@ -61,12 +60,19 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
         executor::die_with_parent()?;
     }
     let config = Config::load(args.config.as_deref())?;
+    let machine = Machine::detect();
+    let sizing = Sizing::new(&config, &machine, args.cores, NodeIdent::stored_shards(&args.data_dir))?;
+    tracing::info!(?machine, budget = ?sizing.budget, "limits of the process");
+    for warning in &sizing.warnings {
+        tracing::warn!("{warning}");
+    }
     std::fs::create_dir_all(&args.data_dir).map_err(|error| format!("{}: {error}", args.data_dir.display()))?;
     executor::LogFile::allow_buffered(args.allow_buffered);
     args.plant.plant();
     let io = executor::preflight(args.io, Some(&args.data_dir))?;
     tracing::info!(kind = ?io.kind, reason = io.reason, "I/O backend");
-    let cores = if args.cores == 0 { executor::allowed_cpus() } else { args.cores };
+    let cores = sizing.cores;
+    let fault_label = executor::LogFault::injected().map(|fault| (FAULT_LABEL.to_owned(), fault.to_owned()));
     let node_config = NodeConfig {
         listen: args.addr,
         advertise: args.advertise_addr,
@@ -78,25 +84,26 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
         cores,
         mailbox_letters: MAILBOX_LETTERS,
         api: config.api(),
-        labels: config.labels.clone(),
-        shard: ShardConfig { row_bytes: row_cache_bytes(&config) / cores as u64, ..config.shard() },
+        labels: config.labels.iter().cloned().chain(fault_label).collect(),
+        shard: sizing.shard.clone(),
         snapshots: config.snapshots,
-        log: config.log()?,
-        server: server_config(&config, cores)?,
+        log: sizing.log.clone(),
+        server: net::ServerConfig { tls: config.security.clone().load()?, ..sizing.server.clone() },
         region_heartbeat: config.pd_heartbeat,
         store_heartbeat: config.pd_store_heartbeat,
-        config_json: config.to_json(),
+        config_json: config.to_json(&sizing),
+        memory_budget: sizing.budget.clone(),
         spread: Default::default(),
         seed: 0,
     };
-    let source = Arc::new(RocksSource::new(&config));
+    let source = Arc::new(RocksSource::new(&config, &sizing));
     let node = Node::new(node_config, source, io, print_ready);
     let main_node = node.clone();
     executor::run_cores(
         executor::CoresConfig {
             cores,
             io: args.io,
-            pin: !args.no_pin,
+            pin: !args.no_pin && machine.has_exclusive_cpus(cores),
             idle_spin: std::time::Duration::from_micros(args.idle_spin_us),
             name: "basalt".into(),
             ..Default::default()
@@ -114,29 +121,6 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
     }
 }
 
-/// Connections take at most half of the files that this process may open: the engine, which cannot go on without a file
-/// that it asks for, has the other half. Requests, windows and answers of all cores take at most a sixteenth of the
-/// machine's memory each, where that is less than their usual bounds.
-fn server_config(config: &Config, cores: usize) -> Result<net::ServerConfig, Error> {
-    let defaults = net::ServerConfig::default();
-    let files = executor::open_files_max() / 2 / cores as u64;
-    let bytes = (executor::memory_bytes() / 16 / cores as u64).max(32 << 20);
-    Ok(net::ServerConfig {
-        gzip: config.gzip,
-        tls: config.security.clone().load()?,
-        connections_max: defaults.connections_max.min(files.max(1)),
-        core_window_bytes: defaults.core_window_bytes.min(bytes),
-        core_inbound_bytes: defaults.core_inbound_bytes.min(bytes),
-        core_outbound_bytes: defaults.core_outbound_bytes.min(bytes),
-        ..defaults
-    })
-}
-
-/// What rows take in memory that are found without the block cache, which is their measure.
-fn row_cache_bytes(config: &Config) -> u64 {
-    config.row_cache.unwrap_or(block_cache_bytes(config) as u64 / 8)
-}
-
 fn print_ready(ready: NodeReady) {
     let line = NodeLine {
         store_id: ready.store_id,
@@ -145,6 +129,7 @@ fn print_ready(ready: NodeReady) {
         pid: std::process::id(),
         cores: ready.cores,
         io: ready.io,
+        injected_fault: executor::LogFault::injected().map(str::to_owned),
     };
     println!("{}", serde_json::json!({ "ready": line }));
 }

@@ -29,6 +29,7 @@ mod types;
 pub use backend::sim;
 pub use facade::blocking::{blocking, blocking_read};
 pub use facade::current::{core, cores, io_kind, metrics, with_rng};
+pub use facade::dns::lookup_host;
 pub use facade::logfile::{LogFile, LogOp};
 pub use facade::shutdown::{request_shutdown, shutdown_signal};
 pub use facade::task::{Task, spawn_local, yield_now};
@@ -41,7 +42,9 @@ pub use sync::notify::{Notified, Notify};
 pub use system::affinity::{behind_cores, give_way};
 pub use system::allocations::{Counting, allocations};
 pub use system::probe::{PreflightError, preflight};
-pub use system::process::{allowed_cpus, die_with_parent, memory_bytes, open_files_max, terminate};
+pub use system::process::{
+    allowed_cpus, die_with_parent, memory_bytes, open_files_max, resident_bytes, terminate, usable_cpus,
+};
 pub use types::{
     ALIGNMENT, AlignedBuf, Class, CoreMetrics, CoresConfig, Haste, Io, IoChoice, IoKind, LocalFuture, LogFault,
     LogSync, UnknownIo,

@@ -2,6 +2,7 @@
 
 pub(crate) mod blocking;
 pub(crate) mod current;
+pub(crate) mod dns;
 pub mod fs;
 pub(crate) mod launch;
 pub(crate) mod logfile;

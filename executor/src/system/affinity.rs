@@ -110,7 +110,8 @@ pub(crate) fn ask_for_short_slices() -> io::Result<()> {
 pub(crate) struct Plan {
     /// The CPU of each core; empty if the cores are not pinned.
     pub(crate) cores: Vec<usize>,
-    /// Where helpers and log threads run: on CPUs without a core if there are any, else anywhere allowed.
+    /// Where helpers and log threads run: on CPUs without a core if there are enough, else anywhere allowed. Enough is one for
+    /// every two cores, and at least two: these threads do all flushes, compactions and reads from disk.
     pub(crate) helpers: CpuSet,
 }
 
@@ -122,7 +123,7 @@ impl Plan {
         }
         let pinned = allowed.cpus()[..cores].to_vec();
         let spare = allowed.without(&pinned);
-        let helpers = if spare.cpus().is_empty() { allowed.clone() } else { spare };
+        let helpers = if spare.cpus().len() < cores.div_ceil(2).max(2) { allowed.clone() } else { spare };
         Plan { cores: pinned, helpers }
     }
 }
@@ -133,9 +134,17 @@ mod tests {
 
     #[test]
     fn cores_get_cpus_of_the_mask_and_helpers_the_rest() {
-        let plan = Plan::new(&CpuSet(vec![2, 5, 7]), 2, true);
+        let plan = Plan::new(&CpuSet(vec![2, 5, 7, 8]), 2, true);
         assert_eq!(plan.cores, [2, 5]);
-        assert_eq!(plan.helpers, CpuSet(vec![7]));
+        assert_eq!(plan.helpers, CpuSet(vec![7, 8]));
+    }
+
+    #[test]
+    fn other_threads_are_not_confined_to_too_few_cpus() {
+        for (cpus, cores) in [(2, 1), (32, 31), (32, 24)] {
+            let allowed = CpuSet((0..cpus).collect());
+            assert_eq!(Plan::new(&allowed, cores, true).helpers, allowed, "{cores} of {cpus}");
+        }
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use super::cgroup::Cgroups;
+
 /// Makes the kernel end this process (SIGTERM) when the one that started it ends, however that happens.
 ///
 /// # Errors
@@ -33,8 +35,14 @@ pub fn memory_bytes() -> u64 {
     // SAFETY: no pointer is involved.
     let (pages, page) = unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
     let machine = u64::try_from(pages).unwrap_or(0).saturating_mul(u64::try_from(page).unwrap_or(0));
-    let limit = std::fs::read_to_string("/sys/fs/cgroup/memory.max").ok().and_then(|text| text.trim().parse().ok());
-    machine.min(limit.unwrap_or(u64::MAX))
+    machine.min(Cgroups::own().memory_bytes().unwrap_or(u64::MAX))
+}
+
+/// The resident set size of this process; 0 without `/proc`.
+pub fn resident_bytes() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
+    kib.unwrap_or(0u64) << 10
 }
 
 /// Raises the number of files that this process may have open to what the system allows it, and returns that.
@@ -55,4 +63,9 @@ pub fn open_files_max() -> u64 {
 /// CPUs that this process may use: its affinity mask, which a cgroup's cpuset limits. At least 1.
 pub fn allowed_cpus() -> usize {
     super::affinity::CpuSet::allowed().cpus().len().max(1)
+}
+
+/// CPUs that this process can keep busy: [`allowed_cpus`], or its cgroup's quota if that is less. At least 1.
+pub fn usable_cpus() -> usize {
+    allowed_cpus().min(Cgroups::own().cpus().unwrap_or(usize::MAX))
 }

@@ -54,6 +54,23 @@ impl LogFault {
         PLANTED.store(self as u8, Ordering::Relaxed);
     }
 
+    /// The name that `--plant` takes.
+    pub fn name(self) -> &'static str {
+        match self {
+            LogFault::None => "none",
+            LogFault::NoSync => "no-sync",
+            LogFault::LateSync => "late-sync",
+            LogFault::Hang => "hang",
+            LogFault::Fail => "fail",
+            LogFault::Slow => "slow",
+        }
+    }
+
+    /// The name of the fault that is injected into this process, if there is one.
+    pub fn injected() -> Option<&'static str> {
+        Some(LogFault::planted()).filter(|fault| *fault != LogFault::None).map(LogFault::name)
+    }
+
     pub(crate) fn planted() -> LogFault {
         match PLANTED.load(Ordering::Relaxed) {
             fault if fault == LogFault::NoSync as u8 => LogFault::NoSync,

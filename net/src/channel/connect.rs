@@ -15,7 +15,7 @@ use http::uri::Authority;
 use proto::rpc::Status;
 use std::cell::Cell;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -56,9 +56,8 @@ impl Target {
             let ips: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
             return Ok(ips.map(|ip| SocketAddr::new(ip, self.port)).to_vec());
         }
-        let (host, port) = (self.host.clone(), self.port);
-        let look_up = move || (host.as_str(), port).to_socket_addrs().map(Iterator::collect);
-        executor::blocking(Class::Foreground, look_up).await
+        let ips = executor::lookup_host(&self.host).await?;
+        Ok(ips.into_iter().map(|ip| SocketAddr::new(ip, self.port)).collect())
     }
 
     pub(super) async fn connect(&self) -> io::Result<TcpStream> {

@@ -50,6 +50,14 @@ pub struct ShardConfig {
     pub entry_cut_bytes: usize,
     /// Proposals waiting for the turn, in bytes, before writers are made to wait.
     pub inbox_max_bytes: usize,
+    /// Raft entries that all peers together keep in memory, in bytes: 64 peers may have full caches, more than are busy at a time.
+    pub entry_cache_bytes: usize,
+    /// Raft messages of a core that wait to be sent, to all stores together, in bytes.
+    pub raft_queue_bytes: usize,
+    /// Large requests that a core works on at a time, in bytes.
+    pub request_bytes: u64,
+    /// Responses of a core that no socket has taken yet, in bytes.
+    pub response_bytes: u64,
     /// How long a writer waits for room before it is told that the server is busy.
     pub busy_wait: Duration,
     /// Raw keys end in an 8-byte timestamp (API V2), which a split key must not.
@@ -175,6 +183,10 @@ impl Default for ShardConfig {
             entry_max_bytes: 8 << 20,
             entry_cut_bytes: 256 << 10,
             inbox_max_bytes: 64 << 20,
+            entry_cache_bytes: 64 << 20,
+            raft_queue_bytes: 256 << 20,
+            request_bytes: 256 << 20,
+            response_bytes: 256 << 20,
             busy_wait: Duration::from_secs(1),
             versioned_raw_keys: false,
             log_stall: Duration::from_millis(500),

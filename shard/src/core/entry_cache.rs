@@ -7,9 +7,6 @@
 
 use super::shard::Shard;
 
-/// What the entries of all peers of a shard may take: 64 peers may have full caches, more than are busy at a time.
-const TOTAL_MAX: usize = 64 << 20;
-
 impl Shard {
     /// Bytes of log entries in memory.
     pub fn entry_cache_bytes(&self) -> usize {
@@ -18,12 +15,12 @@ impl Shard {
 
     /// Cuts the largest caches if all of them take too much. Called with each tick, beside the turn.
     pub fn bound_entry_cache(&self) {
-        if self.entry_cache_bytes() <= TOTAL_MAX {
+        if self.entry_cache_bytes() <= self.config.entry_cache_bytes {
             return;
         }
         let mut peers = self.peers.borrow_mut();
         let sizes: Vec<usize> = peers.values().map(|peer| peer.raft.load().cached_bytes).collect();
-        let each = share(&sizes, TOTAL_MAX);
+        let each = share(&sizes, self.config.entry_cache_bytes);
         peers.values_mut().for_each(|peer| peer.raft.trim(each));
     }
 }

@@ -12,11 +12,11 @@ use base::{ClusterId, PeerId, RegionId, StoreId};
 use executor::{Class, Notify};
 use futures_util::FutureExt as _;
 use proto::raft_serverpb::RaftMessage;
-use proto::rpc::{CallContext, LocalFuture, Metadata, Status};
+use proto::rpc::{CallContext, Code, LocalFuture, Metadata, Status};
 use proto::tikvpb;
 
-/// Bytes of messages that wait for one store.
-const QUEUE_BYTES_MAX: usize = 64 << 20;
+use super::config::ShardConfig;
+
 /// Bytes and messages that leave in one piece.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_MESSAGES: usize = 1024;
@@ -31,6 +31,9 @@ const SILENCE_MAX: Duration = Duration::from_millis(1500);
 /// The metadata by which stores tell their cluster: regions and stores have the same small numbers in all clusters, and an
 /// address may have passed from one to another.
 pub(crate) const CLUSTER: &str = "basalt-cluster-id";
+
+/// The metadata that names the store which a call is meant for: another store of the cluster may have taken its address.
+pub(crate) const RECIPIENT: &str = "basalt-to-store-id";
 
 /// How long a store's address is asked for where one is known: it may have moved, but the placement driver may also be silent.
 const ASK_LIMIT: Duration = Duration::from_millis(300);
@@ -63,6 +66,10 @@ struct Inner {
     on_lost: OnLost,
     channels: net::ChannelConfig,
     faults: Option<LineFaults>,
+    /// Bytes of messages that wait for one store. An entry of the largest size leaves space for the heartbeats behind it.
+    store_bytes_max: usize,
+    /// Bytes of messages that wait for all stores. Above it each store still gets one batch.
+    total_bytes_max: usize,
 }
 
 #[derive(Default)]
@@ -82,7 +89,7 @@ impl Lines {
         resolve: Resolve,
         on_lost: OnLost,
         channels: net::ChannelConfig,
-        faults: Option<LineFaults>,
+        config: &ShardConfig,
     ) -> Lines {
         let mut metadata = Metadata::new();
         metadata.push(CLUSTER, cluster.to_string());
@@ -92,7 +99,16 @@ impl Lines {
             metadata,
             ..channels
         };
-        Lines(Some(Rc::new(Inner { lines: RefCell::default(), resolve, on_lost, channels, faults })))
+        let store_bytes_max = (config.raft_queue_bytes / 4).max(config.entry_max_bytes as usize + BATCH_BYTES);
+        Lines(Some(Rc::new(Inner {
+            lines: RefCell::default(),
+            resolve,
+            on_lost,
+            channels,
+            faults: config.line_faults,
+            store_bytes_max,
+            total_bytes_max: config.raft_queue_bytes.max(store_bytes_max),
+        })))
     }
 
     /// Sends a message, or loses it.
@@ -123,12 +139,17 @@ fn size(letter: &RaftMessage) -> usize {
 impl Inner {
     fn queue(self: &Rc<Self>, to: StoreId, letter: RaftMessage) {
         let line = self.line(to);
-        if line.bytes.get() > QUEUE_BYTES_MAX {
+        if self.is_full(&line) {
             return self.lost([&letter]);
         }
         line.bytes.set(line.bytes.get() + size(&letter));
         line.queue.borrow_mut().push_back(letter);
         line.wake.notify();
+    }
+
+    fn is_full(&self, line: &Line) -> bool {
+        let total = || self.lines.borrow().values().map(|line| line.bytes.get()).sum::<usize>();
+        line.bytes.get() > BATCH_BYTES && (line.bytes.get() > self.store_bytes_max || total() > self.total_bytes_max)
     }
 
     fn queue_faulty(self: &Rc<Self>, to: StoreId, letter: RaftMessage, faults: LineFaults) {
@@ -175,7 +196,9 @@ impl Inner {
             Some(last) => executor::timeout(ASK_LIMIT, asked).await.ok().flatten().unwrap_or(last),
         };
         *line.address.borrow_mut() = Some(address.clone());
-        let channel = net::Channel::new(address, self.channels.clone());
+        let mut config = self.channels.clone();
+        config.metadata.push(RECIPIENT, store.to_string());
+        let channel = net::Channel::new(address, config);
         *line.channel.borrow_mut() = Some(channel.clone());
         Some(channel)
     }
@@ -223,6 +246,10 @@ async fn run(inner: Weak<Inner>, line: Rc<Line>, store: StoreId) {
         let Some(owner) = inner.upgrade() else { return };
         if let Err(status) = result {
             tracing::debug!(%store, %status, "raft messages are lost");
+            if status.code == Code::FailedPrecondition {
+                // Another store has the address. Each attempt costs a request to PD.
+                pause = PAUSES.1;
+            }
         }
         // The store may have another address by now.
         *line.channel.borrow_mut() = None;

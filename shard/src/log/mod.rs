@@ -43,8 +43,11 @@ pub use write::Durable;
 use index::Index;
 use write::{Gate, State};
 
-/// Longest record in bytes. A raft entry of 8 MiB fits twice.
-pub const RECORD_BYTES_MAX: usize = 16 << 20;
+/// Largest Raft entry that a node may be configured to propose, in bytes.
+pub const ENTRY_BYTES_MAX: usize = 128 << 20;
+/// Longest record that is written, in bytes: the size of the largest gRPC message, so that a follower can store every entry that
+/// it receives, whatever its own settings. Reading has no limit.
+pub const RECORD_BYTES_MAX: usize = 2 * ENTRY_BYTES_MAX;
 
 /// Settings of a log.
 #[derive(Clone, Debug)]

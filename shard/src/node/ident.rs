@@ -87,6 +87,13 @@ impl NodeIdent {
         Ok(Some(ident))
     }
 
+    /// The number of shards in `data_dir`, for sizing a node before its cores start. 0 if the file cannot be read:
+    /// [`load`](Self::load) reports why.
+    pub fn stored_shards(data_dir: &Path) -> usize {
+        let text = std::fs::read(data_dir.join("node.json")).unwrap_or_default();
+        serde_json::from_slice(&text).map_or(0, |ident: NodeIdent| ident.shards as usize)
+    }
+
     /// Writes the file, durable when this returns.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::{CoreId, RegionId};
-use executor::Class;
+use executor::{Class, LogFault};
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
 use proto::rpc::LocalFuture;
 
@@ -30,8 +30,20 @@ pub struct StatusReport {
     pub io: String,
     /// `raft-kv`: what PD calls an engine whose regions share a database.
     pub engine_type: String,
+    /// The fault that `--plant` injects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub injected_fault: Option<&'static str>,
     /// Shards, by core.
     pub shards: Vec<ShardDescription>,
+}
+
+/// The memory that a node may use, and how it is divided.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemoryBudget {
+    /// The whole budget.
+    pub total_bytes: u64,
+    /// Name and bytes of each part, for all cores together.
+    pub parts: Vec<(&'static str, u64)>,
 }
 
 #[derive(Clone)]
@@ -75,7 +87,7 @@ impl HttpHandler for Status {
                 "/consistency" => status.compare(&request.query).await,
                 "/region" => status.region(&request.query).await,
                 "/status" => HttpResponse::json(200, to_json(&status.report().await)),
-                "/ready" => HttpResponse::text(200, ""),
+                "/ready" => HttpResponse::text(200, fault_notice().unwrap_or_default()),
                 "/config" => HttpResponse::json(200, status.node.config.config_json.clone()),
                 "/engine_type" => HttpResponse::text(200, "raft-kv"),
                 "/" => HttpResponse::html(page(&status.report().await)),
@@ -86,6 +98,10 @@ impl HttpHandler for Status {
             }
         })
     }
+}
+
+fn fault_notice() -> Option<String> {
+    LogFault::injected().map(|fault| format!("injected fault: {fault}; this node is for tests only\n"))
 }
 
 fn to_json(value: &impl serde::Serialize) -> String {
@@ -121,6 +137,7 @@ impl Status {
             store_id: self.ident.store_id,
             io: format!("{:?}: {}", self.node.io.kind, self.node.io.reason),
             engine_type: "raft-kv".into(),
+            injected_fault: LogFault::injected(),
             shards,
         }
     }
@@ -160,6 +177,25 @@ impl Status {
             out.push_str(&answer.wait().await.unwrap_or_default());
         }
         out.push_str(&self.tls_text());
+        out.push_str(&self.process_text());
+        out
+    }
+
+    /// The memory of the whole process, and its injected fault.
+    fn process_text(&self) -> String {
+        let budget = &self.node.config.memory_budget;
+        let fault = LogFault::injected();
+        let mut out = format!(
+            "basalt_injected_fault{{fault=\"{}\"}} {}\nbasalt_memory_resident_bytes {}\nbasalt_memory_budget_bytes {}\n",
+            fault.unwrap_or("none"),
+            u8::from(fault.is_some()),
+            executor::resident_bytes(),
+            budget.total_bytes,
+        );
+        for (part, bytes) in &budget.parts {
+            // Writing to a string cannot fail.
+            let _ = writeln!(out, "basalt_memory_part_bytes{{part=\"{part}\"}} {bytes}");
+        }
         out
     }
 
@@ -357,7 +393,7 @@ fn page(report: &StatusReport) -> String {
         "<!doctype html><meta charset=\"utf-8\"><title>Basalt store {store}</title>\
          <style>body{{font:14px system-ui,sans-serif;margin:2em}}table{{border-collapse:collapse;margin:1em 0}}\
          td,th{{border:1px solid #ccc;padding:.2em .6em;text-align:left}}</style>\
-         <h1>Basalt store {store}</h1><p>Cluster {cluster}, version {version}, announced as {announced}, I/O {io}.</p>\
+         <h1>Basalt store {store}</h1>{fault}<p>Cluster {cluster}, version {version}, announced as {announced}, I/O {io}.</p>\
          <p><a href=\"/metrics\">metrics</a> <a href=\"/status\">status</a> <a href=\"/config\">config</a></p>\
          <h2>Shards</h2><table><tr><th>core<th>shard<th>regions<th>log bytes<th>of them unflushed<th>memtable bytes</tr>\
          {cores}</table>\
@@ -368,6 +404,7 @@ fn page(report: &StatusReport) -> String {
         version = report.version,
         announced = report.announced_version,
         io = report.io,
+        fault = fault_notice().map(|notice| format!("<p><strong>{notice}</strong></p>")).unwrap_or_default(),
     )
 }
 

@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use base::ClusterId;
+use base::{ClusterId, StoreId};
 use proto::raft_serverpb::{Done, RaftMessage};
-use proto::rpc::{CallContext, Inbound, Outbound, RawInbound, RawOutbound, Status};
+use proto::rpc::{CallContext, Code, Inbound, Outbound, RawInbound, RawOutbound, Status};
 use proto::tikvpb::BatchRaftMessage;
 
-use crate::core::{CLUSTER, CoreHost, snapshots};
+use crate::core::{CLUSTER, CoreHost, RECIPIENT, snapshots};
 
 /// Messages that are taken in before other tasks get their turn.
 const MESSAGES_PER_PASS: usize = 256;
@@ -19,6 +19,16 @@ pub(super) fn is_of_another(cluster: ClusterId, cx: &CallContext) -> bool {
     };
     tracing::warn!(peer = ?cx.peer, ours = %cluster, theirs, "a store of another cluster was refused");
     true
+}
+
+/// Whether the caller names another store than `store` as the recipient. Older nodes name none.
+pub(super) fn is_misaddressed(store: StoreId, cx: &CallContext) -> bool {
+    cx.metadata.get_str(RECIPIENT).is_some_and(|recipient| recipient != store.to_string())
+}
+
+/// The error for what is meant for another store. It ends the stream, after which the sender asks PD for the address again.
+pub(super) fn wrong_store(store: StoreId) -> Status {
+    Status::new(Code::FailedPrecondition, format!("this is store {store}, not the recipient; ask PD for its address"))
 }
 
 /// Serves one stream of another store. Streams of messages have no end of their own.
@@ -44,6 +54,9 @@ async fn messages<M: prost::Message + Default>(
     let mut taken = 0;
     while let Some(message) = inbound.next().await? {
         for letter in unpack(message) {
+            if letter.to_peer.is_some_and(|to| to.store_id != 0 && to.store_id != host.node.store.0) {
+                return Err(wrong_store(host.node.store));
+            }
             host.deliver(Box::new(letter));
             taken += 1;
         }

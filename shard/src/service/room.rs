@@ -20,20 +20,16 @@ use crate::core::RegionError;
 
 /// Answers below this are not counted: their number is bounded, and most are as short-lived as their request.
 const COUNTED_MIN: usize = 4 << 10;
-/// Bytes of answers of one core. As much again may be in the hands of the network.
-const ROOM_BYTES: u64 = 256 << 20;
 /// How long a read waits for room.
 const WAIT: Duration = Duration::from_secs(5);
-/// Bytes of large requests that a core takes up at a time.
-const REQUEST_BYTES: u64 = 256 << 20;
 /// How long a request waits for its room.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
 /// Largest answer: a client takes no larger message either.
 pub(crate) const ANSWER_BYTES_MAX: u64 = 256 << 20;
 
 /// One core's room.
-#[derive(Default)]
 pub(crate) struct AnswerRoom {
+    bytes_max: u64,
     /// Bytes of complete answers. They may end on another core.
     complete: Arc<AtomicU64>,
     making: Rc<Making>,
@@ -74,6 +70,11 @@ impl Drop for Counted {
 }
 
 impl AnswerRoom {
+    /// For `bytes_max` of responses. The network has a limit of its own.
+    pub(crate) fn new(bytes_max: u64) -> AnswerRoom {
+        AnswerRoom { bytes_max, complete: Arc::default(), making: Rc::default() }
+    }
+
     /// Bytes that are taken.
     pub(crate) fn held(&self) -> u64 {
         self.complete.load(Ordering::Relaxed) + self.making.bytes.get()
@@ -90,7 +91,7 @@ impl AnswerRoom {
 
     /// True if a read that makes `bytes` needs no leave.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
-        bytes < COUNTED_MIN || self.held() < ROOM_BYTES
+        bytes < COUNTED_MIN || self.held() < self.bytes_max
     }
 
     /// Waits until there is room for `share` to grow, or it may grow beyond the bound.
@@ -101,9 +102,9 @@ impl AnswerRoom {
         let mut pause = Duration::from_millis(1);
         let started = executor::now();
         // What it holds itself is no reason to wait.
-        while !share.is_head && self.held().saturating_sub(share.bytes) >= ROOM_BYTES {
+        while !share.is_head && self.held().saturating_sub(share.bytes) >= self.bytes_max {
             // Complete answers leave by themselves, or their client is cut off.
-            let is_full_of_complete = self.complete.load(Ordering::Relaxed) >= ROOM_BYTES;
+            let is_full_of_complete = self.complete.load(Ordering::Relaxed) >= self.bytes_max;
             if !is_full_of_complete && !self.making.has_head.replace(true) {
                 share.is_head = true;
                 share.making.get_or_insert_with(|| self.making.clone());
@@ -143,13 +144,20 @@ impl Drop for Share {
 }
 
 /// One core's room for requests.
-#[derive(Default)]
-pub(crate) struct RequestRoom(Rc<Cell<u64>>);
+pub(crate) struct RequestRoom {
+    bytes_max: u64,
+    held: Rc<Cell<u64>>,
+}
 
 /// A request's part of it, given back when this is dropped. A small request has none.
 pub(crate) struct Entered(Option<(Rc<Cell<u64>>, u64)>);
 
 impl RequestRoom {
+    /// For `bytes_max` of large requests.
+    pub(crate) fn new(bytes_max: u64) -> RequestRoom {
+        RequestRoom { bytes_max, held: Rc::default() }
+    }
+
     /// Waits until there is room for a request of `bytes`. One alone has room, however large it is.
     ///
     /// # Errors
@@ -160,15 +168,15 @@ impl RequestRoom {
         }
         let bytes = bytes as u64;
         let mut waited = None;
-        while self.0.get() > 0 && self.0.get() + bytes > REQUEST_BYTES {
+        while self.held.get() > 0 && self.held.get() + bytes > self.bytes_max {
             if executor::now().since(*waited.get_or_insert_with(executor::now)) > REQUEST_WAIT {
                 let reason = "too many large requests are under way".into();
                 return Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 });
             }
             executor::sleep(Duration::from_millis(5)).await;
         }
-        self.0.set(self.0.get() + bytes);
-        Ok(Entered(Some((self.0.clone(), bytes))))
+        self.held.set(self.held.get() + bytes);
+        Ok(Entered(Some((self.held.clone(), bytes))))
     }
 }
 
@@ -185,10 +193,13 @@ mod tests {
     use super::*;
     use futures_util::FutureExt as _;
 
+    const ROOM_BYTES: u64 = 16 << 20;
+    const REQUEST_BYTES: u64 = 16 << 20;
+
     #[test]
     fn large_requests_wait_for_each_other_and_then_the_server_is_busy() {
         executor::run_one(executor::IoChoice::Epoll, || async {
-            let room = Rc::new(RequestRoom::default());
+            let room = Rc::new(RequestRoom::new(REQUEST_BYTES));
             let huge = room.enter(REQUEST_BYTES as usize * 2).await.expect("it is alone");
             let small = room.enter(COUNTED_MIN - 1).await.expect("it counts for nothing");
             assert!(matches!(room.enter(COUNTED_MIN).await, Err(RegionError::ServerIsBusy { .. })));
@@ -198,14 +209,14 @@ mod tests {
             };
             executor::yield_now().await;
             drop(huge);
-            assert!(next.await && room.0.get() == 0);
+            assert!(next.await && room.held.get() == 0);
             drop(small);
         });
     }
 
     #[test]
     fn answers_count_until_they_are_gone_and_small_ones_never() {
-        let room = AnswerRoom::default();
+        let room = AnswerRoom::new(ROOM_BYTES);
         let small = room.answer(vec![1; COUNTED_MIN - 1]);
         assert_eq!((small.len(), room.held()), (COUNTED_MIN - 1, 0));
         let large = room.answer(vec![2; COUNTED_MIN]);
@@ -218,7 +229,7 @@ mod tests {
 
     #[test]
     fn over_the_bound_one_goes_on_and_the_others_wait() {
-        let room = AnswerRoom::default();
+        let room = AnswerRoom::new(ROOM_BYTES);
         let mut full = Share::default();
         room.count(&mut full, ROOM_BYTES);
         assert!(room.wait(&mut full).now_or_never().is_some_and(|leave| leave.is_ok()), "its own bytes are its own");
@@ -234,7 +245,7 @@ mod tests {
 
     #[test]
     fn nobody_goes_on_beyond_answers_that_are_complete() {
-        let room = AnswerRoom::default();
+        let room = AnswerRoom::new(ROOM_BYTES);
         let mut answers = Vec::new();
         while room.held() < ROOM_BYTES {
             answers.push(room.answer(vec![0; 1 << 20]));

@@ -1,0 +1,296 @@
+//! Fits a configuration to its machine: one memory budget from which all caches and queues are derived, and the open files.
+//!
+//! The reserve, the caches and explicit settings come off the budget first. The rest is divided among the write path of the
+//! shards (up to three fifths) and the traffic of the cores. Where it is too little for their defaults, all limits of a group shrink
+//! in proportion.
+
+use shard::core::{ApiMode, MaintenanceConfig, ShardConfig};
+use shard::log::{ENTRY_BYTES_MAX, LogConfig};
+use shard::node::MemoryBudget;
+
+use super::machine::IDLE_CORE_BYTES;
+use super::values::show;
+use super::{Config, Machine};
+
+const MIB: u64 = 1 << 20;
+/// The program, its threads and its connections. An eighth of the budget is added for compactions, snapshots, open SSTs and the
+/// allocator's free blocks.
+const PROGRAM_BYTES: u64 = 32 * MIB;
+/// Smallest `memory-usage-limit`.
+const BUDGET_BYTES_MIN: u64 = 128 * MIB;
+/// Memtables take up to twice the bytes of the Raft log that they cover, if the values are small.
+const MEMTABLE_FACTOR: u64 = 2;
+/// Copies of a Raft entry on its way through a leader: request, entry, log block, write buffer, two messages, batch, memtable.
+const ENTRY_COPIES: u64 = 8;
+/// Open files of the process, and of each shard besides its log segments and SSTs.
+const PROCESS_FILES: u64 = 32;
+const SHARD_FILES: u64 = 16;
+/// With fewer files for SSTs a node cannot hold 256 GiB, and the start warns.
+const SST_FILES_MIN: u64 = 8192;
+const SST_BYTES: u64 = 32 * MIB;
+
+/// The settings that depend on the machine.
+#[derive(Clone, Debug)]
+pub struct Sizing {
+    /// Number of cores.
+    pub cores: usize,
+    /// The memory budget and its parts.
+    pub budget: MemoryBudget,
+    /// Capacity of the block cache.
+    pub block_cache_bytes: u64,
+    /// RocksDB's threads for flushes and compactions.
+    pub background_jobs: u64,
+    /// Settings of each shard.
+    pub shard: ShardConfig,
+    /// Settings of each Raft log.
+    pub log: LogConfig,
+    /// Settings of the gRPC server, without certificates.
+    pub server: net::ServerConfig,
+    /// What does not fit, for the log.
+    pub warnings: Vec<String>,
+}
+
+/// A factor of at most 1, in 1024ths.
+#[derive(Clone, Copy)]
+struct Scale(u64);
+
+impl Scale {
+    /// The factor by which `wanted` fits into `available`. At least a 64th, so that a node with too little memory still serves.
+    fn fitting(wanted: u64, available: u64) -> Scale {
+        Scale((available * 1024 / wanted).clamp(16, 1024))
+    }
+
+    /// In whole MiB, at least one.
+    fn of(self, bytes: u64) -> u64 {
+        (bytes * self.0 / 1024 / MIB).max(1) * MIB
+    }
+
+    fn of_size(self, bytes: usize) -> usize {
+        self.of(bytes as u64) as usize
+    }
+}
+
+impl Sizing {
+    /// For `--cores wanted_cores` and a data directory with `stored_shards`, which may be more than there are cores.
+    ///
+    /// # Errors
+    /// If the node cannot run within the machine's limits. The text names the keys and the figures.
+    pub fn new(
+        config: &Config,
+        machine: &Machine,
+        wanted_cores: usize,
+        stored_shards: usize,
+    ) -> Result<Sizing, String> {
+        let mut warnings = Vec::new();
+        let total_bytes = budget_bytes(config, machine, &mut warnings)?;
+        let cores = machine.cores(wanted_cores, total_bytes)?;
+        let shards = cores.max(stored_shards) as u64;
+        let mut sizing = Sizing {
+            cores,
+            budget: MemoryBudget { total_bytes, parts: Vec::new() },
+            block_cache_bytes: 0,
+            background_jobs: config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64),
+            shard: shard_config(config, shards),
+            log: LogConfig { sync: config.sync()?, ..LogConfig::default() },
+            server: net::ServerConfig { gzip: config.gzip, ..Default::default() },
+            warnings,
+        };
+        sizing.budget.parts.push(("reserve", PROGRAM_BYTES + shards * IDLE_CORE_BYTES + total_bytes / 8 / MIB * MIB));
+        sizing.size_caches(config, machine, shards);
+        sizing.size_write_path(config, shards);
+        sizing.size_traffic();
+        sizing.check_memory(config, shards);
+        sizing.divide_files(machine, shards)?;
+        Ok(sizing)
+    }
+
+    fn assigned_bytes(&self) -> u64 {
+        self.budget.parts.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.budget.total_bytes.saturating_sub(self.assigned_bytes())
+    }
+
+    fn size_caches(&mut self, config: &Config, machine: &Machine, shards: u64) {
+        let total = self.budget.total_bytes;
+        let mut size = |key: &str, set: Option<u64>, usual: u64| match set {
+            Some(bytes) if bytes > machine.memory_bytes => {
+                self.warnings.push(format!(
+                    "{key} is {}, but this process may use only {}MiB of memory; {} is used instead",
+                    show(bytes),
+                    machine.memory_bytes / MIB,
+                    show(usual)
+                ));
+                usual
+            }
+            other => other.unwrap_or(usual),
+        };
+        let blocks = size("storage.block-cache.capacity", config.block_cache, total * 2 / 5 / MIB * MIB);
+        let rows = size("basalt.row-cache", config.row_cache, blocks / 8);
+        let usual_locks = (self.shard.pessimistic.node_bytes_max as u64).min(total / 32 / MIB * MIB);
+        let locks = size("pessimistic-txn.in-memory-instance-size-limit", config.lock_memory, usual_locks);
+        self.block_cache_bytes = blocks;
+        self.shard.row_bytes = rows / shards;
+        self.shard.pessimistic.node_bytes_max = locks as usize;
+        self.budget.parts.extend([("block-cache", blocks), ("row-cache", rows), ("pessimistic-locks", locks)]);
+    }
+
+    fn size_write_path(&mut self, config: &Config, shards: u64) {
+        let available = self.free_bytes() / shards * 3 / 5;
+        let shard = &mut self.shard;
+        let unapplied = |shard: &ShardConfig| shard.raft.uncommitted_bytes_max + shard.raft.applying_bytes_max as u64;
+        let queues = (shard.inbox_max_bytes + shard.entry_cache_bytes) as u64 + unapplied(shard);
+        let scale = Scale::fitting(MEMTABLE_FACTOR * shard.replay_cap_bytes + queues, available);
+        let derived_cap = scale.of(shard.replay_cap_bytes).max(4 * config.log_segment.unwrap_or(0));
+        let cap = config.replay_cap.unwrap_or(derived_cap);
+        self.log.replay_cap_bytes = cap;
+        self.log.segment_bytes = config.log_segment.unwrap_or(self.log.segment_bytes.min(cap / 4 / MIB * MIB));
+        (shard.replay_cap_bytes, shard.flush_at_bytes) = (cap, cap / 2);
+        shard.replay_batch_bytes = scale.of_size(shard.replay_batch_bytes);
+        shard.inbox_max_bytes = scale.of_size(shard.inbox_max_bytes);
+        shard.entry_cache_bytes = scale.of_size(shard.entry_cache_bytes);
+        shard.raft.uncommitted_bytes_max = scale.of(shard.raft.uncommitted_bytes_max);
+        shard.raft.applying_bytes_max = scale.of_size(shard.raft.applying_bytes_max);
+        shard.raft.apply_bytes_max = scale.of(shard.raft.apply_bytes_max);
+        self.budget.parts.extend([
+            ("memtables", shards * MEMTABLE_FACTOR * cap),
+            ("inboxes", shards * shard.inbox_max_bytes as u64),
+            ("entry-caches", shards * shard.entry_cache_bytes as u64),
+            ("unapplied-entries", shards * unapplied(shard)),
+        ]);
+    }
+
+    fn size_traffic(&mut self) {
+        let cores = self.cores as u64;
+        let available = self.free_bytes() / cores;
+        let (shard, server) = (&mut self.shard, &mut self.server);
+        let parts = |shard: &ShardConfig, server: &net::ServerConfig| {
+            [
+                ("raft-send-queues", shard.raft_queue_bytes as u64),
+                ("requests", shard.request_bytes + server.core_inbound_bytes),
+                ("responses", shard.response_bytes + server.core_outbound_bytes),
+                ("network-windows", server.core_window_bytes),
+            ]
+        };
+        let scale = Scale::fitting(parts(shard, server).iter().map(|(_, bytes)| bytes).sum(), available);
+        shard.raft_queue_bytes = scale.of_size(shard.raft_queue_bytes);
+        shard.request_bytes = scale.of(shard.request_bytes);
+        shard.response_bytes = scale.of(shard.response_bytes);
+        server.core_inbound_bytes = scale.of(server.core_inbound_bytes);
+        server.core_outbound_bytes = scale.of(server.core_outbound_bytes);
+        server.core_window_bytes = scale.of(server.core_window_bytes);
+        // One connection must not take what all of a core have, nor one stream the window of its connection.
+        server.connection_inbound_bytes = server.connection_inbound_bytes.min(server.core_inbound_bytes / 2);
+        server.connection_outbound_bytes = server.connection_outbound_bytes.min(server.core_outbound_bytes / 2);
+        server.connection_window_bytes = server.connection_window_bytes.min((server.core_window_bytes / 16) as u32);
+        server.stream_window_bytes = server.stream_window_bytes.min(server.connection_window_bytes / 2);
+        // One message may exceed the limits above. A Raft message has an entry and up to a batch of others.
+        let message_bytes = (self.budget.total_bytes / 4).max(shard.entry_max_bytes + 4 * MIB);
+        server.message_bytes_max = server.message_bytes_max.min(message_bytes as usize);
+        self.budget.parts.extend(parts(shard, server).map(|(part, bytes)| (part, cores * bytes)));
+    }
+
+    fn check_memory(&mut self, config: &Config, shards: u64) {
+        let (total, entry) = (self.budget.total_bytes, self.shard.entry_max_bytes);
+        if self.assigned_bytes() > total {
+            let parts = self.budget.parts.iter().map(|(part, bytes)| format!("{part} {}MiB", bytes / MIB));
+            self.warnings.push(format!(
+                "{shards} shards may take {}MiB of memory ({}), but the budget is {}MiB; raise memory-usage-limit, or lower \
+                 storage.block-cache.capacity, basalt.row-cache, basalt.replay-cap or --cores",
+                self.assigned_bytes() / MIB,
+                parts.collect::<Vec<_>>().join(", "),
+                total / MIB
+            ));
+        }
+        if config.raft_entry_max_size > entry {
+            self.warnings.push(format!(
+                "raftstore.raft-entry-max-size is {}, but the most is {}; larger writes are refused with RaftEntryTooLarge",
+                show(config.raft_entry_max_size),
+                show(entry)
+            ));
+        }
+        if entry * ENTRY_COPIES > total / 2 {
+            self.warnings.push(format!(
+                "a write of raftstore.raft-entry-max-size ({}) takes up to {}MiB of memory, more than half of the budget of \
+                 {}MiB; lower it, or raise memory-usage-limit",
+                show(entry),
+                entry * ENTRY_COPIES / MIB,
+                total / MIB
+            ));
+        }
+    }
+
+    /// Connections get at most half of the open files: a node cannot go on without a file that its log or engine asks for.
+    fn divide_files(&mut self, machine: &Machine, shards: u64) -> Result<(), String> {
+        let (limit, log) = (machine.open_files, &self.log);
+        // No log grows beyond the memory: the memtables have the same data.
+        let segments = 2 * log.replay_cap_bytes.min(machine.memory_bytes) / log.segment_bytes;
+        let needed = PROCESS_FILES + shards * (SHARD_FILES + segments);
+        if needed > limit {
+            return Err(format!(
+                "{shards} shards with basalt.replay-cap {} in segments of {} need {needed} open files, but the limit is \
+                 {limit}; raise it (ulimit -Hn, LimitNOFILE), raise basalt.log-segment-size, or lower --cores",
+                show(log.replay_cap_bytes),
+                show(log.segment_bytes)
+            ));
+        }
+        let connections = (limit / 2).min(limit - needed) / self.cores as u64;
+        self.server.connections_max = self.server.connections_max.min(connections.max(1));
+        let ssts = (limit - needed).saturating_sub(self.server.connections_max * self.cores as u64);
+        if ssts < SST_FILES_MIN {
+            self.warnings.push(format!(
+                "the limit of {limit} open files leaves {ssts} for SSTs, enough for {}MiB of data; raise it (ulimit -Hn, \
+                 LimitNOFILE)",
+                ssts * SST_BYTES / MIB
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) -> Result<u64, String> {
+    match config.memory_limit {
+        Some(limit) if limit < BUDGET_BYTES_MIN => {
+            Err(format!("memory-usage-limit is {}; a node needs at least {}", show(limit), show(BUDGET_BYTES_MIN)))
+        }
+        Some(limit) if limit > machine.memory_bytes => {
+            warnings.push(format!(
+                "memory-usage-limit is {}, but this process may use only {}MiB of memory; {} is used instead",
+                show(limit),
+                machine.memory_bytes / MIB,
+                show(machine.default_budget_bytes())
+            ));
+            Ok(machine.default_budget_bytes())
+        }
+        other => Ok(other.unwrap_or(machine.default_budget_bytes())),
+    }
+}
+
+/// The settings of one of `shards` shards, with the default memory limits.
+fn shard_config(config: &Config, shards: u64) -> ShardConfig {
+    let node = config.maintenance;
+    ShardConfig {
+        region_max_bytes: config.region_max_size,
+        region_split_bytes: config.region_split_size,
+        region_max_keys: config.region_max_keys,
+        region_split_keys: config.region_split_keys,
+        split_check_diff_bytes: config.region_split_check_diff,
+        batch_split_limit: usize::try_from(config.batch_split_limit).unwrap_or(usize::MAX),
+        flush_bytes_min: config.flush_min,
+        entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
+        log_stall: config.log_stall,
+        resolve_every: config.resolve_every,
+        gc: config.gc,
+        // Rounded up: 0 would turn the scrub off.
+        maintenance: MaintenanceConfig {
+            scrub_bytes_per_second: node.scrub_bytes_per_second.div_ceil(shards),
+            soft_pending_bytes: node.soft_pending_bytes.div_ceil(shards),
+            hard_pending_bytes: node.hard_pending_bytes.div_ceil(shards),
+            ..node
+        },
+        pessimistic: config.pessimistic,
+        versioned_raw_keys: config.api() == ApiMode::V2,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,213 @@
+//! Tests of keys, checks and sizing.
+
+use super::*;
+
+fn load(text: &str) -> Result<(Config, Vec<String>), String> {
+    let table: toml::Table = text.parse().expect("toml");
+    let (mut config, mut unused) = (Config::default(), Vec::new());
+    config.take_table("", &table, &mut unused)?;
+    config.check().map(|()| (config, unused))
+}
+
+#[test]
+fn tikvs_names_set_what_they_mean() {
+    let (config, unused) = load(
+        "[storage]\napi-version = 2\n[coprocessor]\nregion-max-keys = 100\nregion-split-keys = 50\n\
+         region-max-size = \"2MiB\"\nregion-split-size = 1048576\n[raftstore]\nregion-split-check-diff = \"4KiB\"",
+    )
+    .expect("valid");
+    assert_eq!(config.api(), ApiMode::V2);
+    assert_eq!((config.region_max_keys, config.region_split_keys), (100, 50));
+    assert_eq!((config.region_max_size, config.region_split_size), (2 << 20, 1 << 20));
+    assert_eq!(sized(&config).shard.split_check_diff_bytes, 4096);
+    assert!(unused.is_empty());
+}
+
+#[test]
+fn certificates_have_tikvs_keys() {
+    let (config, unused) = load(
+        "[security]\nca-path = \"/ca.pem\"\ncert-path = \"/cert.pem\"\nkey-path = \"/key.pem\"\n\
+         cert-allowed-cn = [\"tidb\", \"pd\"]\nredact-info-log = false",
+    )
+    .expect("valid");
+    let security = &config.security;
+    assert_eq!(
+        [&security.ca_path, &security.cert_path, &security.key_path].map(|path| path.display().to_string()),
+        ["/ca.pem", "/cert.pem", "/key.pem"]
+    );
+    assert_eq!(security.cert_allowed_cn, ["tidb", "pd"]);
+    assert!(unused.is_empty());
+    let mut config = Config::default();
+    config.take("security.cert-allowed-cn", &Value::String("tidb, pd".into())).expect("from the environment");
+    assert_eq!(config.security.cert_allowed_cn, ["tidb", "pd"]);
+    assert!(load("[security]\ncert-allowed-cn = 5").is_err());
+}
+
+#[test]
+fn other_keys_of_tikv_are_accepted_and_unknown_ones_are_not() {
+    let (_, unused) = load("[readpool.unified]\nmax-thread-count = 8\n[rocksdb]\nmax-open-files = 5").expect("valid");
+    assert_eq!(unused, ["readpool.unified.max-thread-count", "rocksdb.max-open-files"]);
+    assert!(load("[nonsense]\nkey = 1").is_err());
+}
+
+#[test]
+fn pessimistic_locks_have_tikvs_keys_and_limits() {
+    let keys = |text: &str| load(text).map(|(config, unused)| (sized(&config).shard.pessimistic, unused));
+    let usual =
+        PessimisticConfig { pipelined: true, in_memory: true, region_bytes_max: 512 << 10, node_bytes_max: 100 << 20 };
+    assert_eq!(keys(""), Ok((usual, Vec::new())));
+    let text =
+        "[pessimistic-txn]\nin-memory = false\nin-memory-peer-size-limit = \"1MiB\"\nwake-up-delay-duration = \"20ms\"";
+    let changed = PessimisticConfig { in_memory: false, region_bytes_max: 1 << 20, ..usual };
+    assert_eq!(keys(text), Ok((changed, vec!["pessimistic-txn.wake-up-delay-duration".to_owned()])));
+}
+
+#[test]
+fn block_size_and_compression_can_be_set() {
+    let (config, _) = load("[basalt]\nblock-size = \"4KiB\"\nbottommost-compression = \"zstd\"").expect("valid");
+    assert_eq!((config.block_size, config.bottommost_compression), (4 << 10, Compression::Zstd));
+}
+
+#[test]
+fn snapshots_have_a_bandwidth_or_no_bound() {
+    let rate = |text: &str| load(text).map(|(config, _)| config.snapshots.bytes_per_second);
+    assert_eq!(rate(""), Ok(100 << 20));
+    assert_eq!(rate("[server]\nsnap-io-max-bytes-per-sec = \"1MiB\""), Ok(1 << 20));
+    assert_eq!(rate("[server]\nsnap-io-max-bytes-per-sec = 0"), Ok(0));
+}
+
+#[test]
+fn what_makes_no_sense_is_refused() {
+    for text in [
+        "[storage]\napi-version = 3",
+        "[coprocessor]\nregion-split-keys = 0",
+        "[coprocessor]\nregion-max-keys = 5",
+        "[coprocessor]\nregion-max-size = \"1parsec\"",
+        "[basalt]\nlog-sync = \"never\"",
+        "[basalt]\nblock-size = 512",
+        "[basalt]\nbottommost-compression = \"snappy\"",
+        "[server]\nsnap-io-max-bytes-per-sec = \"1023KiB\"",
+        "[basalt]\ngc-io-max-bytes-per-sec = \"1023KiB\"",
+        "[basalt]\ngc-poll-interval = \"99ms\"",
+        "[basalt]\ngc-life-time = \"999ms\"",
+    ] {
+        assert!(load(text).is_err(), "{text}");
+    }
+}
+
+const MIB: u64 = 1 << 20;
+const LARGE: Machine = Machine { allowed_cpus: 16, usable_cpus: 16, memory_bytes: 256 << 30, open_files: 1 << 20 };
+
+fn sized(config: &Config) -> Sizing {
+    Sizing::new(config, &LARGE, 0, 0).expect("it fits")
+}
+
+fn size_for(text: &str, machine: Machine, cores: usize) -> Result<Sizing, String> {
+    Sizing::new(&load(text)?.0, &machine, cores, 0)
+}
+
+#[test]
+fn security_keys_are_honoured_or_refused_with_a_suggestion() {
+    for (text, said) in [
+        ("security.encryption.data-encryption-method = 'aes256-ctr'", "encryption at rest is not supported"),
+        ("security.encryption.master-key.type = 'kms'", "encryption at rest is not supported"),
+        ("security.encryption.previous-master-key.path = '/key'", "encryption at rest is not supported"),
+        ("security.ca_path = 'ca.pem'", "`security.ca-path`?"),
+        ("security.cert-alowed-cn = ['pd']", "`security.cert-allowed-cn`?"),
+        ("[security.encrypton]", "`security.encryption`?"),
+        ("security = true", "must be a table"),
+        ("security.redact-info-log = true", "does not redact"),
+        ("security.redact-info-log = 'marker'", "does not redact"),
+    ] {
+        let error = load(text).expect_err(text);
+        assert!(error.contains(said), "{text}: {error}");
+    }
+    let plain = "[security.encryption]\ndata-encryption-method = 'plaintext'\ndata-key-rotation-period = '7d'\n\
+                 master-key = { type = 'plaintext' }";
+    assert_eq!(load(plain), Ok((Config::default(), Vec::new())));
+}
+
+#[test]
+fn values_out_of_range_are_refused_by_name() {
+    for (key, value) in [
+        ("raftstore.raft-entry-max-size", "0"),
+        ("raftstore.pd-heartbeat-tick-interval", "'0s'"),
+        ("raftstore.pd-store-heartbeat-tick-interval", "'0s'"),
+        ("raftstore.region-compact-check-interval", "'99ms'"),
+        ("basalt.log-segment-size", "0"),
+        ("basalt.log-segment-size", "5000"),
+        ("basalt.log-segment-size", "'8000000TiB'"),
+        ("basalt.replay-cap", "'8000000TiB'"),
+        ("basalt.scrub-interval", "'999ms'"),
+        ("storage.flow-control.l0-files-threshold", "4"),
+        ("storage.flow-control.hard-pending-compaction-bytes-limit", "'1GiB'"),
+        ("rocksdb.max-background-jobs", "0"),
+        ("memory-usage-limit", "'1MiB'"),
+        ("server.labels", "{ injected-fault = 'none' }"),
+    ] {
+        let error = size_for(&format!("{key} = {value}"), LARGE, 0).expect_err(key);
+        assert!(error.contains(key), "{key} = {value}: {error}");
+    }
+}
+
+#[test]
+fn a_large_machine_keeps_the_defaults_of_a_shard() {
+    let (sizing, usual) = (sized(&Config::default()), ShardConfig::default());
+    let limits = |shard: &ShardConfig| {
+        (
+            shard.replay_cap_bytes,
+            shard.flush_at_bytes,
+            shard.inbox_max_bytes,
+            shard.response_bytes,
+            shard.raft_queue_bytes,
+        )
+    };
+    assert_eq!(limits(&sizing.shard), limits(&usual));
+    assert_eq!((sizing.log.segment_bytes, sizing.server.core_inbound_bytes), (16 * MIB, 512 * MIB));
+    assert_eq!((sizing.cores, sizing.background_jobs, sizing.block_cache_bytes >> 30), (16, 16, 76));
+    assert_eq!(sizing.shard.maintenance.soft_pending_bytes, 12 << 30);
+    assert!(sizing.warnings.is_empty(), "{:?}", sizing.warnings);
+}
+
+#[test]
+fn the_parts_fit_into_the_budget_on_any_machine() {
+    for memory_mib in [256, 300, 512, 1000, 4096, 20_000, 1 << 20] {
+        for cpus in [1, 2, 7, 96] {
+            let machine = Machine { allowed_cpus: cpus, usable_cpus: cpus, memory_bytes: memory_mib * MIB, ..LARGE };
+            let Sizing { budget, log, .. } = size_for("", machine, 0).expect("it starts");
+            let sum: u64 = budget.parts.iter().map(|(_, bytes)| bytes).sum();
+            assert!(sum <= budget.total_bytes && budget.total_bytes < machine.memory_bytes, "{machine:?}: {budget:?}");
+            assert!(log.segment_bytes >= MIB && log.replay_cap_bytes >= 4 * log.segment_bytes, "{log:?}");
+        }
+    }
+}
+
+#[test]
+fn stored_shards_share_the_budget_of_fewer_cores() {
+    let (config, _) = load("memory-usage-limit = '2GiB'").expect("valid");
+    let cap = |shards| Sizing::new(&config, &LARGE, 1, shards).expect("it fits").shard.replay_cap_bytes;
+    assert!(cap(8) <= cap(1) / 8);
+}
+
+#[test]
+fn settings_that_do_not_fit_are_reported_with_figures() {
+    for (text, said) in [
+        ("memory-usage-limit = '1GiB'\nstorage.block-cache.capacity = '2GiB'", "block-cache 2048MiB"),
+        ("memory-usage-limit = '1TiB'", "196608MiB is used instead"),
+        ("raftstore.raft-entry-max-size = '3GiB'", "the most is 128MiB"),
+    ] {
+        let warnings = size_for(text, LARGE, 1).expect(text).warnings;
+        assert!(warnings.iter().any(|warning| warning.contains(said)), "{text}: {warnings:?}");
+    }
+    let error = size_for("", Machine { open_files: 256, ..LARGE }, 0).expect_err("too few files");
+    assert!(error.contains("need 800 open files, but the limit is 256"), "{error}");
+    assert!(size_for("", LARGE, 10_000).expect_err("too many").contains("--cores"));
+}
+
+#[test]
+fn a_quota_sets_the_cores_and_shared_cpus_are_not_pinned() {
+    let limited = Machine { allowed_cpus: 96, usable_cpus: 4, ..LARGE };
+    assert_eq!(size_for("", limited, 0).map(|sizing| sizing.cores), Ok(4));
+    assert!(!limited.has_exclusive_cpus(4) && !limited.has_exclusive_cpus(96));
+    assert!(LARGE.has_exclusive_cpus(16) && LARGE.has_exclusive_cpus(8) && !LARGE.has_exclusive_cpus(4));
+}

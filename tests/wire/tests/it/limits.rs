@@ -1,0 +1,127 @@
+//! Settings at their limits: large entries, the memory budget, security keys, injected faults, and a reused address.
+
+use basalt_wire::certificates::shared;
+use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::http::{ask, get};
+use basalt_wire::process::{command, wait_for};
+use prost::Message as _;
+use proto::metapb::Peer;
+use proto::raft_serverpb::RaftMessage;
+use proto::tikvpb::BatchRaftMessage;
+
+use crate::common::clients::Clients;
+use crate::common::on_a_runtime;
+use crate::common::rpc::{Rpc, code};
+
+fn one_node(config: &str) -> Fleet {
+    Fleet::start(Plan { nodes: 1, cores: 1, config: config.into(), ..Plan::default() })
+}
+
+#[test]
+fn an_entry_longer_than_a_segment_is_replicated_replayed_and_sent_to_a_lagging_follower() {
+    let mut fleet = Fleet::replicated(3, 1, "memory-usage-limit = '1GiB'\nraftstore.raft-entry-max-size = '50MiB'");
+    let value: Vec<u8> = (0..20u32 << 20).map(|at| (at % 251) as u8).collect();
+    on_a_runtime(async {
+        let clients = Clients::connect(&fleet).await;
+        let leader = clients.put(b"small", b"value").await.leader.store_id;
+        let lagging = fleet.members.iter().position(|member| member.store_id != leader).expect("a follower");
+        fleet.kill(lagging);
+        clients.put(b"large", &value).await;
+        for number in (0..3).filter(|number| *number != lagging) {
+            fleet.kill(number);
+            fleet.launch(number);
+        }
+        fleet.launch(lagging);
+        for number in 0..3 {
+            wait_for("the entry in each log", || {
+                fleet.metric(number, "basalt_shard_memtable_bytes") >= 20 << 20
+                    || fleet.metric(number, "basalt_shard_flushes_total") > 0
+            });
+        }
+        let clients = Clients::connect(&fleet).await;
+        let place = clients.put(b"small", b"again").await;
+        let (found, _) = clients.get(&place.context(place.leader), b"large").await;
+        assert!(found.is_some_and(|found| found == value));
+    });
+    fleet.compare();
+}
+
+#[test]
+fn a_node_stays_within_its_memory_budget() {
+    let fleet = one_node("memory-usage-limit = '256MiB'\nstorage.block-cache.capacity = '16MiB'");
+    assert_eq!(fleet.metric(0, "basalt_memory_budget_bytes"), 256 << 20);
+    assert!(fleet.metric(0, "basalt_memory_part_bytes") <= 256 << 20);
+    let config = fleet.status(0, "/config").expect("the settings");
+    assert_eq!(config["memory-usage-limit"], "256MiB");
+    assert_eq!(config["basalt"]["memory-budget"]["block-cache"], "16MiB");
+    on_a_runtime(async {
+        let clients = Clients::connect(&fleet).await;
+        for number in 0..400u32 {
+            clients.put(&number.to_be_bytes(), &vec![7; 1 << 20]).await;
+            let resident = fleet.metric(0, "basalt_memory_resident_bytes");
+            assert!((1 << 20..=256 << 20).contains(&resident), "{resident} bytes after {number} MiB");
+        }
+    });
+}
+
+#[test]
+fn a_block_cache_of_no_or_any_size_starts() {
+    for capacity in ["0B", "1B", "8000000TiB"] {
+        let fleet = one_node(&format!("storage.block-cache.capacity = '{capacity}'"));
+        on_a_runtime(async {
+            let clients = Clients::connect(&fleet).await;
+            let place = clients.put(b"key", b"value").await;
+            assert_eq!(clients.get(&place.context(place.leader), b"key").await.0.expect("a value"), "value");
+        });
+    }
+}
+
+#[test]
+fn no_role_starts_with_a_security_setting_that_it_cannot_honour() {
+    let dir = tempfile::tempdir().expect("a directory");
+    // No role can make this directory, so none runs on if it accepts the setting.
+    let data_dir = basalt_wire::process::config_file(dir.path(), "").join("data");
+    for role in [&["serve", "--pd", "127.0.0.1:0"][..], &["pd"], &["dev"]] {
+        for (name, value, said) in [
+            ("BASALT_SECURITY__ENCRYPTION__DATA_ENCRYPTION_METHOD", "aes256-ctr", "encryption at rest"),
+            ("BASALT_SECURITY__CERT_ALOWED_CN", "pd", "`security.cert-allowed-cn`?"),
+            ("BASALT_SECURITY_CA_PATH", "ca.pem", "`security.ca-path`?"),
+        ] {
+            let output = command().args(role).arg("--data-dir").arg(&data_dir).env(name, value).output().expect("run");
+            let log = String::from_utf8_lossy(&output.stderr);
+            assert!(!output.status.success() && log.contains(said), "{role:?} with {name}: {log}");
+        }
+    }
+}
+
+#[test]
+fn an_injected_fault_shows_wherever_health_does() {
+    let mut fleet = one_node("");
+    let shown = |fleet: &Fleet| {
+        let page = |path| ask(&fleet.members[0].status, shared(), &get(path)).expect_ok(path);
+        let pages = ["/", "/status", "/config", "/metrics", "/ready"].map(page);
+        let stores = fleet.get("/pd/api/v1/stores").to_string();
+        pages.iter().chain([&stores]).filter(|page| page.contains("no-sync")).count()
+    };
+    assert_eq!(shown(&fleet), 0);
+    fleet.stop(0);
+    fleet.members[0].flags = vec!["--plant".into(), "no-sync".into()];
+    fleet.launch(0);
+    assert_eq!(shown(&fleet), 6);
+}
+
+#[test]
+fn a_raft_stream_for_another_store_is_ended() {
+    let fleet = one_node("");
+    on_a_runtime(async {
+        let node = Rpc::connect(fleet.members[0].address.parse().expect("an address")).await;
+        let other = fleet.members[0].store_id + 100;
+        let to_peer = Some(Peer { id: 900, store_id: other, ..Default::default() });
+        let batch = BatchRaftMessage { msgs: vec![RaftMessage { region_id: 900, to_peer, ..Default::default() }] };
+        let refusal = node.bytes("/tikvpb.Tikv/BatchRaft", &batch.encode_to_vec(), &[]).await.expect_err("refused");
+        assert_eq!(refusal.code, code::FAILED_PRECONDITION);
+        let recipient = other.to_string();
+        let refusal = node.bytes("/tikvpb.Tikv/CheckLeader", &[], &[("basalt-to-store-id", &recipient)]).await;
+        assert_eq!(refusal.expect_err("refused").code, code::FAILED_PRECONDITION);
+    });
+}
