@@ -38,7 +38,8 @@ pub(super) async fn damage(
     let config = Config::load(args.config.as_deref())?;
     // The node that runs here is the one to insist on O_DIRECT.
     executor::LogFile::allow_buffered(true);
-    let source = Arc::new(RocksSource::new(&config));
+    let sizing = crate::config::Sizing::new(&config, &crate::config::Machine::detect(), 1, 0)?;
+    let source = Arc::new(RocksSource::new(&config, &sizing));
     let known = match (args.accept, args.alone) {
         (false, _) => None,
         (true, true) => Some(Vec::new()),
@@ -47,7 +48,7 @@ pub(super) async fn damage(
             Some(known.map_err(|error| format!("which regions have other replicas? {error}. If none has: --alone"))?)
         }
     };
-    let reports = shard::node::examine_node(&args.data_dir, source, &config.log()?, known.as_deref()).await?;
+    let reports = shard::node::examine_node(&args.data_dir, source, &sizing.log, known.as_deref()).await?;
     for (shard, report) in reports {
         let state = if report.is_whole() { "whole" } else { "damaged" };
         println!("shard {shard}: {state}");

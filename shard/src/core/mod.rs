@@ -61,7 +61,7 @@ pub use host::{ApiMode, CoreHost, CoreOutlet, NodeShared, Overloaded, SplitError
 pub use inspect::{StoredPair, StoredPeer, living_data, stored_data, stored_peers};
 pub(crate) use latches::Latched;
 pub use latches::Latches;
-pub(crate) use lines::CLUSTER;
+pub(crate) use lines::{CLUSTER, RECIPIENT};
 pub use lines::{LineFaults, Lines};
 pub use mail::{
     Answer, Answered, Control, CoreMail, MoveError, PeerView, RegionDescription, RegionReport, RemoteRequest, Reply,

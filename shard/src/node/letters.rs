@@ -30,7 +30,7 @@ pub(super) fn read(
     zero: Option<&Rc<CoreZero>>,
     mail: MailReceiver<CoreMail>,
 ) -> Mailroom {
-    let service = TikvService::new(host.clone());
+    let service = TikvService::new(host.clone(), &node.config.shard);
     let health = net::Health::new();
     let deadlock = DeadlockService::new(Rc::new(DeadlockHandle(host.clone())));
     let tikv = Forwarding::new(service.clone(), node.config.channels());

@@ -43,7 +43,7 @@ use proto::rpc::LocalFuture;
 use crate::core::directory::{Claim, Tombstones};
 use crate::core::spread::SpreadConfig;
 use crate::core::{
-    ApiMode, Control, CoreHost, CoreMail, CoreOutlet, DiskUsage, LineFaults, Lines, NodeShared, Opened, ShardConfig,
+    ApiMode, Control, CoreHost, CoreMail, CoreOutlet, DiskUsage, Lines, NodeShared, Opened, ShardConfig,
     SnapshotConfig, core_of, reply,
 };
 use crate::engine::Engine;
@@ -53,7 +53,7 @@ use core_zero::CoreZero;
 pub use damage::examine_node;
 pub use disk::DiskConfig;
 pub use ident::{IdentError, NodeIdent};
-pub use status::StatusReport;
+pub use status::{MemoryBudget, StatusReport};
 
 /// Usual room of a core's mailbox, in letters.
 pub const MAILBOX_LETTERS: usize = 4096;
@@ -98,6 +98,8 @@ pub struct NodeConfig {
     pub store_heartbeat: std::time::Duration,
     /// The document that the status port gives as `/config`.
     pub config_json: String,
+    /// The memory budget, for `/metrics`.
+    pub memory_budget: MemoryBudget,
     /// When regions change their core because of load.
     pub spread: SpreadConfig,
     /// Draws of this node: election time-outs and the like. 0 draws the seed, too.
@@ -336,7 +338,7 @@ async fn run_shards(
             let node = node.clone();
             Rc::new(move |region, peer, term| node.source.leads(region, peer, term))
         },
-        lines: lines(&host, node.config.channels(), node.config.shard.line_faults),
+        lines: lines(&host, node.config.channels(), &node.config.shard),
     });
     let mine = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mail.len()) == core);
     let mut opened: Vec<Opened> = Vec::new();
@@ -391,7 +393,7 @@ async fn run_shards(
 }
 
 /// The lines of `host`'s core to other stores.
-fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, faults: Option<LineFaults>) -> Lines {
+fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig) -> Lines {
     let (resolving, losing) = (Rc::downgrade(host), Rc::downgrade(host));
     let resolve = move |store| -> LocalFuture<Option<String>> {
         let host = resolving.upgrade();
@@ -406,7 +408,7 @@ fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, faults: Option<LineF
             shard.unreachable(region, peer);
         }
     };
-    Lines::new(host.node.cluster, Rc::new(resolve), Rc::new(on_lost), channels, faults)
+    Lines::new(host.node.cluster, Rc::new(resolve), Rc::new(on_lost), channels, config)
 }
 
 /// Finishes the calls of this core's connections, then waits until the other cores have done so: their calls may need our

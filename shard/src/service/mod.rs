@@ -71,7 +71,7 @@ pub struct TikvService {
 
 impl TikvService {
     /// The service of `host`'s core.
-    pub fn new(host: Rc<CoreHost>) -> Rc<TikvService> {
+    pub fn new(host: Rc<CoreHost>, config: &crate::core::ShardConfig) -> Rc<TikvService> {
         Rc::new(TikvService {
             host,
             metrics: ServiceMetrics::default(),
@@ -80,9 +80,9 @@ impl TikvService {
             stale: StaleReads::default(),
             fates: RefCell::default(),
             clock: CausalClock::default(),
-            room: AnswerRoom::default(),
+            room: AnswerRoom::new(config.response_bytes),
             miss_rate: lookup::MissRate::default(),
-            requests: RequestRoom::default(),
+            requests: RequestRoom::new(config.request_bytes),
         })
     }
 
@@ -266,6 +266,9 @@ impl Service for ServiceHandle {
             }),
             "CheckLeader" if raft::is_of_another(service.host.node.cluster, &cx) => {
                 refuse(Status::invalid_argument(WRONG_CLUSTER))
+            }
+            "CheckLeader" if raft::is_misaddressed(service.host.node.store, &cx) => {
+                refuse(raft::wrong_store(service.host.node.store))
             }
             "CheckLeader" => Box::pin(async move {
                 let request = kvrpcpb::CheckLeaderRequest::decode(request)

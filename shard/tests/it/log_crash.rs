@@ -278,7 +278,8 @@ fn records_longer_than_a_segment_get_one_of_their_own() {
     assert!(driver.commit(true));
     driver.restart(Some(Survival::None));
     assert_eq!(driver.acknowledged.peers[&REGION].last().index, 11);
-    assert_eq!(driver.log.append(entries(12, 5, &[16 << 20])), Err(LogError::TooLarge(16 << 20)));
+    let too_long = shard::log::RECORD_BYTES_MAX;
+    assert_eq!(driver.log.append(entries(12, 5, &[too_long])), Err(LogError::TooLarge(too_long)));
     // The long segments are removed, not kept as spares.
     driver.engine.peers.insert(REGION, (PEER, 11));
     driver.engine.last_event = driver.last_event;

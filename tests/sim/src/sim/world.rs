@@ -679,6 +679,7 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         region_heartbeat: Duration::from_secs(5),
         store_heartbeat: Duration::from_secs(10),
         config_json: "{}".into(),
+        memory_budget: Default::default(),
         spread: Default::default(),
         seed: 0,
     }

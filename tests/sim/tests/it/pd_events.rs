@@ -170,6 +170,7 @@ fn config(cores: usize) -> NodeConfig {
         region_heartbeat: HOUR,
         store_heartbeat: HOUR,
         config_json: "{}".into(),
+        memory_budget: Default::default(),
         spread: Default::default(),
         seed: 1,
     }

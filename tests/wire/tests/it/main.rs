@@ -14,6 +14,7 @@ mod forbidden_uring;
 mod garbage;
 mod interop_client_go;
 mod interop_pd;
+mod limits;
 mod operations;
 mod pd_members;
 mod raw_api;
