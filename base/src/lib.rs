@@ -8,6 +8,7 @@ pub mod codec;
 pub mod hash;
 mod ids;
 pub mod keys;
+pub mod keyspace;
 mod prng;
 mod time;
 

@@ -166,6 +166,7 @@ headed!(
     IsBootstrappedResponse,
     PutStoreResponse,
     ReportBatchSplitResponse,
+    SplitRegionsResponse,
     UpdateGcSafePointV2Response,
     UpdateServiceSafePointV2Response,
     ReportMinResolvedTsResponse,
@@ -389,6 +390,15 @@ impl PdClient {
     pub async fn report_batch_split(&self, regions: Vec<metapb::Region>) -> Result<(), PdClientError> {
         let request = pdpb::ReportBatchSplitRequest { header: self.0.header(), regions };
         call!(self, report_batch_split, request).await.map(drop)
+    }
+
+    /// Asks once for splits at `split_keys`, which are region bounds. Returns the percentage of them that exist.
+    ///
+    /// # Errors
+    /// [`PdClientError`], as all calls.
+    pub async fn split_regions(&self, split_keys: Vec<bytes::Bytes>) -> Result<u64, PdClientError> {
+        let request = pdpb::SplitRegionsRequest { header: self.0.header(), split_keys, retry_limit: 1 };
+        Ok(call_once!(self, split_regions, request).await?.finished_percentage)
     }
 
     /// The cluster's safe point of garbage collection.
