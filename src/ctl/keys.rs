@@ -94,12 +94,13 @@ impl Cluster {
     }
 
     pub(super) async fn split(&self, key: &[u8]) -> Result<(), Error> {
+        // Every kind of client accepts an encoded bound, whatever data the region gets later.
         let regions = self
-            .retry(key, |place| async move {
+            .retry(&base::codec::memcomparable(key), |place| async move {
                 let request = kvrpcpb::SplitRegionRequest {
                     context: Some(place.context),
                     split_keys: vec![key.to_vec().into()],
-                    is_raw_kv: true,
+                    is_raw_kv: false,
                     ..Default::default()
                 };
                 let answer = place.client.split_region(call(), &request).await?;

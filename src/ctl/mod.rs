@@ -66,7 +66,7 @@ enum CtlCommand {
         #[arg(long, default_value_t = 100)]
         limit: u32,
     },
-    /// Split the region of a raw key at this key.
+    /// Split a region at this key. The bound is the encoded key, which raw and transactional clients accept.
     Split {
         /// The key, as text.
         key: String,

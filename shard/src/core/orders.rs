@@ -132,7 +132,11 @@ pub async fn split(host: &Rc<CoreHost>, order: SplitOrder) -> Result<Vec<metapb:
     let shard = host.local(order.region)?;
     let region = shard.leading(order.region, &order.epoch)?;
     let keys = match order.policy {
-        pdpb::CheckPolicy::Usekey => cuts_inside(&region, order.keys.iter().map(|key| key.to_vec()).collect()),
+        pdpb::CheckPolicy::Usekey => {
+            let keys = order.keys.iter().map(|key| key.to_vec()).collect();
+            let bounds = shard.safe_bounds(host.node.api, &region, keys).await;
+            cuts_inside(&region, bounds.map_err(|why| OrderError::Engine(order.region, why))?)
+        }
         pdpb::CheckPolicy::Scan | pdpb::CheckPolicy::Approximate => {
             shard.measure_middle(&region).await?.into_iter().collect()
         }
