@@ -45,6 +45,7 @@ mod rows;
 mod shard;
 pub mod snapshots;
 mod split;
+mod split_keys;
 pub mod spread;
 mod stall;
 mod standing;

@@ -180,6 +180,7 @@ async fn do_duties(
         executor::spawn_local(Class::Background, store_heartbeats(node.clone(), zero.clone(), ident.start_timestamp)),
         executor::spawn_local(Class::Background, region_heartbeats(node.clone(), host.clone())),
     ];
+    super::keyspace_bounds::ensure(&zero, node.config.api).await;
     (node.ready)(NodeReady {
         store_id: ident.store_id,
         address,

@@ -19,6 +19,7 @@ mod disk;
 mod gc_worker;
 mod heartbeats;
 mod ident;
+mod keyspace_bounds;
 mod leaderless;
 mod leave;
 mod letters;

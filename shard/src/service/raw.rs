@@ -863,7 +863,8 @@ impl Request {
         let asked = if message.split_keys.is_empty() { vec![message.split_key] } else { message.split_keys };
         let encoded = !message.is_raw_kv || self.mode() == RawMode::V2;
         let key = |key: &Bytes| if encoded { base::codec::memcomparable(key) } else { key.to_vec() };
-        let keys = cuts_inside(&read.region, asked.iter().map(key).collect());
+        let bounds = shard.safe_bounds(self.service.host.node.api, &read.region, asked.iter().map(key).collect()).await;
+        let keys = cuts_inside(&read.region, bounds.map_err(Refusal::Request)?);
         if keys.is_empty() {
             return Err(Refusal::Request("no split key lies inside the region".into()));
         }
