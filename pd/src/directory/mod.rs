@@ -3,6 +3,7 @@
 //! Keys are compared as they stand in `metapb.Region` (encoded keys for transactions, raw ones otherwise): PD never
 //! decodes them. What is known after a restart are the kept descriptions, without leaders.
 
+mod keyspaces;
 mod query;
 mod region;
 mod tally;

@@ -41,7 +41,9 @@ pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], que
                 return Err(Failure::new(500, "cluster is not bootstrapped"));
             }
             let created = core.write(|state| state.create_keyspace(&name, config, now)).await?;
-            ok(to_json(&created.map_err(failure)?))
+            let created = created.map_err(failure)?;
+            core.split_keyspaces(&[created.id]).await;
+            ok(to_json(&created))
         }
         ("GET", []) => list(core, query).await,
         ("GET", ["id", id]) => {

@@ -74,6 +74,7 @@ impl Member {
         let tasks = vec![
             executor::spawn_local(Class::Foreground, settle),
             executor::spawn_local(Class::Background, Rc::clone(&core).end_leases()),
+            executor::spawn_local(Class::Background, Rc::clone(&core).keep_keyspace_bounds()),
             executor::spawn_local(Class::Background, core.schedule()),
         ];
         *term.tasks.borrow_mut() = tasks;

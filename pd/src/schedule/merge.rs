@@ -85,7 +85,7 @@ pub fn check(scene: &Scene<'_>, region: &Region, splits: &Splits) -> Option<Plan
             && scene.is_free(other)
             && rests(other)
             && !is_hot(other)
-            && !parts_keyspaces(Ord::max(&region.meta.start_key, &other.meta.start_key))
+            && !base::keyspace::is_bound(Ord::max(&region.meta.start_key, &other.meta.start_key))
             && is_in_order(scene, other)
     };
     let neighbours = neighbours.into_iter().flatten().map(std::rc::Rc::as_ref);
@@ -103,12 +103,6 @@ fn is_hot(region: &Region) -> bool {
     let (seconds, flow) = (region.flow_seconds(), &region.flow);
     (flow.bytes_read + flow.bytes_written) / seconds > HOT_BYTES
         || (flow.keys_read + flow.keys_written) / seconds > HOT_KEYS
-}
-
-/// Whether a keyspace begins at `key`, and so another one, or something else, ends there: `r` or `x` and three bytes, as
-/// API V2 has them, in the form that compares as bytes. A region that holds no such key inside of it is of one keyspace.
-fn parts_keyspaces(key: &[u8]) -> bool {
-    matches!(key, [b'r' | b'x', _, _, _, 0, 0, 0, 0, 0xFB])
 }
 
 /// The next operator on the way of `source` into `target`.
@@ -275,6 +269,47 @@ mod tests {
         };
         assert!(border(b"x\0\0\x01k\0\0\0\xfc") && border(b"x\0\0\x01"));
         assert!(!border(b"x\0\0\x01\0\0\0\0\xfb") && !border(b"r\0\0\x07\0\0\0\0\xfb"));
+    }
+
+    #[test]
+    fn a_region_of_unknown_size_is_neither_source_nor_target() {
+        let mut small = Small::new(3);
+        small.config.split_merge_interval = Duration::ZERO;
+        let (peers, splits) = ([voter(1), voter(2), voter(3)], Splits::new(NOW));
+        small.report(beat(1, ("", "m"), 1, &peers));
+        for (reported, known) in [(0, 0), (1, 1), (0, 1)] {
+            let mut report = beat(2, ("m", ""), 1, &peers);
+            report.approximate_size = reported;
+            small.report(report);
+            assert_eq!(small.directory.by_id(2).expect("a region").approximate_size, known);
+            assert_eq!([1, 2].map(|id| found(&small, id, &splits).is_some()), [known > 0; 2]);
+        }
+    }
+
+    #[test]
+    fn no_merge_crosses_a_keyspace_bound() {
+        use super::super::request::{Request, plan};
+        let last = base::keyspace::bounds(0xFF_FFFF);
+        assert_eq!((&last[1][..], &last[3][..]), (&b"s\0\0\0\0\0\0\0\xfb"[..], &b"y\0\0\0\0\0\0\0\xfb"[..]));
+        let mut bounds = [base::keyspace::bounds(0), last].concat();
+        bounds.push(Vec::new());
+        bounds.sort();
+        bounds.push(Vec::new());
+        let mut small = Small::new(3);
+        small.config.split_merge_interval = Duration::ZERO;
+        for (id, range) in (1..).zip(bounds.windows(2)) {
+            let mut report = beat(id, ("", ""), 1, &[voter(1), voter(2), voter(3)]);
+            let meta = report.region.as_mut().expect("a region");
+            (meta.start_key, meta.end_key) = (range[0].clone().into(), range[1].clone().into());
+            small.report(report);
+        }
+        for id in 1..=8 {
+            assert_eq!(found(&small, id, &Splits::new(NOW)), None);
+            for (source, target) in [(id, id + 1), (id + 1, id)] {
+                let error = plan(&small.scene(), source, &Request::Merge(target)).expect_err("refused");
+                assert!(error.to_string().contains("keyspace"), "{error}");
+            }
+        }
     }
 
     #[test]

@@ -156,6 +156,10 @@ fn merge(scene: &Scene<'_>, source: &Region, target: u64) -> Result<Plan, Reques
     if !are_neighbours(source, target) {
         return Err(RequestError::Unfit("two regions are not adjacent"));
     }
+    let bound = Ord::max(&source.meta.start_key, &target.meta.start_key);
+    if base::keyspace::is_bound(bound) && scene.cluster.directory.has_keyspace_bounds() {
+        return Err(RequestError::Unfit("a keyspace bound separates the regions: merge within one keyspace"));
+    }
     if !have_the_same_stores(source, target) {
         return Err(RequestError::Unfit("the regions have their peers on different stores: move them first"));
     }

@@ -10,6 +10,7 @@ mod extra;
 mod global_config;
 mod heartbeat;
 mod keyspace;
+mod keyspace_bounds;
 mod line;
 mod lost;
 mod meta_storage;

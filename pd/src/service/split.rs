@@ -18,6 +18,10 @@ const LOOKS: usize = 20;
 impl Core {
     pub(super) async fn split_regions(&self, request: SplitRegionsRequest) -> Result<SplitRegionsResponse, Status> {
         let (finished_percentage, regions_id) = self.split_at(&request.split_keys, request.retry_limit).await;
+        // An API V2 node is starting, and waits for the bounds of all keyspaces.
+        if request.split_keys == base::keyspace::bounds(0) {
+            self.split_all_keyspaces().await;
+        }
         Ok(SplitRegionsResponse { header: self.header(), finished_percentage, regions_id })
     }
 

@@ -144,7 +144,7 @@ impl State {
         up.filter_map(|store| Version::parse(&store.version)).min()
     }
 
-    /// Adds a store, or renews what is known of it. Labels are merged into those it had.
+    /// Adds a store, or renews what is known of it. Labels are merged into those it had, except `injected-fault`.
     ///
     /// # Errors
     /// [`ClusterError`] by PD's rules: a tombstone, an unknown engine, an address in use, a version too old.
@@ -166,7 +166,9 @@ impl State {
                 merged.set_state(StoreState::Up);
                 merged.set_node_state(NodeState::Preparing);
             }
-            Some(known) => {
+            Some(mut known) => {
+                // This label describes one run of the node, so only the new registration can set it.
+                known.labels.retain(|label| !label.key.eq_ignore_ascii_case("injected-fault"));
                 merged.state = known.state;
                 merged.node_state = known.node_state;
                 merged.last_heartbeat = known.last_heartbeat;

@@ -250,5 +250,5 @@ impl World {
 
 #[test]
 fn scripts() {
-    script_runner::run_folder::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 9);
+    script_runner::run_folder::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 10);
 }

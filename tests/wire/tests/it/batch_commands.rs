@@ -59,7 +59,7 @@ fn get(context: &Context, key: &str) -> Option<Cmd> {
 /// A context for each region after a split at `keys`, in order.
 async fn split(node: &Node, keys: &[&str]) -> Vec<Context> {
     let keys: Vec<&[u8]> = keys.iter().map(|key| key.as_bytes()).collect();
-    let regions = node.split(&node.context(b"").await, &keys).await;
+    let regions = node.split(&node.context(keys[0]).await, &keys).await;
     regions.iter().map(context).collect()
 }
 
@@ -204,7 +204,7 @@ fn gets_of_one_message_have_the_answers_that_each_has_alone() {
     let v2 = "[storage]\napi-version = 2\nenable-ttl = true\n";
     for (config, api) in [("[storage]\nenable-ttl = true\n", kv::ApiVersion::V1), (v2, kv::ApiVersion::V2)] {
         with_node(2, config, async |node| {
-            let stale = node.context(b"").await;
+            let stale = node.context(b"r\0\0\0m").await;
             let mut contexts = split(node, &["r\0\0\0m"]).await;
             contexts.push(stale);
             contexts.iter_mut().for_each(|context| context.set_api_version(api));

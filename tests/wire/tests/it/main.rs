@@ -19,6 +19,7 @@ mod operations;
 mod pd_members;
 mod raw_api;
 mod readme;
+mod region_bounds;
 mod replica_read;
 mod ring;
 mod rpc;

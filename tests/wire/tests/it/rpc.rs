@@ -712,7 +712,7 @@ fn api_versions_do_not_mix() {
     {
         with_node(1, config, async |node| {
             let good = if storage == "V2" { kv::ApiVersion::V2 } else { kv::ApiVersion::V1 };
-            let context = Context { api_version: good as i32, ..node.context(b"").await };
+            let context = Context { api_version: good as i32, ..node.context(b"r\0\0\x07").await };
             let put = |version: i32, key: &str| kv::RawPutRequest {
                 context: Some(Context { api_version: version, ..context.clone() }),
                 key: bytes(key),
@@ -725,7 +725,7 @@ fn api_versions_do_not_mix() {
                 answer.error
             };
             for (version, name) in [(0, "V1"), (1, "V1TTL"), (2, "V2"), (3, "unknown")] {
-                let error = put_error(put(version, "r\0\0\0k")).await;
+                let error = put_error(put(version, "r\0\0\x01k")).await;
                 let expected = if version == good as i32 { String::new() } else { refused(storage, name) };
                 assert_eq!(error, expected, "{storage} {version}");
             }

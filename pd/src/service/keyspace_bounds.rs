@@ -1,0 +1,57 @@
+//! Keeps the regions of an API V2 cluster split at the bounds of every keyspace.
+//!
+//! Stores do not register their API version. An API V2 node asks for the bounds of the default keyspace when it starts,
+//! and a cluster that has those bounds gets the bounds of all other keyspaces. The regions are the only state, so a
+//! new PD leader continues where the last one stopped.
+
+use super::Core;
+use bytes::Bytes;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Pause between two searches for missing bounds.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Most keys in one split.
+const BATCH_KEYS: usize = 64;
+/// Rounds of asking for one batch, of one second each.
+const ROUNDS: u64 = 3;
+
+impl Core {
+    /// Repeats the splits that failed or were interrupted, as long as this member leads.
+    pub(crate) async fn keep_keyspace_bounds(self: Rc<Self>) {
+        loop {
+            executor::sleep(CHECK_INTERVAL).await;
+            if self.is_serving() {
+                self.split_all_keyspaces().await;
+            }
+        }
+    }
+
+    /// Splits at the missing bounds of all keyspaces, if the cluster uses API V2.
+    pub(super) async fn split_all_keyspaces(&self) {
+        if self.directory.borrow().has_keyspace_bounds() {
+            let ids: Vec<u32> = self.peek().keyspaces(0, 0).iter().map(|meta| meta.id).collect();
+            self.split_keyspaces(&ids).await;
+        }
+    }
+
+    /// Splits at the missing bounds of these keyspaces and waits for the result, if the cluster uses API V2.
+    pub(crate) async fn split_keyspaces(&self, ids: &[u32]) {
+        let mut missing: Vec<Bytes> = {
+            let directory = self.directory.borrow();
+            if !directory.has_keyspace_bounds() {
+                return;
+            }
+            let bounds = ids.iter().flat_map(|id| base::keyspace::bounds(*id));
+            bounds.filter(|key| !directory.is_region_start(key)).map(Bytes::from).collect()
+        };
+        missing.sort();
+        missing.dedup();
+        for keys in missing.chunks(BATCH_KEYS) {
+            let (percentage, _) = self.split_at(keys, ROUNDS).await;
+            if percentage < 100 {
+                tracing::warn!(percentage, "regions are not yet split at all keyspace bounds; PD will try again");
+            }
+        }
+    }
+}
