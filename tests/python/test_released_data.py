@@ -1,0 +1,61 @@
+"""Data directories written by released versions open with all their data and accept writes. See released/README.md."""
+
+import hashlib
+import subprocess
+from pathlib import Path
+
+import grpc
+import pytest
+
+from client.calls import commit, get, prewrite, put
+from client.cluster import CALL_SECONDS
+from client.patience import wait_for
+from client.protos import kv
+
+RELEASED = Path(__file__).parent / "released"
+CONFIGS = {"v1": "", "v2": "[storage]\napi-version = 2\nenable-ttl = true\n"}
+
+
+def expected(key: bytes, number: int) -> bytes:
+    if number % 10 == 0:
+        return b""
+    generation = 1 if number < 200 else 2
+    return hashlib.sha1(key + bytes([generation])).digest() * (21 if number % 2 else 1)
+
+
+def ask(cluster, key: bytes, request):
+    """Sends a request to the leader of the key's region, and retries while leaders change."""
+
+    def attempt() -> list:
+        answer = cluster.client(key).ask(request)
+        return [] if answer.HasField("region_error") else [answer]
+
+    return wait_for("an answer without a region error", attempt)[0]
+
+
+@pytest.mark.parametrize("mode", CONFIGS)
+@pytest.mark.parametrize("release", ["42881df"])
+def test_released_data_opens(folder, start, release, mode):
+    name = f"{release}-{mode}"
+    data = folder / name / "data"
+    data.mkdir(parents=True)
+    subprocess.run(["tar", "-C", data, "-xf", RELEASED / f"{name}.tar.xz"], check=True)
+    with start(name, api_version=kv.V2 if mode == "v2" else kv.V1, nodes=3, cores=2, config=CONFIGS[mode]) as cluster:
+        now = cluster.timestamps(1)
+        for number in range(400):
+            raw, txn = b"r\0\0\0%08d" % number, b"x\0\0\0%08d" % number
+            answer = ask(cluster, raw, kv.RawGetRequest(key=raw))
+            assert (answer.error, answer.value) == ("", expected(raw, number)), raw
+            answer = ask(cluster, txn, get(txn, now))
+            assert not answer.HasField("error"), answer
+            assert answer.value == expected(txn, number), txn
+
+        # An etcd RangeRequest with only its first field, the key.
+        with grpc.insecure_channel(cluster.pd_address) as channel:
+            found = channel.unary_unary("/etcdserverpb.KV/Range")(b"\x0a\x09/released", timeout=CALL_SECONDS)
+        assert b"kept in PD" in found
+
+        key, start_ts = b"x\0\0\0new", cluster.timestamps(1)
+        assert not ask(cluster, key, prewrite(start_ts, put(key, b"new"))).errors
+        assert not ask(cluster, key, commit(start_ts, cluster.timestamps(1), key)).HasField("error")
+        assert ask(cluster, key, get(key, cluster.timestamps(1))).value == b"new"
