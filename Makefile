@@ -17,8 +17,10 @@ CORES ?= 0
 PD_PORT ?= 2379
 DATA_DIR ?= basalt-data
 SUITE ?= all
+SOAK_FLAGS ?=
+SOAK_OPTIONS = $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(SOAK_FLAGS)
 
-.PHONY: run build deps test test-one python interop ycsb check audit sim bench measure clean distclean
+.PHONY: run build deps test test-one python interop ycsb soak bitflips check audit sim bench measure clean distclean
 
 ## Build, start a cluster on this machine, and say how to reach it.
 run: build
@@ -50,6 +52,14 @@ interop:
 ## Stock go-ycsb, workload A, raw and transactional, on three nodes. RECORDS, OPERATIONS and THREADS size it. Needs Go.
 ycsb:
 	scripts/ycsb.sh
+
+## Stock client-go on three nodes with restarts and kills, checked against a model. MINUTES (30), SEED, SOAK_FLAGS (-h). Needs Go.
+soak:
+	scripts/soak.sh soak $(SOAK_OPTIONS)
+
+## The same load while 200 bits are flipped in one node's SSTs. MINUTES (2), SEED, SOAK_FLAGS. Needs Go.
+bitflips:
+	scripts/soak.sh bitflips $(SOAK_OPTIONS)
 
 ## Formatting, layering, features, lints, licences, documentation.
 check:

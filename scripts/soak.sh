@@ -1,0 +1,16 @@
+#!/usr/bin/env bash
+# soak.sh soak|bitflips [OPTION...]: stock client-go against a new cluster under faults, checked against a model.
+# `-h` lists the options. BASALT_BIN names another server than the one built here.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/lib.sh
+
+if ! use_go; then
+  echo "soak: Go is needed to build the client (https://go.dev/dl)" >&2
+  exit 1
+fi
+[ -n "${BASALT_BIN:-}" ] || build_basalt
+mkdir -p "$BASALT_TARGET_DIR"
+program=$(realpath "$BASALT_TARGET_DIR")/soak
+go build -C tests/interop/client-go -p 2 -buildvcs=false -o "$program" ./soak
+exec "$program" "${1:-}" -binary "${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}" "${@:2}"

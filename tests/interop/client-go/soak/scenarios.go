@@ -1,0 +1,167 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"math"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/docker/go-units"
+)
+
+type verdict struct {
+	met          bool
+	name, figure string
+}
+
+type verdicts []verdict
+
+func (v *verdicts) add(met bool, name, format string, arguments ...any) {
+	*v = append(*v, verdict{met, name, fmt.Sprintf(format, arguments...)})
+}
+
+func (v verdicts) met() bool {
+	return !slices.ContainsFunc(v, func(one verdict) bool { return !one.met })
+}
+
+// cpuPerOperation measures the nodes' CPU microseconds per successful request for a period.
+func (c *cluster) cpuPerOperation(period time.Duration) float64 {
+	total := func() (sum float64) {
+		for _, node := range c.nodes {
+			sum += node.cpuSeconds()
+		}
+		return sum
+	}
+	cpu, operations := total(), succeeded.Load()
+	time.Sleep(period)
+	return (total() - cpu) * 1e6 / float64(succeeded.Load()-operations)
+}
+
+// restarts measures CPU in the first and last sixth of the run. Between them it alternates rolling restarts and kills.
+func (c *cluster) restarts(duration time.Duration, random *rand.Rand, v *verdicts) error {
+	window := duration / 6
+	first := c.cpuPerOperation(window)
+	for round, end := 0, time.Now().Add(3*window+window/2); time.Now().Before(end); round++ {
+		nodes, signal := c.nodes, syscall.SIGTERM
+		if round%3 != 0 {
+			nodes, signal = []*process{c.nodes[random.IntN(3)]}, syscall.SIGKILL
+		}
+		for _, node := range nodes {
+			fmt.Printf("restarting %s (%v)\n", filepath.Base(node.dir), signal)
+			if err := node.restart(signal); err != nil {
+				return err
+			}
+			if err := c.waitHealthy(); err != nil {
+				return err
+			}
+		}
+		time.Sleep(min(window/4, time.Until(end)))
+	}
+	time.Sleep(window / 2)
+	last := c.cpuPerOperation(window)
+	v.add(last <= 1.3*first, "CPU per operation <= 1.3 x first", "%.0f us, then %.0f us: %.2f x", first, last, last/first)
+	return nil
+}
+
+func (c *cluster) space(live float64) (v verdicts) {
+	near := func(a, b float64) bool { return math.Abs(a-b) <= b/4 }
+	count, size, _ := c.regions()
+	v.add(near(size, live), "region sizes within 25 % of live data", "%.0f MiB in %d regions, %.0f MiB live", size/mib, count, live/mib)
+	var answer struct {
+		Stores []struct {
+			Store  struct{ Address string }
+			Status struct {
+				Used string `json:"used_size"`
+			}
+		}
+	}
+	err := c.api("stores", &answer)
+	for _, node := range c.nodes {
+		name := filepath.Base(node.dir)
+		_, ssts := node.files(".sst")
+		_, log := node.files(".raftlog")
+		v.add(ssts <= 2*live, name+" SSTs <= 2 x live data", "%.0f MiB: %.2f x", ssts/mib, ssts/live)
+		var used int64
+		for _, s := range answer.Stores {
+			if s.Store.Address == node.address {
+				used, err = units.RAMInBytes(s.Status.Used)
+			}
+		}
+		v.add(err == nil && near(float64(used), ssts+log), name+" used_size within 25 % of files", "%d MiB, files %.0f MiB", used/mib, (ssts+log)/mib)
+	}
+	return v
+}
+
+// flipBit inverts one bit of an SST in place. It reports false if the file has disappeared or is still empty.
+func flipBit(path string, random *rand.Rand) (bool, error) {
+	file, err := os.OpenFile(path, os.O_RDWR, 0)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	} else if err != nil {
+		return false, err
+	}
+	defer file.Close()
+	info, err := file.Stat()
+	if err != nil || info.Size() == 0 {
+		return false, err
+	}
+	// The filter, index and footer are a small part at the end of the file, so half of the flips aim there.
+	span := min(info.Size(), []int64{math.MaxInt64, math.MaxInt64, 16 << 10, 53}[random.IntN(4)])
+	offset, b := info.Size()-1-random.Int64N(span), []byte{0}
+	if _, err := file.ReadAt(b, offset); err != nil {
+		return false, err
+	}
+	b[0] ^= 1 << random.IntN(8)
+	if _, err := file.WriteAt(b, offset); err != nil {
+		return false, err
+	}
+	return true, file.Sync()
+}
+
+func flipBits(node *process, flips int, duration time.Duration, random *rand.Rand) error {
+	end := time.Now().Add(2*duration + time.Minute)
+	for done := 0; done < flips; time.Sleep(duration / time.Duration(flips)) {
+		if time.Now().After(end) {
+			return fmt.Errorf("only %d of %d bits were flipped: the node has no SSTs", done, flips)
+		}
+		paths, _ := node.files(".sst")
+		paths = slices.DeleteFunc(paths, func(path string) bool { return !strings.HasSuffix(filepath.Dir(path), "/engine") })
+		if len(paths) == 0 {
+			continue
+		}
+		flipped, err := flipBit(paths[random.IntN(len(paths))], random)
+		if err != nil {
+			return err
+		}
+		if flipped {
+			done++
+		}
+	}
+	return nil
+}
+
+// repaired waits until the node has had no corrupt range for several scrub intervals, then restarts it.
+func (c *cluster) repaired(node *process, limit time.Duration, v *verdicts) {
+	since := time.Now()
+	clean := waitFor(limit, func() bool {
+		if _, _, healthy := c.regions(); !healthy || node.metric("basalt_shard_corrupt_ranges") != 0 {
+			since = time.Now()
+		}
+		return time.Since(since) > 20*time.Second
+	})
+	v.add(clean, "healthy replicas, no corrupt range", "%.0f corrupt ranges", node.metric("basalt_shard_corrupt_ranges"))
+	found := node.metric("basalt_shard_corruptions_total")
+	v.add(found > 0, "corruption was detected", "%.0f times", found)
+	err := node.restart(syscall.SIGTERM)
+	if err == nil {
+		err = c.waitHealthy()
+	}
+	v.add(err == nil, "the node restarts", "error: %v", err)
+}
