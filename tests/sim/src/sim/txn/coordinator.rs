@@ -430,7 +430,8 @@ impl Requests {
     ) -> Result<(BTreeMap<Bytes, Bytes>, Vec<kv::LockInfo>), Lost> {
         let refused = |error: kv::KeyError| Lost::Refused(format!("{error:?}"));
         if let [key] = keys {
-            let request = kv::GetRequest { context: passes.context(), key: key.clone(), version: ts };
+            let request =
+                kv::GetRequest { context: passes.context(), key: key.clone(), version: ts, need_commit_ts: false };
             let answer = self.once(key, &request, replica, false).await?;
             return match answer.error {
                 Some(kv::KeyError { locked: Some(lock), .. }) => Ok((BTreeMap::new(), vec![lock])),
@@ -439,7 +440,8 @@ impl Requests {
                 None => Ok(([(key.clone(), answer.value)].into(), Vec::new())),
             };
         }
-        let request = kv::BatchGetRequest { context: passes.context(), keys: keys.to_vec(), version: ts };
+        let request =
+            kv::BatchGetRequest { context: passes.context(), keys: keys.to_vec(), version: ts, need_commit_ts: false };
         let answer = self.once(&keys[0], &request, replica, false).await?;
         match answer.error {
             // A replica's leader has a lock in memory.
