@@ -18,6 +18,7 @@ mod limits;
 mod operations;
 mod pd_members;
 mod raw_api;
+mod read_results;
 mod readme;
 mod region_bounds;
 mod replica_read;
