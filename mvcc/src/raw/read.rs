@@ -66,6 +66,9 @@ pub struct ScanOptions {
 /// A step ends after this many bytes of keys and values, so that whoever counts memory is asked in time.
 const STEP_BYTES: u64 = 256 << 10;
 
+/// Old versions of one key that a scan steps over before it seeks past the rest.
+const VERSIONS_BEFORE_SEEK: u32 = 8;
+
 /// Where a step of a scan ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -147,8 +150,17 @@ impl ScanState {
     fn forward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
         let enough = self.bytes + STEP_BYTES;
         cursor.seek(&self.lower)?;
+        let mut versions = 0;
         for _ in 0..entries {
-            let Some(passed) = cursor.next_with(|key, stored| self.pass(key, stored))? else { return Ok(true) };
+            if versions == VERSIONS_BEFORE_SEEK {
+                cursor.seek(&self.lower)?;
+                versions = 0;
+            }
+            let passed = cursor.next_with(|key, stored| {
+                versions = if *key < *self.lower { versions + 1 } else { 0 };
+                self.pass(key, stored)
+            })?;
+            let Some(passed) = passed else { return Ok(true) };
             passed?;
             if self.pairs.len() >= self.options.limit {
                 return Ok(true);
@@ -180,12 +192,21 @@ impl ScanState {
     fn backward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
         let mode = self.reader.mode;
         let enough = self.bytes + STEP_BYTES;
+        let mut versions = 0;
         for _ in 0..entries {
+            if versions == VERSIONS_BEFORE_SEEK
+                && let Some((held, _)) = &self.held
+                && mode.decode_key(held).is_some()
+            {
+                // The newest version is the key's first entry. It may be the one that is held already.
+                cursor.seek(mode.version_prefix(held))?;
+            }
             let entry = cursor.prev_entry()?;
             let same = match (&self.held, &entry) {
                 (Some((held, _)), Some((key, _))) => mode.version_prefix(held) == mode.version_prefix(key),
                 _ => false,
             };
+            versions = if same { versions + 1 } else { 0 };
             if !same
                 && let Some((key, stored)) = self.held.take()
                 && let Some(name) = mode.decode_key(&key)

@@ -4,6 +4,10 @@
 //!  lock   ──●────────●──▶      the next key is the first one of either family;
 //!  write  ●●●●──●●●●●●●●▶      its older and newer versions are stepped over, many of them by a seek
 //! ```
+//!
+//! Every commit leaves a tombstone in the lock CF, and an iterator skips tombstones until it finds a live lock or its bound. So a
+//! step first reads write records alone, and then looks for locks only in the span of keys that it has covered. If there is one, the
+//! step reads that span again with both cursors.
 
 use base::codec::decode_memcomparable;
 use bytes::Bytes;
@@ -84,18 +88,100 @@ impl Scan {
         if self.done {
             return Ok(Step::Done);
         }
-        let reader = Reader::new(view);
-        let stop = Stop { stepped: entries.max(1), bytes: self.stats.bytes + STEP_BYTES };
-        let result = if self.request.reverse { self.backward(&reader, stop) } else { self.forward(&reader, stop) };
-        let took = reader.stats();
-        self.stats.seeks += took.seeks;
-        self.stats.stepped += took.stepped;
-        self.done = result?;
+        self.done = match self.options.isolation {
+            Isolation::ReadCommitted => self.pass(view, entries, Locks::Ignore)?,
+            Isolation::Snapshot | Isolation::ReadCommittedCheckTs => self.pass_and_check(view, entries)?,
+        };
         Ok(if self.done { Step::Done } else { Step::More })
     }
 
-    fn forward<V: ReadView>(&mut self, reader: &Reader<'_, V>, stop: Stop) -> Result<bool, TxnError> {
-        let mut locks = self.locks(reader)?;
+    /// Reads write records, and keeps the result if the span that they cover has no lock. True if the scan is complete.
+    fn pass_and_check(&mut self, view: &impl ReadView, entries: u64) -> Result<bool, TxnError> {
+        let before = self.checkpoint();
+        let result = self.pass(view, entries, Locks::Ignore);
+        if !matches!(result, Ok(_) | Err(TxnError::Read(ReadError::NotCached))) {
+            // A lock may end the scan before the key that failed, or hide that key's records.
+            self.restore(before);
+            return self.pass(view, entries, Locks::Check);
+        }
+        let is_exhausted = matches!(result, Ok(true)) && !self.is_full();
+        let (lower, upper) = if is_exhausted {
+            (before.lower.clone(), before.upper.clone())
+        } else if self.lower == before.lower && self.upper == before.upper {
+            return result;
+        } else if self.request.reverse {
+            (self.upper.clone(), before.upper.clone())
+        } else {
+            (before.lower.clone(), self.lower.clone())
+        };
+        self.stats.seeks += 1;
+        let has_lock = view.cursor(Cf::Lock, &lower, &upper).and_then(|mut locks| {
+            locks.seek(&lower)?;
+            Ok(locks.next_with(|_, _| ())?.is_some())
+        });
+        if has_lock == Ok(false) {
+            return result;
+        }
+        self.restore(before);
+        has_lock?;
+        let is_span_done = self.pass_within(view, entries, lower, upper)?;
+        Ok(self.is_full() || (is_span_done && is_exhausted))
+    }
+
+    /// Reads locks and write records in `[lower, upper)`, the next part of what is left. True if the span or the scan is complete.
+    fn pass_within(
+        &mut self,
+        view: &impl ReadView,
+        entries: u64,
+        lower: Vec<u8>,
+        upper: Vec<u8>,
+    ) -> Result<bool, TxnError> {
+        if self.request.reverse {
+            let end = std::mem::replace(&mut self.lower, lower);
+            let result = self.pass(view, entries, Locks::Check);
+            self.lower = end;
+            result
+        } else {
+            let end = std::mem::replace(&mut self.upper, upper);
+            let result = self.pass(view, entries, Locks::Check);
+            self.upper = end;
+            result
+        }
+    }
+
+    fn checkpoint(&self) -> Checkpoint {
+        let (lower, upper) = (self.lower.clone(), self.upper.clone());
+        Checkpoint { lower, upper, found: self.found, pairs: self.pairs.len(), bytes: self.stats.bytes }
+    }
+
+    fn restore(&mut self, checkpoint: Checkpoint) {
+        let Checkpoint { lower, upper, found, pairs, bytes } = checkpoint;
+        (self.lower, self.upper, self.found, self.stats.bytes) = (lower, upper, found, bytes);
+        self.pairs.truncate(pairs);
+    }
+
+    /// Reads about `entries` entries. True if the limit or the bound is reached.
+    fn pass(&mut self, view: &impl ReadView, entries: u64, locks: Locks) -> Result<bool, TxnError> {
+        let reader = Reader::new(view);
+        let stop = Stop { stepped: entries.max(1), bytes: self.stats.bytes + STEP_BYTES };
+        let locks = match locks {
+            Locks::Ignore => None,
+            Locks::Check => Some(Peeked::new(view.cursor(Cf::Lock, &self.lower, &self.upper)?)),
+        };
+        let result =
+            if self.request.reverse { self.backward(&reader, locks, stop) } else { self.forward(&reader, locks, stop) };
+        let took = reader.stats();
+        self.stats.seeks += took.seeks;
+        self.stats.stepped += took.stepped;
+        result
+    }
+
+    fn forward<V: ReadView>(
+        &mut self,
+        reader: &Reader<'_, V>,
+        mut locks: Option<Peeked<V::Cursor>>,
+        stop: Stop,
+    ) -> Result<bool, TxnError> {
         let mut writes = Peeked::new(reader.view().cursor(Cf::Write, &self.lower, &self.upper)?);
         if let Some(locks) = &mut locks {
             locks.seek(reader, &self.lower)?;
@@ -172,8 +258,12 @@ impl Scan {
 
     /// The keys come in descending order, but the versions of each from the oldest to the newest.
     /// PERF: two seeks a key; stepping back over a few versions would be cheaper for keys with few.
-    fn backward<V: ReadView>(&mut self, reader: &Reader<'_, V>, stop: Stop) -> Result<bool, TxnError> {
-        let mut locks = self.locks(reader)?;
+    fn backward<V: ReadView>(
+        &mut self,
+        reader: &Reader<'_, V>,
+        mut locks: Option<Peeked<V::Cursor>>,
+        stop: Stop,
+    ) -> Result<bool, TxnError> {
         if let Some(locks) = &mut locks {
             locks.back(reader)?;
         }
@@ -227,13 +317,6 @@ impl Scan {
         }
         let has_records = written.as_ref() == Some(&encoded);
         Ok(Some(Next { encoded, user_key, lock, has_records }))
-    }
-
-    fn locks<V: ReadView>(&self, reader: &Reader<'_, V>) -> Result<Option<Peeked<V::Cursor>>, ReadError> {
-        if self.options.isolation == Isolation::ReadCommitted {
-            return Ok(None);
-        }
-        Ok(Some(Peeked::new(reader.view().cursor(Cf::Lock, &self.lower, &self.upper)?)))
     }
 
     /// What the lock says the value is; `None`: the records say.
@@ -364,6 +447,22 @@ pub(super) fn skip<V: ReadView>(
         writes.seek(reader, &key::after(encoded))?;
     }
     Ok(())
+}
+
+/// Whether a pass reads the lock CF.
+#[derive(Clone, Copy)]
+enum Locks {
+    Ignore,
+    Check,
+}
+
+/// The position and results of a scan before a pass that may have to be undone.
+struct Checkpoint {
+    lower: Vec<u8>,
+    upper: Vec<u8>,
+    found: usize,
+    pairs: usize,
+    bytes: u64,
 }
 
 /// The next key of a scan.

@@ -3,6 +3,7 @@
 mod raw_model;
 mod raw_reads;
 mod raw_support;
+mod scan_cost;
 mod txn_codec;
 mod txn_gc;
 mod txn_model;

@@ -1,0 +1,67 @@
+//! The cost of a scan follows the rows that it returns, whatever tombstones and old versions lie around them.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+use mvcc::raw::{RawMode, Step};
+use mvcc::txn::{ReadOptions, Scan, ScanRequest, TimeStamp, WriteKind, WriteRecord, key};
+use mvcc::{Cf, ReadError, ReadView};
+
+use crate::raw_support::{BACKWARD, FORWARD, MapCursor, Twin, View, range, reader, scan, shown};
+
+/// Committed keys, each of which has left a tombstone in the lock CF. No lock is live, so a cursor skips all within its bounds.
+struct Committed {
+    view: View,
+    tombstones: Vec<Bytes>,
+    skipped: Cell<usize>,
+}
+
+impl ReadView for Committed {
+    type Cursor = MapCursor;
+
+    fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        self.view.get(cf, key)
+    }
+
+    fn cursor(&self, cf: Cf, lower: &[u8], upper: &[u8]) -> Result<MapCursor, ReadError> {
+        if cf == Cf::Lock {
+            let inside = self.tombstones.iter().filter(|key| base::keys::contains(lower, upper, key));
+            self.skipped.set(self.skipped.get() + inside.count());
+        }
+        self.view.cursor(cf, lower, upper)
+    }
+}
+
+#[test]
+fn a_scan_skips_only_the_lock_tombstones_of_its_rows() {
+    let tombstones: Vec<Bytes> = (0..1000u32).map(|number| key::encode(&number.to_be_bytes())).collect();
+    let record = WriteRecord::new(WriteKind::Put, TimeStamp(2), Some("v".into())).encode();
+    let view = View::of(Cf::Write, tombstones.iter().map(|name| (key::versioned(name, TimeStamp(3)), record.clone())));
+    let committed = Committed { view, tombstones, skipped: Cell::new(0) };
+    for reverse in [false, true] {
+        for limit in [2, 300] {
+            let request = ScanRequest { limit, reverse, ..ScanRequest::default() };
+            let mut scan = Scan::new(request, ReadOptions { ts: TimeStamp(10), ..ReadOptions::default() }, b"", b"");
+            while scan.step(&committed, 64).expect("readable") == Step::More {}
+            assert_eq!(scan.into_pairs().len(), limit);
+            assert_eq!(committed.skipped.take(), limit, "reverse: {reverse}");
+        }
+    }
+}
+
+#[test]
+fn a_raw_scan_seeks_past_old_versions() {
+    // Around the number of versions at which the scan begins to seek, and far above it.
+    for versions in (1..20).chain([1000]) {
+        let mut twin = Twin::default();
+        for name in [b"ra", b"rb", b"rc"] {
+            (1..=versions).for_each(|version| twin.put(name, version.to_string().as_bytes(), 0));
+        }
+        for options in [FORWARD, BACKWARD] {
+            let view = twin.view(RawMode::V2, Cf::Default);
+            let pairs = scan(&view, reader(RawMode::V2, 0), options, &range("r", "s"));
+            assert_eq!(shown(&pairs), shown(&twin.scan(RawMode::V2, 0, b"r", b"s", options)));
+            assert!(view.reads() < 40, "{} reads for {versions} versions, {options:?}", view.reads());
+        }
+    }
+}
