@@ -212,7 +212,7 @@ def test_of_two_that_wait_for_each_other_the_later_one_is_told_the_circle(client
     found = circle(client, first, second)
     for entry in found.wait_chain:
         entry_of(entry)
-    chain = [wait_for_entry(11, 10, first, b"eleven"), wait_for_entry(10, 11, second, b"ten")]
+    chain = [wait_for_entry(10, 11, second, b"ten"), wait_for_entry(11, 10, first, b"eleven")]
     assert found == kv.Deadlock(
         lock_ts=10,
         lock_key=first,
@@ -232,7 +232,7 @@ def test_three_that_wait_for_each_other_are_told_in_the_order_of_the_circle(clie
         for start, one in ((12, c), (11, b)):
             assert is_empty(client.ask(pessimistic_rollback(start, start, one)))
     chain = [(entry.txn, entry.wait_for_txn, entry.key) for entry in one_error(refused).deadlock.wait_chain]
-    assert chain == [(12, 10, a), (10, 11, b), (11, 12, c)]
+    assert chain == [(10, 11, b), (11, 12, c), (12, 10, a)]
     assert len(answers) == 2
 
 

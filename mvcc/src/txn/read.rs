@@ -65,6 +65,13 @@ impl ReadOptions {
         }
     }
 
+    /// The same for a read that reports commit timestamps. A lock holds none, so the read does not take values from the locks of
+    /// committed transactions: it reports them, and the client resolves them.
+    #[must_use]
+    pub fn needing_commit_ts(self) -> ReadOptions {
+        ReadOptions { committed_locks: Vec::new(), fates: None, ..self }
+    }
+
     /// What `lock` on `user_key` means to this read.
     ///
     /// # Errors
@@ -144,6 +151,8 @@ impl ReadOptions {
 pub struct Found {
     /// The value, or `None`.
     pub value: Option<Bytes>,
+    /// When the value was committed; 0 without a value, and for the value of a lock that was read through.
+    pub commit_ts: TimeStamp,
     /// Every read at or after this timestamp finds this value, until something is written to the key's locks or records.
     /// `None` if that is not known.
     pub lasts_from: Option<TimeStamp>,
@@ -167,7 +176,7 @@ pub fn find<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes, options: &Rea
             LockKind::Put => Some(reader.value(&encoded, lock.short_value.as_ref(), lock.start_ts)?),
             _ => None,
         };
-        return Ok(Found { value, lasts_from: None });
+        return Ok(Found { value, ..Found::default() });
     }
     let found = committed(reader, user_key, &encoded, options)?;
     let is_open = looks_at_locks && lock.is_none();
@@ -211,5 +220,5 @@ pub(super) fn committed<V: ReadView>(
     };
     let value = reader.value(encoded, record.short_value.as_ref(), record.start_ts)?;
     let is_unfenced = record.passes_fence(TimeStamp::MAX);
-    Ok(Found { value: Some(value), lasts_from: Some(commit_ts).filter(|_| is_newest && is_unfenced) })
+    Ok(Found { value: Some(value), commit_ts, lasts_from: Some(commit_ts).filter(|_| is_newest && is_unfenced) })
 }

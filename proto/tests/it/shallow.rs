@@ -267,7 +267,7 @@ fn any_get(prng: &mut Prng) -> kvrpcpb::RawGetRequest {
 
 fn any_batch_put(prng: &mut Prng) -> kvrpcpb::RawBatchPutRequest {
     let pairs = (0..prng.below(5))
-        .map(|_| kvrpcpb::KvPair { key: any_bytes(prng, 20), value: any_bytes(prng, 200), error: None })
+        .map(|_| kvrpcpb::KvPair { key: any_bytes(prng, 20), value: any_bytes(prng, 200), ..Default::default() })
         .collect();
     kvrpcpb::RawBatchPutRequest { context: any_context(prng), pairs, for_cas: prng.one_in(2), ..Default::default() }
 }

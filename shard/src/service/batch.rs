@@ -12,6 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::Instant;
@@ -137,6 +138,12 @@ fn start(stream: &Rc<Stream>, commands: Vec<Command>) -> Result<(), Status> {
         }
         if command.tag == tag::EMPTY {
             start_empty(stream, command);
+            continue;
+        }
+        if command.tag == tag::GET_HEALTH_FEEDBACK {
+            let answer =
+                kvrpcpb::GetHealthFeedbackResponse { health_feedback: Some(health(service)), ..Default::default() };
+            stream.answer(command.id, command.tag, answer.encode_to_vec().into());
             continue;
         }
         if !command::is_served(command.tag) {
@@ -274,7 +281,9 @@ async fn write(stream: &Rc<Stream>, outbound: Rc<dyn RawOutbound>) -> Result<(),
             continue;
         }
         let now = executor::now();
-        let due = health_sent.is_none_or(|sent| now.since(sent) >= HEALTH_PERIOD);
+        // client-go takes the feedback that it asked for from the enclosing message.
+        let is_requested = answers.iter().any(|answer| answer.tag == tag::GET_HEALTH_FEEDBACK);
+        let due = is_requested || health_sent.is_none_or(|sent| now.since(sent) >= HEALTH_PERIOD);
         let health = due.then(|| health(&stream.service));
         if due {
             health_sent = Some(now);
@@ -301,11 +310,16 @@ fn take_answers(stream: &Stream) -> Vec<Command> {
     queue.drain(..count).collect()
 }
 
-/// How the store feels: healthy, as slowness is not measured yet.
+/// From 1 (healthy) to 100. Clients send replica reads elsewhere while it is high.
+fn slow_score(service: &TikvService) -> i32 {
+    if service.host.node.stalls.load(Ordering::Relaxed) > 0 { 100 } else { 1 }
+}
+
+/// The store's health as clients are told.
 pub(super) fn health(service: &TikvService) -> kvrpcpb::HealthFeedback {
     kvrpcpb::HealthFeedback {
         store_id: service.host.node.store.0,
         feedback_seq_no: executor::unix_time().millis(),
-        slow_score: 1,
+        slow_score: slow_score(service),
     }
 }

@@ -107,13 +107,13 @@ macro_rules! refuse {
 
 refuse! {
     kv::RawGetResponse: |answer, error| answer.error = error;
-    kv::RawBatchGetResponse: |answer, error| answer.pairs = vec![abort(error)];
+    kv::RawBatchGetResponse: |answer, error| (answer.region_error, answer.pairs) = list_failure(error);
     kv::RawPutResponse: |answer, error| answer.error = error;
     kv::RawBatchPutResponse: |answer, error| answer.error = error;
     kv::RawDeleteResponse: |answer, error| answer.error = error;
     kv::RawBatchDeleteResponse: |answer, error| answer.error = error;
-    kv::RawScanResponse: |answer, error| answer.kvs = vec![abort(error)];
-    kv::RawBatchScanResponse: |answer, error| answer.kvs = vec![abort(error)];
+    kv::RawScanResponse: |answer, error| (answer.region_error, answer.kvs) = list_failure(error);
+    kv::RawBatchScanResponse: |answer, error| (answer.region_error, answer.kvs) = list_failure(error);
     kv::RawDeleteRangeResponse: |answer, error| answer.error = error;
     kv::RawGetKeyTtlResponse: |answer, error| answer.error = error;
     kv::RawCasResponse: |answer, error| answer.error = error;
@@ -121,6 +121,19 @@ refuse! {
     kv::RawCoprocessorResponse: |answer, error| answer.error = error;
     kv::SplitRegionResponse: |answer, error| answer.region_error = Some(message(error));
     kv::ReadIndexResponse: |answer, error| answer.region_error = Some(message(error));
+}
+
+/// The failure of a command whose response has only a region error and a list of pairs.
+///
+/// TiKV reports it in a pair, which client-go's raw client takes for data, so it is a region error as well. Clients retry most region
+/// errors until their backoff ends and then lose the text. `RaftEntryTooLarge` is the kind that they return at once, with the message.
+fn list_failure(error: String) -> (Option<proto::errorpb::Error>, Vec<kv::KvPair>) {
+    let raft_entry_too_large = Some(proto::errorpb::RaftEntryTooLarge::default());
+    (Some(proto::errorpb::Error { raft_entry_too_large, ..message(error.clone()) }), vec![abort(error)])
+}
+
+fn answer_too_large() -> String {
+    format!("the answer is larger than {} MiB: lower the limit or ask for fewer keys", ANSWER_BYTES_MAX >> 20)
 }
 
 fn abort(error: String) -> kv::KvPair {
@@ -572,7 +585,7 @@ impl Request {
     /// Counts what the answer takes so far.
     fn hold(&mut self, bytes: u64) -> Outcome<()> {
         if bytes > ANSWER_BYTES_MAX {
-            return Err(Refusal::Request(format!("the answer is larger than {} MiB", ANSWER_BYTES_MAX >> 20)));
+            return Err(Refusal::Request(answer_too_large()));
         }
         self.service.room.count(&mut self.share, bytes);
         Ok(())
@@ -926,7 +939,7 @@ pub(super) fn check_answer(bytes: usize) -> Result<(), ReadError> {
     if bytes as u64 <= ANSWER_BYTES_MAX {
         return Ok(());
     }
-    Err(ReadError::Failed(format!("the answer is larger than {} MiB", ANSWER_BYTES_MAX >> 20)))
+    Err(ReadError::Failed(answer_too_large()))
 }
 
 fn value_bytes(found: &Option<RawValue>) -> usize {

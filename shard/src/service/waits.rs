@@ -237,7 +237,7 @@ pub(crate) async fn all(host: &CoreHost) -> Result<Vec<deadlock::WaitForEntry>, 
     Ok(waits.into_iter().map(entry).collect())
 }
 
-/// A circle as clients are told: it begins with the wait that is refused.
+/// A cycle as clients are told. `circle` begins with the refused wait, as in messages between nodes; `wait_chain` ends with it.
 fn deadlock_of(circle: &[Wait]) -> kv::Deadlock {
     let refused = circle.first();
     let deadlock_key = circle.last().map(|wait| wait.key.clone()).unwrap_or_default();
@@ -245,7 +245,7 @@ fn deadlock_of(circle: &[Wait]) -> kv::Deadlock {
         lock_ts: refused.map_or(0, |wait| wait.holder.0),
         lock_key: refused.map(|wait| wait.key.clone()).unwrap_or_default(),
         deadlock_key_hash: key_hash(&deadlock_key),
-        wait_chain: circle.iter().map(entry_of).collect(),
+        wait_chain: circle.iter().skip(1).chain(refused).map(entry_of).collect(),
         deadlock_key,
     }
 }

@@ -22,13 +22,13 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let key = message.key;
         self.check_txn(&context, [&key])?;
-        let options = self.options(&context, message.version);
+        let options = self.get_options(&context, message.version, message.need_commit_ts);
         let read = self.view_at(&context, &options, || ranges_of([&key])).await?;
         self.service.memory.check(&key, &options)?;
         let encoded = key::encode(&key);
         self.check_inside(&read, [&encoded])?;
         let found = match self.find_committed(&read, &encoded, &options, 0) {
-            Some(value) => Some(value),
+            Some(found) => found,
             None => {
                 let work = move |view: &RegionView| {
                     let reader = reader(view);
@@ -39,13 +39,14 @@ impl Request {
                 self.note_stepped(&context, stepped, 1);
                 let found = found?;
                 self.keep_committed(&read, &encoded, &found);
-                found.value
+                found
             }
         };
-        Ok(match found {
+        let commit_ts = if message.need_commit_ts { found.commit_ts.0 } else { 0 };
+        Ok(match found.value {
             Some(value) => {
                 self.note_found(&context, 1, value.len() as u64);
-                kv::GetResponse { value, ..Default::default() }
+                kv::GetResponse { value, commit_ts, ..Default::default() }
             }
             None => kv::GetResponse { not_found: true, ..Default::default() },
         })
@@ -55,7 +56,7 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let keys = message.keys;
         self.check_txn(&context, &keys)?;
-        let options = self.options(&context, message.version);
+        let options = self.get_options(&context, message.version, message.need_commit_ts);
         let read = self.view_at(&context, &options, || ranges_of(&keys)).await?;
         let open: Vec<Result<(), TxnError>> = keys.iter().map(|key| self.service.memory.check(key, &options)).collect();
         let encoded = encode_all(&keys);
@@ -64,9 +65,9 @@ impl Request {
         let mut known: Vec<Option<Found>> = Vec::with_capacity(keys.len());
         for (encoded, open) in encoded.iter().zip(open) {
             known.push(match open {
-                Ok(()) => self.find_committed(&read, encoded, &options, bytes).map(|value| {
-                    bytes += value.len();
-                    Ok(txn::Found { value: Some(value), lasts_from: None })
+                Ok(()) => self.find_committed(&read, encoded, &options, bytes).map(|found| {
+                    bytes += found.value.as_ref().map_or(0, Bytes::len);
+                    Ok(found)
                 }),
                 Err(error) => Some(Err(error)),
             });
@@ -96,11 +97,12 @@ impl Request {
             if let Ok(found) = &found {
                 self.keep_committed(&read, &encoded, found);
             }
-            match found.map(|found| found.value) {
-                Ok(None) => {}
-                Ok(Some(value)) => {
+            match found {
+                Ok(txn::Found { value: None, .. }) => {}
+                Ok(txn::Found { value: Some(value), commit_ts, .. }) => {
+                    let commit_ts = if message.need_commit_ts { commit_ts.0 } else { 0 };
                     self.note_found(&context, 1, (key.len() + value.len()) as u64);
-                    pairs.push(kv::KvPair { key, value, ..Default::default() });
+                    pairs.push(kv::KvPair { key, value, commit_ts, ..Default::default() });
                 }
                 Err(error @ TxnError::KeyIsLocked(_)) => pairs.push(pair(error.key_error())),
                 Err(error) => return Err(error.into()),
@@ -190,6 +192,11 @@ impl Request {
         Ok(kv::MvccGetByStartTsResponse { key, info, ..Default::default() })
     }
 
+    fn get_options(&self, context: &kv::Context, ts: u64, need_commit_ts: bool) -> ReadOptions {
+        let options = self.options(context, ts);
+        if need_commit_ts { options.needing_commit_ts() } else { options }
+    }
+
     /// The value of an encoded key for a read that the locks in memory let pass, if it was read lately and there is room for it
     /// beside `before` bytes of the same answer.
     fn find_committed(
@@ -198,17 +205,18 @@ impl Request {
         encoded: &Bytes,
         options: &ReadOptions,
         before: usize,
-    ) -> Option<Bytes> {
+    ) -> Option<txn::Found> {
         if options.isolation == Isolation::ReadCommittedCheckTs {
             return None;
         }
         let shard = self.service.host.local(RegionId(read.region.id)).ok()?;
         let row = shard.find_row(read, KeyKind::Txn, encoded)?;
-        (row.time <= options.ts.0 && self.has_room_for_row(before, &row)).then_some(row.value)
+        let is_usable = row.time <= options.ts.0 && self.has_room_for_row(before, &row);
+        is_usable.then_some(txn::Found { value: Some(row.value), commit_ts: TimeStamp(row.time), lasts_from: None })
     }
 
     fn keep_committed(&self, read: &RegionRead, encoded: &Bytes, found: &txn::Found) {
-        if let txn::Found { value: Some(value), lasts_from: Some(since) } = found
+        if let txn::Found { value: Some(value), lasts_from: Some(since), .. } = found
             && let Ok(shard) = self.service.host.local(RegionId(read.region.id))
         {
             shard.keep_row(read, KeyKind::Txn, encoded, &Row { value: value.clone(), time: since.0 });

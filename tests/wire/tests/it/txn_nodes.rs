@@ -158,7 +158,7 @@ impl Client {
     }
 
     async fn get(&self, peer: metapb::Peer, context: Context, key: &Bytes, ts: u64) -> kv::GetResponse {
-        let request = kv::GetRequest { context: Some(context), key: key.clone(), version: ts };
+        let request = kv::GetRequest { context: Some(context), key: key.clone(), version: ts, need_commit_ts: false };
         self.clients.store(peer).tikv("KvGet", &request).await
     }
 }
@@ -226,14 +226,13 @@ fn check_circle(first: u64, count: usize, txn: u64, found: &kv::Deadlock) {
     let number = |txn: u64| usize::try_from(txn - first).expect("one of the circle");
     let next = |txn: u64| first + (number(txn) as u64 + 1) % count as u64;
     let chain: Vec<_> = found.wait_chain.iter().map(|wait| (wait.txn, wait.wait_for_txn, wait.key.clone())).collect();
-    let from = std::iter::successors(Some(txn), |txn| Some(next(*txn))).take(count);
+    let from = std::iter::successors(Some(next(txn)), |txn| Some(next(*txn))).take(count);
     let expected: Vec<_> = from.map(|txn| (txn, next(txn), key(number(next(txn))))).collect();
     assert_eq!(chain, expected);
     assert_eq!((found.lock_ts, &found.lock_key), (next(txn), &key(number(next(txn)))));
     // Who waits for the refused one waits on its key.
     assert_eq!(found.deadlock_key, key(number(txn)));
-    let last = found.wait_chain.last().expect("a wait");
-    assert_eq!(found.deadlock_key_hash, last.key_hash);
+    assert_eq!(found.deadlock_key_hash, found.wait_chain[count - 2].key_hash);
     assert_ne!(found.deadlock_key_hash, 0);
 }
 
@@ -448,7 +447,8 @@ fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
         let store = Rpc::connect(address).await;
         let get = async |ts: u64, stale_read: bool| {
             let context = Context { replica_read: !stale_read, stale_read, ..place.context(peer) };
-            let request = kv::GetRequest { context: Some(context), key: key.clone(), version: ts };
+            let request =
+                kv::GetRequest { context: Some(context), key: key.clone(), version: ts, need_commit_ts: false };
             store.tikv::<kv::GetResponse>("KvGet", &request).await
         };
         for (ts, expected) in [(20, "old"), (39, "old"), (40, "new"), (now, "new")] {
