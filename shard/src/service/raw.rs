@@ -55,6 +55,8 @@ pub(super) enum Refusal {
     Region(RegionError),
     /// The request itself; the text for its `error` field.
     Request(String),
+    /// A valid read that the engine failed, or whose answer is too large.
+    Read(String),
     /// A key, for a transaction.
     Key(Box<kv::KeyError>),
     /// The region, in the words of its leader on another store.
@@ -69,7 +71,7 @@ impl From<RegionError> for Refusal {
 
 impl From<ReadError> for Refusal {
     fn from(error: ReadError) -> Self {
-        Refusal::Request(error.to_string())
+        Refusal::Read(error.to_string())
     }
 }
 
@@ -79,6 +81,10 @@ pub(super) trait Refuse: Default + prost::Message {
     fn region(error: proto::errorpb::Error) -> Self;
     /// An answer with only an error text.
     fn request(error: String) -> Self;
+    /// An answer to a read that has failed.
+    fn read(error: String) -> Self {
+        Self::request(error)
+    }
     /// An answer with only a key error, which no raw command meets.
     fn key(error: kv::KeyError) -> Self {
         Self::request(format!("{error:?}"))
@@ -90,7 +96,7 @@ pub(super) trait Refuse: Default + prost::Message {
 }
 
 macro_rules! refuse {
-    ($($answer:ty: $text:expr;)+) => {$(
+    ($($answer:ty: $text:expr $(, $read:ident)?;)+) => {$(
         impl Refuse for $answer {
             fn region(error: proto::errorpb::Error) -> Self {
                 Self { region_error: Some(error), ..Default::default() }
@@ -101,19 +107,22 @@ macro_rules! refuse {
                 fill(&mut answer, error);
                 answer
             }
+            $(fn read(error: String) -> Self {
+                $read(error)
+            })?
         }
     )+};
 }
 
 refuse! {
     kv::RawGetResponse: |answer, error| answer.error = error;
-    kv::RawBatchGetResponse: |answer, error| (answer.region_error, answer.pairs) = list_failure(error);
+    kv::RawBatchGetResponse: |answer, error| answer.pairs = vec![abort(error)], list_failure;
     kv::RawPutResponse: |answer, error| answer.error = error;
     kv::RawBatchPutResponse: |answer, error| answer.error = error;
     kv::RawDeleteResponse: |answer, error| answer.error = error;
     kv::RawBatchDeleteResponse: |answer, error| answer.error = error;
-    kv::RawScanResponse: |answer, error| (answer.region_error, answer.kvs) = list_failure(error);
-    kv::RawBatchScanResponse: |answer, error| (answer.region_error, answer.kvs) = list_failure(error);
+    kv::RawScanResponse: |answer, error| answer.kvs = vec![abort(error)], list_failure;
+    kv::RawBatchScanResponse: |answer, error| answer.kvs = vec![abort(error)], list_failure;
     kv::RawDeleteRangeResponse: |answer, error| answer.error = error;
     kv::RawGetKeyTtlResponse: |answer, error| answer.error = error;
     kv::RawCasResponse: |answer, error| answer.error = error;
@@ -125,11 +134,11 @@ refuse! {
 
 /// The failure of a command whose response has only a region error and a list of pairs.
 ///
-/// TiKV reports it in a pair, which client-go's raw client takes for data, so it is a region error as well. Clients retry most region
+/// TiKV reports it in a pair, which client-go's raw client takes for data, so here it is a region error. Clients retry most region
 /// errors until their backoff ends and then lose the text. `RaftEntryTooLarge` is the kind that they return at once, with the message.
-fn list_failure(error: String) -> (Option<proto::errorpb::Error>, Vec<kv::KvPair>) {
+fn list_failure<A: Refuse>(error: String) -> A {
     let raft_entry_too_large = Some(proto::errorpb::RaftEntryTooLarge::default());
-    (Some(proto::errorpb::Error { raft_entry_too_large, ..message(error.clone()) }), vec![abort(error)])
+    A::region(proto::errorpb::Error { raft_entry_too_large, ..message(error) })
 }
 
 fn answer_too_large() -> String {
@@ -247,6 +256,7 @@ impl Request {
                 A::region(*error)
             }
             Err(Refusal::Request(error)) => A::request(error),
+            Err(Refusal::Read(error)) => A::read(error),
             Err(Refusal::Key(error)) => A::key(*error),
         };
         self.service.metrics.done(number, 1, &self.ledger, now);
@@ -585,7 +595,7 @@ impl Request {
     /// Counts what the answer takes so far.
     fn hold(&mut self, bytes: u64) -> Outcome<()> {
         if bytes > ANSWER_BYTES_MAX {
-            return Err(Refusal::Request(answer_too_large()));
+            return Err(Refusal::Read(answer_too_large()));
         }
         self.service.room.count(&mut self.share, bytes);
         Ok(())

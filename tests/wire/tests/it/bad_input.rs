@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
 use crate::common::rpc::{Failure, Rpc, code, framed};
-use crate::common::{Node, bytes, context, final_error, on_a_runtime, with_node};
+use crate::common::{Node, bytes, context, on_a_runtime, with_node};
 use basalt_wire::process::{Cluster, Start, wait_for};
 use base::Prng;
 use bytes::Bytes;
@@ -90,7 +90,7 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
                 keys: vec![bytes("good"), key.clone()],
                 ..Default::default()
             },
-            &kv::RawBatchGetResponse { pairs: abort(&error), region_error: final_error(&error) },
+            &kv::RawBatchGetResponse { pairs: abort(&error), ..Default::default() },
         ),
         row(
             name,
@@ -186,10 +186,7 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
                 each_limit: 10,
                 ..Default::default()
             },
-            &kv::RawBatchScanResponse {
-                kvs: abort("Invalid KeyRanges"),
-                region_error: final_error("Invalid KeyRanges"),
-            },
+            &kv::RawBatchScanResponse { kvs: abort("Invalid KeyRanges"), ..Default::default() },
         ),
         row(
             "inverted range",

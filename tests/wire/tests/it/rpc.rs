@@ -5,7 +5,7 @@ use crate::common;
 use std::time::Duration;
 
 use crate::common::rpc::{Failure, code};
-use crate::common::{Node, bytes, context, final_error, split_request, with_node};
+use crate::common::{Node, bytes, context, split_request, with_node};
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::{errorpb, health, metapb, pdpb};
@@ -557,11 +557,7 @@ async fn batch_scans(node: &Node, context: &Context) {
         let answer: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &request(ranges, reverse, 9)).await;
         let error = kv::KeyError { abort: "Invalid KeyRanges".into(), ..Default::default() };
         let expected = vec![kv::KvPair { error: Some(Box::new(error)), ..Default::default() }];
-        assert_eq!(
-            answer,
-            kv::RawBatchScanResponse { kvs: expected, region_error: final_error("Invalid KeyRanges") },
-            "{ranges:?} {reverse}"
-        );
+        assert_eq!(answer, kv::RawBatchScanResponse { kvs: expected, ..Default::default() }, "{ranges:?} {reverse}");
     }
     let keys_only = kv::RawBatchScanRequest { key_only: true, ..request(&[("a", "z")], false, 2) };
     let answer: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &keys_only).await;

@@ -123,11 +123,6 @@ impl Node {
     }
 }
 
-/// The region error of a raw scan or batch get that has failed for good.
-pub(crate) fn final_error(text: &str) -> Option<errorpb::Error> {
-    Some(errorpb::Error { message: text.into(), raft_entry_too_large: Some(Default::default()), ..Default::default() })
-}
-
 pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(text.as_ref())
 }
