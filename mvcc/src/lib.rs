@@ -2,11 +2,13 @@
 
 mod cf;
 mod chunks;
+mod garbage;
 mod modify;
 pub mod raw;
 pub mod txn;
 mod view;
 
 pub use cf::Cf;
+pub use garbage::{GarbageForecast, GarbageSpan, Horizon};
 pub use modify::Modify;
 pub use view::{Cursor, ReadError, ReadView};

@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use super::{TimeStamp, WriteKind, WriteRecord, key};
 use crate::raw::Step;
-use crate::{Cf, Cursor, Modify, ReadError, ReadView};
+use crate::{Cf, Cursor, GarbageForecast, Horizon, Modify, ReadError, ReadView};
 
 /// What becomes of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,23 +44,40 @@ pub struct Judge {
     safe_point: TimeStamp,
     /// A record at or below the safe point hides all older ones.
     hides: bool,
+    /// The commit timestamp of that record.
+    hidden_from: TimeStamp,
+    horizon: Horizon,
 }
 
 impl Judge {
     /// For one key. With safe point 0 everything stays.
     pub fn new(safe_point: TimeStamp) -> Judge {
-        Judge { safe_point, hides: false }
+        Judge { safe_point, hides: false, hidden_from: TimeStamp::ZERO, horizon: Horizon::default() }
     }
 
     /// What becomes of the next older record.
     pub fn judge(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> Verdict {
+        let verdict = self.verdict(commit_ts, record);
+        if verdict != Verdict::Stays {
+            let read_ts = if record.kind == WriteKind::Put { self.hidden_from.0 } else { 0 };
+            self.horizon = self.horizon.join(Horizon { read_ts, write_ts: commit_ts.0.saturating_add(1) });
+        }
+        verdict
+    }
+
+    /// The timestamps that are invalidated by removing the records judged so far.
+    pub fn horizon(&self) -> Horizon {
+        self.horizon
+    }
+
+    fn verdict(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> Verdict {
         if self.safe_point.is_zero() || commit_ts > self.safe_point {
             return Verdict::Stays;
         }
         if self.hides {
             return Verdict::Goes;
         }
-        self.hides = record.kind.is_data();
+        (self.hides, self.hidden_from) = (record.kind.is_data(), commit_ts);
         match record.kind {
             WriteKind::Lock | WriteKind::Rollback => Verdict::Goes,
             WriteKind::Put if record.passes_fence(self.safe_point) => Verdict::Stays,
@@ -91,7 +108,9 @@ pub struct Sweep {
     key: Option<Swept>,
     removals: Vec<Modify>,
     stats: SweepStats,
-    has_later: bool,
+    forecast: GarbageForecast,
+    horizon: Horizon,
+    long_value_bytes: u64,
     done: bool,
 }
 
@@ -102,9 +121,8 @@ struct Swept {
     judge: Judge,
     /// The removals of its record that goes last.
     last: Vec<Modify>,
-    stays: u64,
-    /// Only plain values stay: alone, such a one never becomes garbage by time.
-    is_plain: bool,
+    /// The commit timestamp of the last Put or Delete that stays.
+    newer: Option<TimeStamp>,
 }
 
 impl Sweep {
@@ -117,9 +135,17 @@ impl Sweep {
             key: None,
             removals: Vec::new(),
             stats: SweepStats::default(),
-            has_later: false,
+            forecast: GarbageForecast::default(),
+            horizon: Horizon::default(),
+            long_value_bytes: 0,
             done: !upper.is_empty() && lower >= upper,
         }
+    }
+
+    /// Sets the size that the forecast assumes for a value in the default CF, which the sweep does not read.
+    #[must_use]
+    pub fn with_long_value_bytes(self, long_value_bytes: u64) -> Sweep {
+        Sweep { long_value_bytes, ..self }
     }
 
     /// Looks at `entries` entries at most, one at least.
@@ -150,10 +176,20 @@ impl Sweep {
     fn look(&mut self, place: &Bytes, stored: &Bytes) {
         let Some((commit_ts, record)) = self.record(place, stored) else { return };
         let Some(key) = &mut self.key else { return };
-        match key.judge.judge(commit_ts, &record) {
+        let verdict = key.judge.judge(commit_ts, &record);
+        self.horizon = self.horizon.join(key.judge.horizon());
+        match verdict {
             Verdict::Stays => {
-                key.stays += 1;
-                key.is_plain &= record.kind == WriteKind::Put && record.passes_fence(TimeStamp::MAX);
+                let is_plain = record.kind == WriteKind::Put && record.passes_fence(TimeStamp::MAX);
+                if let Some(due) = if is_plain { key.newer } else { Some(commit_ts) } {
+                    let value_bytes = if record.has_long_value() { self.long_value_bytes } else { 0 };
+                    // A fenced value can stay below the safe point.
+                    let due = due.0.max(self.safe_point.0.saturating_add(1));
+                    self.forecast.add(due, (place.len() + stored.len()) as u64 + value_bytes);
+                }
+                if record.kind.is_data() {
+                    key.newer = Some(commit_ts);
+                }
             }
             Verdict::Goes => {
                 self.stats.garbage += 1;
@@ -177,8 +213,7 @@ impl Sweep {
                 encoded: place.slice_ref(encoded),
                 judge: Judge::new(self.safe_point),
                 last: Vec::new(),
-                stays: 0,
-                is_plain: true,
+                newer: None,
             });
         }
         Some((commit_ts, WriteRecord::decode(stored).ok()?))
@@ -188,7 +223,6 @@ impl Sweep {
     fn end_key(&mut self) {
         let Some(key) = self.key.take() else { return };
         self.removals.extend(key.last);
-        self.has_later |= key.stays > 1 || (key.stays == 1 && !key.is_plain);
     }
 
     /// All records below this encoded key were looked at, and what goes of them is planned; `None` once all of the range
@@ -211,9 +245,19 @@ impl Sweep {
         self.stats
     }
 
-    /// Whether a later safe point finds garbage among the records that were looked at, of keys whose end was reached.
+    /// Whether a later safe point finds garbage among the records seen so far.
     pub fn has_later(&self) -> bool {
-        self.has_later
+        self.forecast.bytes_at(u64::MAX) > 0
+    }
+
+    /// The garbage that later safe points find among the records seen so far.
+    pub fn forecast(&self) -> &GarbageForecast {
+        &self.forecast
+    }
+
+    /// The timestamps that the removals planned so far invalidate.
+    pub fn horizon(&self) -> Horizon {
+        self.horizon
     }
 }
 

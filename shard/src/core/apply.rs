@@ -13,9 +13,9 @@ use raftstore::flashback;
 use super::chain::Effects;
 use super::error::RegionError;
 use super::flashback::refusal;
-use super::gc::Records;
 use super::membership::changes_of;
 use super::meta::PeerMeta;
+use super::stats::Written;
 use crate::engine::{EncodedBatch, data_range};
 
 /// What an entry did.
@@ -40,6 +40,8 @@ pub(crate) enum Outcome {
     Hash {
         /// What is garbage at this safe point is left out.
         safe_point: u64,
+        /// Raw values that expire before this Unix second are left out.
+        expiry: u64,
     },
     /// It changed the members.
     Members {
@@ -58,14 +60,13 @@ pub(crate) struct Applied {
     pub(crate) keys: u64,
     /// Those of `bytes` that are locks and write records.
     pub(crate) txn_bytes: u64,
-    pub(crate) records: Records,
     /// Hash of what it wrote, for the chain.
     sum: u64,
 }
 
 impl Applied {
     fn nothing(outcome: Outcome) -> Applied {
-        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, records: Records::default(), sum: 0 }
+        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, sum: 0 }
     }
 }
 
@@ -157,8 +158,8 @@ pub(crate) fn check_changes(
     Ok(())
 }
 
-fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &PeerMeta) -> Applied {
-    let mut applied = Applied::nothing(Outcome::Done);
+fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &mut PeerMeta) -> Applied {
+    let (mut applied, mut written) = (Applied::nothing(Outcome::Done), Written::default());
     let mut batch = Effects::new(batch);
     for op in ops {
         match op {
@@ -168,12 +169,11 @@ fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &PeerMeta) 
                 applied.bytes += bytes;
                 applied.txn_bytes += if *cf == CfName::Default { 0 } else { bytes };
                 applied.keys += 1;
-                if *cf == CfName::Write {
-                    applied.records.note(key);
-                }
+                written.put(family(*cf), key, bytes);
             }
             WriteOp::Delete { cf, key } => {
                 batch.delete_data(family(*cf), key);
+                written.delete(family(*cf));
                 applied.keys += 1;
             }
             WriteOp::DeleteRange { notify_only: true, .. } => {}
@@ -181,9 +181,13 @@ fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &PeerMeta) 
                 let end = if end.is_empty() { &meta.region.end_key[..] } else { end };
                 let (start, end) = data_range(start, end);
                 batch.delete_range(family(*cf), &start, &end);
+                if start < end {
+                    written.delete_range(start, end);
+                }
             }
         }
     }
+    meta.note_written(written);
     Applied { sum: batch.sum, ..applied }
 }
 
@@ -212,7 +216,8 @@ fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
     if admin.request.cmd_type() == proto::raft_cmdpb::AdminCmdType::ComputeHash {
         let asked = admin.request.compute_hash.unwrap_or_default();
         let safe_point = asked.context.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-        return Applied::nothing(Outcome::Hash { safe_point });
+        let expiry = asked.context.get(8..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        return Applied::nothing(Outcome::Hash { safe_point, expiry });
     }
     if let (Some(changes), Some(change)) = (changes_of(&admin.request), admin.conf_change) {
         let next = raftstore::membership::change_peers(&meta.region, &changes);
@@ -270,6 +275,7 @@ pub(crate) fn apply_split(
     let pieces = regions.len().max(1) as u64;
     let (bytes, keys) = (meta.approximate_bytes / pieces, meta.approximate_keys / pieces);
     let mut children = Vec::new();
+    meta.stats = meta.stats.split(pieces);
     for region in regions {
         if RegionId(region.id) == meta.region_id() {
             meta.region = std::sync::Arc::new(region);
@@ -279,6 +285,7 @@ pub(crate) fn apply_split(
         } else if let Some(mut child) = PeerMeta::first(region, store) {
             child.approximate_bytes = bytes;
             child.approximate_keys = keys;
+            child.stats = meta.stats.clone();
             child.put_all(batch);
             children.push(child);
         }

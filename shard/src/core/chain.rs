@@ -35,6 +35,7 @@ use super::meta::{INITIAL_INDEX, PeerMeta};
 use super::peer::{PeerState, Phase};
 use super::planted::PlantedFault;
 use super::shard::{Shard, add};
+use super::stats::StatsRecord;
 use crate::engine::EncodedBatch;
 
 /// Every so many entries a peer remembers its chain: followers and leader rarely stand at the same entry.
@@ -59,6 +60,9 @@ pub(crate) struct ApplyExtra {
     /// The chain at the applied index; unknown if there is none.
     #[prost(message, optional, tag = "1000")]
     pub(crate) chain: Option<ChainRecord>,
+    /// The size and the garbage at the applied index; release 0.1.0 wrote none.
+    #[prost(message, optional, tag = "1001")]
+    pub(crate) stats: Option<StatsRecord>,
 }
 
 /// What a leader says with its heartbeats, and a follower with its answers, in `RaftMessage.extra_ctx`.

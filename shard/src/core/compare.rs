@@ -9,6 +9,8 @@
 //! would leave. That is the same everywhere if no replica has collected at a higher one. Whoever compares asks the
 //! placement driver before, whose safe point is the highest, and if they differ once more: while it is the same as before
 //! there was no higher one.
+//!
+//! Raw data is compared as clients see it, without old versions and without values that expire soon.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -16,7 +18,7 @@ use std::rc::Rc;
 use base::{RegionId, hash, keys};
 use bytes::Bytes;
 use executor::Class;
-use mvcc::raw::Step;
+use mvcc::raw::{RawMode, Step};
 use mvcc::txn::{Sweep, TimeStamp};
 use mvcc::{Cf, Modify};
 use proto::{metapb, raft_cmdpb};
@@ -28,12 +30,15 @@ use super::mail::Reply;
 use super::peer::PeerState;
 use super::proposal::Body;
 use super::shard::{Shard, header};
-use crate::engine::{EngineSnapshot, RegionView, Tier, data_range};
+use crate::engine::{EngineSnapshot, RegionView, Tier, TtlFilter, data_range};
 
 /// Bytes of keys and values that a helper hashes in one go.
 const TRIP_BYTES: u64 = 1 << 20;
 /// Write records that are looked at for garbage before what is below them is hashed.
 const SWEEP_RECORDS: u64 = 4096;
+
+/// Raw values that expire within so many seconds are left out: a replica may have compacted them away by the time that it hashes.
+const EXPIRY_MARGIN: u64 = 600;
 
 /// All of a region's data at one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -57,7 +62,8 @@ impl Shard {
     /// # Errors
     /// What a write can meet.
     pub async fn compute_hash(&self, region: RegionId, safe_point: u64) -> Result<u64, RegionError> {
-        let safe_point = safe_point.max(self.safe_point());
+        let safe_point = safe_point.max(self.engine.garbage().safe_points().map_or(0, |points| points.highest()));
+        let expiry = executor::unix_time().seconds() + EXPIRY_MARGIN;
         let data = {
             let peers = self.peers.borrow();
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
@@ -68,7 +74,7 @@ impl Shard {
             let admin = raft_cmdpb::AdminRequest {
                 cmd_type: raft_cmdpb::AdminCmdType::ComputeHash as i32,
                 compute_hash: Some(raft_cmdpb::ComputeHashRequest {
-                    context: safe_point.to_be_bytes().to_vec().into(),
+                    context: [safe_point, expiry].map(u64::to_be_bytes).concat().into(),
                 }),
                 ..Default::default()
             };
@@ -79,14 +85,16 @@ impl Shard {
     }
 
     /// The entry at `index` asks for the hash, and is the last one that the engine holds.
-    pub(crate) fn begin_hash(self: &Rc<Self>, peer: &mut PeerState, index: u64, safe_point: u64) {
+    pub(crate) fn begin_hash(self: &Rc<Self>, peer: &mut PeerState, index: u64, safe_point: u64, expiry: u64) {
         peer.hashing = Some(index);
         // Compactions pass over snapshots: what they drop after this one may be garbage by entries behind `index` only.
         let hold = self.engine.garbage().hold();
         let (shard, snapshot) = (self.clone(), self.engine.snapshot());
         let (region, id, meta) = (peer.meta.region_id(), peer.meta.peer_id(), peer.meta.region.clone());
+        let raw =
+            RawFilter { ttl: self.engine.ttl(), expiry, is_versioned: self.config.versioned_raw_keys, key: Vec::new() };
         executor::spawn_local(Class::Background, async move {
-            let found = hash_all(snapshot, &meta, index, safe_point).await;
+            let found = hash_all(snapshot, &meta, index, safe_point, raw).await;
             drop(hold);
             let mut peers = shard.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region).filter(|peer| peer.meta.peer_id() == id) else { return };
@@ -104,8 +112,9 @@ async fn hash_all(
     region: &metapb::Region,
     index: u64,
     safe_point: u64,
+    raw: RawFilter,
 ) -> Result<RegionHash, String> {
-    let mut hashing = Hashing::new(snapshot, region, safe_point);
+    let mut hashing = Hashing::new(snapshot, region, safe_point, raw);
     loop {
         let work = move || {
             let is_done = hashing.go_on();
@@ -120,10 +129,37 @@ async fn hash_all(
     }
 }
 
+/// Leaves out the raw entries that a replica may have removed already.
+struct RawFilter {
+    ttl: Option<TtlFilter>,
+    expiry: u64,
+    is_versioned: bool,
+    /// The last raw key, without its version.
+    key: Vec<u8>,
+}
+
+impl RawFilter {
+    /// Takes the entries of the default CF in order.
+    fn skips(&mut self, key: &[u8], value: &[u8]) -> bool {
+        if self.is_versioned && key.starts_with(b"zr") {
+            let unversioned = &key[..key.len().saturating_sub(mvcc::txn::key::TS_BYTES)];
+            if self.key == unversioned {
+                return true;
+            }
+            self.key = unversioned.to_vec();
+            if value == RawMode::tombstone() {
+                return true;
+            }
+        }
+        self.ttl.as_ref().and_then(|ttl| ttl.expiry(key, value)).is_some_and(|expiry| expiry <= self.expiry)
+    }
+}
+
 /// A region's hash under way: garbage is looked for up to some key, then all families are hashed up to there.
 struct Hashing {
     view: RegionView,
     sweep: Sweep,
+    raw: RawFilter,
     garbage: BTreeSet<(Cf, Bytes)>,
     /// Engine keys: what lies before is hashed, what lies before `until` is swept.
     at: Vec<u8>,
@@ -139,12 +175,13 @@ struct Hashing {
 }
 
 impl Hashing {
-    fn new(snapshot: EngineSnapshot, region: &metapb::Region, safe_point: u64) -> Hashing {
+    fn new(snapshot: EngineSnapshot, region: &metapb::Region, safe_point: u64, raw: RawFilter) -> Hashing {
         let (start, end) = (region.start_key.clone(), region.end_key.clone());
         let (lower, upper) = data_range(&start, &end);
         Hashing {
             sweep: Sweep::new(TimeStamp(safe_point), &start, &end),
             view: RegionView::new(snapshot, Tier::Disk, start, end).fill_cache(false),
+            raw,
             garbage: BTreeSet::new(),
             at: lower.clone(),
             until: lower.clone(),
@@ -174,7 +211,7 @@ impl Hashing {
             let is_garbage = keys::origin_key(key).is_some_and(|key| {
                 !self.garbage.is_empty() && self.garbage.contains(&(cf, Bytes::copy_from_slice(key)))
             });
-            if !is_garbage {
+            if !(is_garbage || (cf == Cf::Default && self.raw.skips(key, value))) {
                 let sum = &mut self.sums[self.family];
                 *sum = hash::fold_bytes(hash::fold_bytes(*sum, key), value);
                 self.bytes += (key.len() + value.len()) as u64;

@@ -33,6 +33,7 @@ impl Shard {
             let region = &peer.meta.region;
             if base::keys::overlaps(&region.start_key, &region.end_key, start, end) {
                 peer.erasures += 1;
+                peer.meta.stats.measured_bytes = None;
                 if peer.phase == Phase::Serving {
                     self.measure(peer);
                 }

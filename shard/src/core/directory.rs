@@ -349,11 +349,6 @@ impl Directory {
         }
     }
 
-    /// Bytes of all regions, as last estimated.
-    pub fn total_bytes(&self) -> u64 {
-        self.regions.values().map(|placement| placement.bytes).sum()
-    }
-
     /// Number of moves under way.
     pub fn moves_under_way(&self) -> usize {
         self.moving.len()

@@ -66,8 +66,8 @@ impl AfterFlush {
 
 impl Turn {
     /// Whether the engine flushes or takes files in. It does one thing at a time: what a flush covers would not be known else.
-    fn is_engine_busy(&self) -> bool {
-        self.flushing || self.ingesting.is_some()
+    pub(super) fn is_engine_busy(&self) -> bool {
+        self.flushing || self.holds_events()
     }
 
     fn may_flush(&self) -> bool {
@@ -90,8 +90,8 @@ impl Shard {
         {
             self.on_log(maintenance).await;
         }
-        // The cap is hard: while the engine is behind, nothing more is taken. On a full disk, which may stay so, writes are
-        // refused instead: see `check_disk`.
+        // The cap is hard. Flow control holds writes and appends back before it, so this is the last resort. On a full disk, which
+        // may stay so, writes are refused instead: see `check_disk`.
         while turn.is_engine_busy()
             && log.unflushed_bytes() >= self.config.replay_cap_bytes
             && self.outlet.disk() < DiskUsage::Exhausted
@@ -153,6 +153,7 @@ impl Shard {
 
     fn start_flush(self: &Rc<Self>, why: FlushFor, turn: &mut Turn, log: &Rc<RaftLog>) {
         turn.flushing = true;
+        self.flow.flush_began.set(Some(executor::now()));
         turn.txn_bytes = 0;
         turn.after_running_flush = std::mem::take(&mut turn.after_flush);
         if why == FlushFor::Log {
@@ -181,6 +182,7 @@ impl Shard {
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         turn.flushing = false;
+        self.flow.flush_began.set(None);
         if let Err(EngineError::NoSpace(why)) = &result {
             if turn.next_flush.is_none() {
                 tracing::warn!(shard = self.id.0, %why, "the disk has no room for a flush, which is tried again");
@@ -202,7 +204,7 @@ impl Shard {
 
     /// Carries out what has waited for a flush, up to files that the engine takes in.
     pub(super) async fn after_flushes(self: &Rc<Self>, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
-        while turn.ingesting.is_none()
+        while !turn.holds_events()
             && let Some(next) = turn.flushed.pop_front()
         {
             match next {

@@ -227,6 +227,7 @@ impl Shard {
             shard: self.id,
             region: peer.meta.region.clone(),
             snapshot: self.snapshot(),
+            garbage: self.engine.garbage(),
             applied_index: self.readable_index(peer),
             term: peer.term,
             fills_cache: !context.not_fill_cache,

@@ -7,42 +7,53 @@
 //!                                                                     └▶ one batch: value and record
 //! ```
 //!
-//! What goes is decided by `mvcc::txn::Sweep`, which looks at write records alone: where raw keys live there is none. The
+//! `mvcc::txn::Sweep` decides what goes of transactional data, and `mvcc::raw::RawSweep` of raw data under API V2. The
 //! batches go straight into the engine. Each replica collects by itself, the leader as its followers, so replicas differ in
 //! garbage; who compares them compares what a collection leaves (`compare.rs`).
 //!
 //! A batch is a write like any other in the engine's order, so that a crash leaves a prefix: removals that were lost are
 //! found again. Entries that are replayed bring back what they wrote, in the order in which they did: that is a state
 //! without the collection, or what the collection had gone through before, and both are right. A removal that is replayed
-//! finds nothing. So progress is kept in memory only, and a region that has just come, by a start, a move or a snapshot, is
-//! walked through once.
+//! finds nothing. A region that has come by a migration or a snapshot is swept once.
 //!
 //! In the moment of a batch the peer is here and serves, or nothing is written: a range that is emptied, filled or on its
 //! way to another shard is left alone. What a move or a snapshot has read before brings garbage along, no more.
 //!
-//! Bytes that are read and removed have one bandwidth of the node; a region in which nothing has become garbage since its
-//! last walk costs nothing.
+//! A sweep reads a whole region, so it begins only when the region's forecast (`stats.rs`) says that a tenth of it is garbage, or
+//! reads skip much, or the region is small. Bytes that are read and removed share one bandwidth per node. The GC horizon rises
+//! before each removal, so requests that would miss the removed versions are refused.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use base::{PeerId, RegionId, TokenBucket, keys};
+use base::{Instant, PeerId, RegionId, TokenBucket, keys};
 use bytes::Bytes;
 use executor::Class;
 use futures_util::FutureExt as _;
-use mvcc::raw::Step;
-use mvcc::txn::{Sweep, TimeStamp, key};
-use mvcc::{Cf, Modify};
+use mvcc::raw::{RawSweep, Step};
+use mvcc::txn::{Sweep, SweepStats, TimeStamp, key};
+use mvcc::{Cf, GarbageForecast, Horizon, Modify, ReadError};
+use proto::metapb;
 
 use super::peer::{PeerState, Phase};
 use super::planted::PlantedFault;
-use super::shard::{Shard, add};
-use crate::engine::{RegionView, Tier, WriteError};
+use super::records::HomeRecord;
+use super::shard::{Input, Shard, add};
+use crate::engine::{EngineError, RegionView, SafePoints, Tier, WriteError};
 
 /// Records that a helper looks at in one go: some milliseconds from memory.
 const SLICE_RECORDS: u64 = 4096;
+/// The same in bytes, for raw values.
+const SLICE_BYTES: u64 = 2 << 20;
+/// A region is swept when this fraction of it is estimated to be garbage. TiKV's `gc.ratio-threshold` is the same.
+const GARBAGE_FRACTION: u64 = 10;
+/// A region up to this size is swept for any garbage.
+const SMALL_REGION_BYTES: u64 = 1 << 20;
+/// The pause before a failed sweep is repeated.
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Removals of one batch: some hundred microseconds of the core.
 const BATCH_REMOVALS: usize = 256;
 /// Keys and values of removals after which a flush is asked for: nothing else bounds the memtables of an idle shard.
@@ -56,8 +67,8 @@ const HOT_AFTER: u64 = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcConfig {
     /// What is older may go (`basalt.gc-life-time`): the node that leads the first region raises the safe point to so long ago,
-    /// where no TiDB does. Zero leaves that to clients. No store refuses a snapshot below the safe point, though it may lack what
-    /// was there, and not every client looks: so it is long, a day, where TiDB keeps ten minutes.
+    /// where no TiDB does. Zero leaves that to clients. Older transactions may be refused, and not every client
+    /// holds the safe point back: so it is long, a day, where TiDB keeps ten minutes.
     pub life: Duration,
     /// Time between two questions for the safe point (`basalt.gc-poll-interval`). TiKV asks as often.
     pub poll: Duration,
@@ -89,81 +100,95 @@ pub(crate) struct Collector {
     unflushed: Cell<u64>,
 }
 
-/// What is known of a peer's garbage.
-#[derive(Debug)]
+/// What the collector remembers of a peer, beside its stored forecast.
+#[derive(Debug, Default)]
 pub(crate) struct PeerGarbage {
-    /// Up to which safe point it was collected; 0: it was not, or its range is larger since.
-    collected: u64,
-    /// A later safe point finds more.
-    has_later: bool,
-    /// Write records put since the last walk began.
-    written: Cell<u64>,
-    /// The lowest timestamp of their places: a replica that catches up puts some below the safe point.
-    lowest: Cell<u64>,
-    /// Entries that reads stepped over for nothing since then.
+    /// Entries that reads have skipped since the last sweep began.
     stepped_over: Cell<u64>,
+    retry_at: Instant,
 }
 
-/// Write records that an entry has put.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Records {
-    count: u64,
-    /// The lowest timestamp of their places.
-    lowest: Option<u64>,
+/// A sweep of either kind of data.
+trait Plan: Send + 'static {
+    fn step(&mut self, view: &RegionView) -> Result<Step, ReadError>;
+    fn drain(&mut self) -> Vec<Modify>;
+    fn stats(&self) -> SweepStats;
+    fn horizon(&self) -> Horizon;
 }
 
-impl Records {
-    /// Counts what was put at `place` of family `write`.
-    pub(crate) fn note(&mut self, place: &[u8]) {
-        self.count += 1;
-        let ts = key::split(place).map_or(0, |(_, ts)| ts.0);
-        self.lowest = Some(self.lowest.map_or(ts, |lowest| lowest.min(ts)));
+impl Plan for Sweep {
+    fn step(&mut self, view: &RegionView) -> Result<Step, ReadError> {
+        Sweep::step(self, view, SLICE_RECORDS)
     }
-}
-
-impl Default for PeerGarbage {
-    fn default() -> Self {
-        PeerGarbage {
-            collected: 0,
-            has_later: false,
-            written: Cell::new(0),
-            lowest: Cell::new(u64::MAX),
-            stepped_over: Cell::new(0),
-        }
+    fn drain(&mut self) -> Vec<Modify> {
+        Sweep::drain(self)
+    }
+    fn stats(&self) -> SweepStats {
+        Sweep::stats(self)
+    }
+    fn horizon(&self) -> Horizon {
+        Sweep::horizon(self)
     }
 }
 
-impl PeerGarbage {
-    /// Notes write records that were put.
-    pub(crate) fn note_written(&self, records: &Records) {
-        add(&self.written, records.count);
-        if let Some(lowest) = records.lowest {
-            self.lowest.set(self.lowest.get().min(lowest));
-        }
+impl Plan for RawSweep {
+    fn step(&mut self, view: &RegionView) -> Result<Step, ReadError> {
+        RawSweep::step(self, view, SLICE_RECORDS, SLICE_BYTES)
     }
+    fn drain(&mut self) -> Vec<Modify> {
+        RawSweep::drain(self)
+    }
+    fn stats(&self) -> SweepStats {
+        RawSweep::stats(self)
+    }
+    /// Raw reads have no timestamp.
+    fn horizon(&self) -> Horizon {
+        Horizon::default()
+    }
+}
 
-    fn is_due(&self, safe_point: u64) -> bool {
-        let has_risen = self.collected < safe_point && (self.has_later || self.written.get() > 0);
-        self.collected == 0 || has_risen || self.lowest.get() <= safe_point
+/// The estimated garbage of a region that is worth a sweep now.
+fn due_bytes(peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
+    let meta = &peer.meta;
+    let safe_point = safe_points.of_range(&meta.region.start_key, &meta.region.end_key);
+    if safe_point == 0 || !is_open(peer) || executor::now() < peer.garbage.retry_at {
+        return None;
     }
-
-    /// A walk begins.
-    fn begin(&self) {
-        self.written.set(0);
-        self.stepped_over.set(0);
-        self.lowest.set(u64::MAX);
-    }
+    let Some(forecast) = &meta.stats.garbage else { return Some(0) };
+    let bytes = forecast.bytes_at(safe_point);
+    let is_worth_it = bytes >= meta.approximate_bytes / GARBAGE_FRACTION
+        || meta.approximate_bytes <= SMALL_REGION_BYTES
+        || peer.garbage.stepped_over.get() >= HOT_AFTER.max(meta.stats.write_records);
+    (bytes > 0 && is_worth_it).then_some(bytes)
 }
 
 /// Where a removal would be wrong: the peer is gone, or its range is being emptied, filled or taken away.
 struct Away;
 
 impl Shard {
-    /// What is not visible from `safe_point` on may be removed. It never falls.
-    pub fn raise_safe_point(&self, safe_point: u64) {
-        if self.engine.garbage().raise(safe_point) {
+    /// Versions that are not visible from their safe point on may be removed.
+    pub fn raise_safe_point(&self, safe_points: impl Into<SafePoints>) {
+        if self.engine.garbage().raise(safe_points) {
             self.collector.wake.notify();
         }
+    }
+
+    /// The timestamps that removals in `region` have invalidated.
+    pub(crate) fn gc_horizon(&self, region: &metapb::Region) -> Horizon {
+        self.engine.garbage().horizons().of(&region.start_key, &region.end_key)
+    }
+
+    /// Takes over the horizon of data that another shard or store has copied here. If the sender gave none, the safe point counts.
+    pub(crate) async fn adopt_gc_horizon(&self, home: &HomeRecord) -> Result<(), EngineError> {
+        let region = home.region.clone().unwrap_or_default();
+        let safe_point = self.engine.garbage().safe_points().map_or(0, |points| points.highest());
+        let horizon = home.gc_horizon.map_or(Horizon { read_ts: safe_point, write_ts: safe_point }, Horizon::from);
+        if horizon == Horizon::default() {
+            return Ok(());
+        }
+        let garbage = self.engine.garbage();
+        let raise = move || garbage.horizons().raise(&[(region.start_key, region.end_key, horizon)]);
+        executor::blocking(Class::Background, raise).await
     }
 
     /// Up to where garbage is collected; 0 while there is no safe point.
@@ -180,7 +205,8 @@ impl Shard {
         let peers = self.peers.borrow();
         let Some(peer) = peers.get(&region) else { return };
         add(&peer.garbage.stepped_over, wasted);
-        if peer.garbage.stepped_over.get() >= HOT_AFTER && peer.garbage.is_due(self.safe_point()) {
+        let is_due = || self.engine.garbage().safe_points().is_some_and(|points| due_bytes(peer, &points).is_some());
+        if peer.garbage.stepped_over.get() >= HOT_AFTER && is_due() {
             self.collector.hot.borrow_mut().insert(region);
         }
     }
@@ -194,34 +220,33 @@ impl Shard {
     pub(crate) async fn collect_garbage(self: Rc<Self>) {
         let bandwidth = self.outlet.gc_io();
         let mut due = VecDeque::new();
-        let mut round = 0;
-        while !self.closing.get() && !self.finished.get() {
-            let safe_point = self.safe_point();
-            if safe_point == 0 {
+        let (garbage, mut round) = (self.engine.garbage(), Arc::default());
+        while self.is_running() {
+            let Some(safe_points) = garbage.safe_points() else {
                 self.collector.wake.notified().await;
                 continue;
-            }
-            let result = if let Some(keys) = Some(self.engine.garbage().take_keys()).filter(|keys| !keys.is_empty()) {
-                self.collect_keys(keys, &bandwidth).await
+            };
+            let hot = || self.collector.hot.borrow_mut().pop_first();
+            let result = if garbage.horizons().is_incomplete() {
+                let (garbage, highest) = (garbage.clone(), safe_points.highest());
+                let complete = move || garbage.horizons().complete(highest).map_err(|error| error.to_string());
+                executor::blocking(Class::Background, complete).await
+            } else if let Some(keys) = Some(garbage.take_keys()).filter(|keys| !keys.is_empty()) {
+                self.collect_keys(keys, &safe_points, &bandwidth).await
+            } else if let Some(region) = hot().or_else(|| due.pop_front()) {
+                self.collect_region(region, &safe_points, &bandwidth).await
             } else {
-                if std::mem::replace(&mut round, safe_point) != safe_point {
-                    due = self.due_regions(safe_point);
+                // A replica that catches up has more garbage at every moment, so each round ends with a pause.
+                if std::mem::replace(&mut round, safe_points.clone()) == safe_points {
+                    self.rest().await;
                 }
-                let next = self.collector.hot.borrow_mut().pop_first().or_else(|| due.pop_front());
-                match next {
-                    Some(region) => self.collect_region(region, &bandwidth).await,
-                    None => {
-                        // Also for who catches up and has more of it every moment.
-                        self.rest().await;
-                        due = self.due_regions(self.safe_point());
-                        Ok(())
-                    }
-                }
+                round = garbage.safe_points().unwrap_or(safe_points);
+                due = self.due_regions(&round);
+                Ok(())
             };
             if let Err(error) = result {
-                // The turn meets it as well, and says what becomes of the shard.
-                tracing::warn!(shard = self.id.0, %error, "garbage is not collected any more");
-                return;
+                tracing::warn!(shard = self.id.0, %error, "garbage collection failed, and is tried again later");
+                self.rest().await;
             }
         }
     }
@@ -233,45 +258,74 @@ impl Shard {
         }
     }
 
-    /// Regions that have garbage, or may have, those first whose reads meet most of it.
-    fn due_regions(&self, safe_point: u64) -> VecDeque<RegionId> {
+    /// The regions that are worth a sweep: first those whose reads skip most, then those with most garbage.
+    fn due_regions(&self, safe_points: &SafePoints) -> VecDeque<RegionId> {
         let peers = self.peers.borrow();
-        let due = peers.iter().filter(|(_, peer)| is_open(peer) && peer.garbage.is_due(safe_point));
-        let mut due: Vec<(u64, u64, RegionId)> =
-            due.map(|(region, peer)| (peer.garbage.stepped_over.get(), peer.garbage.written.get(), *region)).collect();
+        let rank = |(region, peer): (&RegionId, &PeerState)| {
+            Some((peer.garbage.stepped_over.get() / HOT_AFTER, due_bytes(peer, safe_points)?, *region))
+        };
+        let mut due: Vec<(u64, u64, RegionId)> = peers.iter().filter_map(rank).collect();
         due.sort_unstable_by(|a, b| b.cmp(a));
         due.into_iter().map(|(.., region)| region).collect()
     }
 
-    async fn collect_region(self: &Rc<Self>, region: RegionId, bandwidth: &TokenBucket) -> Result<(), String> {
-        let safe_point = self.safe_point();
-        let (peer, meta) = {
-            let peers = self.peers.borrow();
-            let Some(peer) = peers.get(&region).filter(|peer| is_open(peer) && peer.garbage.is_due(safe_point)) else {
+    async fn collect_region(
+        self: &Rc<Self>,
+        region: RegionId,
+        safe_points: &SafePoints,
+        bandwidth: &TokenBucket,
+    ) -> Result<(), String> {
+        let (peer, range, row_bytes) = {
+            let mut peers = self.peers.borrow_mut();
+            let Some(peer) = peers.get_mut(&region).filter(|peer| due_bytes(peer, safe_points).is_some()) else {
                 return Ok(());
             };
-            peer.garbage.begin();
-            (peer.meta.peer_id(), peer.meta.region.clone())
+            peer.garbage.stepped_over.set(0);
+            (peer.meta.stats.garbage, peer.meta.stats.is_sweeping) = (Some(GarbageForecast::default()), true);
+            (peer.meta.peer_id(), peer.meta.region.clone(), peer.meta.row_bytes())
         };
-        let sweep = Sweep::new(self.sweep_point(safe_point), &meta.start_key, &meta.end_key);
-        let Some(sweep) = self.sweep(region, peer, sweep, bandwidth).await? else { return Ok(()) };
-        let mut peers = self.peers.borrow_mut();
-        let Some(held) = peers.get_mut(&region).filter(|held| held.meta.peer_id() == peer) else { return Ok(()) };
-        let now = &held.meta.region;
-        let is_within = |end: &Bytes, bound: &Bytes| bound.is_empty() || (!end.is_empty() && end <= bound);
-        if now.start_key >= meta.start_key && is_within(&now.end_key, &meta.end_key) {
-            held.garbage.collected = safe_point;
-            held.garbage.has_later = sweep.has_later();
-            add(&self.metrics.gc_regions_total, 1);
-            if sweep.stats().garbage * 4 >= sweep.stats().records.max(1) {
-                self.measure(held);
+        let (start, end) = (&range.start_key, &range.end_key);
+        let safe_point = safe_points.of_range(start, end);
+        let swept = async {
+            let sweep = Sweep::new(self.sweep_point(safe_point), start, end).with_long_value_bytes(row_bytes);
+            let Some(sweep) = self.sweep(region, peer, sweep, bandwidth).await? else { return Ok(None) };
+            let mut forecast = sweep.forecast().clone();
+            if self.config.versioned_raw_keys {
+                let Some(raw) = self.sweep(region, peer, RawSweep::new(safe_point, start, end), bandwidth).await?
+                else {
+                    return Ok(None);
+                };
+                forecast.append(raw.forecast());
+            }
+            Ok::<_, String>(Some(forecast))
+        }
+        .await;
+        // A split, a merge or a snapshot has reset the statistics if they are not sweeping any more.
+        if let Some(held) = self.peers.borrow_mut().get_mut(&region).filter(|held| held.meta.stats.is_sweeping) {
+            let stats = &mut held.meta.stats;
+            stats.is_sweeping = false;
+            match (&swept, &mut stats.garbage) {
+                (Ok(Some(forecast)), Some(written)) => {
+                    written.append(forecast);
+                    add(&self.metrics.gc_regions_total, 1);
+                    self.push(Input::SaveStats(region));
+                }
+                _ => stats.garbage = None,
+            }
+            if swept.is_err() {
+                held.garbage.retry_at = executor::now() + RETRY_PAUSE;
             }
         }
-        Ok(())
+        swept.map(drop)
     }
 
     /// Keys of which a compaction found garbage that it may not drop.
-    async fn collect_keys(self: &Rc<Self>, mut found: Vec<Bytes>, bandwidth: &TokenBucket) -> Result<(), String> {
+    async fn collect_keys(
+        self: &Rc<Self>,
+        mut found: Vec<Bytes>,
+        safe_points: &SafePoints,
+        bandwidth: &TokenBucket,
+    ) -> Result<(), String> {
         found.sort_unstable();
         found.dedup();
         let mut regions: Vec<(Bytes, RegionId, PeerId)> = {
@@ -283,7 +337,7 @@ impl Shard {
             let next = regions.partition_point(|(start, ..)| *start <= encoded);
             // A key of no region here has left since; `remove` looks whether this one has it.
             let Some((_, region, peer)) = next.checked_sub(1).and_then(|at| regions.get(at)) else { continue };
-            let sweep = Sweep::new(self.sweep_point(self.safe_point()), &encoded, &key::after(&encoded));
+            let sweep = Sweep::new(self.sweep_point(safe_points.of_key(&encoded)), &encoded, &key::after(&encoded));
             self.sweep(*region, *peer, sweep, bandwidth).await?;
         }
         Ok(())
@@ -298,23 +352,29 @@ impl Shard {
     }
 
     /// Goes through with a sweep; `None` if the peer went away meanwhile. Each slice reads the state of its moment.
-    async fn sweep(
+    async fn sweep<P: Plan>(
         self: &Rc<Self>,
         region: RegionId,
         peer: PeerId,
-        mut sweep: Sweep,
+        mut sweep: P,
         bandwidth: &TokenBucket,
-    ) -> Result<Option<Sweep>, String> {
+    ) -> Result<Option<P>, String> {
         loop {
-            let Some(view) = self.view_to_sweep(region, peer) else { return Ok(None) };
-            let before = sweep.stats();
+            let Some((view, range)) = self.view_to_sweep(region, peer) else { return Ok(None) };
+            let (before, garbage) = (sweep.stats(), self.engine.garbage());
             let work = move || {
-                let step = sweep.step(&view, SLICE_RECORDS);
+                let step = sweep.step(&view).map_err(|error| error.to_string()).and_then(|step| {
+                    if sweep.horizon() != Horizon::default() {
+                        let raised = [(&range.start_key, &range.end_key, sweep.horizon())];
+                        garbage.horizons().raise(&raised).map_err(|error| error.to_string())?;
+                    }
+                    Ok(step)
+                });
                 (sweep, step)
             };
             let step;
             (sweep, step) = executor::blocking(Class::Background, work).await;
-            let step = step.map_err(|error| error.to_string())?;
+            let step = step?;
             let after = sweep.stats();
             add(&self.metrics.gc_scanned_total, after.records - before.records);
             let removals = sweep.drain();
@@ -327,6 +387,9 @@ impl Shard {
                 return Ok(None);
             }
             add(&self.metrics.gc_deleted_total, after.garbage - before.garbage);
+            if let Some(held) = self.peers.borrow_mut().get_mut(&region) {
+                held.meta.note_deleted(after.garbage - before.garbage);
+            }
             if add_up(&self.collector.unflushed, bytes) >= FLUSH_AFTER_BYTES && !self.closing.get() {
                 self.collector.unflushed.set(0);
                 // A shard that closes flushes for itself.
@@ -338,12 +401,12 @@ impl Shard {
         }
     }
 
-    fn view_to_sweep(&self, region: RegionId, peer: PeerId) -> Option<RegionView> {
+    fn view_to_sweep(&self, region: RegionId, peer: PeerId) -> Option<(RegionView, Arc<metapb::Region>)> {
         let peers = self.peers.borrow();
         let held = self.open_peer(&peers, region, peer)?;
         let meta = &held.meta.region;
         let view = RegionView::new(self.engine.snapshot(), Tier::Disk, meta.start_key.clone(), meta.end_key.clone());
-        Some(view.fill_cache(false))
+        Some((view.fill_cache(false), meta.clone()))
     }
 
     fn open_peer<'a>(
@@ -365,10 +428,6 @@ impl Shard {
             let mut pause = Duration::from_millis(1);
             loop {
                 // Looked at and written in one moment.
-                while self.takes_files.get() {
-                    // A write would hold the core until the engine has them.
-                    executor::sleep(Duration::from_millis(10)).await;
-                }
                 let refused = {
                     let peers = self.peers.borrow();
                     let Some(held) = self.open_peer(&peers, region, peer) else { return Ok(Err(Away)) };

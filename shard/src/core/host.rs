@@ -16,6 +16,7 @@ use slab::Slab;
 use super::directory::Tombstone;
 use super::disk::{DiskGauge, DiskUsage};
 use super::error::RegionError;
+use super::flow_control::StorageGauge;
 use super::latches::Latches;
 use super::lines::Lines;
 use super::mail::{Answered, Control, CoreMail, PeerView, RegionReport, RemoteRequest, Reply, Route, reply};
@@ -37,6 +38,8 @@ pub struct NodeShared {
     pub api: ApiMode,
     /// How full the disk is.
     pub disk: DiskGauge,
+    /// Its files and its compaction debt.
+    pub storage: Arc<StorageGauge>,
     /// Shards whose logs do not answer.
     pub stalls: AtomicUsize,
     /// The bandwidth of what snapshots read from the node's disks and write to them, whatever they are of.
@@ -343,6 +346,10 @@ impl Outlet for CoreOutlet {
 
     fn gc_io(&self) -> Arc<TokenBucket> {
         self.host.upgrade().map_or_else(|| Arc::new(TokenBucket::unbounded()), |host| host.node.gc_io.clone())
+    }
+
+    fn storage(&self) -> Arc<StorageGauge> {
+        self.host.upgrade().map(|host| host.node.storage.clone()).unwrap_or_default()
     }
 
     fn latches(&self) -> Rc<Latches> {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
@@ -24,8 +25,11 @@ use super::records::{ApplyingRecord, HomeRecord};
 use super::shard::{Input, Shard, add};
 use super::snapshots::remove_files;
 use super::turn::{ShardFailure, TAIL_BYTES_MAX, Turn, log_failed};
-use crate::engine::{EncodedBatch, Engine, EngineError, WriteMode};
+use crate::engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, data_range};
 use crate::log::{LifecycleKind, LogEntry, RaftLog};
+
+/// The pause after each ingested file, in which the core can write.
+const INGEST_PAUSE: Duration = Duration::from_millis(3);
 
 /// A peer whose files the engine takes in.
 pub(crate) struct Ingesting {
@@ -35,6 +39,8 @@ pub(crate) struct Ingesting {
     meta: PeerMeta,
     /// What it keeps of its log.
     tail: Vec<LogEntry>,
+    /// The repair generation when its range began to be erased.
+    rewritten: u64,
     /// The number of its event. The engine contains none from there on.
     pub(crate) event: u64,
 }
@@ -88,8 +94,9 @@ impl Shard {
         let region = &meta.region;
         !self.awaits_other(meta.region_id(), &region.start_key, &region.end_key)
             && peers.get(&meta.region_id()).is_some_and(|held| {
+                // The same state again replaces corrupt data.
                 held.meta.peer_id() == meta.peer_id()
-                    && meta.applied_index > held.meta.applied_index
+                    && meta.applied_index + u64::from(self.repairs.needs_snapshot(held)) > held.meta.applied_index
                     && meta.version() >= held.meta.version()
             })
             && !peers.values().any(|peer| {
@@ -122,10 +129,12 @@ impl Shard {
         home: &HomeRecord,
         meta: PeerMeta,
         tail: Vec<LogEntry>,
+        rewritten: u64,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         let region = meta.region_id();
-        let peer = self.sleeping_peer(meta, promised(log, region, home_state(home)), tail, None)?;
+        let mut peer = self.sleeping_peer(meta, promised(log, region, home_state(home)), tail, None)?;
+        peer.repair.rewritten = rewritten;
         self.peers.borrow_mut().insert(region, peer);
         add(&self.metrics.ingests_total, 1);
         Ok(())
@@ -150,9 +159,10 @@ impl Shard {
         fill(&mut batch, &self.emptied(&meta), &record.pairs).map_err(ShardFailure::Engine)?;
         meta.put_all(&mut batch);
         put_event(&mut batch, event);
+        let rewritten = self.repairs.generation();
         self.carry_out_event(applying, batch, log).await?;
         let region = meta.region_id();
-        self.settle_in(&home, meta, tail, log)?;
+        self.settle_in(&home, meta, tail, rewritten, log)?;
         self.push(Input::Campaign(region));
         // Whoever asked may be gone.
         let _ = reply.send(Ok(()));
@@ -192,42 +202,57 @@ impl Shard {
             files.pop();
         }
         self.takes_files.set(true);
-        turn.ingesting = Some(Box::new(Ingesting { record, reply, home, meta, tail, event }));
+        let (rewritten, always_erases) = (self.repairs.generation(), self.repairs.has_corrupt_files());
+        turn.ingesting = Some(Box::new(Ingesting { record, reply, home, meta, tail, rewritten, event }));
         let shard = self.clone();
         executor::spawn_local(Class::Background, async move {
-            let work = move || ingest_files(&engine, &folder, &files, &ranges);
-            shard.push(Input::FilesTaken(with_room(work).await));
+            shard.push(Input::FilesTaken(ingest_files(&engine, &folder, &files, ranges, always_erases).await));
         });
         Ok(())
     }
 
-    /// The files are in. The peer's state follows, which waits for the last flush; then all that has waited for them.
+    /// The engine has ingested or dropped its files. Everything that has waited for that goes on.
     pub(crate) async fn step_files_taken(
         self: &Rc<Self>,
         taken: Result<(), EngineError>,
         turn: &mut Turn,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        taken.map_err(engine_failed)?;
-        let Some(ingesting) = turn.ingesting.take() else { return Ok(()) };
-        let Ingesting { record, reply, home, meta, tail, event } = *ingesting;
-        self.takes_files.set(false);
-        let mut batch = self.engine.batch();
-        meta.put_all(&mut batch);
-        put_event(&mut batch, event);
-        self.write_engine(batch).await?;
-        self.settle_in(&home, meta, tail, log)?;
-        if self.config.is_planted(PlantedFault::IngestWithoutFlush) {
-            self.ingest_done(record, reply, log).await?;
-        } else {
-            turn.after_flush.push(AfterFlush::Ingested { record, reply });
+        if let Some(numbers) = turn.dropping.take() {
+            self.files_dropped(&numbers, taken)?;
+        } else if let Some(ingesting) = turn.ingesting.take() {
+            taken.map_err(engine_failed)?;
+            self.finish_ingest(*ingesting, turn, log).await?;
         }
         // First what was committed meanwhile: what comes then may replace the peers that it is for.
+        turn.committed.splice(..0, turn.deferred.drain(..));
         self.apply(turn, log).await?;
         for input in turn.held_back.drain(..).rev() {
             self.inbox.borrow_mut().push_front(input);
         }
         self.after_flushes(turn, log).await
+    }
+
+    /// Writes the peer's state behind its files. It serves after the next flush.
+    async fn finish_ingest(
+        self: &Rc<Self>,
+        ingesting: Ingesting,
+        turn: &mut Turn,
+        log: &RaftLog,
+    ) -> Result<(), ShardFailure> {
+        let Ingesting { record, reply, home, meta, tail, rewritten, event } = ingesting;
+        self.takes_files.set(false);
+        let mut batch = self.engine.batch();
+        meta.put_all(&mut batch);
+        put_event(&mut batch, event);
+        self.write_engine(batch).await?;
+        self.settle_in(&home, meta, tail, rewritten, log)?;
+        if self.config.is_planted(PlantedFault::IngestWithoutFlush) {
+            self.ingest_done(record, reply, log).await?;
+        } else {
+            turn.after_flush.push(AfterFlush::Ingested { record, reply });
+        }
+        Ok(())
     }
 
     /// What the log of `region`'s stopped peer holds behind `from`, where a snapshot ends: the peer has acknowledged it. If
@@ -304,27 +329,40 @@ pub(crate) fn fill(
     Ok(())
 }
 
-/// Empties `ranges` and brings the files in, one per family. May be done again from the start at any time before the
-/// files are removed. Helpers only.
-pub(crate) fn ingest_files(
+/// Empties `ranges` and ingests the files. It may be repeated from the start until the files are removed. A range that is empty
+/// already gets no tombstone unless `always_erases` is set, so its files go straight to the last level.
+pub(crate) async fn ingest_files(
     engine: &Engine,
     folder: &Path,
     files: &[String],
-    ranges: &[(Bytes, Bytes)],
+    ranges: Vec<(Bytes, Bytes)>,
+    always_erases: bool,
 ) -> Result<(), EngineError> {
-    let mut batch = engine.batch();
-    for (start, end) in ranges {
-        erase_range(&mut batch, start, end);
-    }
-    // Ingest is durable ahead of what is only in memory.
-    engine.flush()?;
-    engine.write(batch, WriteMode::Helper)?;
-    for cf in Cf::DATA {
-        let is_of = |name: &&String| Path::new(name).extension().is_some_and(|family| family == cf.name());
-        let tables: Vec<_> = files.iter().filter(is_of).map(|name| folder.join(name)).collect();
-        if !tables.is_empty() {
-            engine.ingest(cf, &tables)?;
-        }
+    let erasing = engine.clone();
+    with_room(move || erase_for_ingest(&erasing, &ranges, always_erases)).await?;
+    for name in files {
+        let is_of = |cf: &Cf| Path::new(name).extension().is_some_and(|extension| extension == cf.name());
+        let Some(cf) = Cf::DATA.into_iter().find(is_of) else { continue };
+        let (engine, file) = (engine.clone(), [folder.join(name)]);
+        with_room(move || engine.ingest(cf, &file)).await?;
+        executor::sleep(INGEST_PAUSE).await;
     }
     Ok(())
+}
+
+fn erase_for_ingest(engine: &Engine, ranges: &[(Bytes, Bytes)], always_erases: bool) -> Result<(), EngineError> {
+    let (snapshot, mut batch) = (engine.snapshot(), engine.batch());
+    for (lower, upper) in ranges.iter().map(|(start, end)| data_range(start, end)) {
+        for cf in Cf::DATA {
+            if always_erases || !matches!(snapshot.iter(cf, &lower, &upper, Tier::Disk, false).first(), Ok(None)) {
+                batch.delete_range(cf, &lower, &upper);
+            }
+        }
+    }
+    drop(snapshot);
+    if !batch.is_empty() {
+        engine.write(batch, WriteMode::Helper)?;
+    }
+    // An ingest is durable ahead of the memtables, and would flush overlapping ones while it holds writes back.
+    engine.flush()
 }

@@ -6,7 +6,7 @@
 //! ```text
 //!  created, taken over:     record ─▶ state
 //!  moved away, destroyed:   peer stops ─▶ flush ─▶ record ─▶ data and state erased
-//!  ingested:                peer stops ─▶ flush ─▶ record `applying` ─▶ flush, range emptied, files ingested, state
+//!  ingested:                peer stops ─▶ flush ─▶ record `applying` ─▶ range emptied, flush, files ingested, state
 //!                             ─▶ flush ─▶ record `applied` ─▶ peer serves, files removed
 //!    without files:        [peer stops ─▶ flush ─▶] record `applying` with the data ─▶ range emptied, data, state
 //!                             ─▶ peer serves
@@ -14,9 +14,8 @@
 //!
 //! With a record that ends a peer, or begins its log anew, the log forgets the peer's entries. Among them may be splits
 //! whose children live on, so the engine must hold them before: that is the flush in front of such a record. It runs
-//! beside the turns, and one flush serves all who wait for it. So does the ingest itself. Events take effect in their order and
-//! the engine takes no writes meanwhile, so until it is over nothing is applied and no peer begins or ends; heartbeats, log
-//! writes and reads go on. After the flush it finds little to write out.
+//! beside the turns, and one flush serves all who wait for it. So does the ingest itself. Events take effect in their order, so
+//! until it is over no peer begins or ends, and splits and merges wait. Other entries are applied, between two files.
 //!
 //! Data without files is in its record as entries are in theirs: it goes through the memtable in one batch with its event's
 //! number, so a crash finds all of it or none, and then the record has it. The range of a peer that is new here was given up
@@ -367,6 +366,7 @@ pub(crate) fn home_record(peer: &PeerState) -> HomeRecord {
         began_version: peer.meta.began_version,
         merge: peer.meta.merge.clone(),
         chain: peer.meta.chain.record(),
+        gc_horizon: None,
     }
 }
 

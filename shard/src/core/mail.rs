@@ -438,7 +438,7 @@ pub enum Control {
     /// To every core: what coordinators tell of their transactions.
     TxnStatus(Arc<Vec<kvrpcpb::TxnStatus>>),
     /// To every core: what is not visible from this safe point on may be removed.
-    SafePoint(u64),
+    SafePoint(crate::engine::SafePoints),
     /// To every core: your counters as lines of the Prometheus text format.
     Metrics {
         /// The lines.
@@ -471,7 +471,7 @@ pub struct RegionReport {
     pub pending: Vec<metapb::Peer>,
     /// Followers that were not heard of for long, with the seconds since.
     pub down: Vec<(metapb::Peer, u64)>,
-    /// Estimated size; 1 stands for known empty.
+    /// Estimated size; 0 stands for unknown, and 1 for empty.
     pub approximate_bytes: u64,
     /// Estimated keys.
     pub approximate_keys: u64,
@@ -502,6 +502,8 @@ pub struct ShardDescription {
     pub log_bytes_unflushed: u64,
     /// Bytes in memtables.
     pub memtable_bytes: u64,
+    /// Corrupt SSTs that are not repaired yet.
+    pub corrupt_files: usize,
 }
 
 /// A region as the status page shows it.

@@ -164,6 +164,7 @@ pub(crate) fn apply_merge(
         }
         target.approximate_bytes += source.approximate_bytes;
         target.approximate_keys += source.approximate_keys;
+        target.stats.merge(&source.stats);
         source.retire(&target.region, record.commit, batch);
     }
     target.region = std::sync::Arc::new(record.region.clone().unwrap_or_default());
@@ -445,7 +446,7 @@ impl Shard {
 
     /// Stops the sources of waiting targets that have applied all that counts, and has what is needed flushed.
     pub(crate) fn absorb(&self, turn: &mut Turn) {
-        if turn.ingesting.is_some() {
+        if turn.holds_events() {
             // What they have to apply may wait.
             return;
         }
@@ -571,13 +572,16 @@ impl Shard {
     /// The target has the range: it goes on with what was committed after the merge.
     fn finish_merge(&self, target: RegionId, source: RegionId, meta: PeerMeta, turn: &mut Turn) {
         let mut peers = self.peers.borrow_mut();
+        let mut rewritten = 0;
         if let Some(mut gone) = peers.remove(&source) {
+            rewritten = gone.repair.rewritten;
             gone.fail_waiters(&RegionError::RegionNotFound(source));
         }
         let Some(peer) = peers.get_mut(&target) else { return };
         peer.meta = meta;
-        // Nobody has walked through the source's part here, nor copied it.
-        peer.garbage = Default::default();
+        peer.repair.rewritten = peer.repair.rewritten.min(rewritten);
+        self.maintenance.wake();
+        // The source's part has not been copied.
         peer.noted = None;
         peer.merging.absorbing = false;
         peer.raft.set_region((*peer.meta.region).clone());
@@ -597,7 +601,7 @@ impl Shard {
         tracing::info!(region = %target, %source, index, leads, "regions merged");
         self.outlet.reranged(self.id, region, peer.meta.approximate_bytes);
         if peer.leads() {
-            self.outlet.report(peer.report(self.id));
+            self.outlet.report(peer.report(self.id, self.reported_bytes(peer)));
         }
     }
 }

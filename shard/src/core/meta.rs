@@ -9,8 +9,10 @@ use proto::raft_serverpb::MergeState;
 use proto::{metapb, raft_serverpb};
 
 use super::chain::{ApplyExtra, Chain};
+use super::directory::Tombstone;
 use super::merge::local_state;
 use super::records::{PeerExtra, apply_state, peer_extra_key};
+use super::stats::RegionStats;
 use crate::engine::EncodedBatch;
 
 /// Index and term of the first entry that a new region could have (compat: `RAFT_INIT_LOG_INDEX`).
@@ -39,6 +41,7 @@ pub(crate) struct PeerMeta {
     pub(crate) approximate_bytes: u64,
     /// Estimated number of keys.
     pub(crate) approximate_keys: u64,
+    pub(crate) stats: RegionStats,
 }
 
 impl PeerMeta {
@@ -57,6 +60,7 @@ impl PeerMeta {
             move_number: 0,
             approximate_bytes: 0,
             approximate_keys: 0,
+            stats: RegionStats::default(),
         })
     }
 
@@ -79,7 +83,7 @@ impl PeerMeta {
     /// Puts what was applied into `batch`, which holds the effects of the entries up to there.
     pub(crate) fn put_applied(&self, batch: &mut EncodedBatch) {
         let mut state = apply_state(self.applied_index, self.applied_term).encode_to_vec();
-        let extra = ApplyExtra { chain: self.chain.record() };
+        let extra = ApplyExtra { chain: self.chain.record(), stats: Some(self.stats_record()) };
         // The fields of both follow each other: to each reader those of the other are unknown ones.
         extra.encode(&mut state).expect("a vector grows");
         batch.put(Cf::Raft, &base::keys::apply_state(self.region_id()), &state);
@@ -119,10 +123,17 @@ impl PeerMeta {
 
     /// Leaves a tombstone of a peer of whose region nothing is known.
     pub(crate) fn entomb_unknown(region: RegionId, peer: PeerId, store: StoreId, batch: &mut EncodedBatch) {
-        let peer = metapb::Peer { id: peer.0, store_id: store.0, ..Default::default() };
+        PeerMeta::put_tombstone(region, &Tombstone::of(peer), store, batch);
+    }
+
+    /// Writes the records from which a start reads `tombstone`.
+    pub(crate) fn put_tombstone(region: RegionId, tombstone: &Tombstone, store: StoreId, batch: &mut EncodedBatch) {
+        let peer = metapb::Peer { id: tombstone.peer.0, store_id: store.0, ..Default::default() };
         let region = metapb::Region { id: region.0, peers: vec![peer], ..Default::default() };
-        if let Some(meta) = PeerMeta::first(region, store) {
-            meta.entomb(None, batch);
+        let Some(meta) = PeerMeta::first(region, store) else { return };
+        match &tombstone.merged {
+            Some(merged) => PeerMeta { began_version: merged.began_version, ..meta }.retire(&merged.target, 0, batch),
+            None => meta.entomb(None, batch),
         }
     }
 

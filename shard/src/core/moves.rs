@@ -231,13 +231,14 @@ async fn hand_over(
     is_ahead: bool,
     departure: Departure,
 ) -> Result<(), MoveError> {
-    let Departure { home, tail, noted, led_at } = departure;
+    let Departure { mut home, tail, noted, led_at } = departure;
     if is_ahead {
         send_noted(host, ticket, noted).await?;
     } else {
         let region = home.region.clone().unwrap_or_default();
         copy(host, source, ticket, &region).await?;
     }
+    home.gc_horizon = home.region.as_ref().map(|region| source.gc_horizon(region).into());
     let shard = ticket.target;
     ask(host, host.core_of(shard), |reply| Control::MoveInstall { shard, home, tail, led_at, reply }).await
 }
@@ -427,6 +428,7 @@ pub async fn install(
     tail: Vec<LogEntry>,
     led_at: Instant,
 ) -> Result<(), MoveError> {
+    shard.adopt_gc_horizon(&home).await.map_err(|error| MoveError::Failed(error.to_string()))?;
     flush(shard).await?;
     let region = super::lifecycle::region_of(&home);
     let (reply, answer) = oneshot::channel();

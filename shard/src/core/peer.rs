@@ -15,10 +15,12 @@ use super::error::RegionError;
 use super::gc::PeerGarbage;
 use super::lease::Lease;
 use super::mail::{RegionDescription, RegionReport};
+use super::maintenance::PeerChecks;
 use super::merge::Merging;
 use super::meta::PeerMeta;
 use super::pessimistic::HeldLocks;
 use super::proposal::Replies;
+use super::repair::PeerRepair;
 use super::replication::Contacts;
 use super::work::Work;
 
@@ -111,6 +113,8 @@ pub(crate) struct PeerState {
     pub(crate) unmeasured: (u64, u64),
     pub(crate) measuring: bool,
     pub(crate) garbage: PeerGarbage,
+    pub(crate) checks: PeerChecks,
+    pub(crate) repair: PeerRepair,
     pub(crate) contacts: Contacts,
     /// When a leader was heard of, or missed, last.
     pub(crate) led_at: Instant,
@@ -175,6 +179,8 @@ impl PeerState {
             unmeasured: (0, 0),
             measuring: false,
             garbage: PeerGarbage::default(),
+            checks: PeerChecks::default(),
+            repair: PeerRepair::default(),
             contacts: Contacts::default(),
             led_at: executor::now(),
             quiet_until: Instant::default(),
@@ -300,7 +306,7 @@ impl PeerState {
     }
 
     /// What PD is told; the traffic counts start again at zero.
-    pub(crate) fn report(&mut self, shard: base::ShardId) -> RegionReport {
+    pub(crate) fn report(&mut self, shard: base::ShardId, approximate_bytes: u64) -> RegionReport {
         let pending = self.pending_peers();
         self.reported_pending = pending.len();
         let traffic = std::mem::replace(&mut self.traffic, Traffic::begin());
@@ -311,8 +317,9 @@ impl PeerState {
             term: self.term,
             pending,
             down: self.down_peers(),
-            approximate_bytes: self.meta.approximate_bytes.max(1),
-            approximate_keys: self.meta.approximate_keys,
+            approximate_bytes,
+            // PD takes 0 for unknown here too.
+            approximate_keys: if approximate_bytes == 0 { 0 } else { self.meta.approximate_keys.max(1) },
             bytes_written: traffic.bytes_written,
             keys_written: traffic.keys_written,
             bytes_read: traffic.bytes_read,

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use proto::{metapb, raft_serverpb};
 
 pub use super::chain::ChainRecord;
+use crate::engine::HorizonRecord;
 
 /// Payload of `Home`: all that a shard needs to take a peer over, once the data is durable in its engine.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -45,6 +46,9 @@ pub struct HomeRecord {
     /// The consistency chain at that entry; unknown if there is none.
     #[prost(message, optional, tag = "12")]
     pub chain: Option<ChainRecord>,
+    /// The GC horizon of the copied data. The engine persists it before this record is written.
+    #[prost(message, optional, tag = "13")]
+    pub gc_horizon: Option<HorizonRecord>,
 }
 
 /// Payload of `Split`: the entry that made the children, so that a replay makes them before anything of theirs.

@@ -40,6 +40,7 @@ use super::records::{
     ApplyingRecord, EndRecord, HomeRecord, MergeRecord, PeerExtra, SHARD_STATE_KEY, ShardState, SplitRecord,
     peer_extra_key,
 };
+use super::repair::Repairs;
 use super::rows::Rows;
 use super::shard::{Input, Outlet, Shard, ShardMetrics};
 use crate::engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, in_key_order};
@@ -124,7 +125,7 @@ impl Opened {
                 put_event(&mut batch, shard.last_event.get());
             }
             gone.iter().for_each(|peer| peer.meta.erase(&mut batch));
-            erase_gaps(&shard, &mut batch).map_err(|why| engine_failed(EngineError::Failed(why)))?;
+            erase_gaps(&shard, &mut batch);
             if batch.count() > 0 {
                 let engine = shard.engine.clone();
                 let write = move || engine.write(batch, WriteMode::Helper);
@@ -137,6 +138,9 @@ impl Opened {
             let regions: Vec<RegionId> = shard.peers.borrow().keys().copied().collect();
             executor::spawn_local(executor::Class::Raft, shard.clone().run(log));
             executor::spawn_local(executor::Class::Background, shard.clone().collect_garbage());
+            executor::spawn_local(executor::Class::Background, shard.clone().run_maintenance());
+            executor::spawn_local(executor::Class::Background, shard.clone().watch_engine());
+            executor::spawn_local(executor::Class::Background, shard.clone().run_scrub());
             for region in regions {
                 shard.push(Input::Campaign(region));
             }
@@ -146,31 +150,16 @@ impl Opened {
 }
 
 /// Deletes data outside of all regions: what a move left behind that did not complete.
-fn erase_gaps(shard: &Shard, batch: &mut EncodedBatch) -> Result<(), String> {
-    let peers = shard.peers.borrow();
-    let mut ranges: Vec<(Vec<u8>, Vec<u8>)> = peers
-        .values()
-        .map(|peer| {
-            let region = &peer.meta.region;
-            (base::keys::data_key(&region.start_key), base::keys::data_end_key(&region.end_key))
-        })
-        .collect();
-    ranges.sort();
-    ranges.push((base::keys::DATA_MAX.to_vec(), Vec::new()));
+fn erase_gaps(shard: &Shard, batch: &mut EncodedBatch) {
     let snapshot = shard.engine.snapshot();
-    let mut at = base::keys::DATA_MIN.to_vec();
-    for (start, end) in ranges {
-        if at < start {
-            for cf in Cf::DATA {
-                let mut iter = snapshot.iter(cf, &at, &start, Tier::Disk, false);
-                if iter.seek(&at).map_err(|error| error.to_string())?.is_some() {
-                    batch.delete_range(cf, &at, &start);
-                }
+    for (start, end) in shard.gaps() {
+        for cf in Cf::DATA {
+            // A corrupt SST must not keep the shard from starting.
+            if !matches!(snapshot.iter(cf, &start, &end, Tier::Disk, false).first(), Ok(None)) {
+                batch.delete_range(cf, &start, &end);
             }
         }
-        at = at.max(end);
     }
-    Ok(())
 }
 
 /// A peer while its shard is being recovered: no raft yet, only what was durable.
@@ -289,6 +278,7 @@ pub fn open<'a>(
         let shard = Rc::new(Shard {
             id,
             store,
+            repairs: Repairs::new(engine.corruption()),
             engine,
             config,
             snap_dir: snap_dir.to_owned(),
@@ -309,6 +299,9 @@ pub fn open<'a>(
             wake: executor::Notify::new(),
             outlet,
             collector: Default::default(),
+            maintenance: Default::default(),
+            flow: Default::default(),
+            scrub_wake: executor::Notify::new(),
             bystanders: Default::default(),
             last_event: Cell::new(last_event.max(last_logged)),
             is_damaged: damage.is_some(),
@@ -505,7 +498,7 @@ fn load_meta(
 ) -> Result<PeerMeta, String> {
     let region = state.region.ok_or("a region state names no region")?;
     let merge = state.merge_state;
-    let chain = ApplyExtra::decode(applied).map_err(|error| error.to_string())?.chain;
+    let ApplyExtra { chain, stats } = ApplyExtra::decode(applied).map_err(|error| error.to_string())?;
     let applied = raft_serverpb::RaftApplyState::decode(applied).map_err(|error| error.to_string())?;
     let extra = PeerExtra::decode(extra).map_err(|error| error.to_string())?;
     let mut meta = PeerMeta::first(region, store).ok_or("a region has no peer on this store")?;
@@ -515,6 +508,9 @@ fn load_meta(
     meta.move_number = extra.move_number;
     meta.approximate_bytes = extra.approximate_bytes;
     meta.approximate_keys = extra.approximate_keys;
+    if let Some(stats) = &stats {
+        meta.load_stats(stats);
+    }
     meta.merge = merge;
     if extra.began_version > 0 {
         meta.began_version = extra.began_version;
@@ -670,10 +666,8 @@ impl Replay<'_> {
         if record.files.is_empty() {
             return fill(&mut self.batch, &ranges, &record.pairs).map_err(|why| self.inconsistent(&why));
         }
-        let (engine, folder, files) = (self.engine.clone(), self.snap_dir.to_owned(), record.files.clone());
-        with_room(move || ingest_files(&engine, &folder, &files, &ranges))
-            .await
-            .map_err(|error| self.engine_failed(error.to_string()))
+        let ingested = ingest_files(self.engine, self.snap_dir, &record.files, ranges, true).await;
+        ingested.map_err(|error| self.engine_failed(error.to_string()))
     }
 
     /// Applies the entries of `region` up to `index` that the engine does not contain. A split among them is the one of
@@ -693,8 +687,6 @@ impl Replay<'_> {
             };
             let meta = &mut peer.meta;
             let effect = apply_entry(meta, &entry, &mut self.batch);
-            meta.approximate_bytes += effect.bytes;
-            meta.approximate_keys += effect.keys;
             self.replayed += 1;
             match effect.outcome {
                 Outcome::Split(regions) => {

@@ -88,7 +88,7 @@ impl Shard {
     /// tells those who ask that they are no members any more.
     pub(crate) fn report(&self, peer: &mut PeerState) {
         if peer.members_durable {
-            self.outlet.report(peer.report(self.id));
+            self.outlet.report(peer.report(self.id, self.reported_bytes(peer)));
         }
     }
 

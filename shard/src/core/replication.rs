@@ -235,6 +235,13 @@ impl Shard {
             return;
         }
         peer.contacts.note(&peer.meta.region, from);
+        if message.msg_type() == MessageType::MsgAppend
+            && message.term == peer.term
+            && (peer.skips_for_repair(&message) || (!message.entries.is_empty() && self.is_flush_behind()))
+        {
+            // The leader sends it again.
+            return;
+        }
         if message.request_snapshot > 0 {
             turn.snapshots.push((region, PeerId(from.id)));
             return;

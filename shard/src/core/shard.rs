@@ -31,20 +31,24 @@ use super::config::ShardConfig;
 use super::directory::{Tombstone, Tombstones};
 use super::disk::{DiskUsage, FullStores};
 use super::error::RegionError;
+use super::flow_control::{FlowControl, StorageGauge};
 use super::gc::Collector;
 use super::latches::Latches;
 use super::lease::ReadReply;
 use super::lifecycle::{Departure, EventReply};
 use super::mail::{PeerView, RegionReport, ShardDescription};
+use super::maintenance::Maintenance;
+use super::meta::PeerMeta;
 use super::peer::{Done, PeerState, Phase, check_store};
 use super::planted::PlantedFault;
 use super::proposal::{Body, Replies};
 use super::records::{ApplyingRecord, HomeRecord};
+use super::repair::Repairs;
 use super::rows::Rows;
 use super::split::Measured;
 use super::standing::Bystanders;
 use super::work::RegionWork;
-use crate::engine::{Engine, EngineError, EngineSnapshot};
+use crate::engine::{Engine, EngineError, EngineSnapshot, Garbage};
 use crate::log::{HardState, LogEntry};
 
 /// Inputs that may wait before raft messages are dropped. The bytes of each are bounded by
@@ -76,6 +80,10 @@ pub trait Outlet {
     /// The bandwidth that the node's garbage collection has.
     fn gc_io(&self) -> Arc<TokenBucket> {
         Arc::new(TokenBucket::unbounded())
+    }
+    /// The node's storage figures.
+    fn storage(&self) -> Arc<StorageGauge> {
+        Arc::default()
     }
     /// The latches of the core's transactions.
     fn latches(&self) -> Rc<Latches> {
@@ -113,6 +121,8 @@ pub struct RegionRead {
     pub region: Arc<metapb::Region>,
     /// The engine at this moment.
     pub snapshot: EngineSnapshot,
+    /// What garbage collection has removed from the engine.
+    pub garbage: Arc<Garbage>,
     /// Index of the last entry that the snapshot contains.
     pub applied_index: u64,
     /// The term in which this peer led.
@@ -210,6 +220,20 @@ pub struct ShardMetrics {
     pub gc_deleted_total: Cell<u64>,
     /// Walks through a region that it finished.
     pub gc_regions_total: Cell<u64>,
+    /// Bytes of keys and values that scans for a region's size have found.
+    pub measured_bytes_total: Cell<u64>,
+    /// Ranges that were compacted for their dead data.
+    pub compactions_total: Cell<u64>,
+    /// Writes that were delayed or refused for compaction debt.
+    pub throttled_writes_total: Cell<u64>,
+    /// Bytes that the scrub has verified.
+    pub scrubbed_bytes_total: Cell<u64>,
+    /// Passes of the scrub over all SSTs.
+    pub scrub_passes_total: Cell<u64>,
+    /// Corrupt SSTs that were found.
+    pub corruptions_total: Cell<u64>,
+    /// Corrupt SSTs that were dropped after their data had been replaced.
+    pub repairs_total: Cell<u64>,
     /// Entries of other leaders that were not taken because the disk is exhausted.
     pub disk_refused_total: Cell<u64>,
     /// Times that the log took too long for its leaders to stay.
@@ -318,13 +342,15 @@ pub(crate) enum Input {
         reply: EventReply,
     },
     Measured {
-        region: RegionId,
-        version: u64,
+        before: Box<PeerMeta>,
         result: Result<Measured, String>,
+        reply: oneshot::Sender<u64>,
     },
+    /// A region's statistics have changed without an apply.
+    SaveStats(RegionId),
     /// With the bytes that the engine has in files then.
     Flushed(Result<u64, EngineError>),
-    /// The engine has taken in the files of a peer.
+    /// The engine has ingested the files of a peer, or has dropped corrupt SSTs.
     FilesTaken(Result<(), EngineError>),
     Flush {
         reply: oneshot::Sender<()>,
@@ -387,11 +413,16 @@ pub struct Shard {
     pub(crate) rows: RefCell<Rows>,
     /// What the last read saw.
     pub(crate) held: RefCell<Option<EngineSnapshot>>,
-    /// The engine takes files in, on a helper, and no writes.
+    /// The engine ingests files, and refuses writes during each one.
     pub(crate) takes_files: Cell<bool>,
     pub(crate) wake: executor::Notify,
     pub(crate) outlet: Rc<dyn Outlet>,
     pub(crate) collector: Collector,
+    pub(crate) maintenance: Maintenance,
+    pub(crate) flow: FlowControl,
+    pub(crate) repairs: Repairs,
+    /// Ends the scrub's pause when the shard has finished.
+    pub(crate) scrub_wake: executor::Notify,
     /// Those who wait for something else while a region stands as it does.
     pub(crate) bystanders: Bystanders,
     pub(crate) last_event: Cell<u64>,
@@ -471,6 +502,7 @@ impl Shard {
             shard: self.id,
             region: peer.meta.region.clone(),
             snapshot: self.snapshot(),
+            garbage: self.engine.garbage(),
             applied_index: self.readable_index(peer),
             term: peer.term,
             fills_cache: !context.not_fill_cache,
@@ -536,6 +568,7 @@ impl Shard {
         atomic: bool,
         deadline: Option<Instant>,
     ) -> Result<Writing, RegionError> {
+        self.throttle(|| changes.iter().map(Modify::data_bytes).sum(), deadline).await?;
         let entries = self.cut(RegionId(context.region_id), changes, atomic)?;
         self.wait_for_room(deadline).await?;
         let mut answers = Vec::with_capacity(entries.len());
@@ -584,7 +617,7 @@ impl Shard {
 
     pub(crate) async fn wait_for_room(&self, deadline: Option<Instant>) -> Result<(), RegionError> {
         let started = executor::now();
-        while self.inbox_bytes.get() > self.config.inbox_max_bytes {
+        while self.inbox_bytes.get() > self.config.inbox_max_bytes || self.is_flush_behind() {
             let now = executor::now();
             if deadline.is_some_and(|deadline| now >= deadline) {
                 return Err(RegionError::DeadlineExceeded);
@@ -738,7 +771,7 @@ impl Shard {
     /// The caller has written the files and synced them, and has the range reserved. They hold engine keys (with `z`)
     /// of the region's range, all of its data. Whatever else is in the range is erased. From the record on it is done
     /// again after every crash, until it is durable. Cost: two flushes, shared, and one more of little; three durable
-    /// writes; during the ingest itself the shard applies nothing. Without files: a durable write and an engine write of
+    /// writes; splits and merges of other regions wait for it. Without files: a durable write and an engine write of
     /// the data, and a shared flush if a peer is replaced; a core does it, so it should be at most 256 KiB.
     ///
     /// # Errors
@@ -810,7 +843,7 @@ impl Shard {
         let mut peers = self.peers.borrow_mut();
         let mut rest = peers.range_mut(from..);
         let some = rest.by_ref().take(limit).filter(|(_, peer)| peer.leads() && peer.members_durable);
-        let reports = some.map(|(_, peer)| peer.report(self.id)).collect();
+        let reports = some.map(|(_, peer)| peer.report(self.id, self.reported_bytes(peer))).collect();
         (reports, rest.next().map(|(region, _)| *region))
     }
 
@@ -855,6 +888,7 @@ impl Shard {
             log_bytes: self.metrics.log_bytes.get(),
             log_bytes_unflushed: self.metrics.log_unflushed_bytes.get(),
             memtable_bytes: self.engine.memtable_bytes(),
+            corrupt_files: self.corrupt_files(),
         }
     }
 }

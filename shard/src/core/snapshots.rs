@@ -36,7 +36,7 @@ use super::chain::{claimed_at, snapshot_claim};
 use super::disk::DiskUsage;
 use super::error::RegionError;
 use super::host::CoreHost;
-use super::lifecycle::region_of;
+use super::lifecycle::{busy, region_of};
 use super::mail::{Control, Reply, reply};
 use super::meta::PeerMeta;
 use super::moves::read_piece;
@@ -45,7 +45,7 @@ use super::planted::PlantedFault;
 use super::records::{ApplyingRecord, HomeRecord};
 use super::shard::{Input, Shard, add};
 use super::turn::Turn;
-use crate::engine::{EngineSnapshot, data_range};
+use crate::engine::{EngineSnapshot, HorizonRecord, data_range};
 
 /// How long one may take where nothing but the network holds it back. Slow ones move a region of usual size within minutes.
 const SEND_LIMIT: Duration = Duration::from_secs(600);
@@ -70,6 +70,13 @@ pub(crate) enum SnapshotError {
     Engine(String),
     #[error(transparent)]
     Call(#[from] Status),
+}
+
+/// What the last chunk has beside TiKV's fields. Release 0.1.0 neither sends nor reads it.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct SnapshotExtra {
+    #[prost(message, optional, tag = "1000")]
+    gc_horizon: Option<HorizonRecord>,
 }
 
 /// One that is to be sent.
@@ -231,7 +238,9 @@ impl Shard {
         }
         let meta = raft_serverpb::SnapshotMeta { cf_files: sums, ..Default::default() };
         let last = raft_serverpb::RaftSnapshotData { meta: Some(meta), ..Default::default() };
-        let data = last.encode_to_vec().into();
+        // Only now: a compaction filter may have dropped versions while they were read.
+        let extra = SnapshotExtra { gc_horizon: Some(self.gc_horizon(&region).into()) };
+        let data = [last.encode_to_vec(), extra.encode_to_vec()].concat().into();
         chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
         Ok(())
     }
@@ -437,7 +446,10 @@ async fn take_all(
     let mut last = None;
     while let Some(chunk) = next_chunk(chunks).await? {
         let bad = |_| Status::invalid_argument("a chunk cannot be read");
-        let data = raft_serverpb::RaftSnapshotData::decode(chunk.data).map_err(bad)?;
+        let data = raft_serverpb::RaftSnapshotData::decode(chunk.data.clone()).map_err(bad)?;
+        if data.meta.is_some() {
+            receiving.home.gc_horizon = SnapshotExtra::decode(chunk.data).map_err(bad)?.gc_horizon;
+        }
         for pair in data.data {
             receiving.take(host, pair).await?;
         }
@@ -448,6 +460,7 @@ async fn take_all(
     if last.is_none_or(|meta| meta.cf_files != sums) {
         return Err(Status::data_loss("the snapshot does not add up"));
     }
+    receiving.home.approximate_bytes = receiving.sums.iter().map(|sum| sum.bytes).sum();
     // What is in tables has had its share.
     let small = receiving.small.iter().flat_map(|(_, entries)| entries);
     take_share(&host.node.snapshot_io, small.map(|(key, value)| key.len() + value.len()).sum()).await;
@@ -567,7 +580,10 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
                     Ok(shard) => {
                         let region = record.home.as_ref().map_or(RegionId(0), region_of);
                         let files = record.files.clone();
-                        let result = shard.ingest(*record).await;
+                        let result = match shard.adopt_gc_horizon(&record.home.clone().unwrap_or_default()).await {
+                            Ok(()) => shard.ingest(*record).await,
+                            Err(error) => Err(busy(&error.to_string())),
+                        };
                         if result.as_ref().is_err_and(|error| *error != RegionError::Closing) {
                             remove_files(&shard, files).await;
                         }

@@ -1,32 +1,45 @@
 //! Where to cut a region that has grown too large, or that is to be halved.
 
+use std::collections::BTreeMap;
+
 use mvcc::Cf;
 use proto::metapb;
 
 use super::config::ShardConfig;
-use crate::engine::{EngineSnapshot, Tier, data_range};
+use crate::engine::{EngineSnapshot, Tier, TtlFilter, data_range};
 
 /// What a walk over a region found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Measured {
-    /// Bytes of keys and values, all data families.
+    /// Bytes of keys and values in all data CFs, without expired raw values.
     pub bytes: u64,
-    /// Entries, all data families.
-    pub keys: u64,
+    /// Entries in all data CFs, without those.
+    pub entries: u64,
+    /// Entries of the write CF: what `region-max-keys` counts.
+    pub write_records: u64,
+    /// Bytes of expired raw values.
+    pub expired_bytes: u64,
+    /// When a sixteenth of `bytes` will have expired, in Unix seconds.
+    pub expires_at: Option<u64>,
     /// Where to cut, ascending; empty if the region is not too large.
     pub split_keys: Vec<Vec<u8>>,
 }
 
+#[derive(Default)]
 struct FamilyMeasure {
     bytes: u64,
     keys: u64,
+    expired_bytes: u64,
+    /// Bytes by the time of their expiry, rounded up.
+    expiring: BTreeMap<u64, u64>,
     cuts: Vec<Vec<u8>>,
 }
 
 /// Walks over the region's data. Helpers only: it reads every block of the region once.
 ///
-/// The cuts come from the family with the most bytes, one after every `region_split_bytes` or `region_split_keys`,
-/// `batch_split_limit` at most; a piece that would be less than half of that stays with its neighbour.
+/// The cuts come from the CF with the most bytes, one after every `region_split_bytes`; or, with too many write records, from the
+/// write CF, also after every `region_split_keys`. There are at most `batch_split_limit`; a last piece of less than half the size
+/// stays with its neighbour.
 ///
 /// # Errors
 /// What the engine said.
@@ -34,21 +47,33 @@ pub(crate) fn measure(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,
     config: &ShardConfig,
+    ttl: Option<&TtlFilter>,
 ) -> Result<Measured, String> {
-    let mut total = Measured::default();
-    let mut largest: Option<(Cf, FamilyMeasure)> = None;
-    let mut transactional = false;
-    for cf in Cf::DATA {
-        let family = measure_family(snapshot, cf, region, config)?;
-        total.bytes += family.bytes;
-        total.keys += family.keys;
-        transactional |= cf == Cf::Write && family.keys > 0;
-        if largest.as_ref().is_none_or(|(_, held)| family.bytes > held.bytes) {
-            largest = Some((cf, family));
-        }
-    }
-    let too_large = total.bytes >= config.region_max_bytes || total.keys >= config.region_max_keys;
-    if let Some((cf, family)) = largest.filter(|_| too_large) {
+    let default = measure_family(snapshot, Cf::Default, region, config, ttl)?;
+    let lock = measure_family(snapshot, Cf::Lock, region, config, None)?;
+    let write = measure_family(snapshot, Cf::Write, region, config, None)?;
+    let bytes = default.bytes + lock.bytes + write.bytes;
+    let mut expired = 0;
+    let mut total = Measured {
+        bytes,
+        entries: default.keys + lock.keys + write.keys,
+        write_records: write.keys,
+        expired_bytes: default.expired_bytes,
+        expires_at: default.expiring.iter().find_map(|(at, expiring)| {
+            expired += expiring;
+            (expired >= bytes / 16).then_some(*at)
+        }),
+        split_keys: Vec::new(),
+    };
+    let transactional = write.keys + lock.keys > 0;
+    let source = match () {
+        () if write.keys >= config.region_max_keys => Some((Cf::Write, write)),
+        () if bytes < config.region_max_bytes => None,
+        () => [(Cf::Write, write), (Cf::Lock, lock), (Cf::Default, default)]
+            .into_iter()
+            .max_by_key(|(_, family)| family.bytes),
+    };
+    if let Some((cf, family)) = source {
         let mut cuts: Vec<Vec<u8>> = family.cuts;
         if is_versioned(cf, transactional, config) {
             cuts.iter_mut().for_each(|key| key.truncate(key.len().saturating_sub(8)));
@@ -95,7 +120,7 @@ pub(crate) fn middle(
             sample.take(&key[1..], (key.len() - 1 + value.len()) as u64);
             at = iter.next().map_err(|error| error.to_string())?;
         }
-        transactional |= cf == Cf::Write && sample.entries > 0;
+        transactional |= cf != Cf::Default && sample.entries > 0;
         if largest.as_ref().is_none_or(|(_, held)| sample.bytes > held.bytes) {
             largest = Some((cf, sample));
         }
@@ -157,26 +182,37 @@ fn measure_family(
     cf: Cf,
     region: &metapb::Region,
     config: &ShardConfig,
+    ttl: Option<&TtlFilter>,
 ) -> Result<FamilyMeasure, String> {
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
-    let mut family = FamilyMeasure { bytes: 0, keys: 0, cuts: Vec::new() };
-    let (mut piece_bytes, mut piece_keys) = (0, 0);
+    let mut family = FamilyMeasure::default();
+    let split_keys = if cf == Cf::Write { config.region_split_keys } else { u64::MAX };
+    let (mut piece_bytes, mut piece_keys, now) = (0, 0, ttl.map_or(0, TtlFilter::now));
     let mut at = iter.seek(&lower).map_err(|error| error.to_string())?;
     while let Some((key, value)) = at {
-        if piece_bytes >= config.region_split_bytes || piece_keys >= config.region_split_keys {
-            family.cuts.push(key[1..].to_vec());
-            (piece_bytes, piece_keys) = (0, 0);
-        }
         let size = (key.len() - 1 + value.len()) as u64;
-        family.bytes += size;
-        family.keys += 1;
-        piece_bytes += size;
-        piece_keys += 1;
+        let expiry = ttl.and_then(|ttl| ttl.expiry(key, value));
+        if expiry.is_some_and(|expiry| expiry <= now) {
+            family.expired_bytes += size;
+        } else {
+            if let Some(expiry) = expiry {
+                // Steps of at most an eighth of the time left keep the map small.
+                let step = 1 << (expiry - now).ilog2().saturating_sub(3);
+                *family.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += size;
+            }
+            if piece_bytes >= config.region_split_bytes || piece_keys >= split_keys {
+                family.cuts.push(key[1..].to_vec());
+                (piece_bytes, piece_keys) = (0, 0);
+            }
+            family.bytes += size;
+            family.keys += 1;
+            piece_bytes += size;
+            piece_keys += 1;
+        }
         at = iter.next().map_err(|error| error.to_string())?;
     }
-    if piece_bytes < config.region_split_bytes / 2 && piece_keys < config.region_split_keys / 2 && family.cuts.len() > 1
-    {
+    if piece_bytes < config.region_split_bytes / 2 && piece_keys < split_keys / 2 && family.cuts.len() > 1 {
         family.cuts.pop();
     }
     Ok(family)

@@ -12,7 +12,7 @@ use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::Entry;
 use raftstore::{Committed, Effect, Input as RaftInput, RejectReason};
 
-use super::apply::{Outcome, apply_entry, apply_split, apply_unchecked};
+use super::apply::{Outcome, apply_entry, apply_split, apply_unchecked, is_split_or_merge};
 use super::error::RegionError;
 use super::flashback::apply_flashback;
 use super::flush::{AfterFlush, LOG_REST, free_log};
@@ -27,7 +27,6 @@ use super::proposal::{Body, Replies};
 use super::records::SplitRecord;
 use super::replication::Fetch;
 use super::shard::{Input, Shard, add};
-use super::split::{Measured, measure};
 use crate::engine::{EncodedBatch, WriteError, WriteMode};
 use crate::log::{HardState, LifecycleKind, LogEntry, LogError, RaftLog, Record};
 
@@ -69,8 +68,12 @@ pub(crate) struct Turn {
     pub(super) after_running_flush: Vec<AfterFlush>,
     /// What a flush has covered, and what waits for the files that the engine takes in.
     pub(super) flushed: VecDeque<AfterFlush>,
-    /// Those files. Until they are in, what is committed is not applied, and no peer begins or ends; all else goes on.
+    /// Those files. Until they are in, no peer begins or ends; all else goes on.
     pub(super) ingesting: Option<Box<Ingesting>>,
+    /// The corrupt SSTs that the engine drops. Until then no peer begins or ends, and nothing is applied.
+    pub(super) dropping: Option<Vec<u64>>,
+    /// Committed entries that wait for one of these two.
+    pub(super) deferred: Vec<(RegionId, Vec<Committed>)>,
     /// Beginnings and ends of peers that wait for them.
     pub(super) held_back: Vec<Input>,
     close_waiters: Vec<oneshot::Sender<()>>,
@@ -106,6 +109,19 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
+    /// Whether lifecycle events have to wait. They take effect in their order, and the engine's work is not done.
+    pub(super) fn holds_events(&self) -> bool {
+        self.ingesting.is_some() || self.dropping.is_some()
+    }
+
+    fn defers(&self, region: RegionId, entries: &[Committed]) -> bool {
+        let has_event = || {
+            self.deferred.iter().any(|(other, _)| *other == region)
+                || entries.iter().any(|committed| is_split_or_merge(&committed.entry))
+        };
+        self.dropping.is_some() || (self.ingesting.is_some() && has_event())
+    }
+
     /// All that waits for a flush.
     pub(crate) fn waiting_for_flush(&self) -> impl Iterator<Item = &AfterFlush> {
         self.after_running_flush.iter().chain(&self.after_flush)
@@ -137,6 +153,9 @@ impl Shard {
         self.takes_files.set(false);
         self.tell_bystanders();
         self.end_collector();
+        self.maintenance.wake();
+        self.flow.wake();
+        self.scrub_wake.notify();
         self.release_snapshot();
         for peer in self.peers.borrow_mut().values_mut() {
             peer.fail_waiters(&RegionError::Undetermined);
@@ -226,6 +245,7 @@ impl Shard {
                     | Input::LookAtMerge(_)
                     | Input::MergeTried(_)
                     | Input::Measured { .. }
+                    | Input::SaveStats(_)
                     | Input::LogFailed(_)
                     | Input::Flushed(_)
                     | Input::FilesTaken(_) => true,
@@ -261,7 +281,7 @@ impl Shard {
         turn: &mut Turn,
         log: &Rc<RaftLog>,
     ) -> Result<(), ShardFailure> {
-        if turn.ingesting.is_some() && input.is_event() {
+        if turn.holds_events() && input.is_event() {
             turn.held_back.push(input);
             return Ok(());
         }
@@ -272,6 +292,7 @@ impl Shard {
                 self.tick_waits.set(false);
                 self.release_snapshot();
                 self.step_tick(turn);
+                self.tick_repairs(turn);
             }
             Input::Campaign(region) => self.step_campaign(region, false, turn),
             Input::Lead(region) => self.step_campaign(region, true, turn),
@@ -314,7 +335,8 @@ impl Shard {
                 let result = self.end(region, log).await?;
                 let _ = reply.send(result);
             }
-            Input::Measured { region, version, result } => self.step_measured(region, version, result),
+            Input::Measured { before, result, reply } => self.step_measured(&before, result, reply),
+            Input::SaveStats(region) => self.save_stats(region),
             Input::Flushed(result) => self.step_flushed(result, turn, log).await?,
             Input::FilesTaken(taken) => self.step_files_taken(taken, turn, log).await?,
             Input::Destroy { region, peer, reply } => self.step_destroy(region, peer, reply, turn, log).await?,
@@ -402,6 +424,9 @@ impl Shard {
         {
             peer.phase = Phase::Serving;
             self.come_back(peer);
+            if peer.meta.stats.measured_bytes.is_none() {
+                self.maintenance.wake();
+            }
             // It may be a source that was waited for, or have come to its target.
             turn.merging.append(&mut turn.merging_later);
             if peer.meta.merge.is_some() {
@@ -458,7 +483,7 @@ impl Shard {
             self.post_promises(turn);
             self.members_logged(turn);
             self.persisted(turn);
-            if turn.dirty.is_empty() && (turn.committed.is_empty() || turn.ingesting.is_some()) {
+            if turn.dirty.is_empty() && turn.committed.is_empty() {
                 return Ok(());
             }
             self.collect_effects(turn);
@@ -563,15 +588,15 @@ impl Shard {
         }
     }
 
-    /// Applies what was committed: batches of at most `entry_cut_bytes`, each with the apply states of its peers. While the
-    /// engine takes files in, that waits; meanwhile raft takes no more entries of a peer than
-    /// [`raftstore::RaftConfig::applying_bytes_max`].
+    /// Applies what was committed: batches of at most `entry_cut_bytes`, each with the apply states of its peers. Raft takes
+    /// no more entries of a peer whose apply is deferred than [`raftstore::RaftConfig::applying_bytes_max`].
     pub(super) async fn apply(self: &Rc<Self>, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
-        if turn.ingesting.is_some() {
-            return Ok(());
-        }
         let mut pass = Pass::new(self.engine.batch(), turn.log_written);
         for (region, entries) in std::mem::take(&mut turn.committed) {
+            if turn.defers(region, &entries) {
+                turn.deferred.push((region, entries));
+                continue;
+            }
             let mut entries = entries.into_iter().peekable();
             while entries.peek().is_some() {
                 self.apply_some(region, &mut entries, &mut pass, turn);
@@ -625,11 +650,8 @@ impl Shard {
             };
             peer.marks.note(&peer.meta);
             turn.txn_bytes += effect.txn_bytes;
-            peer.meta.approximate_bytes += effect.bytes;
-            peer.meta.approximate_keys += effect.keys;
             peer.unmeasured.0 += effect.bytes;
             peer.unmeasured.1 += effect.keys;
-            peer.garbage.note_written(&effect.records);
             peer.traffic.bytes_written += effect.bytes;
             peer.traffic.keys_written += effect.keys;
             peer.work.begin();
@@ -639,7 +661,7 @@ impl Shard {
             match effect.outcome {
                 Outcome::Done => {}
                 Outcome::Refused(error) => result = Err(error),
-                Outcome::Hash { safe_point } => pass.hashes.push((region, entry.index, safe_point)),
+                Outcome::Hash { safe_point, expiry } => pass.hashes.push((region, entry.index, safe_point, expiry)),
                 Outcome::Members { change, region: next } => {
                     let before = peer.meta.region.clone();
                     apply_members(&mut peer.meta, next.clone(), &mut pass.batch);
@@ -710,8 +732,9 @@ impl Shard {
         put_event(&mut pass.batch, event);
         add(&self.metrics.splits_total, 1);
         pass.splits.push((peer.leads(), regions, peer.meta.approximate_bytes));
-        let leads = peer.leads();
-        pass.children.extend(children.into_iter().map(|child| (child, leads, resolved_ts)));
+        let (leads, rewritten) = (peer.leads(), peer.repair.rewritten);
+        pass.children.extend(children.into_iter().map(|child| (child, leads, resolved_ts, rewritten)));
+        self.maintenance.wake();
     }
 
     /// Writes the pass's batch, answers those who waited for it, and wakes the children of its splits.
@@ -748,9 +771,9 @@ impl Shard {
             self.finish_reads(region, peer, turn);
             self.measure_if_due(peer);
         }
-        for (region, index, safe_point) in pass.hashes.drain(..) {
+        for (region, index, safe_point, expiry) in pass.hashes.drain(..) {
             if let Some(peer) = peers.get_mut(&region) {
-                self.begin_hash(peer, index, safe_point);
+                self.begin_hash(peer, index, safe_point, expiry);
             }
         }
         for region in pass.members_changed.drain(..) {
@@ -758,10 +781,11 @@ impl Shard {
                 self.report(peer);
             }
         }
-        for (child, leads, resolved_ts) in pass.children.drain(..) {
+        for (child, leads, resolved_ts, rewritten) in pass.children.drain(..) {
             let region = child.region_id();
             let mut child = self.fresh_peer(child, log);
             child.inherit(resolved_ts);
+            child.repair.rewritten = rewritten;
             tracing::debug!(%region, leads, "born of a split");
             if leads && !child.raft.is_sole_voter() {
                 self.campaign_again(&child);
@@ -799,7 +823,9 @@ impl Shard {
                     batch = back;
                     add(&self.metrics.engine_refusals_total, 1);
                     executor::sleep(pause).await;
-                    pause = (pause * 2).min(std::time::Duration::from_millis(20));
+                    // An ingest pauses briefly between its files.
+                    let longest = if self.takes_files.get() { 1 } else { 20 };
+                    pause = (pause * 2).min(std::time::Duration::from_millis(longest));
                 }
                 Err(error) => return Err(ShardFailure::Engine(error.to_string())),
             }
@@ -836,7 +862,7 @@ impl Shard {
     /// Answers those frozen peers' movers whose proposals are all applied. A follower has none: what it has not applied
     /// goes with it.
     fn hand_over(&self, turn: &mut Turn, log: &Rc<RaftLog>) {
-        if turn.ingesting.is_some() {
+        if turn.holds_events() {
             return;
         }
         let mut peers = self.peers.borrow_mut();
@@ -864,51 +890,6 @@ impl Shard {
         }
         turn.freezing = waiting;
     }
-
-    /// Starts measuring a region of which enough was written, on a helper.
-    fn measure_if_due(self: &Rc<Self>, peer: &mut PeerState) {
-        let (bytes, keys) = peer.unmeasured;
-        let due = bytes >= self.config.split_check_diff_bytes || keys >= (self.config.region_max_keys / 8).max(1);
-        let large = peer.meta.approximate_bytes >= self.config.region_max_bytes
-            || peer.meta.approximate_keys >= self.config.region_max_keys;
-        if due && large && peer.phase == Phase::Serving {
-            self.measure(peer);
-        }
-    }
-
-    /// Starts measuring a region, unless that goes on already.
-    pub(crate) fn measure(self: &Rc<Self>, peer: &mut PeerState) {
-        if std::mem::replace(&mut peer.measuring, true) {
-            return;
-        }
-        peer.unmeasured = (0, 0);
-        let (shard, config, meta) = (self.clone(), self.config.clone(), peer.meta.clone());
-        let snapshot = self.engine.snapshot();
-        executor::spawn_local(Class::Background, async move {
-            let (region, version) = (meta.region_id(), meta.version());
-            let work = move || measure(&snapshot, &meta.region, &config);
-            let result = executor::blocking(Class::Background, work).await;
-            shard.push(Input::Measured { region, version, result });
-        });
-    }
-
-    fn step_measured(&self, region: RegionId, version: u64, result: Result<Measured, String>) {
-        let mut peers = self.peers.borrow_mut();
-        let Some(peer) = peers.get_mut(&region) else { return };
-        peer.measuring = false;
-        match result {
-            Ok(measured) if peer.meta.version() == version => {
-                peer.meta.approximate_bytes = measured.bytes;
-                peer.meta.approximate_keys = measured.keys;
-                if !measured.split_keys.is_empty() && peer.leads() {
-                    let meta = (*peer.meta.region).clone();
-                    self.outlet.split_due(self.id, meta, measured.split_keys);
-                }
-            }
-            Ok(_) => {}
-            Err(error) => tracing::warn!(%region, %error, "region could not be measured"),
-        }
-    }
 }
 
 /// One pass of applying: a batch and what follows when it is written.
@@ -917,11 +898,11 @@ struct Pass {
     persisted: Instant,
     touched: BTreeSet<RegionId>,
     answers: Vec<(Waiter, Result<Done, RegionError>)>,
-    /// With whether the parent leads, and up to when it was resolved.
-    children: Vec<(PeerMeta, bool, Option<TimeStamp>)>,
+    /// With whether the parent leads, up to when it was resolved, and the generation at which it was rewritten.
+    children: Vec<(PeerMeta, bool, Option<TimeStamp>, u64)>,
     members_changed: Vec<RegionId>,
-    /// With the index of the entry that asks for it, and its safe point.
-    hashes: Vec<(RegionId, u64, u64)>,
+    /// With the index of the entry that asks for it, its safe point and its expiry.
+    hashes: Vec<(RegionId, u64, u64, u64)>,
     /// With whether the parent leads.
     splits: Vec<(bool, Vec<proto::metapb::Region>, u64)>,
 }

@@ -9,7 +9,8 @@ use mvcc::{Cf, ReadError};
 use super::rocks::RocksEngine;
 use super::twin::TwinEngine;
 use super::{
-    EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, Garbage, TableInfo, Tier, WriteError, WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, Garbage, ScrubCursor,
+    SstFile, TableInfo, Tier, TtlFilter, WriteError, WriteMode,
 };
 
 /// One shard's database. A handle: clones share it, and the last one to go, snapshots and iterators included, closes it.
@@ -178,6 +179,34 @@ impl Engine {
     /// The safe point that its compactions of family `write` go by, and the keys that they leave to the shard.
     pub fn garbage(&self) -> Arc<Garbage> {
         dispatch!(self, engine => engine.garbage())
+    }
+
+    /// The rule by which its compactions drop expired raw values, if any can expire.
+    pub fn ttl(&self) -> Option<TtlFilter> {
+        dispatch!(self, engine => engine.ttl())
+    }
+
+    /// Where reads, compactions and the scrub report corrupt SSTs.
+    pub fn corruption(&self) -> Arc<CorruptionReports> {
+        dispatch!(self, engine => engine.corruption())
+    }
+
+    /// The live SSTs. Blocks.
+    pub fn sst_files(&self) -> Result<Vec<SstFile>, EngineError> {
+        dispatch!(self, engine => engine.sst_files())
+    }
+
+    /// Verifies about `bytes` more of `file`, and reports it if it is corrupt. True when the file is done or gone. Blocks.
+    pub fn scrub(&self, file: &SstFile, cursor: &mut ScrubCursor, bytes: u64) -> bool {
+        dispatch!(self, engine => engine.scrub(file, cursor, bytes))
+    }
+
+    /// Flushes, then removes SSTs from any level without reading them. Their values are lost and the values that their tombstones
+    /// hid reappear, so newer range tombstones must cover everything that still matters. Open snapshots keep the old state.
+    /// Blocks; writes with [`WriteMode::Core`] are refused meanwhile.
+    pub fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
+        self.before_durable_change()?;
+        dispatch!(self, engine => engine.drop_sst_files(numbers))
     }
 
     /// Flushes, stops background work and refuses writes from then on. Files and lock are released with the last

@@ -12,20 +12,26 @@
 //! off ([`Garbage::hold`]) before its snapshot. A compaction that began before that has read only what the snapshot contains.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
 
 use base::keys;
 use bytes::Bytes;
+use mvcc::Horizon;
 use mvcc::txn::{Judge, TimeStamp, Verdict, WriteRecord, key};
+
+use super::{Horizons, SafePoints};
 
 /// Keys that wait for the shard at most. More are left to its walk.
 const KEYS_MAX: usize = 4096;
+/// A run of this many entries without a removal ends a range of a filter's horizon.
+const HORIZON_GAP: u64 = 1024;
 
 /// An engine's safe point of garbage collection, and the keys that its compactions leave to the shard. Compactions read it
 /// on threads of their own; nobody waits for a lock of it.
 #[derive(Debug, Default)]
 pub struct Garbage {
-    safe_point: AtomicU64,
+    safe_points: RwLock<Option<Arc<SafePoints>>>,
+    horizons: Horizons,
     holds: AtomicU32,
     dropped: AtomicU64,
     handed_over: AtomicU64,
@@ -44,14 +50,33 @@ impl Drop for GarbageHold {
 }
 
 impl Garbage {
-    /// Raises the safe point; it never falls. True if it rose.
-    pub fn raise(&self, safe_point: u64) -> bool {
-        self.safe_point.fetch_max(safe_point, Ordering::AcqRel) < safe_point
+    pub(super) fn new(horizons: Horizons) -> Garbage {
+        Garbage { horizons, ..Garbage::default() }
     }
 
-    /// The safe point; 0 while there is none.
+    /// Sets the safe points; the cluster's never falls. True if they changed.
+    pub fn raise(&self, safe_points: impl Into<SafePoints>) -> bool {
+        let mut held = self.safe_points.write().unwrap_or_else(PoisonError::into_inner);
+        let mut next = safe_points.into();
+        next.cluster = next.cluster.max(held.as_ref().map_or(0, |held| held.cluster));
+        let has_changed = held.as_deref() != Some(&next);
+        *held = Some(Arc::new(next));
+        has_changed
+    }
+
+    /// The safe points; `None` until PD has answered.
+    pub fn safe_points(&self) -> Option<Arc<SafePoints>> {
+        self.safe_points.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The cluster's safe point; 0 while there is none.
     pub fn safe_point(&self) -> u64 {
-        self.safe_point.load(Ordering::Acquire)
+        self.safe_points().map_or(0, |points| points.cluster)
+    }
+
+    /// The timestamps that removals have invalidated.
+    pub fn horizons(&self) -> &Horizons {
+        &self.horizons
     }
 
     /// Holds filters of compactions that begin from now on off.
@@ -96,8 +121,15 @@ impl Garbage {
     /// The filter of one compaction that begins now.
     pub fn filter(self: &Arc<Garbage>) -> GarbageFilter {
         let is_held = self.holds.load(Ordering::SeqCst) > 0;
-        let safe_point = if is_held { TimeStamp::ZERO } else { TimeStamp(self.safe_point()) };
-        GarbageFilter { garbage: self.clone(), safe_point, key: None, dropped: 0 }
+        let safe_points = self.safe_points().filter(|points| !is_held && points.highest() > 0);
+        GarbageFilter {
+            garbage: self.clone(),
+            safe_points,
+            key: None,
+            dropped: 0,
+            kept: HORIZON_GAP,
+            raised: Vec::new(),
+        }
     }
 }
 
@@ -105,9 +137,13 @@ impl Garbage {
 #[derive(Debug)]
 pub struct GarbageFilter {
     garbage: Arc<Garbage>,
-    safe_point: TimeStamp,
+    safe_points: Option<Arc<SafePoints>>,
     key: Option<Judged>,
     dropped: u64,
+    /// Entries kept since the last one that was dropped.
+    kept: u64,
+    /// The ranges in which entries were dropped.
+    raised: Vec<(Vec<u8>, Vec<u8>, Horizon)>,
 }
 
 /// The key under way.
@@ -123,23 +159,32 @@ struct Judged {
 impl GarbageFilter {
     /// Whether the entry of engine key `key` is to be dropped.
     pub fn drops(&mut self, key: &[u8], value: &[u8]) -> bool {
-        if self.safe_point.is_zero() {
-            return false;
-        }
         let drops = self.judge(key, value).unwrap_or(false);
-        self.dropped += u64::from(drops);
+        match self.key.as_ref().filter(|_| drops) {
+            None => self.kept += 1,
+            Some(judged) => {
+                let (end, horizon) = (key::after(&judged.encoded), judged.judge.horizon());
+                match self.raised.last_mut().filter(|_| self.kept < HORIZON_GAP) {
+                    Some(last) => (last.1, last.2) = (end, last.2.join(horizon)),
+                    None => self.raised.push((judged.encoded.clone(), end, horizon)),
+                }
+                (self.kept, self.dropped) = (0, self.dropped + 1);
+            }
+        }
         drops
     }
 
     /// `None` for what no transaction wrote.
     fn judge(&mut self, key: &[u8], value: &[u8]) -> Option<bool> {
+        let safe_points = self.safe_points.as_ref()?;
         let (encoded, commit_ts) = key::split(keys::origin_key(key)?).ok()?;
-        if commit_ts > self.safe_point {
+        let safe_point = TimeStamp(safe_points.of_key(encoded));
+        if commit_ts > safe_point {
             return Some(false);
         }
         if self.key.as_ref().is_none_or(|judged| judged.encoded != encoded) {
             let is_ours = key::decode(encoded).is_ok();
-            let judge = Judge::new(self.safe_point);
+            let judge = Judge::new(safe_point);
             self.key = Some(Judged { encoded: encoded.to_vec(), judge, is_ours, is_handed_over: false });
         }
         let judged = self.key.as_mut().filter(|judged| judged.is_ours)?;
@@ -154,7 +199,13 @@ impl GarbageFilter {
 }
 
 impl Drop for GarbageFilter {
+    /// RocksDB drops a filter before it installs the compaction's output.
     fn drop(&mut self) {
+        if !self.raised.is_empty()
+            && let Err(error) = self.garbage.horizons.raise(&self.raised)
+        {
+            tracing::error!(%error, "failed to persist the GC horizon; reads below the safe point may miss versions");
+        }
         self.garbage.dropped.fetch_add(self.dropped, Ordering::Relaxed);
     }
 }
@@ -194,6 +245,8 @@ mod tests {
         assert!(!filter.drops(b"\x01\x02", b"value"));
         drop(filter);
         assert_eq!(garbage.take_keys(), [key::encode(b"k"), key::encode(b"l")]);
+        assert_eq!(garbage.horizons().of(b"", b""), Horizon { read_ts: 30, write_ts: 31 });
+        assert_eq!(garbage.horizons().of(&key::encode(b"m"), b""), Horizon::default());
         assert_eq!((garbage.take_keys().len(), garbage.dropped_total(), garbage.handed_over_total()), (0, 3, 2));
     }
 

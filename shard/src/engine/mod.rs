@@ -23,10 +23,13 @@ mod batch;
 mod dispatch;
 mod garbage;
 mod hook;
+mod horizons;
 mod iter;
 mod order;
 pub mod rocks;
+mod safe_points;
 mod snapshot;
+mod sst;
 mod ttl;
 pub mod twin;
 mod view;
@@ -38,9 +41,12 @@ pub use batch::{BatchMark, BatchOp, EncodedBatch};
 pub use dispatch::Engine;
 pub use garbage::{Garbage, GarbageFilter, GarbageHold};
 pub use hook::EngineHook;
+pub use horizons::{HorizonRecord, Horizons};
 pub use iter::EngineIter;
 pub(crate) use order::in_key_order;
+pub use safe_points::SafePoints;
 pub use snapshot::EngineSnapshot;
+pub use sst::{CorruptionReports, ScrubCursor, SstFile};
 pub use ttl::{RawFormat, TtlFilter, Verdict};
 pub use view::{RegionCursor, RegionView};
 
@@ -114,8 +120,14 @@ pub struct EngineStats {
     pub pending_compaction_bytes: u64,
     /// Files in level 0 of the family that has most of them.
     pub l0_files: u64,
+    /// The most level-0 files that one read may have to check. The files of a Raft snapshot are many, but do not overlap.
+    pub l0_depth: u64,
     /// Memory of memtables that take writes or wait for a flush.
     pub memtable_bytes: u64,
+    /// Point tombstones in the memtables that take writes.
+    pub memtable_tombstones: u64,
+    /// Cache-tier iterators that gave up because they skipped too many dead entries, since the engine was opened.
+    pub slow_scans: u64,
     /// Memtables that wait for a flush, over all families.
     pub immutable_memtables: u64,
     /// Memory of the block cache in use; shared, so the same for all engines of a node.

@@ -57,24 +57,27 @@ impl TtlFilter {
     /// In version 2 the versions of a key stand behind one another, so dropping the newest would lay the one before
     /// it bare: an expired version becomes a deleted one instead.
     pub fn judge(&self, key: &[u8], value: &[u8]) -> Verdict {
-        let now = self.unix_seconds.load(Ordering::Relaxed);
-        let Some(key) = keys::origin_key(key) else {
-            return Verdict::Keep;
-        };
-        let (expiry, verdict) = match self.format {
-            RawFormat::V1 => return Verdict::Keep,
-            RawFormat::V1Ttl => (value.last_chunk::<8>(), Verdict::Remove),
-            RawFormat::V2 => match value.split_last() {
-                Some((flags, rest)) if key.first() == Some(&b'r') && flags & FLAG_EXPIRES != 0 => {
-                    (rest.last_chunk::<8>(), Verdict::Bury)
-                }
-                _ => return Verdict::Keep,
-            },
-        };
-        match expiry.map(|bytes| u64::from_be_bytes(*bytes)) {
-            Some(expiry) if expiry != 0 && expiry <= now => verdict,
+        match self.expiry(key, value) {
+            Some(expiry) if expiry <= self.now() && self.format == RawFormat::V2 => Verdict::Bury,
+            Some(expiry) if expiry <= self.now() => Verdict::Remove,
             _ => Verdict::Keep,
         }
+    }
+
+    /// The time that it goes by, in Unix seconds.
+    pub fn now(&self) -> u64 {
+        self.unix_seconds.load(Ordering::Relaxed)
+    }
+
+    /// When the entry of engine key `key` in the default CF expires, in Unix seconds; `None` if it never does.
+    pub fn expiry(&self, key: &[u8], value: &[u8]) -> Option<u64> {
+        let key = keys::origin_key(key)?;
+        let value = match (self.format, value.split_last()) {
+            (RawFormat::V1Ttl, _) => value,
+            (RawFormat::V2, Some((flags, rest))) if key.first() == Some(&b'r') && flags & FLAG_EXPIRES != 0 => rest,
+            _ => return None,
+        };
+        value.last_chunk().map(|bytes| u64::from_be_bytes(*bytes)).filter(|expiry| *expiry != 0)
     }
 }
 

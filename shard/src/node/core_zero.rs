@@ -217,6 +217,7 @@ async fn start(
         mail: node.mail.clone(),
         api: node.config.api,
         disk: Default::default(),
+        storage: Default::default(),
         stalls: Default::default(),
         snapshot_io: Arc::new(node.config.snapshots.bucket()),
         gc_io: Arc::new(node.config.shard.gc.bucket()),

@@ -23,7 +23,7 @@ const RESERVE_BYTES: u64 = 5 << 30;
 /// How much of the disk a node takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskConfig {
-    /// The most that the store holds, in bytes (`raftstore.capacity`); 0 is all that the disk has.
+    /// The most that the SSTs and Raft logs of the store take, in bytes (`raftstore.capacity`); 0 is all that the disk has.
     pub capacity_bytes: u64,
     /// What stays free, in bytes (`storage.reserve-space`): below it clients may write nothing that takes room. By
     /// default 5 GiB or a twentieth of the capacity, whichever is less, but up to a tenth of it for a node of many cores: see
@@ -102,7 +102,7 @@ async fn take_reserve(config: &NodeConfig, bytes: u64) -> bool {
 
 /// The store's share of its disk, for PD.
 pub(super) async fn space(node: &Node, zero: &CoreZero) -> Space {
-    let used = zero.directory.borrow().total_bytes();
+    let used = zero.host().map_or(0, |host| host.node.storage.file_bytes());
     look(&node.config).await.map_or(Space::default(), |disk| node.config.disk.share(disk, used))
 }
 
@@ -136,7 +136,7 @@ pub(super) async fn watch(node: Arc<Node>, zero: Rc<CoreZero>) {
                 has_reserve = false;
             }
             // With room for it besides the reserve.
-            if !has_reserve && usage == DiskUsage::Normal && space.available > reserve + reserve / 4 {
+            if !has_reserve && usage == DiskUsage::Normal && space.available > reserve.saturating_add(reserve / 4) {
                 let bytes = (reserve / 8).max(START_BYTES * host.node.mail.len() as u64);
                 has_reserve = take_reserve(config, bytes).await;
             }

@@ -28,7 +28,9 @@ impl CoreZero {
         let (written, read) = ((report.bytes_written, report.keys_written), (report.bytes_read, report.keys_read));
         self.traffic.note(report.region.id, written, read, now - report.counted_since);
         let region = RegionId(report.region.id);
-        self.directory.borrow_mut().note(region, report.approximate_bytes);
+        if report.approximate_bytes > 0 {
+            self.directory.borrow_mut().note(region, report.approximate_bytes);
+        }
         let Ok(pd) = self.pd() else { return };
         // The first region that a node makes may be one too many, and end again.
         if !self.registered.get() || self.split_is_unreported(&report.region) {
@@ -98,6 +100,7 @@ impl CoreZero {
         let Space { capacity, available } = space;
         let host = self.host();
         let is_slow = host.as_ref().is_ok_and(|host| host.node.stalls.load(Ordering::Relaxed) > 0);
+        let used_size = host.as_ref().map_or(0, |host| host.node.storage.file_bytes());
         let is_full = host.is_ok_and(|host| host.node.disk.usage() > DiskUsage::Normal);
         // No place for more replicas or leaders. That it stops, a stock PD does not look at everywhere.
         let is_busy = is_slow || is_full || self.is_leaving.get();
@@ -105,7 +108,7 @@ impl CoreZero {
             store_id: store,
             capacity,
             available,
-            used_size: directory.total_bytes(),
+            used_size,
             region_count: u32::try_from(directory.routes().count()).unwrap_or(u32::MAX),
             receiving_snap_count: self.snapshots_under_way(),
             start_time: u32::try_from(started).unwrap_or(0),

@@ -102,7 +102,7 @@ pub(super) fn read(
             }
             Control::CheckLeaders { leaders, reply } => reply.send(service.confirm_leaders(&leaders)),
             Control::SafePoint(safe_point) => {
-                handler_host.shards().iter().for_each(|shard| shard.raise_safe_point(safe_point));
+                handler_host.shards().iter().for_each(|shard| shard.raise_safe_point(safe_point.clone()));
             }
             Control::ComputeHash { region, safe_point, reply } => {
                 compare::begin(&handler_host, region, safe_point, reply);

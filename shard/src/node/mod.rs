@@ -27,6 +27,7 @@ mod pd_events;
 mod resolved;
 mod safe_point;
 mod status;
+mod storage_metrics;
 mod together;
 mod traffic;
 

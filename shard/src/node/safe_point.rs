@@ -11,19 +11,20 @@ use base::CoreId;
 use super::Node;
 use super::core_zero::CoreZero;
 use crate::core::{ApiMode, Control};
+use crate::engine::SafePoints;
 use crate::pd_client::{PdClient, PdClientError};
 
 /// Asks again and again, and tells all cores of what has risen.
 pub(super) async fn watch(node: Arc<Node>, zero: Rc<CoreZero>) {
     let (Ok(host), Ok(pd)) = (zero.host(), zero.pd()) else { return };
-    let mut known = 0;
+    let mut known = None;
     loop {
         match ask(&pd, node.config.api).await {
-            Ok(safe_point) if safe_point > known => {
-                known = safe_point;
-                tracing::info!(safe_point, "garbage may be collected up to here");
+            Ok(safe_points) if known.as_ref() != Some(&safe_points) => {
+                known = Some(safe_points.clone());
+                tracing::info!(safe_point = safe_points.cluster, "garbage may be collected up to here");
                 for core in 0..host.node.mail.len() {
-                    host.control(CoreId(core as u16), Control::SafePoint(safe_point));
+                    host.control(CoreId(core as u16), Control::SafePoint(safe_points.clone()));
                 }
             }
             Ok(_) => {}
@@ -35,13 +36,10 @@ pub(super) async fn watch(node: Arc<Node>, zero: Rc<CoreZero>) {
     }
 }
 
-/// The safe point of all data. Keyspaces may have points of their own, which rise later than the cluster's or sooner: the
-/// lowest one counts. One that comes to be between the two questions has only data above the first answer.
-async fn ask(pd: &PdClient, api: ApiMode) -> Result<u64, PdClientError> {
+/// The cluster's safe point, and those of keyspaces that have their own. A keyspace that is created between the two requests has
+/// only data above the first answer.
+async fn ask(pd: &PdClient, api: ApiMode) -> Result<SafePoints, PdClientError> {
     let cluster = pd.gc_safe_point().await?;
-    if api != ApiMode::V2 {
-        return Ok(cluster);
-    }
-    let own = pd.keyspace_safe_points().await?;
-    Ok(own.into_iter().map(|(_, safe_point)| safe_point).fold(cluster, u64::min))
+    let own = if api == ApiMode::V2 { pd.keyspace_safe_points().await? } else { Vec::new() };
+    Ok(SafePoints { cluster, keyspaces: own.into_iter().collect() })
 }

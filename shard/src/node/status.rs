@@ -275,6 +275,9 @@ pub(super) fn metrics_text(host: &CoreHost, net: &NetMetrics, service: &TikvServ
         line("basalt_shard_row_bytes", &label, shard.row_bytes());
         line("basalt_shard_entry_cache_bytes", &label, shard.entry_cache_bytes() as u64);
         line("basalt_shard_memtable_bytes", &label, shard.engine.memtable_bytes());
+        for (name, value) in super::storage_metrics::of(&shard) {
+            line(name, &label, value);
+        }
         let garbage = shard.engine.garbage();
         line("basalt_shard_gc_safe_point", &label, garbage.safe_point());
         line("basalt_shard_gc_filtered_total", &label, garbage.dropped_total());

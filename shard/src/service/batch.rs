@@ -312,7 +312,13 @@ fn take_answers(stream: &Stream) -> Vec<Command> {
 
 /// From 1 (healthy) to 100. Clients send replica reads elsewhere while it is high.
 fn slow_score(service: &TikvService) -> i32 {
-    if service.host.node.stalls.load(Ordering::Relaxed) > 0 { 100 } else { 1 }
+    let node = &service.host.node;
+    match (node.stalls.load(Ordering::Relaxed) > 0, node.storage.is_throttled()) {
+        (true, _) => 100,
+        // The lowest score at which client-go prefers other replicas.
+        (false, true) => 80,
+        (false, false) => 1,
+    }
 }
 
 /// The store's health as clients are told.

@@ -5,23 +5,31 @@
 
 mod admission;
 mod calls;
+mod ffi;
+mod manifest;
+mod open;
 mod options;
 mod owned;
 mod pace;
+mod repair;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 use rocksdb::properties as property;
-use rocksdb::{DB, ErrorKind, FlushOptions, IngestExternalFileOptions, Range, SstFileWriter, WriteOptions};
+use rocksdb::{ErrorKind, FlushOptions, IngestExternalFileOptions, Range, SstFileWriter, WriteOptions};
 
-use super::{EncodedBatch, EngineError, EngineStats, Garbage, TableInfo, Tier, WriteError, WriteMode};
+use super::{
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, Garbage, TableInfo, Tier, TtlFilter, WriteError,
+    WriteMode,
+};
 
 pub use calls::{EngineCalls, with_calls};
+use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
 pub use owned::{RocksIter, RocksSnapshot};
@@ -50,10 +58,14 @@ struct Shared {
     flushed_sequence: AtomicU64,
     links: AtomicU64,
     closed: AtomicBool,
-    cache: BlockCache,
-    garbage: Arc<Garbage>,
+    corruption: Arc<CorruptionReports>,
     path: PathBuf,
-    handle: Arc<Handle>,
+    opener: Opener,
+    /// The current instance of the database, and how many came before it.
+    handle: RwLock<Arc<Handle>>,
+    reopened: AtomicU64,
+    /// Shared by the calls that change the database; exclusive while the instance is replaced.
+    instance_use: RwLock<()>,
 }
 
 /// Room on the disk for a flush, as long as it runs.
@@ -93,13 +105,9 @@ impl Drop for Inside<'_> {
 impl RocksEngine {
     /// Opens the database in the folder `path`, or creates it. Helpers only.
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
-        let garbage = Arc::new(Garbage::default());
-        let database = options::database(options).map_err(engine_error)?;
-        let families = options::families(options, cache, &garbage).map_err(engine_error)?;
-        let db = executor::behind_cores(|| DB::open_cf_descriptors(&database, path, families)).map_err(engine_error)?;
-        let handle =
-            Handle::new(db, cache).ok_or_else(|| EngineError::Corruption("a column family is missing".into()))?;
-        check_encoding(&handle)?;
+        let garbage = Arc::new(Garbage::new(open::horizons(path)?));
+        let opener = Opener { options: options.clone(), cache: cache.clone(), garbage, corruption: Arc::default() };
+        let handle = opener.open(path)?;
         let mut core_writes = WriteOptions::default();
         core_writes.disable_wal(true);
         core_writes.set_no_slowdown(true);
@@ -114,18 +122,24 @@ impl RocksEngine {
                 flushed_sequence: AtomicU64::new(0),
                 links: AtomicU64::new(0),
                 closed: AtomicBool::new(false),
-                cache: cache.clone(),
-                garbage,
+                corruption: opener.corruption.clone(),
                 path: path.to_owned(),
-                handle,
+                opener,
+                handle: RwLock::new(handle),
+                reopened: AtomicU64::new(0),
+                instance_use: RwLock::new(()),
             }),
         };
         pace::hurry_if_behind(&engine.stats());
         Ok(engine)
     }
 
-    fn db(&self) -> &DB {
-        self.shared.handle.db()
+    fn handle(&self) -> Arc<Handle> {
+        self.shared.handle.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn share_instance(&self) -> RwLockReadGuard<'_, ()> {
+        self.shared.instance_use.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn hold_cores_back(&self) -> Inside<'_> {
@@ -163,6 +177,13 @@ impl RocksEngine {
 impl RocksEngine {
     pub(crate) fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         self.check_open()?;
+        let _shared = match mode {
+            WriteMode::Helper => self.share_instance(),
+            WriteMode::Core => match self.shared.instance_use.try_read() {
+                Ok(shared) => shared,
+                Err(_) => return Err(WriteError::Incomplete(batch)),
+            },
+        };
         let (options, _inside) = match mode {
             WriteMode::Core if self.shared.helpers_inside.load(Ordering::Acquire) > 0 => {
                 return Err(WriteError::Incomplete(batch));
@@ -172,7 +193,7 @@ impl RocksEngine {
         };
         calls::count(|calls| &calls.writes_total, batch.count());
         let encoded = rocksdb::WriteBatch::from_data(batch.encoded());
-        match self.db().write_opt(encoded, options) {
+        match self.handle().db().write_opt(encoded, options) {
             Ok(()) => {
                 let bytes = batch.data_bytes() as u64 + batch.count() as u64 * MEMTABLE_ENTRY_BYTES;
                 self.shared.memtable_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -191,11 +212,11 @@ impl RocksEngine {
     }
 
     pub(crate) fn snapshot(&self) -> RocksSnapshot {
-        RocksSnapshot::new(self.shared.handle.clone())
+        RocksSnapshot::new(self.handle())
     }
 
     pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
-        self.shared.handle.get(cf, key, tier)
+        self.handle().get(cf, key, tier)
     }
 
     pub(crate) fn multi_get<K: AsRef<[u8]>>(
@@ -204,10 +225,15 @@ impl RocksEngine {
         keys: &[K],
         tier: Tier,
     ) -> Vec<Result<Option<Bytes>, ReadError>> {
-        self.shared.handle.multi_get(cf, keys, tier)
+        self.handle().multi_get(cf, keys, tier)
     }
 
     pub(crate) fn flush(&self) -> Result<(), EngineError> {
+        let _shared = self.share_instance();
+        self.flush_memtables()
+    }
+
+    fn flush_memtables(&self) -> Result<(), EngineError> {
         self.check_open()?;
         let sequence = self.last_sequence();
         let memtable = &self.shared.memtable_bytes;
@@ -215,8 +241,9 @@ impl RocksEngine {
         let flushed = Room::take(&self.shared.path, bytes).and_then(|_room| {
             let mut options = FlushOptions::default();
             options.set_wait(true);
-            let families = self.shared.handle.families();
-            self.db().flush_cfs_opt(&families.each_ref().map(|family| *family), &options).map_err(engine_error)
+            let handle = self.handle();
+            let families = handle.families();
+            handle.db().flush_cfs_opt(&families.each_ref().map(|family| *family), &options).map_err(engine_error)
         });
         flushed.inspect_err(|_| {
             memtable.fetch_add(bytes, Ordering::Relaxed);
@@ -244,6 +271,9 @@ impl RocksEngine {
             count += 1;
         }
         writer.finish().map_err(engine_error)?;
+        // A durable record is about to name the file.
+        let dir = path.parent().unwrap_or(path);
+        fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| io_error(dir, &error))?;
         Ok(TableInfo { entries: count, file_bytes: writer.file_size() })
     }
 
@@ -278,13 +308,17 @@ impl RocksEngine {
         let links = self.link_all(files)?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
-        let _inside = self.hold_cores_back();
-        self.db().ingest_external_file_cf_opts(self.shared.handle.family(cf), &options, links.clone()).map_err(
-            |error| {
-                unlink(&links);
-                engine_error(error)
-            },
-        )
+        let ingested = {
+            let (_shared, _inside, handle) = (self.share_instance(), self.hold_cores_back(), self.handle());
+            handle.db().ingest_external_file_cf_opts(handle.family(cf), &options, links.clone())
+        };
+        match ingested.inspect_err(|_| unlink(&links)).map_err(engine_error) {
+            Err(EngineError::Corruption(why)) => {
+                self.shared.corruption.report_error(&why);
+                files.iter().try_for_each(|file| self.copy_in(cf, file))
+            }
+            ingested => ingested,
+        }
     }
 
     pub(crate) fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
@@ -293,8 +327,8 @@ impl RocksEngine {
         if !end.is_empty() && last.as_slice() < start {
             return Ok(());
         }
-        let _inside = self.hold_cores_back();
-        self.db().delete_file_in_range_cf(self.shared.handle.family(cf), start, &last).map_err(engine_error)
+        let (_shared, _inside, handle) = (self.share_instance(), self.hold_cores_back(), self.handle());
+        handle.db().delete_file_in_range_cf(handle.family(cf), start, &last).map_err(engine_error)
     }
 
     pub(crate) fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
@@ -302,21 +336,17 @@ impl RocksEngine {
         fn bound(key: &[u8]) -> Option<&[u8]> {
             (!key.is_empty()).then_some(key)
         }
-        // Somebody waits for it.
-        pace::hurry();
-        self.db().compact_range_cf_opt(
-            self.shared.handle.family(cf),
-            bound(start),
-            bound(end),
-            &options::full_compaction(),
-        );
+        // Not under `instance_use`, which would keep writes waiting for it: replacing the instance cancels it.
+        let handle = self.handle();
+        handle.db().compact_range_cf_opt(handle.family(cf), bound(start), bound(end), &options::full_compaction());
         Ok(())
     }
 
     pub(crate) fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         let ranges: Vec<Range<'_>> =
             ranges.iter().map(|(start, end)| Range::new(start, if end.is_empty() { INFINITY } else { end })).collect();
-        self.db().get_approximate_sizes_cf(self.shared.handle.family(cf), &ranges)
+        let handle = self.handle();
+        handle.db().get_approximate_sizes_cf(handle.family(cf), &ranges)
     }
 
     pub(crate) fn memtable_bytes(&self) -> u64 {
@@ -328,7 +358,7 @@ impl RocksEngine {
     }
 
     pub(crate) fn last_sequence(&self) -> u64 {
-        self.db().latest_sequence_number()
+        self.shared.handle.read().unwrap_or_else(PoisonError::into_inner).db().latest_sequence_number()
     }
 
     pub(crate) fn flushed_sequence(&self) -> u64 {
@@ -337,17 +367,20 @@ impl RocksEngine {
 
     pub(crate) fn stats(&self) -> EngineStats {
         let one = |name| self.property(Cf::Default, name);
-        let l0_files = Cf::ALL.iter().map(|cf| self.property(*cf, property::num_files_at_level(0))).max();
+        let l0_files = Cf::ALL.iter().map(|cf| self.property(*cf, property::num_files_at_level(0))).max().unwrap_or(0);
         EngineStats {
             writes_stopped: one(property::IS_WRITE_STOPPED) != 0,
             delayed_bytes_per_second: one(property::ACTUAL_DELAYED_WRITE_RATE),
             background_errors: one(property::BACKGROUND_ERRORS),
             pending_compaction_bytes: self.sum(property::ESTIMATE_PENDING_COMPACTION_BYTES),
-            l0_files: l0_files.unwrap_or(0),
+            l0_files,
+            l0_depth: if l0_files > 4 { self.l0_depth() } else { l0_files },
             memtable_bytes: self.sum(property::CUR_SIZE_ALL_MEM_TABLES),
+            memtable_tombstones: self.sum(property::NUM_DELETES_ACTIVE_MEM_TABLE),
+            slow_scans: self.handle().slow_scans(),
             immutable_memtables: self.sum(property::NUM_IMMUTABLE_MEM_TABLE),
-            block_cache_bytes: self.shared.cache.cache.get_usage() as u64,
-            block_cache_pinned_bytes: self.shared.cache.cache.get_pinned_usage() as u64,
+            block_cache_bytes: self.shared.opener.cache.cache.get_usage() as u64,
+            block_cache_pinned_bytes: self.shared.opener.cache.cache.get_pinned_usage() as u64,
             background_jobs: one(property::NUM_RUNNING_FLUSHES) + one(property::NUM_RUNNING_COMPACTIONS),
             disk_bytes: self.disk_bytes(),
             snapshots: one(property::NUM_SNAPSHOTS),
@@ -356,13 +389,21 @@ impl RocksEngine {
     }
 
     pub(crate) fn garbage(&self) -> Arc<Garbage> {
-        self.shared.garbage.clone()
+        self.shared.opener.garbage.clone()
+    }
+
+    pub(crate) fn corruption(&self) -> Arc<CorruptionReports> {
+        self.shared.corruption.clone()
+    }
+
+    pub(crate) fn ttl(&self) -> Option<TtlFilter> {
+        self.shared.opener.options.ttl.clone()
     }
 
     pub(crate) fn close(&self) -> Result<(), EngineError> {
         let flushed = self.flush();
         self.shared.closed.store(true, Ordering::Release);
-        self.db().cancel_all_background_work(true);
+        self.handle().db().cancel_all_background_work(true);
         flushed
     }
 }
@@ -370,7 +411,23 @@ impl RocksEngine {
 impl RocksEngine {
     /// A number of RocksDB's about one family (or, for some, about the database); 0 if it has none.
     fn property(&self, cf: Cf, name: impl rocksdb::CStrLike) -> u64 {
-        self.db().property_int_value_cf(self.shared.handle.family(cf), name).ok().flatten().unwrap_or(0)
+        let handle = self.handle();
+        handle.db().property_int_value_cf(handle.family(cf), name).ok().flatten().unwrap_or(0)
+    }
+
+    fn l0_depth(&self) -> u64 {
+        let files = self.handle().db().live_files().unwrap_or_default();
+        let mut bounds = Vec::new();
+        for file in files.iter().filter(|file| file.level == 0) {
+            let cf = &file.column_family_name;
+            bounds.extend([(cf, &file.start_key, false), (cf, &file.end_key, true)]);
+        }
+        bounds.sort_unstable();
+        let depths = bounds.iter().scan(0_u64, |depth, (.., is_end)| {
+            *depth = if *is_end { depth.saturating_sub(1) } else { *depth + 1 };
+            Some(*depth)
+        });
+        depths.max().unwrap_or(0)
     }
 
     fn sum(&self, name: &rocksdb::properties::PropName) -> u64 {
@@ -430,20 +487,18 @@ fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
     }
 }
 
+/// A flipped bit in an SST's footer can also look like a format or a checksum type that RocksDB does not know.
+fn is_corruption(kind: &ErrorKind, message: &str) -> bool {
+    *kind == ErrorKind::Corruption || (*kind == ErrorKind::NotSupported && message.contains(".sst"))
+}
+
 fn engine_error(error: rocksdb::Error) -> EngineError {
     let kind = error.kind();
     let message = error.into_string();
     match kind {
-        ErrorKind::Corruption => EngineError::Corruption(message),
+        _ if is_corruption(&kind, &message) => EngineError::Corruption(message),
         _ if message.contains("No space left") => EngineError::NoSpace(message),
         _ => EngineError::Failed(message),
-    }
-}
-
-fn read_error(error: rocksdb::Error) -> ReadError {
-    match error.kind() {
-        ErrorKind::Incomplete => ReadError::NotCached,
-        _ => ReadError::Failed(error.into_string()),
     }
 }
 

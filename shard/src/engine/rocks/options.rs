@@ -147,7 +147,9 @@ pub(super) fn families(
 fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garbage>) -> Result<Options, Error> {
     // Blocks of files that a compaction has replaced leave the cache with them, for as long as one in twenty is found there. Else
     // a node with little data that is often overwritten fills the whole cache with what nobody can read.
-    let mut family = Options::default().get_options_from_string("uncache_aggressiveness=300")?;
+    // After each range tombstone the next read fragments all those of the memtable again, which is quadratic where they overlap.
+    let unbound = "uncache_aggressiveness=300;memtable_max_range_deletions=64";
+    let mut family = Options::default().get_options_from_string(unbound)?;
     family.set_block_based_table_factory(&table(cf, options, &cache.cache));
     family.set_write_buffer_size(options.memtable_bytes_max);
     // A stall begins when all but one wait for a flush. Ours come one at a time, so this is slack for slow disks.
@@ -177,11 +179,16 @@ fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garb
         Cf::Lock | Cf::Raft => 8 << 20,
     });
     family.set_max_bytes_for_level_base(256 << 20);
-    // Stops of writes are for the shard to decide, which sees the same numbers; these are the last resort.
-    family.set_level_zero_slowdown_writes_trigger(40);
-    family.set_level_zero_stop_writes_trigger(60);
-    family.set_soft_pending_compaction_bytes_limit(192 << 30);
-    family.set_hard_pending_compaction_bytes_limit(1024 << 30);
+    // The shard throttles clients by these figures (`core/flow_control.rs`). A stall inside RocksDB would also stop flushes, the
+    // apply and with it Raft, and the repair of a corrupt SST that keeps level 0 from being compacted.
+    family.set_level_zero_slowdown_writes_trigger(1 << 30);
+    family.set_level_zero_stop_writes_trigger(1 << 30);
+    family.set_soft_pending_compaction_bytes_limit(0);
+    family.set_hard_pending_compaction_bytes_limit(0);
+    if cf != Cf::Raft {
+        // A new SST with a dense run of tombstones is compacted at once, since scans pay for each of them.
+        family.add_compact_on_deletion_collector_factory(4096, 3072, 0.0);
+    }
     if cf == Cf::Write {
         family.set_prefix_extractor(without_timestamp());
     }
@@ -295,6 +302,6 @@ pub(super) fn portable_table() -> Options {
 /// A compaction that was asked for rewrites the last level too, which is where expired values are.
 pub(super) fn full_compaction() -> CompactOptions {
     let mut options = CompactOptions::default();
-    options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+    options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     options
 }

@@ -1,21 +1,22 @@
 //! Owned forms of what the binding only lends: family handles, snapshots, iterators, pinned values.
 //!
 //! The binding ties each of them to a borrow of the database. Here each one carries an `Arc` of the database instead,
-//! so it can wait in a task or go to a helper. This is the only file of the engine with unsafe code, and it has one
+//! so it can wait in a task or go to a helper. The unsafe code has one
 //! rule: whatever is made from [`Handle::forever`] lives in a struct that drops it before the `Arc`. Rust drops fields
 //! in the order of their declaration.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use mvcc::{Cf, ReadError};
-use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ReadOptions, ReadTier, Snapshot};
+use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot};
 
 use super::admission::Admission;
 use super::calls::count;
+use super::is_corruption;
 use super::options::BlockCache;
-use super::read_error;
-use crate::engine::{Entry, Tier, versions_range};
+use crate::engine::{CorruptionReports, Entry, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
 const COPY_BELOW: usize = 4096;
@@ -29,12 +30,14 @@ pub(super) struct Handle {
     cache_reads: ReadOptions,
     disk_reads: ReadOptions,
     admission: Admission,
+    corruption: Arc<CorruptionReports>,
+    slow_scans: AtomicU64,
     db: Arc<DB>,
 }
 
 impl Handle {
     /// `None` if a family is missing.
-    pub(super) fn new(db: DB, cache: &BlockCache) -> Option<Arc<Handle>> {
+    pub(super) fn new(db: DB, cache: &BlockCache, corruption: Arc<CorruptionReports>) -> Option<Arc<Handle>> {
         let db = Arc::new(db);
         let mut families = Vec::with_capacity(4);
         for cf in Cf::ALL {
@@ -45,6 +48,8 @@ impl Handle {
             cache_reads: read_options(Tier::Cache, None),
             disk_reads: read_options(Tier::Disk, None),
             admission: Admission::new(cache.clone()),
+            corruption,
+            slow_scans: AtomicU64::new(0),
             db,
         }))
     }
@@ -59,6 +64,24 @@ impl Handle {
 
     pub(super) fn families(&self) -> [&ColumnFamily; 4] {
         self.families
+    }
+
+    pub(super) fn slow_scans(&self) -> u64 {
+        self.slow_scans.load(Ordering::Relaxed)
+    }
+
+    fn read_error(&self, error: rocksdb::Error) -> ReadError {
+        let kind = error.kind();
+        if kind == ErrorKind::Incomplete {
+            if error.as_ref().contains("internal keys skipped") {
+                self.slow_scans.fetch_add(1, Ordering::Relaxed);
+            }
+            return ReadError::NotCached;
+        }
+        if is_corruption(&kind, error.as_ref()) {
+            self.corruption.report_error(error.as_ref());
+        }
+        ReadError::Failed(error.into_string())
     }
 
     /// The newest value of `key`.
@@ -89,7 +112,7 @@ impl Handle {
         forever(&self.db)
             .get_pinned_cf_opt(self.families[cf.index()], key, options)
             .map(|value| value.map(|value| self.own(value)))
-            .map_err(read_error)
+            .map_err(|error| self.read_error(error))
     }
 
     fn multi_get_with<K: AsRef<[u8]>>(
@@ -108,7 +131,7 @@ impl Handle {
         forever(&self.db)
             .batched_multi_get_cf_opt::<[u8], _>(self.families[cf.index()], keys, false, options)
             .into_iter()
-            .map(|value| value.map(|value| value.map(|value| self.own(value))).map_err(read_error))
+            .map(|value| value.map(|value| value.map(|value| self.own(value))).map_err(|error| self.read_error(error)))
             .collect()
     }
 
@@ -190,7 +213,7 @@ impl RocksSnapshot {
         let handle = &self.inner.handle;
         RocksIter {
             iter: forever(&handle.db).raw_iterator_cf_opt(handle.families[cf.index()], options),
-            _snapshot: self.clone(),
+            snapshot: self.clone(),
         }
     }
 
@@ -258,7 +281,7 @@ impl RocksSnapshot {
 /// A place among the entries that a snapshot sees.
 pub struct RocksIter {
     iter: DBRawIterator<'static>,
-    _snapshot: RocksSnapshot,
+    snapshot: RocksSnapshot,
 }
 
 impl RocksIter {
@@ -266,7 +289,7 @@ impl RocksIter {
     fn here(&self) -> Result<Option<Entry<'_>>, ReadError> {
         match self.iter.item() {
             Some(entry) => Ok(Some(entry)),
-            None => self.iter.status().map(|()| None).map_err(read_error),
+            None => self.iter.status().map(|()| None).map_err(|error| self.snapshot.inner.handle.read_error(error)),
         }
     }
 }

@@ -9,8 +9,11 @@
 //! - a compaction after such a flush, over a part of family `write`, that drops garbage of transactions, snapshots or not;
 //! - files dropped by `delete_files_in_range` in any part of the range, so that older values reappear.
 //!
+//! [`TwinEngine::corrupt`] gives it an SST with a corrupt block.
+//!
 //! It is only worth what `tests/it/engine_differential` proves.
 
+mod corrupt;
 mod read;
 mod store;
 
@@ -21,7 +24,10 @@ use base::Prng;
 use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
-use super::{EncodedBatch, EngineError, EngineStats, Garbage, TableInfo, Tier, TtlFilter, WriteError, WriteMode};
+use super::{
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, Garbage, Horizons, TableInfo, Tier, TtlFilter,
+    WriteError, WriteMode,
+};
 
 pub use read::{TwinIter, TwinSnapshot};
 use store::{Durable, Store};
@@ -74,6 +80,8 @@ impl TwinFaults {
 #[derive(Clone, Debug, Default)]
 pub struct TwinDisk {
     durable: Arc<Mutex<Durable>>,
+    /// The file of the GC horizons. It has its own lock, since a compaction writes it.
+    horizons: Arc<Mutex<Option<Vec<u8>>>>,
 }
 
 impl TwinDisk {
@@ -86,7 +94,8 @@ impl TwinDisk {
     pub fn fork(&self) -> TwinDisk {
         let mut copy = self.lock().clone();
         copy.in_use = false;
-        TwinDisk { durable: Arc::new(Mutex::new(copy)) }
+        let horizons = self.horizons.lock().expect("no call panics while it holds the file").clone();
+        TwinDisk { durable: Arc::new(Mutex::new(copy)), horizons: Arc::new(Mutex::new(horizons)) }
     }
 
     /// All durable entries of a family.
@@ -164,9 +173,14 @@ impl TwinEngine {
         durable.in_use = true;
         let store = Store::recover(&durable, Prng::new(seed), faults);
         drop(durable);
-        Ok(TwinEngine {
-            shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), ttl, garbage: Default::default() }),
-        })
+        let file = disk.horizons.lock().expect("no call panics while it holds the file").clone();
+        let stored = disk.horizons.clone();
+        let persist = move |bytes: &[u8]| {
+            *stored.lock().expect("no call panics while it holds the file") = Some(bytes.to_vec());
+            Ok(())
+        };
+        let garbage = Arc::new(Garbage::new(Horizons::open(file.as_deref(), file.is_none(), Box::new(persist))));
+        Ok(TwinEngine { shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), ttl, garbage }) })
     }
 
     /// The end of the process: what is not durable is gone, the disk is free for another engine, and every handle,
@@ -358,6 +372,14 @@ impl TwinEngine {
 
     pub(crate) fn garbage(&self) -> Arc<Garbage> {
         self.shared.garbage.clone()
+    }
+
+    pub(crate) fn corruption(&self) -> Arc<CorruptionReports> {
+        self.shared.lock().corruption.clone()
+    }
+
+    pub(crate) fn ttl(&self) -> Option<TtlFilter> {
+        self.shared.ttl.clone()
     }
 
     pub(crate) fn close(&self) -> Result<(), EngineError> {

@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use base::Prng;
 use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::TwinFaults;
+use super::corrupt::CorruptFile;
 use crate::engine::ttl::TOMBSTONE_V2;
-use crate::engine::{BatchOp, EncodedBatch, EngineError, GarbageFilter, Tier, TtlFilter, Verdict};
+use crate::engine::{BatchOp, CorruptionReports, EncodedBatch, EngineError, GarbageFilter, Tier, TtlFilter, Verdict};
 
 /// Entries of one family.
 type Family<V> = BTreeMap<Bytes, V>;
@@ -23,6 +25,9 @@ pub(super) struct Durable {
     hidden: [Family<Bytes>; 4],
     /// Table files by path, for ingest.
     pub(super) tables: BTreeMap<PathBuf, Vec<(Bytes, Bytes)>>,
+    /// SSTs with a corrupt block, and how many there have been.
+    pub(super) corrupt: Vec<CorruptFile>,
+    pub(super) corruptions: u64,
     /// An engine has it open.
     pub(super) in_use: bool,
     /// Nothing new fits.
@@ -42,6 +47,7 @@ impl Durable {
     }
 
     fn set(&mut self, cf: Cf, key: Bytes, value: Option<Bytes>) {
+        self.corrupt.iter_mut().for_each(|file| file.supersede(cf, &key));
         let family = &mut self.families[cf.index()];
         let old = match value {
             Some(value) => family.insert(key.clone(), value),
@@ -73,6 +79,9 @@ pub(super) struct Store {
     pub(super) flushed_sequence: u64,
     pub(super) memtable_bytes: u64,
     pub(super) background_errors: u64,
+    /// The corrupt blocks of the disk, and where reads report them.
+    pub(super) corrupt: Vec<CorruptFile>,
+    pub(super) corruption: Arc<CorruptionReports>,
     /// Sequence number up to which everything is durable, by whatever flush.
     durable_sequence: u64,
     failed: Option<EngineError>,
@@ -101,6 +110,8 @@ impl Store {
             flushed_sequence: 0,
             memtable_bytes: 0,
             background_errors: 0,
+            corrupt: durable.corrupt.clone(),
+            corruption: Arc::default(),
             durable_sequence: 0,
             failed: None,
             prng,
@@ -170,7 +181,7 @@ impl Store {
         }
     }
 
-    fn set(&mut self, cf: Cf, key: Bytes, value: Option<Bytes>) {
+    pub(super) fn set(&mut self, cf: Cf, key: Bytes, value: Option<Bytes>) {
         let bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
         self.memtable_bytes += bytes as u64;
         self.memtable[cf.index()].insert(key.clone(), value.clone());
@@ -301,6 +312,7 @@ impl Store {
     /// The newest value of `key` at or before `sequence`.
     pub(super) fn read(&mut self, cf: Cf, key: &[u8], sequence: u64, tier: Tier) -> Result<Option<Bytes>, ReadError> {
         self.check_readable(tier)?;
+        self.check_blocks(cf, (Bound::Included(key), Bound::Included(key)))?;
         let versions = self.families[cf.index()].get(key);
         Ok(versions.and_then(|versions| visible(versions, sequence)))
     }
@@ -321,7 +333,14 @@ impl Store {
         let mut entries = self.families[cf.index()].range::<[u8], _>(range);
         let see =
             |(key, versions): (&Bytes, &Vec<Version>)| visible(versions, sequence).map(|value| (key.clone(), value));
-        Ok(if up { entries.find_map(see) } else { entries.rev().find_map(see) })
+        let found = if up { entries.find_map(see) } else { entries.rev().find_map(see) };
+        let passed = match &found {
+            Some((key, _)) if up => (range.0, Bound::Included(&key[..])),
+            Some((key, _)) => (Bound::Included(&key[..]), range.1),
+            None => range,
+        };
+        self.check_blocks(cf, passed)?;
+        Ok(found)
     }
 
     pub(super) fn open_snapshot(&mut self) -> u64 {
@@ -339,6 +358,13 @@ impl Store {
 
     pub(super) fn open_snapshots(&self) -> u64 {
         self.snapshots.values().sum()
+    }
+
+    /// Fails a read that passes through a corrupt block.
+    fn check_blocks(&self, cf: Cf, passed: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<(), ReadError> {
+        let Some(corrupt) = self.corrupt.iter().find(|file| file.fails(cf, passed)) else { return Ok(()) };
+        self.corruption.report(corrupt.file.number);
+        Err(ReadError::Failed(format!("Corruption: block checksum mismatch in {:06}.sst", corrupt.file.number)))
     }
 
     fn check_readable(&mut self, tier: Tier) -> Result<(), ReadError> {

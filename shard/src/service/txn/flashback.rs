@@ -27,6 +27,11 @@ impl Request {
         let (context, start_ts) = (awaited(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         let work = Flashback::prepare(&message)?;
+        // Before the region is closed. During a flashback this read is refused, and the first attempt has made the check.
+        if let Ok((_, read)) = self.view_of_leader(&context).await {
+            let range = (&read.region.start_key, &read.region.end_key);
+            super::horizon::check_read(&read, TimeStamp(message.version), [range])?;
+        }
         self.shard(&context)?.prepare_flashback(&context, start_ts).await?;
         self.flash_back(&context, start_ts, work).await?;
         Ok(kv::PrepareFlashbackToVersionResponse::default())

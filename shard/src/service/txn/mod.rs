@@ -12,6 +12,7 @@
 mod answers;
 mod change;
 mod flashback;
+mod horizon;
 mod pipelined;
 mod planted;
 mod read;

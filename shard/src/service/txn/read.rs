@@ -8,7 +8,7 @@ use mvcc::txn::{self, Isolation, LockScan, ReadOptions, Scan, ScanRequest, TimeS
 use proto::kvrpcpb as kv;
 
 use super::answers::pair;
-use super::{encode_all, ranges_of, reader};
+use super::{encode_all, horizon, ranges_of, reader};
 use crate::core::{KeyKind, RegionRead, Row};
 use crate::engine::RegionView;
 use crate::service::raw::{Outcome, Request, check_answer};
@@ -42,6 +42,7 @@ impl Request {
                 found
             }
         };
+        horizon::check_read(&read, TimeStamp(message.version), horizon::ranges_of(&[encoded]))?;
         let commit_ts = if message.need_commit_ts { found.commit_ts.0 } else { 0 };
         Ok(match found.value {
             Some(value) => {
@@ -92,6 +93,7 @@ impl Request {
         let (found, stepped) = self.look(&read, names.len(), bytes, work).await?;
         self.ledger.stepped += stepped;
         self.note_stepped(&context, stepped, found.len() as u64);
+        horizon::check_read(&read, TimeStamp(message.version), horizon::ranges_of(&encoded))?;
         let mut pairs = Vec::with_capacity(found.len());
         for ((key, encoded), found) in names.into_iter().zip(encoded).zip(found) {
             if let Ok(found) = &found {
@@ -132,7 +134,9 @@ impl Request {
         let scan = Scan::new(request, options.clone(), &read.region.start_key, &read.region.end_key);
         let (lower, upper) = scan.bounds();
         self.service.memory.check_range(lower, upper, &options)?;
+        let range = (lower.to_vec(), upper.to_vec());
         let walked = self.walk(&read, TxnWalk { scan, error: None }, 0).await?;
+        horizon::check_read(&read, options.ts, [range])?;
         if let Some(error) = walked.error {
             return Err(error.into());
         }

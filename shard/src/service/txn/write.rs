@@ -38,6 +38,8 @@ pub(super) struct Job {
     keys: Vec<Bytes>,
     /// What it reads at, for `max_ts`.
     reads_at: TimeStamp,
+    /// The transaction for which it checks conflicts and takes locks. Lock resolution has none.
+    locks_for: Option<TimeStamp>,
     /// It picks its commit timestamp.
     picks_ts: bool,
     /// If another transaction holds a key, it waits.
@@ -74,12 +76,25 @@ impl Job {
     /// One that reads below all others and takes no timestamp.
     pub(super) fn new(context: Option<Context>, keys: Vec<Bytes>) -> Job {
         let context = context.unwrap_or_default();
-        Job { context, keys, reads_at: TimeStamp::ZERO, picks_ts: false, waits: None, is_pipelined: false }
+        Job {
+            context,
+            keys,
+            reads_at: TimeStamp::ZERO,
+            locks_for: None,
+            picks_ts: false,
+            waits: None,
+            is_pipelined: false,
+        }
     }
 
     /// The same at a timestamp that other transactions are to commit above.
     pub(super) fn reading_at(self, reads_at: TimeStamp) -> Job {
         Job { reads_at, ..self }
+    }
+
+    /// The same for a command that takes locks for the transaction of `start_ts`.
+    pub(super) fn locking_for(self, start_ts: u64) -> Job {
+        Job { locks_for: Some(TimeStamp(start_ts)), ..self }
     }
 
     /// One that brings a transaction to its end, or asks how it stands. What it leaves is less than what there was.
@@ -124,7 +139,7 @@ impl Request {
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A>,
     ) -> Outcome<Ran<A>> {
-        let Job { context, keys, reads_at, picks_ts, waits, is_pipelined } = job;
+        let Job { context, keys, reads_at, locks_for, picks_ts, waits, is_pipelined } = job;
         let service = self.service.clone();
         let (memory, host) = (&service.memory, &service.host);
         memory.allow(host, reads_at).await?;
@@ -155,6 +170,9 @@ impl Request {
             };
             let (looked, met_stored_lock, unseen, stepped) = self.look(&read, encoded.len(), |_| 0, look).await?;
             self.ledger.stepped += stepped;
+            if let Some(start_ts) = locks_for {
+                super::horizon::check_write(&read, start_ts, &encoded)?;
+            }
             let looked = match (looked, waits) {
                 (Err(TxnError::KeyIsLocked(info)), Some(wait)) => return self.stand(info, wait, seen),
                 (looked, _) => looked?,
@@ -210,7 +228,7 @@ impl Request {
         let job = Job {
             reads_at: command::prewrite_reads_at(&message),
             picks_ts: message.use_async_commit || message.try_one_pc,
-            ..Job::new(message.context.clone(), keys)
+            ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
         };
         self.latched(
             job,

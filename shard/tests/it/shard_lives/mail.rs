@@ -19,7 +19,7 @@ fn numbers(letter: CoreMail) -> Vec<u64> {
     match letter {
         CoreMail::Replies(replies) => replies.iter().map(|(token, _)| *token).collect(),
         CoreMail::Control(control) => match *control {
-            Control::SafePoint(number) => vec![number],
+            Control::SafePoint(number) => vec![number.cluster],
             Control::Raft(letter) => vec![letter.region_id],
             _ => unreachable!("nobody has sent it"),
         },
@@ -50,7 +50,7 @@ async fn exchange(mut prng: Prng) -> Vec<u64> {
                 host.deliver(Box::new(RaftMessage { region_id: number, ..Default::default() }));
             }
             1 => host.reply(OTHER, number, Answered::Moving(RegionId(1))),
-            _ => host.control(OTHER, Control::SafePoint(number)),
+            _ => host.control(OTHER, Control::SafePoint(number.into())),
         }
         if prng.one_in(2) {
             executor::sleep(Duration::from_micros(prng.below(50))).await;
@@ -101,7 +101,7 @@ fn a_burst_of_raft_messages_waits_for_room_and_a_flood_is_cut_off() {
         let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::shard_lives::node(StoreId(1), vec![own, sender]));
         host.update_routes(&[(RegionId(1), Some(ShardId(1)))]);
         (0..5 * BURST).for_each(|_| host.deliver(Box::new(RaftMessage { region_id: 1, ..Default::default() })));
-        host.control(OTHER, Control::SafePoint(2));
+        host.control(OTHER, Control::SafePoint(2.into()));
         let mut arrived = 0;
         while numbers(mail.recv().await.expect("the host has a sender")) == [1] {
             arrived += 1;

@@ -19,6 +19,7 @@ fn node(store: StoreId, mail: Vec<MailSender<CoreMail>>) -> Arc<NodeShared> {
         mail,
         api: ApiMode::V1,
         disk: Default::default(),
+        storage: Default::default(),
         stalls: Default::default(),
         snapshot_io: Arc::new(TokenBucket::unbounded()),
         gc_io: Arc::new(TokenBucket::unbounded()),

@@ -1,0 +1,224 @@
+//! What a peer knows about the amount of its data and garbage. It is stored with the apply state, so a restart scans nothing.
+//!
+//! A scan measures the size. Between scans puts are added to it, and `drift_bytes` bounds the error that overwrites and deletes
+//! may have caused. `maintenance.rs` scans again when that error matters.
+
+use mvcc::txn::key;
+use mvcc::{Cf, GarbageForecast, GarbageSpan};
+
+use super::meta::PeerMeta;
+use super::split::Measured;
+
+/// Deleted ranges that are remembered one by one. More are joined.
+const DELETED_RANGES_MAX: usize = 16;
+
+/// What one entry wrote.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Written {
+    /// Bytes and number of puts outside of the lock CF. Locks come and go, so only a scan counts them.
+    bytes: u64,
+    entries: u64,
+    write_records: u64,
+    deletes: u64,
+    deleted_ranges: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Puts that may turn an older version into garbage, and their timestamps.
+    versions: u64,
+    version_span: GarbageSpan,
+}
+
+impl Written {
+    pub(crate) fn put(&mut self, cf: Cf, key: &[u8], bytes: u64) {
+        if cf == Cf::Lock {
+            return;
+        }
+        self.bytes += bytes;
+        self.entries += 1;
+        self.write_records += u64::from(cf == Cf::Write);
+        // A raw key of API V1 can look like this too, which only costs a sweep that finds nothing.
+        let is_raw_version = key.first() == Some(&b'r') && key.len() % 9 == key::TS_BYTES;
+        if cf == Cf::Write || is_raw_version {
+            let ts = key::split(key).map_or(0, |(_, ts)| ts.0);
+            let span = &mut self.version_span;
+            span.first_ts = if self.versions == 0 { ts } else { span.first_ts.min(ts) };
+            span.last_ts = span.last_ts.max(ts);
+            span.bytes += bytes;
+            self.versions += 1;
+        }
+    }
+
+    pub(crate) fn delete(&mut self, cf: Cf) {
+        self.deletes += u64::from(cf != Cf::Lock);
+    }
+
+    /// With engine keys.
+    pub(crate) fn delete_range(&mut self, start: Vec<u8>, end: Vec<u8>) {
+        self.deleted_ranges.push((start, end));
+    }
+}
+
+/// See the module's text.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RegionStats {
+    /// The size at the last scan; `None` if this range has not been scanned.
+    pub(crate) measured_bytes: Option<u64>,
+    pub(crate) entries: u64,
+    pub(crate) write_records: u64,
+    pub(crate) drift_bytes: u64,
+    /// Engine ranges deleted since the last scan, which `drift_bytes` does not include.
+    pub(crate) deleted_ranges: Vec<(Vec<u8>, Vec<u8>)>,
+    /// When enough raw values will have expired for another scan, in Unix seconds.
+    pub(crate) expires_at: Option<u64>,
+    /// `None` if only a sweep can tell.
+    pub(crate) garbage: Option<GarbageForecast>,
+    /// A sweep runs, so `garbage` has only the writes since its start.
+    pub(crate) is_sweeping: bool,
+}
+
+/// [`RegionStats`] in the apply state. See docs/formats.md.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct StatsRecord {
+    #[prost(uint64, tag = "1")]
+    bytes: u64,
+    #[prost(uint64, optional, tag = "2")]
+    measured_bytes: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    entries: u64,
+    #[prost(uint64, tag = "4")]
+    write_records: u64,
+    #[prost(uint64, tag = "5")]
+    drift_bytes: u64,
+    #[prost(uint64, optional, tag = "6")]
+    expires_at: Option<u64>,
+    #[prost(uint64, optional, tag = "7")]
+    garbage_bytes: Option<u64>,
+    #[prost(uint64, tag = "8")]
+    garbage_first_ts: u64,
+    #[prost(uint64, tag = "9")]
+    garbage_last_ts: u64,
+}
+
+impl RegionStats {
+    /// The share of one of `pieces` equal parts: a guess until it is scanned.
+    pub(crate) fn split(&self, pieces: u64) -> RegionStats {
+        RegionStats {
+            entries: self.entries / pieces,
+            write_records: self.write_records / pieces,
+            garbage: self.garbage.clone().filter(|_| !self.is_sweeping),
+            ..RegionStats::default()
+        }
+    }
+
+    /// Adds the neighbour that a merge has absorbed.
+    pub(crate) fn merge(&mut self, source: &RegionStats) {
+        self.measured_bytes = self.measured_bytes.zip(source.measured_bytes).map(|(own, other)| own + other);
+        self.entries += source.entries;
+        self.write_records += source.write_records;
+        self.drift_bytes += source.drift_bytes;
+        source.deleted_ranges.iter().for_each(|range| self.note_deleted_range(range.clone()));
+        self.expires_at = self.expires_at.into_iter().chain(source.expires_at).min();
+        (self.garbage, self.is_sweeping) = (None, false);
+    }
+
+    fn note_deleted_range(&mut self, (start, end): (Vec<u8>, Vec<u8>)) {
+        let is_full = self.deleted_ranges.len() >= DELETED_RANGES_MAX;
+        let touches = |held: &(Vec<u8>, Vec<u8>)| held.0 <= end && start <= held.1;
+        let at = self.deleted_ranges.iter().position(touches).or(is_full.then_some(0));
+        match at.map(|at| &mut self.deleted_ranges[at]) {
+            Some(held) => *held = (start.min(std::mem::take(&mut held.0)), end.max(std::mem::take(&mut held.1))),
+            None => self.deleted_ranges.push((start, end)),
+        }
+    }
+}
+
+impl PeerMeta {
+    /// Average bytes of a row: a raw value, or a write record with its value.
+    pub(crate) fn row_bytes(&self) -> u64 {
+        (self.approximate_bytes / self.approximate_keys.max(1)).max(1)
+    }
+
+    pub(crate) fn note_written(&mut self, written: Written) {
+        if written.versions > 0 {
+            // A small deletion mark can free a large value.
+            let bytes = written.version_span.bytes.max(written.versions.saturating_mul(self.row_bytes()));
+            self.stats
+                .garbage
+                .iter_mut()
+                .for_each(|garbage| garbage.add_span(GarbageSpan { bytes, ..written.version_span }));
+        }
+        self.note_deleted(written.deletes);
+        self.approximate_bytes += written.bytes;
+        self.stats.entries += written.entries;
+        self.stats.write_records += written.write_records;
+        self.stats.drift_bytes = self.stats.drift_bytes.saturating_add(written.bytes);
+        written.deleted_ranges.into_iter().for_each(|range| self.stats.note_deleted_range(range));
+        self.count_keys();
+    }
+
+    /// Counts deleted rows, whose sizes are not known.
+    pub(crate) fn note_deleted(&mut self, rows: u64) {
+        if rows > 0 {
+            self.stats.drift_bytes = self.stats.drift_bytes.saturating_add(rows.saturating_mul(self.row_bytes()));
+        }
+    }
+
+    /// Takes the result of a scan that began when this was `before`.
+    pub(crate) fn note_measured(&mut self, measured: &Measured, before: &PeerMeta) {
+        let stats = &mut self.stats;
+        self.approximate_bytes = measured.bytes + self.approximate_bytes.saturating_sub(before.approximate_bytes);
+        stats.entries = measured.entries + stats.entries.saturating_sub(before.stats.entries);
+        stats.write_records = measured.write_records + stats.write_records.saturating_sub(before.stats.write_records);
+        stats.drift_bytes = stats.drift_bytes.saturating_sub(before.stats.drift_bytes);
+        // A range that is deleted again had only what was put since the scan began, which is drift already.
+        stats.deleted_ranges.retain(|range| !before.stats.deleted_ranges.contains(range));
+        stats.measured_bytes = Some(measured.bytes);
+        stats.expires_at = measured.expires_at;
+        self.count_keys();
+    }
+
+    /// Write records, or the raw keys of a region without any.
+    fn count_keys(&mut self) {
+        self.approximate_keys =
+            if self.stats.write_records > 0 { self.stats.write_records } else { self.stats.entries };
+    }
+
+    pub(crate) fn stats_record(&self) -> StatsRecord {
+        let stats = &self.stats;
+        let garbage = stats.garbage.as_ref().filter(|_| !stats.is_sweeping).map(GarbageForecast::summary);
+        let unknown_bytes = if stats.deleted_ranges.is_empty() { 0 } else { self.approximate_bytes };
+        StatsRecord {
+            bytes: self.approximate_bytes,
+            measured_bytes: stats.measured_bytes,
+            entries: stats.entries,
+            write_records: stats.write_records,
+            drift_bytes: stats.drift_bytes.max(unknown_bytes),
+            expires_at: stats.expires_at,
+            garbage_bytes: garbage.map(|span| span.bytes),
+            garbage_first_ts: garbage.map_or(0, |span| span.first_ts),
+            garbage_last_ts: garbage.map_or(0, |span| span.last_ts),
+        }
+    }
+
+    pub(crate) fn load_stats(&mut self, record: &StatsRecord) {
+        let garbage = record.garbage_bytes.map(|bytes| {
+            let mut forecast = GarbageForecast::default();
+            forecast.add_span(GarbageSpan {
+                first_ts: record.garbage_first_ts,
+                last_ts: record.garbage_last_ts,
+                bytes,
+            });
+            forecast
+        });
+        let StatsRecord { measured_bytes, entries, write_records, drift_bytes, expires_at, .. } = *record;
+        self.approximate_bytes = record.bytes;
+        self.stats = RegionStats {
+            measured_bytes,
+            entries,
+            write_records,
+            drift_bytes,
+            expires_at,
+            garbage,
+            ..RegionStats::default()
+        };
+        self.count_keys();
+    }
+}

@@ -1,0 +1,77 @@
+//! Removes SSTs from RocksDB's manifest.
+//!
+//! The API cannot do that: `DeleteFilesInRange` skips level 0, and a compaction has to read the file. So this appends the
+//! `VersionEdit` itself, as `ldb unsafe_remove_sst_file` does. RocksDB ignores a torn last record.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use mvcc::Cf;
+use prost::encoding::encode_varint;
+
+const BLOCK_BYTES: usize = 32 << 10;
+/// Checksum, length and type of a fragment.
+const HEADER_BYTES: usize = 7;
+const TAG_DELETED_FILE: u64 = 6;
+const TAG_COLUMN_FAMILY: u64 = 200;
+
+/// Durably removes each `(cf, level, number)` from the database in `dir`, which must write nothing more to its manifest.
+pub(super) fn remove_files(dir: &Path, files: &[(Cf, u64, u64)]) -> io::Result<()> {
+    let current = fs::read_to_string(dir.join("CURRENT"))?;
+    let mut manifest = fs::OpenOptions::new().append(true).open(dir.join(current.trim_end()))?;
+    let offset = manifest.metadata()?.len() as usize;
+    let mut records = Vec::new();
+    for &(cf, level, number) in files {
+        let mut edit = Vec::new();
+        for field in [TAG_DELETED_FILE, level, number, TAG_COLUMN_FAMILY, cf.index() as u64] {
+            encode_varint(field, &mut edit);
+        }
+        frame(&edit, offset, &mut records);
+    }
+    manifest.write_all(&records)?;
+    manifest.sync_all()
+}
+
+/// Appends `record` in RocksDB's log format to `out`, which starts at `offset` in the file.
+fn frame(record: &[u8], offset: usize, out: &mut Vec<u8>) {
+    let (mut rest, mut is_first) = (record, true);
+    while !rest.is_empty() {
+        let left = BLOCK_BYTES - (offset + out.len()) % BLOCK_BYTES;
+        if left < HEADER_BYTES {
+            out.resize(out.len() + left, 0);
+            continue;
+        }
+        let fragment;
+        (fragment, rest) = rest.split_at(rest.len().min(left - HEADER_BYTES));
+        let kind: u8 = match (is_first, rest.is_empty()) {
+            (true, true) => 1,
+            (true, false) => 2,
+            (false, false) => 3,
+            (false, true) => 4,
+        };
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), fragment);
+        out.extend(checksum.rotate_right(15).wrapping_add(0xA282_EAD8).to_le_bytes());
+        out.extend((fragment.len() as u16).to_le_bytes());
+        out.push(kind);
+        out.extend(fragment);
+        is_first = false;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_cut_at_the_end_of_a_block() {
+        let framed = |left: usize| {
+            let mut out = Vec::new();
+            frame(b"edit", BLOCK_BYTES - left, &mut out);
+            out
+        };
+        assert_eq!(framed(11)[4..], *b"\x04\0\x01edit");
+        assert_eq!(framed(6), [&[0; 6], &framed(11)[..]].concat());
+        assert_eq!((&framed(9)[4..9], &framed(9)[13..]), (&b"\x02\0\x02ed"[..], &b"\x02\0\x04it"[..]));
+    }
+}

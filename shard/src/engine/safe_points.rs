@@ -1,0 +1,73 @@
+//! GC safe points by key: the cluster's, and those of keyspaces that manage their own.
+
+use std::collections::BTreeMap;
+
+/// The safe points that PD last reported. Zero collects nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SafePoints {
+    /// Applies to all keys outside of `keyspaces`.
+    pub cluster: u64,
+    /// By keyspace id. Empty except under API V2.
+    pub keyspaces: BTreeMap<u32, u64>,
+}
+
+impl From<u64> for SafePoints {
+    fn from(cluster: u64) -> SafePoints {
+        SafePoints { cluster, keyspaces: BTreeMap::new() }
+    }
+}
+
+/// The mode byte and the keyspace id of an encoded key, as one number.
+fn prefix(key: &[u8]) -> Option<u32> {
+    key.first_chunk().map(|prefix| u32::from_be_bytes(*prefix)).filter(|_| matches!(key[0], b'r' | b'x'))
+}
+
+impl SafePoints {
+    /// The safe point of an encoded key.
+    pub fn of_key(&self, key: &[u8]) -> u64 {
+        prefix(key).and_then(|prefix| self.keyspaces.get(&(prefix & 0xFF_FFFF))).copied().unwrap_or(self.cluster)
+    }
+
+    /// The safe point of the encoded range `[start, end)`: its keyspace's if it lies within one, else the lowest of all.
+    pub fn of_range(&self, start: &[u8], end: &[u8]) -> u64 {
+        let ends_inside = |prefix: u32| {
+            let bound = mvcc::txn::key::encode(&(prefix + 1).to_be_bytes());
+            !end.is_empty() && end <= &bound[..]
+        };
+        if self.keyspaces.is_empty() || prefix(start).is_some_and(ends_inside) {
+            return self.of_key(start);
+        }
+        let has_keys_of = |id: u32| {
+            [b'r', b'x'].into_iter().any(|mode| {
+                let first = u32::from(mode) << 24 | id;
+                let bounds = [first, first + 1].map(|bound| mvcc::txn::key::encode(&bound.to_be_bytes()));
+                base::keys::overlaps(&bounds[0], &bounds[1], start, end)
+            })
+        };
+        self.keyspaces.iter().filter(|(id, _)| has_keys_of(**id)).map(|(_, ts)| *ts).fold(self.cluster, u64::min)
+    }
+
+    /// The highest of all.
+    pub fn highest(&self) -> u64 {
+        self.keyspaces.values().copied().fold(self.cluster, u64::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mvcc::txn::key::encode;
+
+    use super::*;
+
+    #[test]
+    fn each_keyspace_follows_its_own_safe_point() {
+        let points = SafePoints { cluster: 50, keyspaces: BTreeMap::from([(1, 10), (2, 90), (0xFF_FFFF, 70)]) };
+        let of = |start: &[u8], end: &[u8]| points.of_range(&encode(start), &encode(end));
+        assert_eq!(of(b"x\0\0\0", b"x\0\0\x01"), 50);
+        assert_eq!(of(b"x\0\0\x01", b"x\0\0\x02"), 10);
+        assert_eq!(of(b"r\0\0\x02a", b"r\0\0\x02b"), 90);
+        assert_eq!(of(b"x\xFF\xFF\xFF", b"y\0\0\0"), 70);
+        assert_eq!(of(b"x\0\0\x02", b"x\0\0\x04"), 50, "the lowest of two keyspaces");
+        assert_eq!((of(b"t", b"u"), points.of_range(b"", b"")), (50, 10));
+    }
+}

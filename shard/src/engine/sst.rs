@@ -1,0 +1,91 @@
+//! An engine's SST files as the scrub and the repair see them.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use mvcc::Cf;
+
+/// A live SST.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SstFile {
+    /// Its number, which names it within the engine.
+    pub number: u64,
+    /// Its column family.
+    pub cf: Cf,
+    /// Its first engine key.
+    pub first: Vec<u8>,
+    /// Its last engine key, inclusive.
+    pub last: Vec<u8>,
+    /// Its length.
+    pub bytes: u64,
+    /// The CRC-32C of the whole file; `None` for files of release 0.1.0.
+    pub checksum: Option<u32>,
+}
+
+impl SstFile {
+    /// Whether the file may hold data of the region range `[start, end)`.
+    pub fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
+        let (lower, upper) = super::data_range(start, end);
+        self.cf != Cf::Raft && self.first < upper && lower <= self.last
+    }
+}
+
+/// The progress of one file's verification.
+#[derive(Clone, Debug, Default)]
+pub struct ScrubCursor {
+    /// Bytes read so far.
+    pub bytes: u64,
+    pub(super) checksum: u32,
+    pub(super) key: Option<Vec<u8>>,
+}
+
+/// The corrupt SSTs that reads, compactions and the scrub have met. Any thread may report one.
+#[derive(Debug, Default)]
+pub struct CorruptionReports {
+    has_reports: AtomicBool,
+    files: Mutex<BTreeSet<u64>>,
+    is_scrub_wanted: AtomicBool,
+}
+
+impl CorruptionReports {
+    /// Reports the file with this number.
+    pub fn report(&self, number: u64) {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner).insert(number);
+        self.has_reports.store(true, Ordering::Release);
+    }
+
+    /// Reports the file that a corruption error of RocksDB names. If it names none, a scrub has to find it.
+    pub(super) fn report_error(&self, message: &str) {
+        match file_number(message) {
+            Some(number) => self.report(number),
+            None => self.request_scrub(),
+        }
+    }
+
+    /// Asks for a scrub of all files before its time.
+    pub fn request_scrub(&self) {
+        self.is_scrub_wanted.store(true, Ordering::Release);
+    }
+
+    /// Whether a scrub was requested since the last call.
+    pub fn take_scrub_request(&self) -> bool {
+        self.is_scrub_wanted.swap(false, Ordering::AcqRel)
+    }
+
+    /// Whether [`CorruptionReports::take`] has anything.
+    pub fn has_reports(&self) -> bool {
+        self.has_reports.load(Ordering::Acquire)
+    }
+
+    /// The files reported since the last call.
+    pub fn take(&self) -> BTreeSet<u64> {
+        self.has_reports.store(false, Ordering::Release);
+        std::mem::take(&mut *self.files.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// The number of the first `NUMBER.sst` in `text`.
+pub(super) fn file_number(text: &str) -> Option<u64> {
+    text.match_indices(".sst").find_map(|(at, _)| text[..at].rsplit(|c: char| !c.is_ascii_digit()).next()?.parse().ok())
+}
