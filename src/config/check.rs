@@ -15,8 +15,14 @@ impl Config {
         if self.region_split_size == 0 || self.region_split_keys == 0 {
             return Err("coprocessor.region-split-size and region-split-keys must not be 0".into());
         }
-        if self.region_max_size < self.region_split_size || self.region_max_keys < self.region_split_keys {
-            return Err("coprocessor: a region's maximum must not be below the size that it is split into".into());
+        if self.region_max_size < self.region_split_size {
+            return Err("coprocessor.region-split-size must not be above region-max-size".into());
+        }
+        if self.region_max_keys < self.region_split_keys {
+            return Err("coprocessor.region-split-keys must not be above region-max-keys".into());
+        }
+        if self.disk.reserve_bytes.is_some_and(|bytes| bytes > 1 << 50) {
+            return Err("storage.reserve-space must be at most 1024TiB".into());
         }
         if self.batch_split_limit == 0 {
             return Err("coprocessor.batch-split-limit must not be 0".into());
@@ -45,7 +51,7 @@ impl Config {
         if self.log_stall.is_zero() {
             return Err("basalt.log-stall must not be 0".into());
         }
-        if self.labels.iter().any(|(name, _)| name == FAULT_LABEL) {
+        if self.labels.iter().any(|(name, _)| name.eq_ignore_ascii_case(FAULT_LABEL)) {
             return Err(format!("server.labels: `{FAULT_LABEL}` is reserved for --plant; use another name"));
         }
         self.check_raft()?;

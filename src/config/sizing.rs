@@ -55,9 +55,14 @@ pub struct Sizing {
 struct Scale(u64);
 
 impl Scale {
-    /// The factor by which `wanted` fits into `available`. At least a 64th, so that a node with too little memory still serves.
-    fn fitting(wanted: u64, available: u64) -> Scale {
-        Scale((available * 1024 / wanted).clamp(16, 1024))
+    /// Leaves a replay cap of four segments of 1 MiB.
+    const WRITE_PATH_MIN: Scale = Scale(16);
+    /// Leaves each core 18 MiB for its traffic.
+    const TRAFFIC_MIN: Scale = Scale(8);
+
+    /// The factor by which `wanted` fits into `available`. At least `least`, so that a node with too little memory still serves.
+    fn fitting(wanted: u64, available: u64, least: Scale) -> Scale {
+        Scale((available * 1024 / wanted).clamp(least.0, 1024))
     }
 
     /// In whole MiB, at least one.
@@ -141,7 +146,7 @@ impl Sizing {
         let shard = &mut self.shard;
         let unapplied = |shard: &ShardConfig| shard.raft.uncommitted_bytes_max + shard.raft.applying_bytes_max as u64;
         let queues = (shard.inbox_max_bytes + shard.entry_cache_bytes) as u64 + unapplied(shard);
-        let scale = Scale::fitting(MEMTABLE_FACTOR * shard.replay_cap_bytes + queues, available);
+        let scale = Scale::fitting(MEMTABLE_FACTOR * shard.replay_cap_bytes + queues, available, Scale::WRITE_PATH_MIN);
         let derived_cap = scale.of(shard.replay_cap_bytes).max(4 * config.log_segment.unwrap_or(0));
         let cap = config.replay_cap.unwrap_or(derived_cap);
         self.log.replay_cap_bytes = cap;
@@ -173,7 +178,8 @@ impl Sizing {
                 ("network-windows", server.core_window_bytes),
             ]
         };
-        let scale = Scale::fitting(parts(shard, server).iter().map(|(_, bytes)| bytes).sum(), available);
+        let wanted = parts(shard, server).iter().map(|(_, bytes)| bytes).sum();
+        let scale = Scale::fitting(wanted, available, Scale::TRAFFIC_MIN);
         shard.raft_queue_bytes = scale.of_size(shard.raft_queue_bytes);
         shard.request_bytes = scale.of(shard.request_bytes);
         shard.response_bytes = scale.of(shard.response_bytes);

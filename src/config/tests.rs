@@ -142,6 +142,10 @@ fn values_out_of_range_are_refused_by_name() {
         ("storage.flow-control.l0-files-threshold", "4"),
         ("storage.flow-control.hard-pending-compaction-bytes-limit", "'1GiB'"),
         ("rocksdb.max-background-jobs", "0"),
+        ("coprocessor.region-split-size", "'1TiB'"),
+        ("coprocessor.region-split-keys", "1000000000"),
+        ("storage.reserve-space", "'8000000TiB'"),
+        ("server.labels", "{ Injected-Fault = 'none' }"),
         ("memory-usage-limit", "'1MiB'"),
         ("server.labels", "{ injected-fault = 'none' }"),
     ] {
