@@ -1,5 +1,6 @@
 //! Raw keys, through the protocol of any client.
 
+use base::codec::{decode_memcomparable, memcomparable};
 use proto::kvrpcpb;
 
 use super::cluster::{Cluster, call, printable};
@@ -93,14 +94,35 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) async fn split(&self, key: &[u8]) -> Result<(), Error> {
-        // Every kind of client accepts an encoded bound, whatever data the region gets later.
+    /// Whether the region of `key` begins with a plain key, which only raw API V1 clients write, or has one as a bound.
+    async fn has_plain_keys(&self, key: &[u8]) -> Result<bool, Error> {
+        self.retry(key, |place| async move {
+            let request = kvrpcpb::RawScanRequest {
+                context: Some(place.context),
+                start_key: place.region.start_key.clone(),
+                limit: 1,
+                key_only: true,
+                ..Default::default()
+            };
+            let answer = place.client.raw_scan(call(), &request).await?;
+            // API V2 refuses this scan with a pair that has no key.
+            let keys = answer.kvs.iter().map(|pair| &pair.key).chain([&place.region.start_key, &place.region.end_key]);
+            let is_plain = keys.filter(|key| !key.is_empty()).any(|key| decode_memcomparable(key).is_err());
+            Ok(answer.region_error.map_or(Ok(is_plain), Err))
+        })
+        .await
+    }
+
+    /// An encoded bound suits every client, but does not sort among plain keys where `key` does.
+    pub(super) async fn split(&self, key: &[u8], raw: bool) -> Result<(), Error> {
+        let is_raw_kv = raw || self.has_plain_keys(key).await?;
+        let bound = if is_raw_kv { key.to_vec() } else { memcomparable(key) };
         let regions = self
-            .retry(&base::codec::memcomparable(key), |place| async move {
+            .retry(&bound, |place| async move {
                 let request = kvrpcpb::SplitRegionRequest {
                     context: Some(place.context),
                     split_keys: vec![key.to_vec().into()],
-                    is_raw_kv: false,
+                    is_raw_kv,
                     ..Default::default()
                 };
                 let answer = place.client.split_region(call(), &request).await?;

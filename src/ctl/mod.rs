@@ -66,10 +66,13 @@ enum CtlCommand {
         #[arg(long, default_value_t = 100)]
         limit: u32,
     },
-    /// Split a region at this key. The bound is the encoded key, which raw and transactional clients accept.
+    /// Split a region at this key. The bound is the encoded key, unless the region has only raw API V1 data.
     Split {
         /// The key, as text.
         key: String,
+        /// Do not encode the key in an empty region either. For API V1 clusters with only raw clients.
+        #[arg(long)]
+        raw: bool,
     },
     #[command(about = "Stores: what they hold, and taking them out", after_help = ask::STORE_HELP)]
     Store {
@@ -146,7 +149,7 @@ pub fn run(args: CtlArgs) -> Result<(), Error> {
             }
             // Without a number it is all of them.
             CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region).await,
-            CtlCommand::Split { key } => connect().await?.split(key.as_bytes()).await,
+            CtlCommand::Split { key, raw } => connect().await?.split(key.as_bytes(), raw).await,
             CtlCommand::Store { .. }
             | CtlCommand::Operator { .. }
             | CtlCommand::Scheduler { .. }

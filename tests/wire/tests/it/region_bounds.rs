@@ -1,9 +1,15 @@
 //! Region bounds: those of keyspaces under API V2, and those that operators ask for.
 
+use basalt_wire::certificates::secured;
 use basalt_wire::fleet::{Fleet, Plan};
 use basalt_wire::process::wait_for;
 use base::codec::memcomparable;
+use proto::kvrpcpb::SplitRegionResponse;
 use serde_json::json;
+use tikv_client::{Config, RawClient};
+
+use crate::common::clients::Clients;
+use crate::common::{on_a_runtime, split_request, txn};
 
 fn start(config: &str) -> Fleet {
     Fleet::start(Plan { nodes: 1, config: config.into(), ..Plan::default() })
@@ -47,4 +53,63 @@ fn api_v1_has_no_keyspace_bounds_and_ctl_split_encodes_its_key() {
     fleet.ctl(&["split", "m"]);
     wait_for("an encoded bound", || region_at(&fleet, &memcomparable(b"m")).is_some());
     wait_for("exactly two regions", || fleet.regions().len() == 2);
+}
+
+#[test]
+fn a_raw_scan_of_a_new_api_v2_cluster_may_find_fewer_rows_than_its_limit() {
+    let fleet = start("[storage]\napi-version = 2\n");
+    on_a_runtime(async {
+        let config = secured(Config::default().with_default_keyspace());
+        let client = RawClient::new_with_config(vec![fleet.pd.clone()], config).await.expect("a client");
+        client.put("key".to_owned(), "value").await.expect("a put");
+        assert_eq!(client.scan(.., 10).await.expect("a scan").len(), 1);
+        assert_eq!(client.scan("a".to_owned().."z".to_owned(), 10).await.expect("a scan").len(), 1);
+    });
+}
+
+fn wait_for_bounds(fleet: &Fleet, bounds: &[&[u8]]) {
+    wait_for("these bounds and no others", || {
+        bounds.iter().all(|bound| region_at(fleet, bound).is_some()) && fleet.regions().len() == bounds.len() + 1
+    });
+}
+
+#[test]
+fn splits_of_transactional_data_leave_only_encoded_bounds() {
+    let fleet = start("");
+    on_a_runtime(async {
+        let client = txn::client(&fleet.pd).await;
+        let mut transaction = client.begin_optimistic().await.expect("a transaction");
+        for key in ["a", "n", "z"] {
+            // Long enough for the default column family, where raw scans look.
+            transaction.put(key.to_owned(), vec![7; 1000]).await.expect("a put");
+        }
+        transaction.commit().await.expect("a commit");
+    });
+    let [c, m, t] = [b"c", b"m", b"t"].map(|key| memcomparable(key));
+    fleet.ctl(&["split", "m"]);
+    wait_for_bounds(&fleet, &[&m]);
+    fleet.ctl(&["split", "--raw", "c"]);
+    wait_for_bounds(&fleet, &[&c, &m]);
+    on_a_runtime(async {
+        let clients = Clients::connect(&fleet).await;
+        let place = clients.place(b"t").await;
+        let request = split_request(&place.context(place.leader), &[b"t"]);
+        let answer: SplitRegionResponse = clients.store(place.leader).tikv("SplitRegion", &request).await;
+        assert_eq!(answer.region_error, None);
+    });
+    wait_for_bounds(&fleet, &[&c, &m, &t]);
+}
+
+#[test]
+fn ctl_splits_raw_data_at_the_plain_key() {
+    let fleet = start("");
+    fleet.ctl(&["put", "a-long-key-1", "value"]);
+    fleet.ctl(&["split", "a-long-key-2"]);
+    wait_for_bounds(&fleet, &[b"a-long-key-2"]);
+    fleet.ctl(&["split", "a-long-key-3"]);
+    wait_for_bounds(&fleet, &[b"a-long-key-2", b"a-long-key-3"]);
+
+    let empty = start("");
+    empty.ctl(&["split", "--raw", "a-long-key-2"]);
+    wait_for_bounds(&empty, &[b"a-long-key-2"]);
 }
