@@ -6,9 +6,9 @@ from pathlib import Path
 
 import grpc
 import pytest
-
 from client.calls import commit, get, prewrite, put
 from client.cluster import CALL_SECONDS
+from client.codec import encoded
 from client.patience import wait_for
 from client.protos import kv
 
@@ -49,6 +49,10 @@ def test_released_data_opens(folder, start, release, mode):
             answer = ask(cluster, txn, get(txn, now))
             assert not answer.HasField("error"), answer
             assert answer.value == expected(txn, number), txn
+
+        # The release did not split at the bounds of keyspaces.
+        for bound in (b"r\0\0\0", b"r\0\0\1", b"x\0\0\0", b"x\0\0\1") if mode == "v2" else ():
+            wait_for("a keyspace bound", lambda bound=bound: cluster.place(bound).region.start_key == encoded(bound))
 
         # An etcd RangeRequest with only its first field, the key.
         with grpc.insecure_channel(cluster.pd_address) as channel:

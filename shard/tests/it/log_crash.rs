@@ -279,7 +279,10 @@ fn records_longer_than_a_segment_get_one_of_their_own() {
     driver.restart(Some(Survival::None));
     assert_eq!(driver.acknowledged.peers[&REGION].last().index, 11);
     let too_long = shard::log::RECORD_BYTES_MAX;
-    assert_eq!(driver.log.append(entries(12, 5, &[too_long])), Err(LogError::TooLarge(too_long)));
+    // Zeroed pages take no memory until they are touched.
+    let record =
+        Record::Entries { region: REGION, peer: PEER, first_index: 12, entries: vec![entry(5, vec![0; too_long])] };
+    assert_eq!(driver.log.append(record), Err(LogError::TooLarge(too_long)));
     // The long segments are removed, not kept as spares.
     driver.engine.peers.insert(REGION, (PEER, 11));
     driver.engine.last_event = driver.last_event;

@@ -3,7 +3,7 @@
 use basalt_wire::certificates::shared;
 use basalt_wire::fleet::{Fleet, Plan};
 use basalt_wire::http::{ask, get};
-use basalt_wire::process::{command, wait_for};
+use basalt_wire::process::command;
 use prost::Message as _;
 use proto::metapb::Peer;
 use proto::raft_serverpb::RaftMessage;
@@ -32,17 +32,12 @@ fn an_entry_longer_than_a_segment_is_replicated_replayed_and_sent_to_a_lagging_f
             fleet.launch(number);
         }
         fleet.launch(lagging);
-        for number in 0..3 {
-            wait_for("the entry in each log", || {
-                fleet.metric(number, "basalt_shard_memtable_bytes") >= 20 << 20
-                    || fleet.metric(number, "basalt_shard_flushes_total") > 0
-            });
-        }
         let clients = Clients::connect(&fleet).await;
         let place = clients.put(b"small", b"again").await;
         let (found, _) = clients.get(&place.context(place.leader), b"large").await;
         assert!(found.is_some_and(|found| found == value));
     });
+    fleet.wait_for_replicas(3);
     fleet.compare();
 }
 
