@@ -35,7 +35,7 @@ impl Shard {
                 peer.erasures += 1;
                 peer.meta.stats.measured_bytes = None;
                 if peer.phase == Phase::Serving {
-                    self.measure(peer);
+                    drop(self.measure(peer));
                 }
             }
         }

@@ -19,7 +19,7 @@ impl Shard {
         let large = peer.meta.approximate_bytes >= self.config.region_max_bytes
             || peer.meta.stats.write_records >= self.config.region_max_keys;
         if due && large && peer.phase == Phase::Serving {
-            self.measure(peer);
+            drop(self.measure(peer));
         }
     }
 

@@ -17,7 +17,9 @@ use crate::service::raw::{Outcome, Request, check_answer};
 impl Request {
     pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
-        let job = Job::new(message.context.clone(), keys).reading_at(command::flush_reads_at(&message));
+        let job = Job::new(message.context.clone(), keys)
+            .reading_at(command::flush_reads_at(&message))
+            .locking_for(message.start_ts);
         self.command(job, move |reader| command::flush(reader, &message)).await
     }
 

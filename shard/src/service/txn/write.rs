@@ -373,7 +373,7 @@ impl Request {
                 reads_at: command::pessimistic_lock_reads_at(message),
                 waits: until.map(|until| WaitFor { start_ts, allows_conflict, until }),
                 is_pipelined: true,
-                ..Job::new(message.context.clone(), keys)
+                ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
             };
             let request = message.clone();
             let ran = self
