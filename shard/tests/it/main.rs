@@ -1,5 +1,6 @@
 //! The integration tests of `shard`, in one binary so that they are compiled and linked once.
 
+mod engine_corruption;
 mod engine_differential;
 mod engine_rocks;
 mod engine_twin;

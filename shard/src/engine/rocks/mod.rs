@@ -107,7 +107,7 @@ impl RocksEngine {
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
         let garbage = Arc::new(Garbage::new(open::horizons(path)?));
         let opener = Opener { options: options.clone(), cache: cache.clone(), garbage, corruption: Arc::default() };
-        let handle = opener.open(path)?;
+        let handle = opener.open(path, 0)?;
         let mut core_writes = WriteOptions::default();
         core_writes.disable_wal(true);
         core_writes.set_no_slowdown(true);

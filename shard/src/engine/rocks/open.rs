@@ -1,8 +1,12 @@
 //! Opens an instance of a shard's database.
+//!
+//! Dropping a corrupt SST opens a new instance while snapshots still read the old one. When RocksDB closes an instance whose
+//! manifest has changed, it writes a new manifest from its own, stale state. So each instance reaches the directory through a path
+//! of its own, `instance-N/..`, and removing that empty subdirectory cuts it off.
 
 use std::fs;
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rocksdb::{DB, ErrorKind};
@@ -11,6 +15,7 @@ use super::owned::Handle;
 use super::{BlockCache, RocksOptions, check_encoding, engine_error, ffi, io_error, options};
 use crate::engine::{CorruptionReports, EngineError, Garbage, Horizons};
 
+const INSTANCE_PREFIX: &str = "instance-";
 const HORIZONS_FILE: &str = "gc-horizons";
 
 /// What all instances of one engine have in common. Dropping a corrupt SST opens a new instance.
@@ -22,7 +27,11 @@ pub(super) struct Opener {
 }
 
 impl Opener {
-    pub(super) fn open(&self, path: &Path) -> Result<Arc<Handle>, EngineError> {
+    /// Opens instance number `instance` of the database in `dir`.
+    pub(super) fn open(&self, dir: &Path, instance: u64) -> Result<Arc<Handle>, EngineError> {
+        let own = instance_dir(dir, instance);
+        fs::create_dir_all(&own).map_err(|error| io_error(&own, &error))?;
+        let path = &own.join("..");
         let attempt = |is_strict: bool| {
             let mut database = options::database(&self.options)?;
             database.set_paranoid_checks(is_strict);
@@ -44,8 +53,18 @@ impl Opener {
         let handle = Handle::new(db.map_err(engine_error)?, &self.cache, self.corruption.clone())
             .ok_or_else(|| EngineError::Corruption("a column family is missing".into()))?;
         check_encoding(&handle)?;
+        // Those of an earlier process. Only now that the database is locked are they known to be unused.
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(INSTANCE_PREFIX) && entry.path() != own {
+                let _ = fs::remove_dir(entry.path());
+            }
+        }
         Ok(handle)
     }
+}
+
+pub(super) fn instance_dir(dir: &Path, instance: u64) -> PathBuf {
+    dir.join(format!("{INSTANCE_PREFIX}{instance}"))
 }
 
 /// The GC horizons of the database in `dir`, before it is opened or created.

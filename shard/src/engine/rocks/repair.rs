@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use mvcc::Cf;
 use rocksdb::{DB, IngestExternalFileOptions};
 
-use super::{RocksEngine, engine_error, ffi, io_error, manifest, options};
+use super::{RocksEngine, engine_error, ffi, io_error, manifest, open, options};
 use crate::engine::sst::file_number;
 use crate::engine::{EncodedBatch, EngineError, ScrubCursor, SstFile, Tier, WriteMode};
 
@@ -65,7 +65,7 @@ impl RocksEngine {
         let shared = &*self.shared;
         let _exclusive = shared.instance_use.write().unwrap_or_else(PoisonError::into_inner);
         self.flush_memtables()?;
-        // Open snapshots go on reading the old instance through its descriptors. It must not touch the directory again.
+        // Open snapshots go on reading the old instance through its descriptors.
         let old = self.handle();
         old.db().disable_file_deletions().map_err(engine_error)?;
         old.db().cancel_all_background_work(true);
@@ -77,11 +77,11 @@ impl RocksEngine {
         let fatal = |error: EngineError| EngineError::Failed(format!("failed to drop corrupt SSTs: {error}"));
         let live = old.db().live_files().map_err(|error| fatal(engine_error(error)))?;
         let files: Vec<_> = live.into_iter().filter_map(locate).collect();
-        manifest::remove_files(&shared.path, &files).map_err(|error| fatal(io_error(&shared.path, &error)))?;
-        // RocksDB refuses a path that this process still has open, and compares paths as text.
-        let mut path = shared.path.clone().into_os_string();
-        path.push("/.".repeat(shared.reopened.fetch_add(1, Ordering::Relaxed) as usize % 256 + 1));
-        let new = shared.opener.open(Path::new(&path)).map_err(fatal)?;
+        let instance = shared.reopened.fetch_add(1, Ordering::Relaxed);
+        fs::remove_dir(open::instance_dir(&shared.path, instance))
+            .and_then(|()| manifest::remove_files(&shared.path, &files))
+            .map_err(|error| fatal(io_error(&shared.path, &error)))?;
+        let new = shared.opener.open(&shared.path, instance + 1).map_err(fatal)?;
         *shared.handle.write().unwrap_or_else(PoisonError::into_inner) = new;
         Ok(())
     }

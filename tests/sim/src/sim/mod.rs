@@ -3,6 +3,7 @@
 //! A run is a function of its seed. It ends after at least [`Plan::operations`] operations and [`Plan::duration`] of
 //! virtual time, with a check of every key, of the histories of all hot keys, and of all replicas. Panics name what is wrong; the seed replays it.
 
+mod corruption;
 mod damage;
 mod durable;
 mod faults;

@@ -41,8 +41,9 @@ impl World {
         let config = &mut self.nodes[0].config;
         config.cores = 2;
         config.spread = SpreadConfig { beat, work_min: 20, ..SpreadConfig::default() };
-        config.shard.region_max_keys = 20;
-        config.shard.region_split_keys = 10;
+        // 20 and 10 keys.
+        config.shard.region_max_bytes = 280;
+        config.shard.region_split_bytes = 140;
         config.shard.split_check_diff_bytes = 100;
         let seed = self.seed;
         let client = self.begin_story();

@@ -57,6 +57,7 @@ impl World {
         self.replicas = 3;
         for node in &mut self.nodes {
             node.config.shard.region_max_keys = u64::MAX;
+            node.config.shard.region_max_bytes = u64::MAX;
             // Larger ones are applied by helpers, which some stories have hang.
             node.config.shard.entry_cut_bytes = if mistake == PlantedFault::TxnCutApart { 100 } else { 32 << 10 };
             if mistake == PlantedFault::SafeBeforeApplied {

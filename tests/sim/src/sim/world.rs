@@ -657,6 +657,9 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         shard: ShardConfig {
             region_max_keys: split_keys * 2,
             region_split_keys: split_keys,
+            // Raw data splits by size. Most of its values are short, and a few are long.
+            region_max_bytes: split_keys * 800,
+            region_split_bytes: split_keys * 400,
             split_check_diff_bytes: prng.range(100, 10_000),
             replay_cap_bytes: replay_cap,
             flush_at_bytes: replay_cap / 2,

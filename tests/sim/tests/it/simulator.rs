@@ -225,6 +225,14 @@ fn a_full_disk_costs_a_group_nothing_until_most_are_full() {
 }
 
 #[test]
+fn corrupt_ssts_are_repaired_from_the_other_replicas() {
+    for seed in 0..12 {
+        let corrupted = World::new(seed, Plan { nodes: 3, merges: seed % 2 == 1, ..Plan::default() }).corrupt_ssts();
+        assert!(corrupted >= 4, "seed {seed}: {corrupted} blocks");
+    }
+}
+
+#[test]
 fn a_leader_that_hears_nobody_is_replaced() {
     for seed in 0..5 {
         World::new(seed, Plan { nodes: 3, focus: Focus::Quiet, ..Plan::default() }).deafen_a_leader();

@@ -1,0 +1,94 @@
+//! Corrupt SSTs on one node after another, under writes and kills.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mvcc::Cf;
+use shard::engine::Engine;
+
+use super::watch;
+use super::world::{RECOVERY_LIMIT, World};
+use crate::client::Fate;
+
+const KEYS: usize = 120;
+const ROUNDS: usize = 4;
+
+fn key(number: usize) -> Bytes {
+    format!("key-{number:05}").into()
+}
+
+fn value(version: u64) -> Bytes {
+    format!("{version:0300}").into()
+}
+
+impl World {
+    /// Corrupts blocks while a client writes and reads. Returns how many.
+    ///
+    /// # Panics
+    /// If a read is wrong, a node ends, a corrupt SST stays, or the replicas differ afterwards.
+    pub fn corrupt_ssts(mut self) -> u64 {
+        for node in &mut self.nodes {
+            node.config.shard.flush_age = Duration::from_millis(500);
+            node.config.shard.maintenance.scrub_interval = Duration::from_secs(2);
+        }
+        let (seed, client) = (self.seed, self.begin_story());
+        let (stop, versions) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(vec![0; KEYS])));
+        let writer = client.clone();
+        self.ask(RECOVERY_LIMIT, async move {
+            for number in 0..KEYS {
+                while writer.put(&key(number), &value(0)).await != Fate::Done(()) {}
+            }
+        });
+        let (stopped, is_done) = (stop.clone(), Rc::new(Cell::new(false)));
+        let (worker, done, written) = (client.clone(), is_done.clone(), versions.clone());
+        self.sim.spawn_on(self.client, async move {
+            // Only a third of the keys is written, so that some regions are idle.
+            for version in (1..).take_while(|_| !stopped.get()) {
+                let (target, other) = (version as usize % (KEYS / 3), version as usize * 7 % KEYS);
+                while worker.put(&key(target), &value(version)).await != Fate::Done(()) {}
+                written.borrow_mut()[target] = version;
+                if let Fate::Done(found) = worker.get(&key(other), None).await {
+                    assert_eq!(found, Some(value(written.borrow()[other])), "seed {seed}: key {other}");
+                }
+                executor::sleep(Duration::from_millis(20)).await;
+            }
+            done.set(true);
+        });
+        let corrupted = (0..ROUNDS).map(|round| self.corrupt_one_node(round % self.nodes.len())).sum();
+        stop.set(true);
+        assert!(self.sim.run_until(RECOVERY_LIMIT, || is_done.get()), "seed {seed}: a write does not end");
+        self.run_until_right(RECOVERY_LIMIT, watch::compare);
+        self.ask(RECOVERY_LIMIT, async move {
+            for (number, version) in versions.take().into_iter().enumerate() {
+                assert_eq!(client.get(&key(number), None).await, Fate::Done(Some(value(version))), "seed {seed}");
+            }
+        });
+        corrupted
+    }
+
+    fn corrupt_one_node(&mut self, at: usize) -> u64 {
+        self.sim.run_for(Duration::from_secs(2));
+        // A start has to read the Raft CF.
+        let is_killed = self.prng.one_in(2);
+        let cfs: &[Cf] = if is_killed { &[Cf::Default; 2] } else { &[Cf::Default, Cf::Raft] };
+        let mut corrupted = 0;
+        for engine in self.nodes[at].twins.engines() {
+            let Engine::Twin(twin) = engine else { continue };
+            corrupted += cfs.iter().filter(|cf| twin.corrupt(**cf, &mut self.prng)).count() as u64;
+        }
+        if is_killed {
+            self.sim.run_for(Duration::from_millis(self.prng.below(3000)));
+            self.kill(at);
+            self.restart_node(at);
+            self.sim.run_for(Duration::from_secs(2));
+        }
+        let is_repaired = || {
+            let engines = self.nodes[at].twins.engines();
+            !engines.is_empty() && engines.iter().all(|engine| engine.sst_files().is_ok_and(|files| files.is_empty()))
+        };
+        assert!(self.sim.run_until(2 * RECOVERY_LIMIT, is_repaired), "seed {}: node {at} stays corrupt", self.seed);
+        corrupted
+    }
+}
