@@ -150,6 +150,16 @@ pub enum TxnError {
 }
 
 impl TxnError {
+    pub(super) fn shared_primary() -> TxnError {
+        TxnError::Invalid("the primary key cannot have a shared lock: lock it exclusively".into())
+    }
+
+    pub(super) fn lock_upgrade(start_ts: TimeStamp) -> TxnError {
+        TxnError::Invalid(format!(
+            "transaction {start_ts} cannot upgrade its shared lock: lock a key exclusively from the start to write it"
+        ))
+    }
+
     /// The error as clients are told.
     pub fn key_error(&self) -> kv::KeyError {
         let mut out = kv::KeyError::default();

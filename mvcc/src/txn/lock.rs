@@ -1,7 +1,7 @@
 //! The lock of a key (`compat/5-formats.md`, 5.3): a transaction's intent, durable from prewrite to commit or rollback.
 //!
 //! TiKV stops reading at a tag that it does not know. We refuse such a lock: we would drop the unknown part when we write
-//! the lock again, as a heartbeat does. Shared locks (`H`) are younger than the release that we announce; refused too.
+//! the lock again, as a heartbeat does.
 
 use base::codec::DecodeError;
 use bytes::Bytes;
@@ -100,6 +100,8 @@ pub struct Lock {
     pub generation: u64,
     /// It is about to become a record without ever being stored. Only in memory.
     pub is_one_pc: bool,
+    /// It is one of a key's [`SharedLocks`](super::SharedLocks). Not part of its own encoding.
+    pub is_shared: bool,
 }
 
 impl Lock {
@@ -122,6 +124,7 @@ impl Lock {
             is_locked_with_conflict: false,
             generation: 0,
             is_one_pc: false,
+            is_shared: false,
         }
     }
 
@@ -203,7 +206,7 @@ impl Lock {
     }
 }
 
-fn decode(mut parts: Parts) -> Result<Lock, DecodeError> {
+pub(super) fn decode(mut parts: Parts) -> Result<Lock, DecodeError> {
     let kind = LockKind::of_tag(parts.byte()?)?;
     let primary = parts.compact()?;
     let start_ts = TimeStamp(parts.varint()?);

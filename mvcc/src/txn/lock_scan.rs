@@ -1,11 +1,9 @@
 //! A search for locks that can stop anywhere and go on with another view of the same state.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::scan::{Peeked, clip};
-use super::{Lock, PessimisticLocks, Reader, TimeStamp, key};
+use super::{KeyLocks, Lock, PessimisticLocks, Reader, TimeStamp, key};
 use crate::raw::Step;
 use crate::{Cf, ReadError, ReadView};
 
@@ -92,10 +90,10 @@ impl LockScan {
                 self.done = true;
                 return Ok(Step::Done);
             };
-            let lock = Lock::decode(&stored)?;
+            let locks = KeyLocks::decode(&stored)?;
             self.stepped += 1;
             self.lower = key::after(&encoded);
-            if self.whose.includes(&lock) {
+            for lock in locks.into_locks().filter(|lock| self.whose.includes(lock)) {
                 self.locks.push((key::decode(&encoded)?, lock));
                 if self.locks.len() >= self.limit {
                     self.done = true;
@@ -122,14 +120,17 @@ impl LockScan {
         self.locks.drain(..).map(|(_, lock)| lock)
     }
 
-    /// What was found, by client's key and in order.
+    /// What was found, by client's key and in order. Each holder of a shared lock is one entry, also for the limit.
     pub fn into_locks(self) -> Vec<(Bytes, Lock)> {
         if self.beside.is_empty() {
             return self.locks;
         }
-        let mut all: BTreeMap<Bytes, Lock> = self.beside.into_iter().collect();
+        let mut all = self.beside;
         // One that is on both sides has just been replaced by the stored one.
+        all.retain(|(key, _)| self.locks.binary_search_by(|(stored, _)| stored.cmp(key)).is_err());
         all.extend(self.locks);
-        all.into_iter().take(self.limit).collect()
+        all.sort_by(|a, b| a.0.cmp(&b.0));
+        all.truncate(self.limit);
+        all
     }
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::{Lock, TimeStamp, WriteRecord, key};
-use crate::{Cf, Modify};
+use super::{KeyLocks, Lock, Reader, SharedLocks, TimeStamp, WriteRecord, key};
+use crate::{Cf, Modify, ReadError, ReadView};
 
 /// A lock that a command removes, for those who wait for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +41,41 @@ impl Plan {
         self.changes.push(Modify::Put { cf: Cf::Lock, key: encoded.clone(), value: lock.encode() });
     }
 
+    pub(super) fn put_shared(&mut self, encoded: &Bytes, shared: &SharedLocks) {
+        self.changes.push(Modify::Put { cf: Cf::Lock, key: encoded.clone(), value: shared.encode() });
+    }
+
+    /// Removes one transaction's lock. A key with shared locks is released with the last of them.
+    pub(super) fn release<V: ReadView>(
+        &mut self,
+        reader: &Reader<'_, V>,
+        encoded: &Bytes,
+        lock: &Lock,
+        commit_ts: TimeStamp,
+    ) -> Result<(), ReadError> {
+        if !lock.is_shared {
+            self.unlock(encoded, lock.start_ts, commit_ts);
+            return Ok(());
+        }
+        // This plan may have removed other holders already.
+        let is_rest = |change: &mut Modify| matches!(change, Modify::Put { cf: Cf::Lock, key, .. } if key == encoded);
+        let rest = self.changes.extract_if(.., is_rest).next();
+        let locks = match rest {
+            Some(Modify::Put { value, .. }) => Some(KeyLocks::decode(&value)?),
+            _ if self.released.iter().any(|released| released.key == encoded) => None,
+            _ => reader.locks(encoded)?,
+        };
+        if let Some(KeyLocks::Shared(mut shared)) = locks {
+            shared.remove(lock.start_ts);
+            match shared.is_empty() {
+                true => self.unlock(encoded, lock.start_ts, commit_ts),
+                false => self.put_shared(encoded, &shared),
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the key's entry in the lock column family.
     pub(super) fn unlock(&mut self, encoded: &Bytes, start_ts: TimeStamp, commit_ts: TimeStamp) {
         self.changes.push(Modify::Delete { cf: Cf::Lock, key: encoded.clone() });
         self.released.push(Released { key: encoded.clone(), start_ts, commit_ts });

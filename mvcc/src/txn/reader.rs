@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::codec::LastChange;
 use super::pessimistic::LocksByKey;
-use super::{Lock, TimeStamp, WriteKind, WriteRecord, key};
+use super::{KeyLocks, Lock, TimeStamp, WriteKind, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// Records to step over before a seek is cheaper.
@@ -78,7 +78,7 @@ impl<'v, V: ReadView> Reader<'v, V> {
         Reader { in_memory: Some(in_memory), ..self }
     }
 
-    /// Whether [`lock`](Self::lock) has found a stored one.
+    /// Whether [`locks`](Self::locks) has found a stored one.
     pub fn met_stored_lock(&self) -> bool {
         self.met_stored_lock.get()
     }
@@ -114,18 +114,34 @@ impl<'v, V: ReadView> Reader<'v, V> {
         if stepped > self.limit { Err(ReadError::NotCached) } else { Ok(()) }
     }
 
-    /// The lock of a key. Cost: one point read, unless it is in memory.
+    /// The exclusive lock of a key. Cost: as [`locks`](Self::locks).
     ///
     /// # Errors
     /// What the view said.
     pub fn lock(&self, encoded: &[u8]) -> Result<Option<Lock>, ReadError> {
+        Ok(self.locks(encoded)?.and_then(KeyLocks::exclusive))
+    }
+
+    /// The exclusive lock of a key, whichever transaction holds it, or the shared lock of transaction `start_ts`.
+    pub(super) fn lock_for(&self, encoded: &[u8], start_ts: TimeStamp) -> Result<Option<Lock>, ReadError> {
+        Ok(match self.locks(encoded)? {
+            Some(KeyLocks::Shared(shared)) => shared.get(start_ts).cloned(),
+            other => other.and_then(KeyLocks::exclusive),
+        })
+    }
+
+    /// The locks of a key. Cost: one point read, unless its lock is in memory.
+    ///
+    /// # Errors
+    /// What the view said.
+    pub fn locks(&self, encoded: &[u8]) -> Result<Option<KeyLocks>, ReadError> {
         if let Some(lock) = self.in_memory.and_then(|locks| locks.get(encoded)) {
-            return Ok(Some(lock.clone()));
+            return Ok(Some(KeyLocks::Exclusive(lock.clone())));
         }
         self.count_seek();
         let Some(stored) = self.view.get(Cf::Lock, encoded)? else { return Ok(None) };
         self.met_stored_lock.set(true);
-        Lock::decode(&stored).map(Some)
+        KeyLocks::decode(&stored).map(Some)
     }
 
     /// The records of a key. Cost: one cursor.

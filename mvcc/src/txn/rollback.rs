@@ -41,8 +41,7 @@ impl Rollback<'_> {
             TxnRecord::None { overlapped } => overlapped,
             TxnRecord::RolledBack => {
                 // A lock that came after its own rollback only goes.
-                self.remove(plan, lock);
-                return Ok(());
+                return Ok(self.remove(reader, plan, lock)?);
             }
             TxnRecord::Committed { commit_ts } => {
                 return Err(TxnError::Committed { start_ts: self.start_ts, commit_ts });
@@ -53,15 +52,14 @@ impl Rollback<'_> {
         if !self.protect {
             self.collapse(reader, plan)?;
         }
-        self.remove(plan, lock);
-        Ok(())
+        Ok(self.remove(reader, plan, lock)?)
     }
 
-    fn remove(&self, plan: &mut Plan, lock: &Lock) {
+    fn remove<V: ReadView>(&self, reader: &Reader<'_, V>, plan: &mut Plan, lock: &Lock) -> Result<(), ReadError> {
         if lock.kind == LockKind::Put && lock.short_value.is_none() {
             plan.delete_value(self.encoded, self.start_ts);
         }
-        plan.unlock(self.encoded, self.start_ts, TimeStamp::ZERO);
+        plan.release(reader, self.encoded, lock, TimeStamp::ZERO)
     }
 
     /// Looks for what became of the transaction, which has no lock here; if nothing did, it is rolled back from now on.

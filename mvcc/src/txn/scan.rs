@@ -16,7 +16,9 @@ use proto::kvrpcpb as kv;
 use super::read::{Meeting, committed};
 use super::reader::{STEPS_BEFORE_SEEK, Stats};
 use super::write::plain_value;
-use super::{Isolation, Lock, LockKind, ReadOptions, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
+use super::{
+    Isolation, KeyLocks, Lock, LockKind, ReadOptions, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key,
+};
 use crate::chunks::Chunks;
 use crate::raw::Step;
 use crate::{Cf, Cursor, ReadError, ReadView};
@@ -312,7 +314,12 @@ impl Scan {
         if locked.as_ref() == Some(&encoded)
             && let Some(locks) = locks
         {
-            lock = locks.entry.as_ref().map(|(_, stored)| Lock::decode(stored)).transpose()?;
+            lock = locks
+                .entry
+                .as_ref()
+                .map(|(_, stored)| KeyLocks::decode(stored))
+                .transpose()?
+                .and_then(KeyLocks::exclusive);
             if self.request.reverse { locks.back(reader)? } else { locks.advance(reader)? }
         }
         let has_records = written.as_ref() == Some(&encoded);

@@ -3,6 +3,9 @@
 //! When the key is released, the oldest transaction's request goes first: it is told of the conflict, so that its client
 //! looks at the key anew, or, if it allows conflicts, it takes the lock itself. The others follow a moment later, unless
 //! somebody has taken the lock by then: that moment is for the first one's client to come back.
+//!
+//! A key with shared locks is released with the last of them. If it gets shared locks that are not shrink-only, all requests
+//! try again: shared ones join, and an exclusive one makes them shrink-only.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +13,7 @@ use std::time::Duration;
 use base::Instant;
 use bytes::Bytes;
 
-use super::{Lock, Released, TimeStamp};
+use super::{KeyLocks, Released, TimeStamp};
 
 /// How long the others wait for the first one's client (`wake-up-delay-duration`).
 pub const WAKE_UP_DELAY: Duration = Duration::from_millis(20);
@@ -26,8 +29,8 @@ pub struct WaiterId(pub u64);
 pub struct Waiter {
     /// Its transaction.
     pub start_ts: TimeStamp,
-    /// Whose lock it met.
-    pub holder: TimeStamp,
+    /// Whose locks it met, ascending.
+    pub holders: Vec<TimeStamp>,
     /// It takes the lock whatever was committed meanwhile.
     pub allows_conflict: bool,
     /// When it gives up.
@@ -46,8 +49,8 @@ pub enum Woken {
     },
     /// The lock is gone, and it is this request's turn to take it.
     Retry,
-    /// It goes on waiting, for another transaction than before.
-    HeldBy(TimeStamp),
+    /// It goes on waiting, for other transactions than before.
+    HeldBy(Vec<TimeStamp>),
     /// It has waited long enough.
     TimedOut(Option<Box<Taken>>),
 }
@@ -55,8 +58,8 @@ pub enum Woken {
 /// Who took a key while others waited for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Taken {
-    /// The lock.
-    pub lock: Lock,
+    /// The locks.
+    pub locks: KeyLocks,
     /// When.
     pub at: Instant,
 }
@@ -69,8 +72,10 @@ pub struct WaitsFull;
 /// A key's queue.
 #[derive(Debug)]
 struct Queue {
-    /// Whose lock it is.
-    holder: TimeStamp,
+    /// Whose locks the key has.
+    holders: Vec<TimeStamp>,
+    /// They are shared, and not shrink-only.
+    is_joinable: bool,
     /// That lock, if it is not the one that the first of them met.
     taken: Option<Box<Taken>>,
     /// The oldest transaction first; of one transaction's requests the first one first.
@@ -108,7 +113,14 @@ impl LockWaits {
         let id = WaiterId(self.next);
         self.next += 1;
         self.places.insert(id, (key.clone(), waiter.start_ts));
-        let fresh = || Queue { holder: waiter.holder, taken: None, waiters: BTreeMap::new(), wakes: None, news: None };
+        let fresh = || Queue {
+            holders: waiter.holders.clone(),
+            is_joinable: false,
+            taken: None,
+            waiters: BTreeMap::new(),
+            wakes: None,
+            news: None,
+        };
         self.queues.entry(key.clone()).or_insert_with(fresh).waiters.insert((waiter.start_ts, id), waiter);
         Ok(id)
     }
@@ -132,12 +144,13 @@ impl LockWaits {
     pub fn locked(&mut self, now: Instant, key: &Bytes, stored: &Bytes) -> bool {
         let Some(queue) = self.queues.get_mut(key) else { return false };
         queue.wakes = None;
+        let Ok(locks) = KeyLocks::decode(stored) else { return false };
+        let holders = locks.holders();
+        queue.is_joinable = matches!(&locks, KeyLocks::Shared(shared) if !shared.is_shrink_only);
         // Its holder, or a reader, may only have changed it.
-        if let Ok(lock) = Lock::decode(stored)
-            && lock.start_ts != queue.holder
-        {
-            queue.holder = lock.start_ts;
-            queue.taken = Some(Box::new(Taken { lock, at: now }));
+        if holders != queue.holders || queue.is_joinable {
+            queue.holders = holders;
+            queue.taken = Some(Box::new(Taken { locks, at: now }));
             queue.news.get_or_insert(now + HOLDER_DELAY);
             return true;
         }
@@ -184,13 +197,15 @@ impl LockWaits {
                 out.push((at.1, Woken::TimedOut(queue.taken.clone())));
             }
             if queue.news.take_if(|at| *at <= now).is_some() {
-                // A request that came twice: its other copy has the lock.
-                let own = queue.waiters.extract_if(.., |(start_ts, _), _| *start_ts == queue.holder);
-                out.extend(own.map(|((_, id), _)| (id, Woken::Retry)));
+                // A request that came twice: its other copy has the lock. And none waits for joinable locks.
+                let retrying = queue
+                    .waiters
+                    .extract_if(.., |(start_ts, _), _| queue.is_joinable || queue.holders.contains(start_ts));
+                out.extend(retrying.map(|((_, id), _)| (id, Woken::Retry)));
                 for ((_, id), waiter) in &mut queue.waiters {
-                    if waiter.holder != queue.holder {
-                        waiter.holder = queue.holder;
-                        out.push((*id, Woken::HeldBy(queue.holder)));
+                    if waiter.holders != queue.holders {
+                        waiter.holders.clone_from(&queue.holders);
+                        out.push((*id, Woken::HeldBy(queue.holders.clone())));
                     }
                 }
             }
@@ -237,14 +252,14 @@ impl LockWaits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::txn::LockKind;
+    use crate::txn::{Lock, LockKind, SharedLocks};
 
     const MILLI: u64 = 1_000_000;
 
     fn waiter(start_ts: u64) -> Waiter {
         Waiter {
             start_ts: TimeStamp(start_ts),
-            holder: TimeStamp(1),
+            holders: vec![TimeStamp(1)],
             allows_conflict: false,
             until: Instant(1000 * MILLI),
         }
@@ -282,7 +297,7 @@ mod tests {
         let second = waits.wait(&key, waiter(20)).expect("room");
         waits.released(Instant(0), &released(5)).expect("the first one");
         waits.locked(Instant(0), &key, &lock(10));
-        assert_eq!(waits.due(Instant(100 * MILLI)), [(second, Woken::HeldBy(TimeStamp(10)))]);
+        assert_eq!(waits.due(Instant(100 * MILLI)), [(second, Woken::HeldBy(vec![TimeStamp(10)]))]);
         assert_eq!(waits.released(Instant(200 * MILLI), &released(7)), Some((second, gone(7))));
     }
 
@@ -333,7 +348,7 @@ mod tests {
         assert_eq!(waits.released(Instant(0), &released(0)), Some((first, gone(0))));
         waits.locked(Instant(MILLI), &key, &lock(10));
         assert_eq!(waits.next_wake(), Some(Instant(11 * MILLI)));
-        assert_eq!(waits.due(Instant(11 * MILLI)), [(second, Woken::HeldBy(TimeStamp(10)))]);
+        assert_eq!(waits.due(Instant(11 * MILLI)), [(second, Woken::HeldBy(vec![TimeStamp(10)]))]);
         assert_eq!((waits.next_wake(), waits.len()), (None, 1));
     }
 
@@ -358,8 +373,30 @@ mod tests {
         waits.locked(Instant(7), &key, &lock(8));
         waits.locked(Instant(9), &key, &lock(8));
         let Woken::TimedOut(Some(taken)) = waits.timed_out(id) else { panic!("it has changed hands") };
-        assert_eq!((taken.lock.start_ts, taken.at), (TimeStamp(8), Instant(7)));
+        assert_eq!((taken.locks.holders(), taken.at), (vec![TimeStamp(8)], Instant(7)));
         assert_eq!(waits.due(Instant(1000 * MILLI)), [(id, Woken::TimedOut(Some(taken)))]);
+    }
+
+    fn shared(holders: &[u64], is_shrink_only: bool) -> Bytes {
+        let mut shared = SharedLocks::default();
+        shared.is_shrink_only = is_shrink_only;
+        holders.iter().for_each(|ts| shared.put(Lock::new(LockKind::Pessimistic, "p".into(), TimeStamp(*ts), 3000)));
+        shared.encode()
+    }
+
+    #[test]
+    fn waiters_follow_shrinking_shared_locks_and_retry_at_joinable_ones() {
+        let mut waits = LockWaits::new(10);
+        let key = Bytes::from("k");
+        let holders = vec![TimeStamp(1), TimeStamp(2)];
+        let [first, second] =
+            [10, 20].map(|ts| waits.wait(&key, Waiter { holders: holders.clone(), ..waiter(ts) }).expect("room"));
+        assert!(!waits.locked(Instant(0), &key, &shared(&[1, 2], true)));
+        assert!(waits.locked(Instant(0), &key, &shared(&[1], true)));
+        assert_eq!(waits.due(Instant(10 * MILLI)), [first, second].map(|id| (id, Woken::HeldBy(vec![TimeStamp(1)]))));
+        assert_eq!(waits.released(Instant(20 * MILLI), &released(0)), Some((first, gone(0))));
+        assert!(waits.locked(Instant(21 * MILLI), &key, &shared(&[10], false)));
+        assert_eq!(waits.due(Instant(31 * MILLI)), [(second, Woken::Retry)]);
     }
 
     #[test]

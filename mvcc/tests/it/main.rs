@@ -4,6 +4,7 @@ mod raw_model;
 mod raw_reads;
 mod raw_support;
 mod scan_cost;
+mod shared_locks;
 mod txn_codec;
 mod txn_gc;
 mod txn_model;

@@ -17,6 +17,7 @@ use base::{CoreId, Instant};
 use bytes::Bytes;
 use executor::Class;
 use futures_channel::mpsc;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use mvcc::txn::{LockWaits, Released, TimeStamp, TxnError, Wait, Waiter, WaiterId, WaitsFull, Woken, key_hash};
 use proto::{deadlock, kvrpcpb as kv};
@@ -128,19 +129,19 @@ impl Place {
     /// Waits for its turn.
     ///
     /// # Errors
-    /// [`TxnError::Deadlock`] if `edge` closes a circle.
-    pub(crate) async fn wait(mut self, mut edge: Edge) -> Result<Woken, TxnError> {
+    /// [`TxnError::Deadlock`] if one of `edges` closes a circle.
+    pub(crate) async fn wait(mut self, mut edges: Edges) -> Result<Woken, TxnError> {
         loop {
             let word = {
                 let left = self.until.since(executor::now());
                 let turn = executor::timeout(left, self.turn.next());
                 futures_util::select_biased! {
                     word = pin!(turn.fuse()) => word,
-                    circle = pin!(edge.refused().fuse()) => return Err(TxnError::Deadlock(Box::new(deadlock_of(&circle)))),
+                    circle = pin!(edges.refused().fuse()) => return Err(TxnError::Deadlock(Box::new(deadlock_of(&circle)))),
                 }
             };
             match word {
-                Ok(Some(Woken::HeldBy(holder))) => edge.renew(holder),
+                Ok(Some(Woken::HeldBy(holders))) => edges.renew(&holders),
                 Ok(Some(woken)) => return Ok(woken),
                 Ok(None) | Err(_) => return Ok(self.waits.queues.borrow().timed_out(self.id)),
             }
@@ -155,8 +156,37 @@ impl Drop for Place {
     }
 }
 
+/// The waits of one request: one for each holder of its key.
+pub(crate) struct Edges(Vec<Edge>);
+
+impl Edges {
+    /// Reports the waits to the deadlock detector.
+    pub(crate) fn note(host: &Rc<CoreHost>, waits: impl Iterator<Item = Wait>, is_first: bool) -> Edges {
+        Edges(waits.map(|wait| Edge::note(host, wait, is_first)).collect())
+    }
+
+    /// The key has other holders.
+    fn renew(&mut self, holders: &[TimeStamp]) {
+        self.0.truncate(holders.len());
+        self.0.iter_mut().zip(holders).for_each(|(edge, holder)| edge.renew(*holder));
+        let Some(first) = self.0.first() else { return };
+        let note = |&holder: &TimeStamp| Edge::note(&first.host, Wait { holder, ..first.wait.clone() }, first.is_first);
+        let more: Vec<Edge> = holders[self.0.len()..].iter().map(note).collect();
+        self.0.extend(more);
+    }
+
+    /// The first cycle that one of the waits closes; never if none does.
+    async fn refused(&mut self) -> Vec<Wait> {
+        let mut cycles: FuturesUnordered<_> = self.0.iter_mut().map(Edge::refused).collect();
+        match cycles.next().await {
+            Some(cycle) => cycle,
+            None => pending().await,
+        }
+    }
+}
+
 /// A wait as the detector of deadlocks knows it, until this is dropped.
-pub(crate) struct Edge {
+struct Edge {
     host: Rc<CoreHost>,
     wait: Wait,
     name: u64,
@@ -170,7 +200,7 @@ pub(crate) struct Edge {
 
 impl Edge {
     /// Tells core 0 of a wait.
-    pub(crate) fn note(host: &Rc<CoreHost>, wait: Wait, is_first: bool) -> Edge {
+    fn note(host: &Rc<CoreHost>, wait: Wait, is_first: bool) -> Edge {
         let (name, refused) = Self::tell(host, &wait, is_first);
         Edge { host: host.clone(), wait, name, is_first, refused, is_confirmed: false }
     }

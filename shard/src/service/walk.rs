@@ -82,7 +82,7 @@ pub(super) struct OldestLock {
 impl Walk for OldestLock {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
         let step = self.scan.step(view, entries as u64);
-        let prewritten = self.scan.drain().filter(|lock| !lock.is_pessimistic());
+        let prewritten = self.scan.drain().filter(|lock| !lock.is_pessimistic() && !lock.is_shared);
         self.start_ts = prewritten.fold(self.start_ts, |oldest, lock| oldest.min(lock.start_ts));
         step
     }

@@ -21,14 +21,14 @@ pub fn check_secondary_locks<V: ReadView>(
     for user_key in &request.keys {
         let encoded = key::encode(user_key);
         let rollback = Rollback { start_ts, user_key, encoded: &encoded, protect: true };
-        let found = match reader.lock(&encoded)? {
+        let found = match reader.lock_for(&encoded, start_ts)? {
             Some(lock) if lock.start_ts == start_ts && !lock.is_pessimistic() => {
                 locks.push(lock.info(user_key));
                 continue;
             }
             Some(lock) if lock.start_ts == start_ts => match reader.txn_record(&encoded, start_ts)? {
                 TxnRecord::Committed { commit_ts } => {
-                    plan.unlock(&encoded, start_ts, commit_ts);
+                    plan.release(reader, &encoded, &lock, commit_ts)?;
                     Found::Committed(commit_ts)
                 }
                 TxnRecord::RolledBack | TxnRecord::None { .. } => {

@@ -26,7 +26,9 @@ pub fn check_txn_status<V: ReadView>(
     let check =
         Check { reader, request, start_ts: TimeStamp(request.lock_ts), user_key: &request.primary_key, encoded };
     let mut plan = Plan::default();
-    let answer = match reader.lock(&check.encoded)? {
+    let answer = match reader.lock_for(&check.encoded, check.start_ts)? {
+        // A transaction never holds its primary in shared mode.
+        Some(lock) if lock.is_shared => return Err(TxnError::PrimaryMismatch(Box::new(lock.info(check.user_key)))),
         Some(lock) if lock.start_ts == check.start_ts => check.with_lock(&mut plan, lock)?,
         other => check.without_lock(&mut plan, other.as_ref())?,
     };

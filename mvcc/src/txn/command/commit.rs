@@ -41,7 +41,7 @@ pub(super) fn commit_key<V: ReadView>(
     commit_ts: TimeStamp,
 ) -> Result<(), TxnError> {
     let encoded = key::encode(user_key);
-    let Some(lock) = reader.lock(&encoded)?.filter(|lock| lock.start_ts == start_ts) else {
+    let Some(lock) = reader.lock_for(&encoded, start_ts)?.filter(|lock| lock.start_ts == start_ts) else {
         return match reader.txn_record(&encoded, start_ts)? {
             TxnRecord::Committed { .. } => Ok(()),
             TxnRecord::RolledBack | TxnRecord::None { .. } => {
@@ -65,6 +65,5 @@ pub(super) fn commit_key<V: ReadView>(
         }
         plan.put_record(&encoded, commit_ts, &record);
     }
-    plan.unlock(&encoded, start_ts, commit_ts);
-    Ok(())
+    Ok(plan.release(reader, &encoded, &lock, commit_ts)?)
 }

@@ -19,7 +19,7 @@ use super::commit::check_order;
 use crate::raw::Step;
 use crate::txn::rollback::Rollback;
 use crate::txn::scan::{Peeked, skip};
-use crate::txn::{Lock, Plan, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
+use crate::txn::{KeyLocks, Plan, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
 use crate::{Cf, Modify, ReadError, ReadView};
 
 /// Planned changes have so many bytes before they are to be carried out, or a few more: a key is planned to its end.
@@ -92,7 +92,7 @@ impl Flashback {
             let Some((place, stored)) = cursor.entry.clone() else { return Ok(Step::Done) };
             let (encoded, changes) = match self.goal {
                 Goal::Unlocked => {
-                    let changes = unlocked(reader, &place, &Lock::decode(&stored)?)?;
+                    let changes = unlocked(reader, &place, KeyLocks::decode(&stored)?)?;
                     (place, changes)
                 }
                 Goal::Restored { version, start_ts, commit_ts } => {
@@ -141,16 +141,18 @@ fn check_version(version: u64, start_ts: u64) -> Result<(), TxnError> {
     Err(TxnError::Invalid(format!("a flashback that begins at {start_ts} cannot lead to {version}")))
 }
 
-/// Rolls back the transaction that holds a key.
-fn unlocked<V: ReadView>(reader: &Reader<'_, V>, encoded: &Bytes, lock: &Lock) -> Result<Vec<Modify>, ReadError> {
+/// Rolls back the transactions that hold a key.
+fn unlocked<V: ReadView>(reader: &Reader<'_, V>, encoded: &Bytes, locks: KeyLocks) -> Result<Vec<Modify>, ReadError> {
     let user_key = key::decode(encoded)?;
-    let rollback = Rollback { start_ts: lock.start_ts, user_key: &user_key, encoded, protect: false };
     let mut plan = Plan::default();
-    match rollback.lock(reader, &mut plan, lock) {
-        Ok(()) => {}
-        Err(TxnError::Read(error)) => return Err(error),
-        // It has committed here, and locked the key once more by a request that came late.
-        Err(_) => plan.unlock(encoded, lock.start_ts, TimeStamp::ZERO),
+    for lock in locks.into_locks() {
+        let rollback = Rollback { start_ts: lock.start_ts, user_key: &user_key, encoded, protect: false };
+        match rollback.lock(reader, &mut plan, &lock) {
+            Ok(()) => {}
+            Err(TxnError::Read(error)) => return Err(error),
+            // It has committed here, and locked the key once more by a request that came late.
+            Err(_) => plan.release(reader, encoded, &lock, TimeStamp::ZERO)?,
+        }
     }
     Ok(plan.changes)
 }

@@ -5,7 +5,7 @@ use proto::kvrpcpb as kv;
 
 use crate::raw::Step;
 use crate::txn::scan::Peeked;
-use crate::txn::{Lock, PessimisticLocks, Reader, TimeStamp, Whose, WriteRecord, key};
+use crate::txn::{KeyLocks, Lock, PessimisticLocks, Reader, TimeStamp, Whose, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// The lock, all records and all long values of a key, newest first.
@@ -16,7 +16,9 @@ use crate::{Cf, Cursor, ReadError, ReadView};
 /// What the view said.
 pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Result<kv::MvccInfo, ReadError> {
     let encoded = key::encode(user_key);
-    let mut info = kv::MvccInfo { lock: reader.lock(&encoded)?.map(|lock| show_lock(&lock)), ..Default::default() };
+    // The response holds one lock: of shared locks, the oldest.
+    let lock = reader.locks(&encoded)?.and_then(|locks| locks.into_locks().next());
+    let mut info = kv::MvccInfo { lock: lock.as_ref().map(show_lock), ..Default::default() };
     let mut versions = reader.versions(&encoded)?;
     versions.seek(TimeStamp::MAX)?;
     while let Some((commit_ts, record)) = versions.next()? {
@@ -34,7 +36,7 @@ pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Res
 fn show_lock(lock: &Lock) -> kv::MvccLock {
     let (last_change_ts, versions_to_last_change) = lock.last_change.to_parts();
     kv::MvccLock {
-        r#type: lock.kind.op() as i32,
+        r#type: if lock.is_shared { kv::Op::SharedLock } else { lock.kind.op() } as i32,
         start_ts: lock.start_ts.0,
         primary: lock.primary.clone(),
         short_value: lock.short_value.clone().unwrap_or_default(),
@@ -109,11 +111,11 @@ impl StartTsSearch {
                 self.cf = if self.cf == Cf::Lock { Cf::Write } else { Cf::Default };
                 return Ok(if self.cf == Cf::Default { Step::Done } else { Step::More });
             };
-            let (encoded, start_ts) = match self.cf {
-                Cf::Lock => (&place[..], Lock::decode(&stored)?.start_ts),
-                _ => (key::split(&place)?.0, WriteRecord::decode(&stored)?.start_ts),
+            let (encoded, is_match) = match self.cf {
+                Cf::Lock => (&place[..], KeyLocks::decode(&stored)?.holders().contains(&self.start_ts)),
+                _ => (key::split(&place)?.0, WriteRecord::decode(&stored)?.start_ts == self.start_ts),
             };
-            if start_ts == self.start_ts {
+            if is_match {
                 self.found = Some(key::decode(encoded)?);
                 return Ok(Step::Done);
             }

@@ -7,7 +7,10 @@ use proto::kvrpcpb::write_conflict::Reason;
 use crate::ReadView;
 use crate::txn::error::Conflict;
 use crate::txn::reader::last_change_after;
-use crate::txn::{Lock, LockKind, Plan, Planned, Reader, TimeStamp, TxnError, TxnRecord, WriteKind, WriteRecord, key};
+use crate::txn::{
+    KeyLocks, Lock, LockKind, Plan, Planned, Reader, SharedLocks, TimeStamp, TxnError, TxnRecord, WriteKind,
+    WriteRecord, key,
+};
 
 /// The highest timestamp that the request reads at, for `max_ts`.
 pub fn pessimistic_lock_reads_at(request: &kv::PessimisticLockRequest) -> TimeStamp {
@@ -20,6 +23,9 @@ pub fn pessimistic_lock_reads_at(request: &kv::PessimisticLockRequest) -> TimeSt
 }
 
 /// Locks keys before the transaction knows what it will write: all of them or none.
+///
+/// The first exclusive request that meets shared locks makes them shrink-only. It does not wait: its plan stores that, and its
+/// answer reports them.
 ///
 /// # Errors
 /// [`TxnError::KeyIsLocked`] for the first key that another transaction holds: whoever may wait does.
@@ -45,7 +51,47 @@ pub fn pessimistic_lock<V: ReadView>(
     let mut plan = Plan::default();
     let mut answer = kv::PessimisticLockResponse::default();
     for mutation in &request.mutations {
-        let granted = locking.key(&mut plan, mutation)?;
+        let is_shared = match mutation.op() {
+            kv::Op::PessimisticLock => false,
+            kv::Op::SharedPessimisticLock if mutation.key == request.primary_lock => {
+                return Err(TxnError::shared_primary());
+            }
+            kv::Op::SharedPessimisticLock => true,
+            op => return Err(TxnError::Invalid(format!("{} is no pessimistic lock", op.as_str_name()))),
+        };
+        let encoded = key::encode(&mutation.key);
+        let (granted, lock, shared) = match reader.locks(&encoded)? {
+            None => {
+                let (granted, lock) = locking.first(mutation, &encoded)?;
+                (granted, lock, is_shared.then(SharedLocks::default))
+            }
+            // It also satisfies a shared request.
+            Some(KeyLocks::Exclusive(lock)) if lock.start_ts == locking.start_ts => {
+                let (granted, lock) = locking.again(mutation, &encoded, lock)?;
+                (granted, lock, None)
+            }
+            Some(KeyLocks::Exclusive(lock)) => return Err(TxnError::KeyIsLocked(Box::new(lock.info(&mutation.key)))),
+            Some(KeyLocks::Shared(shared)) => {
+                let (granted, lock) = match shared.get(locking.start_ts) {
+                    Some(own) if is_shared => locking.again(mutation, &encoded, own.clone())?,
+                    Some(_) => return Err(TxnError::lock_upgrade(locking.start_ts)),
+                    None if shared.is_shrink_only => {
+                        return Err(TxnError::KeyIsLocked(Box::new(shared.info(&mutation.key))));
+                    }
+                    None if is_shared => locking.first(mutation, &encoded)?,
+                    None => return Ok(locking.shrink(&mutation.key, &encoded, shared)),
+                };
+                (granted, lock, Some(shared))
+            }
+        };
+        match (lock, shared) {
+            (Some(lock), Some(mut shared)) => {
+                shared.put(lock);
+                plan.put_shared(&encoded, &shared);
+            }
+            (Some(lock), None) => plan.put_lock(&encoded, &lock),
+            (None, _) => {}
+        }
         locking.tell(granted, &mut answer);
     }
     Ok(Planned { plan, answer })
@@ -67,27 +113,32 @@ struct Granted {
 }
 
 impl<V: ReadView> Locking<'_, '_, V> {
-    fn key(&self, plan: &mut Plan, mutation: &kv::Mutation) -> Result<Granted, TxnError> {
-        if mutation.op() != kv::Op::PessimisticLock {
-            return Err(TxnError::Invalid(format!("{} is no pessimistic lock", mutation.op().as_str_name())));
+    /// Makes shared locks shrink-only, and fails the request without locking anything.
+    fn shrink(
+        &self,
+        user_key: &Bytes,
+        encoded: &Bytes,
+        mut shared: SharedLocks,
+    ) -> Planned<kv::PessimisticLockResponse> {
+        shared.is_shrink_only = true;
+        let mut plan = Plan::default();
+        plan.put_shared(encoded, &shared);
+        let error = TxnError::KeyIsLocked(Box::new(shared.info(user_key))).key_error();
+        let mut answer = kv::PessimisticLockResponse { errors: vec![error], ..Default::default() };
+        if self.allows_conflict {
+            let kind = kv::PessimisticLockKeyResultType::LockResultFailed;
+            answer.results.push(kv::PessimisticLockKeyResult { r#type: kind as i32, ..Default::default() });
         }
-        let user_key = &mutation.key;
-        let encoded = key::encode(user_key);
-        match self.reader.lock(&encoded)? {
-            Some(lock) if lock.start_ts == self.start_ts => self.again(plan, mutation, &encoded, lock),
-            Some(lock) => Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key)))),
-            None => self.first(plan, mutation, &encoded),
-        }
+        Planned { plan, answer }
     }
 
-    /// The transaction's lock is there.
+    /// The transaction's lock is there. Returns it too, if it has changed.
     fn again(
         &self,
-        plan: &mut Plan,
         mutation: &kv::Mutation,
         encoded: &Bytes,
         mut lock: Lock,
-    ) -> Result<Granted, TxnError> {
+    ) -> Result<(Granted, Option<Lock>), TxnError> {
         if !lock.is_pessimistic() {
             return Err(TxnError::LockTypeNotMatch {
                 start_ts: self.start_ts,
@@ -105,18 +156,19 @@ impl<V: ReadView> Locking<'_, '_, V> {
                 false => TxnError::AlreadyExist { key: mutation.key.clone() },
             });
         }
-        if self.for_update_ts > held {
+        let is_newer = self.for_update_ts > held;
+        if is_newer {
             // A statement that is tried again may have chosen another primary; the old one may be unlocked already.
             lock.primary = self.request.primary_lock.clone();
             lock.for_update_ts = self.for_update_ts;
             lock.ttl_ms = lock.ttl_ms.max(self.request.lock_ttl);
             lock.min_commit_ts = lock.min_commit_ts.max(TimeStamp(self.request.min_commit_ts));
-            plan.put_lock(encoded, &lock);
         }
-        Ok(Granted { value: self.value_at(encoded, ts, has_conflict)?, conflict_ts })
+        Ok((Granted { value: self.value_at(encoded, ts, has_conflict)?, conflict_ts }, is_newer.then_some(lock)))
     }
 
-    fn first(&self, plan: &mut Plan, mutation: &kv::Mutation, encoded: &Bytes) -> Result<Granted, TxnError> {
+    /// The transaction has no lock on the key. Returns the one to write, if any.
+    fn first(&self, mutation: &kv::Mutation, encoded: &Bytes) -> Result<(Granted, Option<Lock>), TxnError> {
         let user_key = &mutation.key;
         let newest = self.reader.newest(encoded, TimeStamp::MAX)?;
         let newer = newest.as_ref().filter(|(commit_ts, _)| *commit_ts > self.for_update_ts);
@@ -136,7 +188,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
         let value = self.value_at(encoded, TimeStamp::MAX, conflict.is_some())?;
         if self.request.lock_only_if_exists && value.is_none() {
             // Without a lock nothing holds the transaction to what it is told here: it is to look again.
-            return conflict.map_or(Ok(Granted { value, conflict_ts }), Err);
+            return conflict.map_or(Ok((Granted { value, conflict_ts }, None)), Err);
         }
         let mut lock =
             Lock::new(LockKind::Pessimistic, self.request.primary_lock.clone(), self.start_ts, self.request.lock_ttl);
@@ -145,8 +197,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
         lock.last_change = last_change_after(newest.as_ref());
         lock.is_locked_with_conflict = conflict.is_some();
         self.reader.note_unseen(conflict_ts);
-        plan.put_lock(encoded, &lock);
-        Ok(Granted { value, conflict_ts })
+        Ok((Granted { value, conflict_ts }, Some(lock)))
     }
 
     /// The value at `ts` of a key that is claimed to have none.

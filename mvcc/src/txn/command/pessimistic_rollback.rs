@@ -18,12 +18,12 @@ pub fn pessimistic_rollback<V: ReadView>(
     let mut plan = Plan::default();
     for user_key in &request.keys {
         let encoded = key::encode(user_key);
-        if let Some(lock) = reader.lock(&encoded)?
+        if let Some(lock) = reader.lock_for(&encoded, start_ts)?
             && lock.start_ts == start_ts
             && lock.is_pessimistic()
             && lock.for_update_ts <= for_update_ts
         {
-            plan.unlock(&encoded, start_ts, TimeStamp::ZERO);
+            plan.release(reader, &encoded, &lock, TimeStamp::ZERO)?;
         }
     }
     Ok(Planned { plan, answer: kv::PessimisticRollbackResponse::default() })

@@ -10,7 +10,10 @@ use proto::kvrpcpb::write_conflict::Reason;
 use crate::txn::codec::{LastChange, SHORT_VALUE_BYTES_MAX};
 use crate::txn::error::{Conflict, FailedAssertion};
 use crate::txn::reader::last_change_after;
-use crate::txn::{Lock, LockKind, Plan, Planned, Reader, TimeStamp, TxnError, TxnRecord, WriteKind, WriteRecord, key};
+use crate::txn::{
+    KeyLocks, Lock, LockKind, Plan, Planned, Reader, SharedLocks, TimeStamp, TxnError, TxnRecord, WriteKind,
+    WriteRecord, key,
+};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// Mutations above which it pays to ask whether there is any record at all in their range.
@@ -67,6 +70,8 @@ struct KeyLock {
     drops_value: bool,
     /// Up to here a pessimistic transaction has looked at the key, or writes over what is there: its commit comes above.
     over: TimeStamp,
+    /// The shared locks of the key, if the lock is one of them.
+    shared: Option<SharedLocks>,
 }
 
 /// What keys without a new lock say about the commit.
@@ -239,20 +244,30 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 return Err(TxnError::Invalid("CheckNotExists is for optimistic transactions only".into()));
             }
             kv::Op::CheckNotExists => None,
-            kv::Op::Rollback | kv::Op::PessimisticLock => {
+            kv::Op::SharedLock => return self.shared(at, mutation, assertion),
+            kv::Op::Rollback | kv::Op::PessimisticLock | kv::Op::SharedPessimisticLock => {
                 return Err(TxnError::Invalid(format!("{} cannot be prewritten", op.as_str_name())));
             }
         };
         let user_key = &mutation.key;
         let encoded = key::encode(user_key);
         let must_lock = self.is_pessimistic() && action == PessimisticAction::DoPessimisticCheck;
-        let held = match self.reader.lock(&encoded)? {
+        let held = match self.reader.locks(&encoded)? {
             None if must_lock => {
                 self.amend(user_key, &encoded)?;
                 None
             }
             None => None,
-            Some(lock) => match self.meet(at, user_key, lock, must_lock)? {
+            Some(KeyLocks::Shared(shared)) => {
+                return Err(match shared.get(self.start_ts) {
+                    Some(_) => TxnError::lock_upgrade(self.start_ts),
+                    None if must_lock => {
+                        TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: user_key.clone() }
+                    }
+                    None => TxnError::KeyIsLocked(Box::new(shared.info(user_key))),
+                });
+            }
+            Some(KeyLocks::Exclusive(lock)) => match self.meet(at, user_key, lock, must_lock)? {
                 Held::Prewritten(lock) if lock.generation < self.generation => {
                     return self.replace(mutation, encoded, kind, lock);
                 }
@@ -287,6 +302,33 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             (None, None) => LastChange::Unknown,
         };
         Ok(Step::New(Box::new(self.lock(mutation, encoded, kind, held, last_change, over))))
+    }
+
+    /// Prewrites a shared pessimistic lock. It was stored when it was granted, so a missing one is never amended.
+    fn shared(&self, at: usize, mutation: &kv::Mutation, assertion: &mut Option<TxnError>) -> Result<Step, TxnError> {
+        if !self.is_pessimistic() || self.commits != Commits::Later {
+            let text = "a shared lock needs a pessimistic transaction without async commit and one-phase commit";
+            return Err(TxnError::Invalid(text.into()));
+        }
+        if mutation.key == self.request.primary_lock {
+            return Err(TxnError::shared_primary());
+        }
+        let encoded = key::encode(&mutation.key);
+        let (lock, shared) = match self.reader.locks(&encoded)? {
+            Some(KeyLocks::Shared(shared)) => (shared.get(self.start_ts).cloned(), Some(shared)),
+            other => (other.and_then(KeyLocks::exclusive), None),
+        };
+        let lost = || TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: mutation.key.clone() };
+        let held = match self.meet(at, &mutation.key, lock.ok_or_else(lost)?, true)? {
+            Held::Prewritten(lock) => return Ok(Step::Duplicate(lock)),
+            Held::Pessimistic(lock) => lock,
+        };
+        if let Some(failed) = self.check_assertion(mutation, &encoded, None)? {
+            assertion.get_or_insert(failed);
+        }
+        let last_change = held.last_change;
+        let lock = self.lock(mutation, encoded, LockKind::Lock, Some(held), last_change, TimeStamp::ZERO);
+        Ok(Step::New(Box::new(KeyLock { shared, ..lock })))
     }
 
     fn meet(&self, at: usize, user_key: &Bytes, lock: Lock, must_lock: bool) -> Result<Held, TxnError> {
@@ -494,7 +536,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         let had_value = held.as_ref().is_some_and(|held| held.kind == LockKind::Put && held.short_value.is_none());
         let drops_value = had_value && value.is_none();
         let over = over.max(lock.for_update_ts);
-        KeyLock { encoded, lock, value, was_locked: held.is_some(), drops_value, over }
+        KeyLock { encoded, lock, value, was_locked: held.is_some(), drops_value, over, shared: None }
     }
 }
 
@@ -568,14 +610,20 @@ impl Prewritten {
 
 fn store(locks: Vec<KeyLock>) -> Plan {
     let mut plan = Plan::default();
-    for KeyLock { encoded, lock, value, drops_value, .. } in locks {
+    for KeyLock { encoded, lock, value, drops_value, shared, .. } in locks {
         if let Some(value) = value {
             plan.put_value(&encoded, lock.start_ts, value);
         }
         if drops_value {
             plan.delete_value(&encoded, lock.start_ts);
         }
-        plan.put_lock(&encoded, &lock);
+        match shared {
+            Some(mut shared) => {
+                shared.put(lock);
+                plan.put_shared(&encoded, &shared);
+            }
+            None => plan.put_lock(&encoded, &lock),
+        }
     }
     plan
 }

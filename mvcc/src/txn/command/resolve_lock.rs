@@ -67,13 +67,15 @@ pub fn resolve_found<V: ReadView>(
 ) -> Result<Plan, TxnError> {
     let mut plan = Plan::default();
     for user_key in keys {
-        let Some(lock) = reader.lock(&key::encode(user_key))? else { continue };
-        match decisions.get(&lock.start_ts) {
-            None => {}
-            Some(commit_ts) if commit_ts.is_zero() => {
-                rollback_key(reader, &mut plan, user_key, lock.start_ts, TimeStamp::ZERO, false)?;
+        let Some(locks) = reader.locks(&key::encode(user_key))? else { continue };
+        for start_ts in locks.holders() {
+            match decisions.get(&start_ts) {
+                None => {}
+                Some(commit_ts) if commit_ts.is_zero() => {
+                    rollback_key(reader, &mut plan, user_key, start_ts, TimeStamp::ZERO, false)?;
+                }
+                Some(commit_ts) => commit_key(reader, &mut plan, user_key, start_ts, *commit_ts)?,
             }
-            Some(commit_ts) => commit_key(reader, &mut plan, user_key, lock.start_ts, *commit_ts)?,
         }
     }
     Ok(plan)

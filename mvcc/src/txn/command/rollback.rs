@@ -52,7 +52,7 @@ pub(super) fn rollback_key<V: ReadView>(
 ) -> Result<(), TxnError> {
     let encoded = key::encode(user_key);
     let rollback = Rollback { start_ts, user_key, encoded: &encoded, protect };
-    match reader.lock(&encoded)? {
+    match reader.lock_for(&encoded, start_ts)? {
         Some(lock) if lock.start_ts == start_ts => {
             if !now.is_zero() && start_ts.millis().saturating_add(lock.ttl_ms) >= now.millis() {
                 return Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key))));

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Who has no lock yet commits above the fresh timestamp; who has one, above its start. Pessimistic locks change nothing before they
-//! are prewritten. Locks are looked for in each round, where TiKV keeps a table of them: writes pay nothing.
+//! are prewritten, and shared locks never do.
+//! Locks are looked for in each round, where TiKV keeps a table of them: writes pay nothing.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

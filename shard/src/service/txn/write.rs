@@ -10,7 +10,8 @@ use executor::Class;
 use futures_util::FutureExt as _;
 use mvcc::txn::command::{self, Prewritten};
 use mvcc::txn::{
-    Conflict, LockScan, Plan, Planned, Reader, Taken, TimeStamp, TxnError, Wait, Waiter, Whose, Woken, key,
+    Conflict, LockScan, Plan, Planned, Reader, Taken, TimeStamp, TxnError, Wait, Waiter, Whose, Woken, holder_infos,
+    key,
 };
 use proto::kvrpcpb::write_conflict::Reason;
 use proto::kvrpcpb::{self as kv, Context};
@@ -20,7 +21,7 @@ use super::{check_length, encode_all, planted, reader};
 use crate::core::{PlantedFault, RegionError, Standing};
 use crate::engine::RegionView;
 use crate::service::raw::{Outcome, Refusal, Request, frees};
-use crate::service::waits::{Edge, Place};
+use crate::service::waits::{Edges, Place};
 
 /// Locks that a command over a whole region takes up at once.
 const LOCKS_AT_ONCE: usize = 256;
@@ -210,7 +211,7 @@ impl Request {
     /// Takes a place in the queue of a key that another transaction holds.
     fn stand<A>(&self, info: Box<kv::LockInfo>, wait: WaitFor, seen: Option<Standing>) -> Outcome<Ran<A>> {
         let WaitFor { start_ts, allows_conflict, until } = wait;
-        let waiter = Waiter { start_ts, holder: TimeStamp(info.lock_version), allows_conflict, until };
+        let waiter = Waiter { start_ts, holders: holders(&info), allows_conflict, until };
         match self.service.waits.stand(&key::encode(&info.key), waiter) {
             Ok(place) => Ok(Ran::Waits(Queued { info, place, seen })),
             Err(full) => Err(RegionError::ServerIsBusy { reason: full.to_string(), backoff_ms: 100 }.into()),
@@ -372,7 +373,8 @@ impl Request {
             let job = Job {
                 reads_at: command::pessimistic_lock_reads_at(message),
                 waits: until.map(|until| WaitFor { start_ts, allows_conflict, until }),
-                is_pipelined: true,
+                // A prewrite cannot amend a lost shared lock.
+                is_pipelined: message.mutations.iter().all(|mutation| mutation.op() != kv::Op::SharedPessimisticLock),
                 ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
             };
             let request = message.clone();
@@ -383,15 +385,11 @@ impl Request {
                 Ran::Done(answer) => return Ok(answer),
                 Ran::Waits(queued) => queued,
             };
-            let wait = Wait {
-                txn: start_ts,
-                holder: TimeStamp(info.lock_version),
-                key: info.key.clone(),
-                tag: context.resource_group_tag.clone(),
-            };
-            let edge = Edge::note(&self.service.host, wait, message.is_first_lock);
+            let wait =
+                |holder| Wait { txn: start_ts, holder, key: info.key.clone(), tag: context.resource_group_tag.clone() };
+            let edges = Edges::note(&self.service.host, holders(&info).into_iter().map(wait), message.is_first_lock);
             let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-            let mut turn = pin!(place.wait(edge).fuse());
+            let mut turn = pin!(place.wait(edges).fuse());
             let mut change = pin!(shard.stands_otherwise(region, seen).fuse());
             let woken = futures_util::select_biased! {
                 woken = turn => woken?,
@@ -450,9 +448,11 @@ impl Request {
             shard.look_beside(RegionId(read.region.id), |locks| scan.look_beside(locks))?;
             let found = self.walk(&read, scan, 0).await?.into_locks();
             drop(read);
-            let keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
+            let mut keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
             let Some(last) = keys.last().cloned() else { return Ok(()) };
             let is_last = keys.len() < LOCKS_AT_ONCE;
+            // A key with shared locks is found once for each holder.
+            keys.dedup();
             let (part, work) = (keys.clone(), work.clone());
             self.command(Job::ending(Some(context.clone()), keys), move |reader| {
                 Ok(Planned { plan: work(reader, &part)?, answer: () })
@@ -511,10 +511,17 @@ pub(super) fn awaited(context: Option<Context>) -> Context {
 /// just now tells the client that its holder lives.
 fn in_the_way(met: Box<kv::LockInfo>, taken: Option<Box<Taken>>) -> Box<kv::LockInfo> {
     let Some(taken) = taken else { return met };
-    let Taken { lock, at } = *taken;
+    let Taken { locks, at } = *taken;
     // 0 says that it is not known.
     let since_ms = (executor::now().since(at).as_millis() as u64).max(1);
-    Box::new(kv::LockInfo { duration_to_last_update_ms: since_ms, ..lock.info(&met.key) })
+    let mut info = kv::LockInfo { duration_to_last_update_ms: since_ms, ..locks.info(&met.key) };
+    info.shared_lock_infos.iter_mut().for_each(|holder| holder.duration_to_last_update_ms = since_ms);
+    Box::new(info)
+}
+
+/// The transactions that hold a key.
+fn holders(info: &kv::LockInfo) -> Vec<TimeStamp> {
+    holder_infos(info).iter().map(|holder| TimeStamp(holder.lock_version)).collect()
 }
 
 /// When a request with this `wait_timeout` gives up; `None`: it does not wait at all.
