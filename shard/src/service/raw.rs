@@ -442,7 +442,9 @@ impl Request {
         })
     }
 
-    async fn batch_get(&mut self, message: kv::RawBatchGetRequest) -> Outcome<kv::RawBatchGetResponse> {
+    async fn batch_get(&mut self, mut message: kv::RawBatchGetRequest) -> Outcome<kv::RawBatchGetResponse> {
+        // An over-long key is absent, as in TiKV. Clients would take an error pair to mean that all keys are.
+        message.keys.retain(|key| key.len() <= KEY_BYTES_MAX);
         let context = message.context.unwrap_or_default();
         let reader = self.reader(&context, &message.cf, &message.keys)?;
         let (shard, read) = self.view(&context).await?;
