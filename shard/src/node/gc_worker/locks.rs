@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::StoreId;
 use bytes::Bytes;
-use mvcc::txn::key;
+use mvcc::txn::{holder_infos, key};
 use proto::command::RegionCommand;
 use proto::rpc::CallContext;
 use proto::{kvrpcpb as kv, tikvpb::TikvClient};
@@ -85,23 +85,38 @@ impl Settler {
     /// # Errors
     /// [`GcWorkerError`]: then some may be left.
     pub(super) async fn settle_all(&self, safe_point: u64) -> Result<u64, GcWorkerError> {
-        let (mut at, mut settled) = (Bytes::new(), 0);
+        self.settle_range(b"", b"", safe_point).await
+    }
+
+    /// As [`settle_all`](Self::settle_all), for the encoded keys `[start, end)`. An empty end is infinity.
+    ///
+    /// # Errors
+    /// [`GcWorkerError`]: then some may be left.
+    pub(super) async fn settle_range(&self, start: &[u8], end: &[u8], safe_point: u64) -> Result<u64, GcWorkerError> {
+        let user_key = |bound: &[u8]| if bound.is_empty() { Ok(Bytes::new()) } else { key::decode(bound) };
+        let request = kv::ScanLockRequest {
+            max_version: safe_point,
+            start_key: user_key(start)?,
+            end_key: user_key(end)?,
+            limit: PAGE_LOCKS,
+            ..Default::default()
+        };
+        let (mut at, mut settled) = (Bytes::copy_from_slice(start), 0);
         loop {
-            let (end, count) = self.settle_region(&at, safe_point).await?;
+            let (region_end, count) = self.settle_region(&at, &request).await?;
             settled += count;
-            if end.is_empty() {
+            if region_end.is_empty() || (!end.is_empty() && region_end[..] >= *end) {
                 return Ok(settled);
             }
-            at = end;
+            at = region_end;
         }
     }
 
-    /// Settles the locks of the region that holds the stored key `at`; where it ends, and how many there were.
-    async fn settle_region(&self, at: &Bytes, safe_point: u64) -> Result<(Bytes, u64), GcWorkerError> {
-        let (mut settled, mut first, mut same) = (0, Bytes::new(), 0);
+    /// Settles the locks that `request` finds in the region of the stored key `at`; where it ends, and their number.
+    async fn settle_region(&self, at: &Bytes, request: &kv::ScanLockRequest) -> Result<(Bytes, u64), GcWorkerError> {
+        let (mut settled, mut first, mut same) = (0, None, 0);
         loop {
-            let request = kv::ScanLockRequest { max_version: safe_point, limit: PAGE_LOCKS, ..Default::default() };
-            let (answer, end) = self.call_at(at, &request).await?;
+            let (answer, end) = self.call_at(at, request).await?;
             if let Some(error) = answer.error {
                 // One of them is being written at this moment.
                 same += 1;
@@ -111,15 +126,18 @@ impl Settler {
                 executor::sleep(PAUSE_MAX).await;
                 continue;
             }
-            let Some(lock) = answer.locks.first() else { return Ok((end, settled)) };
-            same = if lock.key == first { same + 1 } else { 0 };
+            let found: Vec<kv::LockInfo> = answer.locks.iter().flat_map(holder_infos).cloned().collect();
+            let Some(lock) = found.first() else { return Ok((end, settled)) };
+            // The shared locks of one key may fill many pages.
+            let name = Some((lock.key.clone(), lock.lock_version));
+            same = if name == first { same + 1 } else { 0 };
             if same >= SAME_PAGES {
                 return Err(unsettled(lock.lock_version, lock));
             }
-            first = lock.key.clone();
-            settled += answer.locks.len() as u64;
+            first = name;
+            settled += found.len() as u64;
             let mut txns: BTreeMap<(u64, bool), Vec<kv::LockInfo>> = BTreeMap::new();
-            for lock in answer.locks {
+            for lock in found {
                 txns.entry((lock.lock_version, is_pessimistic(&lock))).or_default().push(lock);
             }
             for locks in txns.values() {

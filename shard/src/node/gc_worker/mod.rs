@@ -36,6 +36,8 @@ enum GcWorkerError {
     Pd(#[from] PdClientError),
     #[error("a store cannot be asked: {0}")]
     Call(#[from] Status),
+    #[error("a range bound is not an encoded key: {0}")]
+    Bound(#[from] mvcc::ReadError),
     #[error("nobody answers for key {key}: {last}")]
     Unanswered { key: String, last: String },
     #[error("transaction {start_ts} cannot be settled: {why}")]
@@ -56,45 +58,80 @@ pub(super) async fn run(zero: Rc<CoreZero>, api: ApiMode, life: Duration) {
         if !zero.leads_first_region().await {
             continue;
         }
-        match round(&pd, &settler, api, life).await {
-            Ok(Some(safe_point)) => tracing::info!(safe_point, "the safe point has risen"),
-            Ok(None) => {}
-            Err(error) => tracing::warn!(%error, "the safe point stays"),
+        if let Err(error) = round(&pd, &settler, api, life).await {
+            tracing::warn!(%error, "the safe point stays");
         }
     }
 }
 
-/// One round; the safe point, if it has risen.
-async fn round(pd: &PdClient, settler: &Settler, api: ApiMode, life: Duration) -> Result<Option<u64>, GcWorkerError> {
+/// One round. Each scope, which is the cluster or a keyspace with its own safe point, advances by its own limit, and the failure
+/// of one does not stop the others.
+async fn round(pd: &PdClient, settler: &Settler, api: ApiMode, life: Duration) -> Result<(), GcWorkerError> {
     if pd.has_tidb().await? {
-        return Ok(None);
+        return Ok(());
     }
     let now = TimeStamp(pd.timestamps(1).await?);
     let target = TimeStamp::of_millis(now.millis().saturating_sub(life.as_millis() as u64)).0;
-    let mut scopes = vec![(None, pd.gc_safe_point().await?)];
-    if api == ApiMode::V2 {
-        let own = pd.keyspace_safe_points().await?;
-        scopes.extend(own.into_iter().map(|(keyspace, known)| (Some(keyspace), known)));
+    let cluster = pd.gc_safe_point().await?;
+    let mut own = if api == ApiMode::V2 { pd.keyspace_safe_points().await? } else { Vec::new() };
+    own.sort_unstable();
+    let scopes = std::iter::once((None, cluster)).chain(own.iter().map(|&(id, known)| (Some(id), known)));
+    let mut rising = Vec::new();
+    for (keyspace, known) in scopes.filter(|(_, known)| *known < target) {
+        match announce(pd, keyspace, known, target).await {
+            Ok(safe_point) => rising.extend(safe_point.map(|safe_point| (keyspace, safe_point))),
+            Err(error) => tracing::warn!(%error, keyspace, "the safe point stays"),
+        }
     }
-    // Locks are settled everywhere: so up to where nobody, in whatever keyspace, may still run.
-    let mut safe_point = target;
-    for (keyspace, known) in scopes.iter().filter(|(_, known)| *known < target) {
-        safe_point = safe_point.min(pd.advance_txn_safe_point(*keyspace, target).await?.max(*known));
-    }
-    scopes.retain(|(_, known)| *known < safe_point);
-    if scopes.is_empty() {
-        return Ok(None);
-    }
-    for (keyspace, _) in &scopes {
-        pd.announce_txn_safe_point(*keyspace, safe_point).await?;
+    if rising.is_empty() {
+        return Ok(());
     }
     executor::sleep(CLIENTS_KNOW.min(life / 10)).await;
-    let settled = settler.settle_all(safe_point).await?;
-    if settled > 0 {
-        tracing::info!(settled, safe_point, "locks of old transactions are settled");
+    for (keyspace, safe_point) in rising {
+        let raise = async {
+            let settled = settle(settler, keyspace, &own, safe_point).await?;
+            pd.update_gc_safe_point(keyspace, safe_point).await?;
+            Ok::<_, GcWorkerError>(settled)
+        };
+        match raise.await {
+            Ok(settled) => tracing::info!(safe_point, keyspace, settled, "the safe point has risen"),
+            Err(error) => tracing::warn!(%error, keyspace, "the safe point stays"),
+        }
     }
-    for (keyspace, _) in scopes {
-        pd.update_gc_safe_point(keyspace, safe_point).await?;
+    Ok(())
+}
+
+/// Advances a scope's txn safe point towards `target` and tells clients. Returns it if it is above the GC safe point, `known`.
+async fn announce(pd: &PdClient, keyspace: Option<u32>, known: u64, target: u64) -> Result<Option<u64>, PdClientError> {
+    let safe_point = pd.advance_txn_safe_point(keyspace, target).await?.min(target);
+    if safe_point <= known {
+        return Ok(None);
     }
+    pd.announce_txn_safe_point(keyspace, safe_point).await?;
     Ok(Some(safe_point))
+}
+
+/// Settles the locks of a keyspace, or of everything outside the keyspaces with their `own` safe point, which are ascending.
+async fn settle(
+    settler: &Settler,
+    keyspace: Option<u32>,
+    own: &[(u32, u64)],
+    safe_point: u64,
+) -> Result<u64, GcWorkerError> {
+    if let Some(id) = keyspace {
+        let [_, _, start, end] = base::keyspace::bounds(id);
+        return settler.settle_range(&start, &end, safe_point).await;
+    }
+    if own.is_empty() {
+        return settler.settle_all(safe_point).await;
+    }
+    let (mut from, mut settled) = (Vec::new(), 0);
+    for (id, _) in own {
+        let [_, _, start, end] = base::keyspace::bounds(*id);
+        if from < start {
+            settled += settler.settle_range(&from, &start, safe_point).await?;
+        }
+        from = end;
+    }
+    Ok(settled + settler.settle_range(&from, b"", safe_point).await?)
 }
