@@ -31,6 +31,7 @@ build_clients() (
   mkdir -p "$BASALT_CLIENT_GO/newest"
   nice go build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" ./...
   nice go build -p 2 -buildvcs=false -tags newest -modfile newest.mod -o "$BASALT_CLIENT_GO/newest/" ./...
+  nice go -C sharedlocks build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" .
 )
 
 if ! use_go; then

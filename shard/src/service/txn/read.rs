@@ -160,7 +160,7 @@ impl Request {
         self.service.memory.check_scan_lock(lower, upper, max)?;
         self.shard(&context)?.look_beside(RegionId(read.region.id), |locks| scan.look_beside(locks))?;
         let locks = self.walk(&read, scan, 0).await?.into_locks();
-        let locks = locks.iter().map(|(key, lock)| lock.info(key)).collect();
+        let locks = txn::lock_infos(&locks);
         Ok(kv::ScanLockResponse { locks, ..Default::default() })
     }
 

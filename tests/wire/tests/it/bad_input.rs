@@ -87,10 +87,10 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
             "RawBatchGet",
             &kv::RawBatchGetRequest {
                 context: context.clone(),
-                keys: vec![bytes("good"), key.clone()],
+                keys: vec![bytes("absent"), key.clone()],
                 ..Default::default()
             },
-            &kv::RawBatchGetResponse { pairs: abort(&error), ..Default::default() },
+            &kv::RawBatchGetResponse::default(),
         ),
         row(
             name,

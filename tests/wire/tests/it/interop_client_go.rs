@@ -25,6 +25,8 @@ const RAW: Program = ("rawkv", &["3"]);
 const TRANSACTIONS: Program = ("txnkv", &[]);
 /// The same on a later client, which asks more of a placement driver than the stock one that is built here knows.
 const NEWEST_TRANSACTIONS: Program = ("newest/txnkv", &[]);
+/// Shared locks, on a client that has them.
+const SHARED_LOCKS: Program = ("sharedlocks", &[]);
 /// What the HTTP client offers, where placement rules and labels of regions cannot be set, and where they can.
 const HTTP: Program = ("pdhttp", &[]);
 const HTTP_AND_RULES: Program = ("pdhttp", &["rules"]);
@@ -191,6 +193,12 @@ fn transactions_of_the_go_client_work_under_our_placement_driver() {
 #[ignore = "needs Go: make interop"]
 fn transactions_of_the_newest_go_client_work_under_our_placement_driver() {
     under_ours(NEWEST_TRANSACTIONS, 2);
+}
+
+#[test]
+#[ignore = "needs Go: make interop"]
+fn shared_locks_of_the_go_client_work() {
+    look_at_everything(SHARED_LOCKS, &Fleet::replicated(3, 1, SMALL));
 }
 
 #[test]

@@ -21,6 +21,17 @@ fn an_oversized_raw_batch_get_is_a_region_error_that_clients_do_not_retry() {
 }
 
 #[test]
+fn an_over_long_key_hides_no_other_key_of_a_raw_batch_get() {
+    with_node(1, "", async |node| {
+        node.put(b"k", b"v").await;
+        let (context, keys) = (Some(node.context(b"k").await), vec![bytes([b'k'; 9000]), bytes("k")]);
+        let request = kv::RawBatchGetRequest { context, keys, ..Default::default() };
+        let answer: kv::RawBatchGetResponse = node.tikv.tikv("RawBatchGet", &request).await;
+        assert_eq!(answer.pairs, [kv::KvPair { key: bytes("k"), value: bytes("v"), ..Default::default() }]);
+    });
+}
+
+#[test]
 fn gets_report_the_commit_timestamp_on_request() {
     with_node(1, "", async |node| {
         let (context, key) = (node.context(b"").await, bytes("k"));
