@@ -25,6 +25,9 @@ const ROOM_PAUSE: Duration = Duration::from_millis(500);
 /// for it.
 const SOONER: u32 = 8;
 
+/// How long after a shortage of space the log still gives its free segments back.
+const SHORTAGE_LASTS: Duration = Duration::from_secs(60);
+
 /// A region, our peer of it, and up to where that one is applied.
 pub(crate) type FlushMark = (RegionId, base::PeerId, u64);
 
@@ -84,6 +87,13 @@ impl Shard {
         if let Some(why) = self.flush_due(turn, log).filter(|_| turn.may_flush()) {
             self.start_flush(why, turn, log);
         }
+        // The flush that frees the segments also ends the shortage, since it counts unflushed bytes twice.
+        if self.outlet.disk() > DiskUsage::Normal {
+            turn.short_of_space_until = executor::now() + SHORTAGE_LASTS;
+        }
+        log.set_short_of_space(
+            turn.short_of_space_until > Instant::default() && executor::now() < turn.short_of_space_until,
+        );
         self.maintain_log(turn, log);
         if log.is_overgrown()
             && let Some(maintenance) = turn.log_maintenance.take()

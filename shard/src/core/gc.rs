@@ -262,7 +262,7 @@ impl Shard {
     fn due_regions(&self, safe_points: &SafePoints) -> VecDeque<RegionId> {
         let peers = self.peers.borrow();
         let rank = |(region, peer): (&RegionId, &PeerState)| {
-            Some((peer.garbage.stepped_over.get() / HOT_AFTER, due_bytes(peer, safe_points)?, *region))
+            Some((peer.garbage.stepped_over.get(), due_bytes(peer, safe_points)?, *region))
         };
         let mut due: Vec<(u64, u64, RegionId)> = peers.iter().filter_map(rank).collect();
         due.sort_unstable_by(|a, b| b.cmp(a));

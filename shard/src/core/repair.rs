@@ -148,6 +148,12 @@ impl Shard {
         self.repairs.files.borrow().len()
     }
 
+    /// A read of `region` has met corruption. Handles it without waiting for the next tick; false if no other voter could serve it.
+    pub(crate) fn begin_repair(self: &Rc<Self>, region: RegionId) -> bool {
+        self.list_corrupt_files();
+        self.peers.borrow().get(&region).is_some_and(|peer| !peer.raft.is_sole_voter())
+    }
+
     /// Takes the next steps of all repairs.
     pub(crate) fn tick_repairs(self: &Rc<Self>, turn: &mut Turn) {
         self.list_corrupt_files();

@@ -87,6 +87,7 @@ pub(crate) struct Turn {
     pub(super) oldest_unflushed: Option<Instant>,
     /// The disk had no room for the last flush: when the next one may begin.
     pub(super) next_flush: Option<Instant>,
+    pub(super) short_of_space_until: Instant,
     /// Records for the next log write.
     pub(crate) records: Vec<Record>,
     /// Regions whose members changed, with those that were removed, until the log has it.

@@ -39,9 +39,21 @@ impl<D: Disk> RaftLog<D> {
         let state = self.state.borrow();
         state.check().is_ok()
             && (state.holds_unneeded()
-                || state.used_bytes() > self.config.copy_above_bytes()
+                || self.wants_copy()
                 || state.free.len() < self.config.spare_segments
+                || (self.is_short_of_space.get() && state.free.len() > self.config.spare_segments.max(1))
                 || !state.discard.is_empty())
+    }
+
+    fn wants_copy(&self) -> bool {
+        let used = self.used_bytes();
+        let is_mostly_dead = || used > 2 * self.config.segment_bytes && self.live_bytes() <= used / 2;
+        used > self.config.copy_above_bytes() || (self.is_short_of_space.get() && is_mostly_dead())
+    }
+
+    /// While the store is short of space, the log frees its segments early, and keeps only the spares for reuse.
+    pub fn set_short_of_space(&self, is_short: bool) {
+        self.is_short_of_space.set(is_short);
     }
 
     /// Whether the log is about to be longer than three caps: whoever writes is to wait for [`maintain`](Self::maintain).
@@ -65,7 +77,7 @@ impl<D: Disk> RaftLog<D> {
         // Each round moves on by a segment; more rounds than segments would only turn in a circle.
         let rounds = self.state.borrow().segments.len();
         for _ in 0..rounds {
-            if self.used_bytes() <= self.config.copy_above_bytes() || !self.free_oldest(&mut done).await? {
+            if !self.wants_copy() || !self.free_oldest(&mut done).await? {
                 break;
             }
         }
@@ -238,6 +250,7 @@ impl<D: Disk> RaftLog<D> {
                 let mut state = self.state.borrow_mut();
                 let room = (2 * self.config.replay_cap_bytes).saturating_sub(state.used_bytes());
                 let room = usize::try_from(room / self.config.segment_bytes).unwrap_or(usize::MAX);
+                let room = if self.is_short_of_space.get() { 0 } else { room };
                 let spares = self.config.spare_segments.max(1);
                 let excess = match state.discard.pop() {
                     None if state.free.len() > room.max(spares) => state.free.pop(),

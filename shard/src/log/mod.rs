@@ -159,6 +159,7 @@ pub struct RaftLog<D: Disk = Files> {
     state: RefCell<State<D::File>>,
     gate: Gate,
     maintaining: Cell<bool>,
+    is_short_of_space: Cell<bool>,
 }
 
 impl<D: Disk> RaftLog<D> {

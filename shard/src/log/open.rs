@@ -163,6 +163,7 @@ impl<D: Disk> RaftLog<D> {
             state: RefCell::new(state),
             gate: Gate::default(),
             maintaining: Cell::new(false),
+            is_short_of_space: Cell::new(false),
         };
         if recovered.damage.is_some() {
             log.state.borrow_mut().refusal = Some(LogError::Damaged);

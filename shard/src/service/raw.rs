@@ -1,5 +1,6 @@
 //! The raw commands at the core of their region: decode, check, read or write, encode.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -162,6 +163,8 @@ pub(super) struct Request {
     pub(super) ledger: Ledger,
     /// What the answer takes while it is made.
     pub(super) share: Share,
+    /// The region that it has looked up.
+    pub(super) region: Cell<Option<RegionId>>,
 }
 
 /// Serves one encoded request on this core.
@@ -188,7 +191,7 @@ pub(super) fn execute(request: Request, number: u32, body: Bytes) -> LocalFuture
 
 impl Request {
     pub(super) fn new(service: Rc<TikvService>, deadline: Option<Instant>, ledger: Ledger) -> Request {
-        Request { service, deadline, ledger, share: Share::default() }
+        Request { service, deadline, ledger, share: Share::default(), region: Cell::new(None) }
     }
 
     /// The work of one request. Each command has a future of its own size: those of reads take half of what those of
@@ -256,7 +259,7 @@ impl Request {
                 A::region(*error)
             }
             Err(Refusal::Request(error)) => A::request(error),
-            Err(Refusal::Read(error)) => A::read(error),
+            Err(Refusal::Read(error)) => self.read_failure(error),
             Err(Refusal::Key(error)) => A::key(*error),
         };
         self.service.metrics.done(number, 1, &self.ledger, now);
@@ -273,7 +276,21 @@ impl Request {
         }
         // Before the look-up: a region that this store never had is of no interest to a client that means another.
         check_store(self.service.host.node.store, context)?;
+        self.region.set(Some(RegionId(context.region_id)));
         self.service.host.local(RegionId(context.region_id))
+    }
+
+    /// The response to a failed read. Where this replica is corrupt and others exist, clients retry and reach one of them.
+    fn read_failure<A: Refuse>(&self, error: String) -> A {
+        let is_replicated =
+            |region: &RegionId| self.service.host.local(*region).is_ok_and(|shard| shard.begin_repair(*region));
+        match self.region.get().filter(|_| error.contains("Corruption")).filter(is_replicated) {
+            Some(region) => {
+                let not_leader = region_error(RegionError::NotLeader { region, leader: None });
+                A::region(proto::errorpb::Error { message: error, ..not_leader })
+            }
+            None => A::read(error),
+        }
     }
 
     fn mode(&self) -> RawMode {

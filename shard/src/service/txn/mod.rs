@@ -73,7 +73,10 @@ pub(super) fn execute(r: Request, number: u32, body: Bytes) -> LocalFuture<Answe
 
 impl From<TxnError> for Refusal {
     fn from(error: TxnError) -> Self {
-        Refusal::Key(Box::new(error.key_error()))
+        match error {
+            TxnError::Read(error) => error.into(),
+            error => Refusal::Key(Box::new(error.key_error())),
+        }
     }
 }
 

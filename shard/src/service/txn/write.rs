@@ -124,6 +124,7 @@ impl Request {
         finish: impl FnOnce(T, TimeStamp) -> Planned<A> + 'static,
     ) -> Outcome<Ran<A>> {
         self.check_txn(&job.context, &job.keys)?;
+        self.region.set(Some(RegionId(job.context.region_id)));
         let mut inner = Request::new(self.service.clone(), self.deadline, self.ledger);
         let (result, ledger) = executor::spawn_local(Class::Foreground, async move {
             let result = inner.run(job, work, finish).await;
