@@ -48,7 +48,6 @@ impl RocksSource {
                 drops_garbage: config.gc_in_compactions,
                 memtable_bytes_max: usual.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
                 background_jobs: sizing.background_jobs as i32,
-                ..usual
             },
             unix_seconds,
         }

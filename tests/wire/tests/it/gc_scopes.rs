@@ -24,16 +24,16 @@ fn key(keyspace: u32, name: u8) -> Bytes {
 
 impl Scopes {
     async fn safe_points(&self) -> (u64, Vec<pdpb::GcSafePointV2>) {
-        let request = pdpb::GetGcSafePointRequest { header: self.header.clone() };
+        let request = pdpb::GetGcSafePointRequest { header: self.header };
         let cluster: pdpb::GetGcSafePointResponse = self.pd.pd("GetGCSafePoint", &request).await;
-        let request = pdpb::GetAllGcSafePointV2Request { header: self.header.clone() };
+        let request = pdpb::GetAllGcSafePointV2Request { header: self.header };
         let own: pdpb::GetAllGcSafePointV2Response = self.pd.pd("GetAllGCSafePointV2", &request).await;
         (cluster.safe_point, own.gc_safe_points)
     }
 
     /// Holds a scope back at the current time, for `ttl` seconds.
     async fn hold(&self, keyspace: Option<u32>, ttl: i64) {
-        let (header, service_id, safe_point) = (self.header.clone(), bytes("test"), self.clients.timestamp().await);
+        let (header, service_id, safe_point) = (self.header, bytes("test"), self.clients.timestamp().await);
         let header = if let Some(keyspace_id) = keyspace {
             let request = pdpb::UpdateServiceSafePointV2Request { header, keyspace_id, service_id, safe_point, ttl };
             self.pd.pd::<pdpb::UpdateServiceSafePointV2Response>("UpdateServiceSafePointV2", &request).await.header
