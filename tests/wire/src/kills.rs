@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use crate::fleet::Fleet;
 use crate::probe::{Probes, quantiles};
 
-/// Regions of a few keys, and nodes that report often.
-pub const CONFIG: &str = "[coprocessor]\nregion-max-keys = 20\nregion-split-keys = 10\n\
-                          [raftstore]\nregion-split-check-diff = \"256B\"\n\
+/// Regions of ten to twenty probed keys, which take 12 bytes with their values, and nodes that report often.
+pub const CONFIG: &str = "[coprocessor]\nregion-max-size = \"240B\"\nregion-split-size = \"120B\"\n\
+                          [raftstore]\nregion-split-check-diff = \"24B\"\n\
                           pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 
 /// What the kills did.

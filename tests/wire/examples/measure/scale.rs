@@ -7,8 +7,8 @@ use basalt_wire::probe::client;
 use basalt_wire::process::resident_bytes;
 use tikv_client::KvPair;
 
-/// Regions of four keys; heartbeats to the placement driver at their usual pace.
-const CONFIG: &str = "[coprocessor]\nregion-max-keys = 6\nregion-split-keys = 4\n\
+/// Regions of four keys, which take 17 bytes with their values; heartbeats to the placement driver at their usual pace.
+const CONFIG: &str = "[coprocessor]\nregion-max-size = \"102B\"\nregion-split-size = \"68B\"\n\
                       [raftstore]\nregion-split-check-diff = \"1B\"\n";
 const KEYS_PER_REGION: u32 = 4;
 /// What is measured at rest, for so long.

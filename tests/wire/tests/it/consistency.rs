@@ -12,7 +12,8 @@ use basalt_wire::fleet::Fleet;
 use serde_json::Value;
 use tikv_client::RawClient;
 
-const CONFIG: &str = "[coprocessor]\nregion-max-keys = 40\nregion-split-keys = 20\n\
+/// Regions of twenty to forty keys, which take 158 bytes on average with their values.
+const CONFIG: &str = "[coprocessor]\nregion-max-size = \"6KiB\"\nregion-split-size = \"3KiB\"\n\
                       [raftstore]\nregion-split-check-diff = \"256B\"\n\
                       pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 

@@ -92,9 +92,11 @@ async fn check(cluster: &Cluster, books: &Mutex<Books>, round: u32) {
 #[test]
 fn kill_9_loses_nothing_that_was_acknowledged() {
     let dir = tempfile::tempdir().expect("a folder");
+    // Regions of 100 to 200 keys, which take 314 bytes on average with their values.
     let config = config_file(
         dir.path(),
-        "[coprocessor]\nregion-max-keys = 200\nregion-split-keys = 100\n[raftstore]\nregion-split-check-diff = \"4KiB\"\n\
+        "[coprocessor]\nregion-max-size = \"60KiB\"\nregion-split-size = \"30KiB\"\n\
+         [raftstore]\nregion-split-check-diff = \"4KiB\"\n\
          [basalt]\nreplay-cap = \"4MiB\"\nlog-segment-size = \"1MiB\"\n",
     );
     let seed = 20_260_722;

@@ -5,18 +5,13 @@
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use crate::common::OFTEN;
 use basalt_wire::fields::differences;
 use basalt_wire::fleet::{Fleet, Plan};
 use basalt_wire::process::wait_for;
 use basalt_wire::stock_pd::StockPd;
 use base::Prng;
 use serde_json::{Value, json};
-
-/// Nodes that report and ask often, and regions of a few keys.
-const SMALL: &str = "[coprocessor]\nregion-max-keys = 20\nregion-split-keys = 10\n\
-                     [raftstore]\nregion-split-check-diff = \"256B\"\n\
-                     pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n\
-                     [basalt]\ngc-poll-interval = \"500ms\"\n";
 
 /// A program of `tests/interop/client-go`, and what it is told beside the placement driver's address.
 type Program = (&'static str, &'static [&'static str]);
@@ -153,20 +148,38 @@ fn look_at_everything(program: Program, fleet: &Fleet) {
     assert!(ended.success(), "the program says what is wrong: {ended}");
 }
 
+/// Nodes that report and ask often, and regions of ten to twenty keys of `program`. Raw keys split by size only.
+fn config_for(program: Program) -> String {
+    let by_size = |pair_bytes: u32| {
+        let (max, split) = (20 * pair_bytes, 10 * pair_bytes);
+        (format!("region-max-size = {max}\nregion-split-size = {split}"), 2 * pair_bytes)
+    };
+    let (limits, check_bytes) = match program {
+        RAW => by_size(20),
+        HTTP | HTTP_AND_RULES | NEWEST_HTTP => by_size(16),
+        _ => ("region-max-keys = 20\nregion-split-keys = 10".into(), 256),
+    };
+    format!(
+        "[coprocessor]\n{limits}\n[raftstore]\nregion-split-check-diff = {check_bytes}\n{OFTEN}\
+         [basalt]\ngc-poll-interval = \"500ms\"\n"
+    )
+}
+
 fn under_ours(program: Program, cores: usize) {
-    use_everything(program, &Fleet::replicated(3, cores, SMALL));
+    use_everything(program, &Fleet::replicated(3, cores, &config_for(program)));
 }
 
 /// Nodes under the stock placement driver.
-fn stock(nodes: usize, cores: usize) -> (StockPd, Fleet) {
+fn stock(nodes: usize, cores: usize, program: Program) -> (StockPd, Fleet) {
     let pd = StockPd::start();
     let under = Some(pd.address.clone());
-    let fleet = Fleet::start(Plan { nodes, cores, under, certificates: None, config: SMALL.into(), ..Plan::default() });
+    let fleet =
+        Fleet::start(Plan { nodes, cores, under, certificates: None, config: config_for(program), ..Plan::default() });
     (pd, fleet)
 }
 
 fn under_the_stock_one(program: Program, cores: usize) {
-    let (_pd, fleet) = stock(3, cores);
+    let (_pd, fleet) = stock(3, cores, program);
     fleet.wait_for_replicas(3);
     use_everything(program, &fleet);
 }
@@ -210,19 +223,19 @@ fn transactions_of_the_go_client_work_under_the_stock_placement_driver() {
 #[test]
 #[ignore = "needs Go: make interop"]
 fn the_http_client_finds_in_our_placement_driver_what_it_should() {
-    look_at_everything(HTTP, &Fleet::replicated(3, 1, SMALL));
+    look_at_everything(HTTP, &Fleet::replicated(3, 1, &config_for(HTTP)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn the_newest_http_client_finds_in_our_placement_driver_what_it_should() {
-    look_at_everything(NEWEST_HTTP, &Fleet::replicated(3, 1, SMALL));
+    look_at_everything(NEWEST_HTTP, &Fleet::replicated(3, 1, &config_for(NEWEST_HTTP)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn the_http_client_finds_in_the_stock_placement_driver_what_it_should() {
-    let (_pd, fleet) = stock(3, 1);
+    let (_pd, fleet) = stock(3, 1, HTTP_AND_RULES);
     fleet.wait_for_replicas(3);
     look_at_everything(HTTP_AND_RULES, &fleet);
 }
@@ -245,8 +258,8 @@ fn prepare(fleet: &Fleet) -> (String, String) {
 #[test]
 #[ignore = "needs the stock placement driver: make interop"]
 fn scripts_find_the_fields_of_the_stock_placement_driver_in_ours() {
-    let (_pd, theirs) = stock(1, 1);
-    let ours = Fleet::start(Plan { nodes: 1, certificates: None, config: SMALL.into(), ..Plan::default() });
+    let (_pd, theirs) = stock(1, 1, HTTP);
+    let ours = Fleet::start(Plan { nodes: 1, certificates: None, config: config_for(HTTP), ..Plan::default() });
     let clusters = [&theirs, &ours].map(|fleet| (fleet, prepare(fleet)));
     let mut found = Vec::new();
     for path in SHOWN {

@@ -16,9 +16,9 @@ use tikv_client::RawClient;
 
 /// Nodes that report often, and regions that only split when they are told to.
 const QUICK: &str = "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
-/// The same, with regions of a few keys.
-const SMALL: &str = "[coprocessor]\nregion-max-keys = 20\nregion-split-keys = 10\n\
-                     [raftstore]\nregion-split-check-diff = \"256B\"\n\
+/// The same, with regions of ten to twenty raw keys, which take 21 bytes with their values.
+const SMALL: &str = "[coprocessor]\nregion-max-size = \"420B\"\nregion-split-size = \"210B\"\n\
+                     [raftstore]\nregion-split-check-diff = \"42B\"\n\
                      pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 /// How long an operator may take on a busy machine. The placement driver repeats an order that was lost after seconds.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -126,8 +126,10 @@ async fn longest_pause(client: RawClient, key: Vec<u8>, done: Arc<AtomicBool>) -
 #[test]
 fn api_version_2_overwrites_in_order_while_regions_move() {
     const ROUNDS: u32 = 8;
-    let config = format!("{SMALL_REGIONS}[storage]\napi-version = 2\n");
-    let (cluster, _dir) = start(4, "auto", &config, &[]);
+    // Regions of ten to twenty versions, which take 38 bytes with their encoded keys.
+    let config = "[coprocessor]\nregion-max-size = \"760B\"\nregion-split-size = \"380B\"\n\
+                  [raftstore]\nregion-split-check-diff = \"76B\"\n[storage]\napi-version = 2\n";
+    let (cluster, _dir) = start(4, "auto", config, &[]);
     on_a_runtime(async {
         let config = secured(Config::default().with_default_keyspace().with_timeout(Duration::from_secs(10)));
         let client = RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client");

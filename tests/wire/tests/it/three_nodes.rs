@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::on_a_runtime;
-use crate::common::raw::{KEYS, client, key, use_everything, value};
+use crate::common::raw::{KEYS, SMALL_REGIONS, client, key, use_everything, value};
+use crate::common::{OFTEN, on_a_runtime};
 use basalt_wire::certificates::shared;
 use basalt_wire::fleet::Fleet;
 use basalt_wire::kills::{CONFIG, kill_again_and_again};
@@ -86,7 +86,7 @@ async fn use_while_regions_merge(pd: &str, disturber: &Disturber) {
 /// Two cores each, so that source and target of a merge are often on different shards, and differently on each node.
 #[test]
 fn the_raw_api_works_while_leaders_and_replicas_move_and_regions_split_and_merge() {
-    let nodes = Fleet::replicated(3, 2, CONFIG);
+    let nodes = Fleet::replicated(3, 2, &format!("{SMALL_REGIONS}{OFTEN}"));
     let disturber = Disturber::default();
     std::thread::scope(|scope| {
         let orders = scope.spawn(|| disturb(&nodes, &disturber));

@@ -7,20 +7,21 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::raw::SMALL_REGIONS;
 use crate::common::txn::{
     account, client, impatient, name, open_bank, optimistic, pairs, pessimistic, run_bank, use_bank,
 };
-use crate::common::{on_a_runtime, start};
+use crate::common::{OFTEN, on_a_runtime, start};
 use basalt_wire::certificates::{secured, shared};
 use basalt_wire::fleet::Fleet;
 use basalt_wire::http;
-use basalt_wire::kills::CONFIG;
 use basalt_wire::process::Cluster;
 use serde_json::{Value, json};
 use tikv_client::transaction::{HeartbeatOption, Mutation, ResolveLocksOptions};
 use tikv_client::{Backoff, Config, Error, Key, Result, TimestampExt as _, TransactionClient};
 
+/// Regions of ten to twenty write records.
+const SMALL_REGIONS: &str = "[coprocessor]\nregion-max-keys = 20\nregion-split-keys = 10\n\
+                             [raftstore]\nregion-split-check-diff = \"256B\"\n";
 /// Regions of fifty keys or more, and nodes that report often and know keyspaces. Locks that a client has outlive their leader.
 const KEYSPACES: &str = "[coprocessor]\nregion-max-keys = 100\nregion-split-keys = 50\n\
                          [raftstore]\nregion-split-check-diff = \"1KiB\"\n\
@@ -453,7 +454,7 @@ fn while_regions_change<T>(fleet: &Fleet, test: impl AsyncFnOnce(&AtomicU64) -> 
 
 #[test]
 fn a_bank_on_three_nodes_loses_nothing_while_leaders_move_and_regions_merge() {
-    let fleet = Fleet::replicated(3, 1, CONFIG);
+    let fleet = Fleet::replicated(3, 1, &format!("{SMALL_REGIONS}{OFTEN}"));
     on_a_runtime(async { open_bank(&client(&fleet.pd).await).await });
     let (transfers, looks) = while_regions_change(&fleet, async |merged| {
         let client = client(&fleet.pd).await;

@@ -13,6 +13,9 @@ use proto::kvrpcpb::{self as kv, Context};
 use proto::{errorpb, metapb, pdpb};
 use rpc::Rpc;
 
+/// More keys of `[raftstore]`: nodes that report often.
+pub(crate) const OFTEN: &str = "pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
+
 /// A cluster of one node with a connection to both of its processes.
 pub(crate) struct Node {
     pub(crate) cluster: Cluster,

@@ -7,9 +7,9 @@ pub(crate) use basalt_wire::probe::client;
 use basalt_wire::process::wait_for;
 use tikv_client::{Key, KvPair, RawClient, Value};
 
-/// Twelve hundred keys are some ninety regions.
-pub(crate) const SMALL_REGIONS: &str = "[coprocessor]\nregion-max-keys = 20\nregion-split-keys = 10\n\
-                                        [raftstore]\nregion-split-check-diff = \"256B\"\n";
+/// Raw data splits by size only. A key takes 21 bytes with its value, so twelve hundred keys are some ninety regions.
+pub(crate) const SMALL_REGIONS: &str = "[coprocessor]\nregion-max-size = \"420B\"\nregion-split-size = \"210B\"\n\
+                                        [raftstore]\nregion-split-check-diff = \"42B\"\n";
 pub(crate) const KEYS: u32 = 1200;
 pub(crate) const REGIONS: u64 = 50;
 
