@@ -4,6 +4,7 @@ pub(crate) mod clients;
 pub(crate) mod ledger;
 pub(crate) mod raw;
 pub(crate) mod rpc;
+pub(crate) mod storage;
 pub(crate) mod syncs;
 pub(crate) mod txn;
 

@@ -1,0 +1,163 @@
+//! Blocking requests to a fleet whose nodes may restart between them, and a look at the nodes' SST files.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use basalt_wire::fleet::Fleet;
+use basalt_wire::process::wait_for;
+use base::Prng;
+use base::codec::memcomparable;
+use bytes::Bytes;
+use prost::Message;
+use proto::errorpb;
+use proto::kvrpcpb::{self as kv, Context};
+
+use super::clients::Clients;
+use super::{OFTEN, bytes, on_a_runtime};
+
+pub(crate) const MIB: u64 = 1 << 20;
+/// Bytes of a value, and the keys that make a MiB.
+pub(crate) const VALUE_BYTES: usize = 4096;
+pub(crate) const KEYS_PER_MIB: u32 = 256;
+
+/// Frequent checks and early flushes, after the dotted keys of `more`.
+pub(crate) fn config(more: &str) -> String {
+    let often: String = OFTEN.lines().map(|line| format!("raftstore.{line}\n")).collect();
+    format!(
+        "{more}\n{often}raftstore.region-compact-check-interval = '200ms'\nbasalt.flush-min-size = '1MiB'\n\
+         basalt.scrub-interval = '1s'\nbasalt.gc-poll-interval = '200ms'\n"
+    )
+}
+
+/// A raw key that is also valid in the default keyspace of API V2.
+pub(crate) fn key(number: u32) -> Bytes {
+    bytes(format!("r\0\0\0{number:06}"))
+}
+
+/// A value that does not compress.
+pub(crate) fn value(number: u32) -> Bytes {
+    let mut prng = Prng::new(number.into());
+    (0..VALUE_BYTES / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect()
+}
+
+/// The kind of a request, which decides how its key is routed.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Api {
+    Raw,
+    RawV2,
+    Txn,
+}
+
+/// Why a request got no response of its own type.
+#[derive(Debug)]
+pub(crate) enum Refused {
+    Region(Box<errorpb::Error>),
+    Status,
+}
+
+/// The first field of every response.
+#[derive(Clone, PartialEq, Message)]
+struct AnyResponse {
+    #[prost(message, optional, tag = "1")]
+    region_error: Option<errorpb::Error>,
+}
+
+/// Sends a request to the leader of `key`, again while the route is out of date.
+pub(crate) fn try_ask<Q: Message, A: Message + Default>(
+    fleet: &Fleet,
+    api: Api,
+    key: &[u8],
+    method: &str,
+    request: impl Fn(Option<Context>) -> Q,
+) -> Result<A, Refused> {
+    let route = if api == Api::Raw { key.to_vec() } else { memcomparable(key) };
+    let api_version = if api == Api::RawV2 { kv::ApiVersion::V2 } else { kv::ApiVersion::V1 }.into();
+    on_a_runtime(async {
+        let clients = Clients::connect(fleet).await;
+        for _ in 0..1000 {
+            let place = clients.place(&route).await;
+            let body = request(Some(Context { api_version, ..place.context(place.leader) })).encode_to_vec();
+            let response = clients.store(place.leader).bytes(&format!("/tikvpb.Tikv/{method}"), &body, &[]).await;
+            let response = response.inspect_err(|failure| println!("{method}: {failure:?}"));
+            let response = response.map_err(|_| Refused::Status)?;
+            match AnyResponse::decode(response.clone()).expect("a response").region_error {
+                None => return Ok(A::decode(response).expect("a response")),
+                Some(error) if is_temporary(&error) => tokio::time::sleep(Duration::from_millis(20)).await,
+                Some(error) => return Err(Refused::Region(Box::new(error))),
+            }
+        }
+        panic!("no leader serves {method}");
+    })
+}
+
+fn is_temporary(error: &errorpb::Error) -> bool {
+    error.not_leader.is_some()
+        || error.epoch_not_match.is_some()
+        || error.region_not_found.is_some()
+        || error.stale_command.is_some()
+        || error.server_is_busy.is_some()
+        || error.max_timestamp_not_synced.is_some()
+}
+
+/// As [`try_ask`], for a request that must be served.
+pub(crate) fn ask<Q: Message, A: Message + Default>(
+    fleet: &Fleet,
+    api: Api,
+    key: &[u8],
+    method: &str,
+    request: impl Fn(Option<Context>) -> Q,
+) -> A {
+    try_ask(fleet, api, key, method, request).unwrap_or_else(|refused| panic!("{method}: {refused:?}"))
+}
+
+/// Puts raw keys of one region, a MiB at a time. A `ttl` of 0 is none.
+pub(crate) fn try_fill(fleet: &Fleet, api: Api, numbers: Range<u32>, ttl: u64) -> Result<(), Refused> {
+    for first in numbers.clone().step_by(KEYS_PER_MIB as usize) {
+        let pair = |number| kv::KvPair { key: key(number), value: value(number), ..Default::default() };
+        let pairs: Vec<_> = (first..numbers.end.min(first + KEYS_PER_MIB)).map(pair).collect();
+        let ttls = if ttl == 0 { Vec::new() } else { vec![ttl; pairs.len()] };
+        let response: kv::RawBatchPutResponse = try_ask(fleet, api, &key(first), "RawBatchPut", |context| {
+            kv::RawBatchPutRequest { context, pairs: pairs.clone(), ttls: ttls.clone(), ..Default::default() }
+        })?;
+        assert_eq!(response.error, "");
+    }
+    Ok(())
+}
+
+/// Puts raw keys under API V1.
+pub(crate) fn fill(fleet: &Fleet, numbers: Range<u32>) {
+    try_fill(fleet, Api::Raw, numbers, 0).expect("the puts are taken");
+}
+
+/// Checks that each of these raw keys has its value.
+pub(crate) fn check_values(fleet: &Fleet, api: Api, numbers: Range<u32>) {
+    for first in numbers.clone().step_by(KEYS_PER_MIB as usize) {
+        let part = first..numbers.end.min(first + KEYS_PER_MIB);
+        let response: kv::RawBatchGetResponse = ask(fleet, api, &key(first), "RawBatchGet", |context| {
+            kv::RawBatchGetRequest { context, keys: part.clone().map(key).collect(), ..Default::default() }
+        });
+        let found = response.pairs.into_iter().map(|pair| (pair.key, pair.value));
+        assert!(found.eq(part.clone().map(|number| (key(number), value(number)))), "keys {part:?} differ");
+    }
+}
+
+/// Stops a node in order, which flushes its memtables, and starts it again.
+pub(crate) fn restart(fleet: &mut Fleet, number: usize) {
+    fleet.stop(number);
+    fleet.launch(number);
+}
+
+/// The SST files of a node with one shard.
+pub(crate) fn sst_files(fleet: &Fleet, number: usize) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(fleet.members[number].data_dir.join("shard-000/engine")).expect("a directory");
+    let paths = entries.map(|entry| entry.expect("an entry").path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
+}
+
+/// Waits for a scrub pass that begins after this call. With [`config`], several size checks run meanwhile.
+pub(crate) fn wait_for_scrub(fleet: &Fleet, number: usize) {
+    let passes = || fleet.metric(number, "basalt_shard_scrub_passes_total");
+    let before = passes();
+    wait_for("two scrub passes", || passes() >= before + 2);
+}

@@ -1,0 +1,161 @@
+//! A flipped bit in an SST: it is repaired from the other replicas, and without any only reads of its block fail.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use crate::common::storage::{
+    Api, KEYS_PER_MIB, Refused, check_values, config, fill, key, restart, sst_files, try_ask, value, wait_for_scrub,
+};
+use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::process::wait_for;
+use proto::kvrpcpb as kv;
+use serde_json::json;
+
+/// Few enough that one flush writes them all.
+const KEYS: u32 = KEYS_PER_MIB / 2;
+/// The key in whose value a bit is flipped.
+const DAMAGED: u32 = KEYS / 2;
+const FOUND: &str = "basalt_shard_corruptions_total";
+const UNREPAIRED: &str = "basalt_shard_corrupt_ranges";
+
+#[derive(Clone, Copy)]
+enum Damage {
+    DataBlock,
+    Footer,
+    RaftCf,
+}
+
+/// The newest SST of node 0 that contains `needle`, with its offset there and the file's length.
+fn find(fleet: &Fleet, needle: &[u8]) -> (PathBuf, usize, usize) {
+    let mut files = sst_files(fleet, 0);
+    files.sort();
+    let found = files.into_iter().rev().find_map(|path| {
+        let content = fs::read(&path).ok()?;
+        let at = content.windows(needle.len()).position(|window| window == needle)?;
+        Some((path, at, content.len()))
+    });
+    found.expect("an SST with these bytes")
+}
+
+/// Flips one bit in an SST of node 0, in place, and returns the file.
+fn flip(fleet: &Fleet, damage: Damage) -> PathBuf {
+    let (path, at, length) = match damage {
+        Damage::DataBlock | Damage::Footer => find(fleet, &value(DAMAGED)[100..132]),
+        // The end of the table property `rocksdb.column.family.name`, and its value.
+        Damage::RaftCf => find(fleet, b"nameraft"),
+    };
+    let offset = match damage {
+        Damage::DataBlock => at,
+        Damage::Footer => length - 3,
+        Damage::RaftCf => 10,
+    } as u64;
+    let file = File::options().read(true).write(true).open(&path).expect("the SST");
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).expect("a read");
+    file.write_all_at(&[byte[0] ^ 1], offset).expect("a write");
+    path
+}
+
+/// Makes node 0 the leader, so that it serves the reads.
+fn lead_from_node_0(fleet: &Fleet) {
+    let store = fleet.members[0].store_id;
+    wait_for("node 0 to lead", || {
+        let region = fleet.regions().swap_remove(0);
+        // An earlier transfer may still be running.
+        let _ = fleet.order(&json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": store }));
+        region["leader"]["store_id"] == store
+    });
+}
+
+/// Three replicas, of which node 0 has all data in SSTs.
+fn three_replicas() -> Fleet {
+    let mut fleet = Fleet::replicated(3, 1, &config(""));
+    fill(&fleet, 0..KEYS);
+    // Every replica has applied the puts after this.
+    fleet.compare();
+    restart(&mut fleet, 0);
+    fleet
+}
+
+fn check_repaired(mut fleet: Fleet, file: &std::path::Path) {
+    wait_for("the corruption to be found", || fleet.metric(0, FOUND) > 0);
+    wait_for("the repair", || fleet.metric(0, UNREPAIRED) == 0 && !file.exists());
+    fill(&fleet, KEYS..KEYS + 10);
+    fleet.compare();
+    restart(&mut fleet, 0);
+    wait_for_scrub(&fleet, 0);
+    lead_from_node_0(&fleet);
+    check_values(&fleet, Api::Raw, 0..KEYS + 10);
+    fleet.compare();
+    for number in 0..3 {
+        assert_eq!(fleet.metric(number, FOUND), 0, "node {number}");
+    }
+}
+
+fn the_scrub_repairs(damage: Damage) {
+    let fleet = three_replicas();
+    lead_from_node_0(&fleet);
+    let file = flip(&fleet, damage);
+    check_repaired(fleet, &file);
+}
+
+#[test]
+fn the_scrub_repairs_a_data_block() {
+    the_scrub_repairs(Damage::DataBlock);
+}
+
+#[test]
+fn the_scrub_repairs_a_footer() {
+    the_scrub_repairs(Damage::Footer);
+}
+
+#[test]
+fn the_scrub_repairs_the_raft_cf() {
+    the_scrub_repairs(Damage::RaftCf);
+}
+
+#[test]
+fn a_node_starts_with_a_corrupt_footer_and_repairs_it() {
+    let mut fleet = three_replicas();
+    fleet.stop(0);
+    let file = flip(&fleet, Damage::Footer);
+    fleet.launch(0);
+    check_repaired(fleet, &file);
+}
+
+/// Clients ignore errors inside the pairs of a raw response, so only a region error or a gRPC status counts for those.
+fn check_refused<A>(what: &str, response: Result<A, Refused>) {
+    assert!(response.is_err(), "{what} of a corrupt block looks like a success");
+}
+
+#[test]
+fn without_another_replica_only_reads_of_the_corrupt_block_fail() {
+    let mut fleet = Fleet::start(Plan { nodes: 1, config: config(""), ..Plan::default() });
+    fill(&fleet, 0..KEYS);
+    fleet.stop(0);
+    flip(&fleet, Damage::DataBlock);
+    for round in 1..=2 {
+        fleet.launch(0);
+        wait_for("the corruption to be found", || fleet.metric(0, UNREPAIRED) == 1);
+        let get: Result<kv::RawGetResponse, _> = try_ask(&fleet, Api::Raw, &key(0), "RawGet", |context| {
+            kv::RawGetRequest { context, key: key(DAMAGED), ..Default::default() }
+        });
+        assert!(!get.is_ok_and(|response| response.error.is_empty()), "a get of a corrupt block succeeds");
+        let batch_get = try_ask::<_, kv::RawBatchGetResponse>(&fleet, Api::Raw, &key(0), "RawBatchGet", |context| {
+            kv::RawBatchGetRequest { context, keys: vec![key(0), key(DAMAGED)], ..Default::default() }
+        });
+        check_refused("a batch get", batch_get);
+        let scan = try_ask::<_, kv::RawScanResponse>(&fleet, Api::Raw, &key(0), "RawScan", |context| {
+            kv::RawScanRequest { context, start_key: key(0), limit: KEYS, ..Default::default() }
+        });
+        check_refused("a scan", scan);
+
+        // Enough for several flushes.
+        let end = KEYS + round * 4 * KEYS_PER_MIB;
+        fill(&fleet, end - 4 * KEYS_PER_MIB..end);
+        check_values(&fleet, Api::Raw, 0..DAMAGED - 16);
+        check_values(&fleet, Api::Raw, DAMAGED + 16..end);
+        fleet.stop(0);
+    }
+}
