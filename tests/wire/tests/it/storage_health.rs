@@ -107,8 +107,10 @@ fn the_size_follows_overwrites_deletes_and_range_deletes() {
 fn a_replica_from_a_snapshot_knows_its_size() {
     let mut fleet = one_node("");
     fill(&fleet, 0..KEYS / 2);
-    fleet.add(fleet.dir().join("node-1"), "127.0.0.1:0");
-    fleet.replicate(2);
+    for name in ["node-1", "node-2"] {
+        fleet.add(fleet.dir().join(name), "127.0.0.1:0");
+    }
+    fleet.replicate(3);
     wait_for("the size of the new replica", || is_size_of(region_bytes(&fleet, 1), KEYS / 2));
     restart(&mut fleet, 1);
     let size = region_bytes(&fleet, 1);
