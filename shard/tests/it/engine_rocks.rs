@@ -636,3 +636,20 @@ fn no_filter_hides_a_version_from_anybody() {
         assert_eq!(get(&engine, Cf::Write, &place).is_some(), model.contains(&place), "step {step}");
     }
 }
+
+#[test]
+fn many_range_tombstones_leave_the_memtable_by_themselves() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let engine = open(folder.path());
+    for number in 1..=200 {
+        let mut batch = engine.batch();
+        batch.put(Cf::Default, &numbered(number), b"entry");
+        batch.delete_range(Cf::Default, b"z", &numbered(number));
+        engine.write(batch, WriteMode::Helper).expect("written");
+    }
+    let is_flushed = |_| {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        engine.disk_bytes() > 0
+    };
+    assert!((0..3000).any(is_flushed));
+}

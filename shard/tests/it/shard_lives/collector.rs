@@ -38,7 +38,7 @@ impl Outlet for Alone {
     fn ended(&self, _: ShardId, _: RegionId, _: Tombstone) {}
 }
 
-fn region() -> metapb::Region {
+pub(super) fn region() -> metapb::Region {
     metapb::Region {
         id: REGION.0,
         region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
@@ -47,12 +47,12 @@ fn region() -> metapb::Region {
     }
 }
 
-fn context() -> kvrpcpb::Context {
+pub(super) fn context() -> kvrpcpb::Context {
     let region = region();
     kvrpcpb::Context { region_id: region.id, region_epoch: region.region_epoch, ..Default::default() }
 }
 
-async fn start(engine: Engine, config: ShardConfig, seed: u64) -> Rc<Shard> {
+pub(super) async fn start(engine: Engine, config: ShardConfig, seed: u64) -> Rc<Shard> {
     let log = LogConfig { segment_bytes: 64 << 10, ..LogConfig::default() };
     let (log_dir, snap_dir) = (Path::new("/log"), Path::new("/snap"));
     let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, Rc::new(Alone), seed).await;

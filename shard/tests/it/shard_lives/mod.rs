@@ -4,6 +4,7 @@ mod collector;
 mod mail;
 mod recovery;
 mod size;
+mod storage;
 
 use std::sync::Arc;
 
