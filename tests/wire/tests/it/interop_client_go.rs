@@ -211,7 +211,7 @@ fn transactions_of_the_newest_go_client_work_under_our_placement_driver() {
 #[test]
 #[ignore = "needs Go: make interop"]
 fn shared_locks_of_the_go_client_work() {
-    look_at_everything(SHARED_LOCKS, &Fleet::replicated(3, 1, SMALL));
+    look_at_everything(SHARED_LOCKS, &Fleet::replicated(3, 1, &config_for(SHARED_LOCKS)));
 }
 
 #[test]
