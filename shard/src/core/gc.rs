@@ -362,9 +362,11 @@ impl Shard {
         loop {
             let Some((view, range)) = self.view_to_sweep(region, peer) else { return Ok(None) };
             let (before, garbage) = (sweep.stats(), self.engine.garbage());
+            // The injected bug removes live versions silently.
+            let keeps_horizon = !self.config.is_planted(PlantedFault::GcDropsLive);
             let work = move || {
                 let step = sweep.step(&view).map_err(|error| error.to_string()).and_then(|step| {
-                    if sweep.horizon() != Horizon::default() {
+                    if keeps_horizon && sweep.horizon() != Horizon::default() {
                         let raised = [(&range.start_key, &range.end_key, sweep.horizon())];
                         garbage.horizons().raise(&raised).map_err(|error| error.to_string())?;
                     }

@@ -33,6 +33,11 @@ const ENTRY_OVERHEAD_BYTES: u64 = 16;
 /// Checks after the last change of the engine that still look at its SSTs.
 const CHECKS_AFTER_CHANGE: u32 = 3;
 
+/// The pause before a range that stays too large is compacted again doubles so many times.
+const RETRY_DOUBLINGS_MAX: u32 = 10;
+/// What a compaction on an exhausted store needs of the file system, beside twice its live data.
+const COMPACTION_SPARE_BYTES: u64 = 16 << 20;
+
 /// A range of engine keys.
 pub(crate) type EngineRange = (Vec<u8>, Vec<u8>);
 
@@ -40,8 +45,8 @@ pub(crate) type EngineRange = (Vec<u8>, Vec<u8>);
 #[derive(Default)]
 pub(crate) struct Maintenance {
     wake: executor::Notify,
-    /// SST bytes of gaps after their last compaction, by first key.
-    compacted_gaps: RefCell<BTreeMap<Vec<u8>, u64>>,
+    /// The ranges that a compaction has left too large, by first key: how often, and when the next one may begin.
+    retries: RefCell<BTreeMap<Vec<u8>, (u32, Instant)>>,
 }
 
 impl Maintenance {
@@ -60,8 +65,8 @@ pub(crate) struct PeerChecks {
     /// The last scan found half of the data gone. Compressed SSTs may be smaller than the live data even so.
     has_shrunk: bool,
     has_expired: bool,
-    /// SST bytes after the last compaction, until the next scan.
-    compacted_bytes: u64,
+    /// The pause after a failed scan ends then.
+    pub(crate) retry_at: Instant,
     next_expiry_scan: Instant,
 }
 
@@ -70,7 +75,6 @@ impl PeerChecks {
         self.has_shrunk |= before.is_some_and(|before| before >= DEAD_BYTES_MIN && measured.bytes <= before / 2);
         self.has_shrunk |= measured.expired_bytes >= DEAD_BYTES_MIN.max(measured.bytes / 2);
         self.has_expired |= measured.expired_bytes > 0;
-        self.compacted_bytes = 0;
     }
 }
 
@@ -78,6 +82,7 @@ impl PeerChecks {
 struct Candidate {
     region: Option<RegionId>,
     range: EngineRange,
+    live_bytes: u64,
     /// It does from this many bytes of SSTs on.
     threshold_bytes: u64,
 }
@@ -201,7 +206,11 @@ impl Shard {
     /// Scans a region, and charges that to the node's GC bandwidth.
     async fn measure_paced(self: &Rc<Self>, region: RegionId) {
         let scan = match self.peers.borrow_mut().get_mut(&region) {
-            Some(peer) if peer.phase == Phase::Serving && self.is_running() => self.measure(peer),
+            Some(peer)
+                if peer.phase == Phase::Serving && self.is_running() && executor::now() >= peer.checks.retry_at =>
+            {
+                self.measure(peer)
+            }
             _ => return,
         };
         let bytes = scan.await.unwrap_or(0);
@@ -211,18 +220,39 @@ impl Shard {
         }
     }
 
-    /// Compacts the ranges with much dead data. False if some have to wait for the next check.
+    /// Compacts the ranges with much dead data. True if there were none.
     async fn reclaim_space(self: &Rc<Self>) -> bool {
         let candidates = self.compaction_candidates();
         let sizes = self.sst_bytes(candidates.iter().map(|candidate| candidate.range.clone()).collect()).await;
-        let until = executor::now() + self.config.maintenance.period();
-        for (candidate, _) in candidates.into_iter().zip(sizes).filter(|(c, bytes)| *bytes >= c.threshold_bytes) {
-            let storage = self.outlet.storage();
-            let may_compact = self.is_running() && executor::now() < until && self.outlet.disk() < DiskUsage::Exhausted;
-            let Some(_permit) = storage.begin_compaction().filter(|_| may_compact) else { return false };
-            self.compact(candidate).await;
+        let large = candidates.into_iter().zip(sizes).filter(|(candidate, bytes)| *bytes >= candidate.threshold_bytes);
+        let large: BTreeMap<Vec<u8>, Candidate> =
+            large.map(|(candidate, _)| (candidate.range.0.clone(), candidate)).collect();
+        self.maintenance.retries.borrow_mut().retain(|start, _| large.contains_key(start));
+        let (is_done, period) = (large.is_empty(), self.config.maintenance.period());
+        let (storage, until) = (self.outlet.storage(), executor::now() + period);
+        for (start, candidate) in large {
+            let (attempts, next) = self.maintenance.retries.borrow().get(&start).copied().unwrap_or_default();
+            if executor::now() < next || !self.has_space_to_compact(&candidate).await {
+                continue;
+            }
+            let Some(_permit) = storage.begin_compaction().filter(|_| self.is_running()) else { break };
+            // An open engine snapshot keeps dead data, so one compaction may not be enough.
+            if !self.compact(candidate).await {
+                let pause = period.saturating_mul(1 << attempts.min(RETRY_DOUBLINGS_MAX));
+                self.maintenance.retries.borrow_mut().insert(start, (attempts + 1, executor::now() + pause));
+            }
+            if executor::now() >= until {
+                break;
+            }
         }
-        true
+        is_done
+    }
+
+    /// A store may have exhausted `raftstore.capacity` and not its file system, and only compactions get it out of that.
+    async fn has_space_to_compact(&self, candidate: &Candidate) -> bool {
+        let needed = 2 * candidate.live_bytes + COMPACTION_SPARE_BYTES;
+        self.outlet.disk() < DiskUsage::Exhausted
+            || executor::fs::disk_space(&self.snap_dir).await.is_ok_and(|(_, free)| free >= needed)
     }
 
     fn compaction_candidates(&self) -> Vec<Candidate> {
@@ -237,26 +267,21 @@ impl Shard {
                 // RocksDB's own compactions are at work.
                 _ => 3 * live_bytes,
             };
-            let threshold_bytes = expected_bytes.max(peer.checks.compacted_bytes) + DEAD_BYTES_MIN;
+            let threshold_bytes = expected_bytes + DEAD_BYTES_MIN;
             let range = data_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
-            Candidate { region: Some(*region), range, threshold_bytes }
+            Candidate { region: Some(*region), range, live_bytes, threshold_bytes }
         });
-        let gaps = self.gaps();
-        let mut compacted = self.maintenance.compacted_gaps.borrow_mut();
-        compacted.retain(|start, _| gaps.binary_search_by(|gap| gap.0.cmp(start)).is_ok());
-        let gaps = gaps.into_iter().map(|range| {
-            let threshold_bytes = compacted.get(&range.0).unwrap_or(&0) + DEAD_BYTES_MIN;
-            Candidate { region: None, range, threshold_bytes }
-        });
+        let gap = |range| Candidate { region: None, range, live_bytes: 0, threshold_bytes: DEAD_BYTES_MIN };
+        let gaps = self.gaps().into_iter().map(gap);
         gaps.chain(regions).filter(|candidate| !self.repairs.overlaps(&candidate.range)).collect()
     }
 
-    async fn compact(self: &Rc<Self>, Candidate { region, range, threshold_bytes }: Candidate) {
+    /// False if the range is still too large afterwards.
+    async fn compact(self: &Rc<Self>, Candidate { region, range, live_bytes, threshold_bytes }: Candidate) -> bool {
         // An earlier compaction may have covered this range too.
         if self.sst_bytes(vec![range.clone()]).await[0] < threshold_bytes {
-            return;
+            return true;
         }
-        let snapshots_sent = self.sending.get();
         self.release_snapshot();
         let (engine, (start, end)) = (self.engine.clone(), range.clone());
         let work = move || Cf::DATA.into_iter().try_for_each(|cf| engine.compact(cf, &start, &end));
@@ -264,20 +289,16 @@ impl Shard {
             tracing::warn!(shard = self.id.0, %error, "failed to compact a range with dead data");
         }
         add(&self.metrics.compactions_total, 1);
-        // The engine snapshot of a Raft snapshot keeps dead data, so such a compaction is repeated.
-        let bytes = if snapshots_sent == 0 { self.sst_bytes(vec![range.clone()]).await[0] } else { 0 };
-        match region {
-            None => drop(self.maintenance.compacted_gaps.borrow_mut().insert(range.0, bytes)),
-            Some(region) => {
-                let mut peers = self.peers.borrow_mut();
-                let Some(peer) = peers.get_mut(&region) else { return };
-                (peer.checks.has_shrunk, peer.checks.compacted_bytes) = (false, bytes);
-                // Under API V2 an expired value has become a deletion mark.
-                if std::mem::take(&mut peer.checks.has_expired) && self.config.versioned_raw_keys {
-                    peer.meta.stats.garbage = None;
-                }
+        if let Some(region) = region
+            && let Some(peer) = self.peers.borrow_mut().get_mut(&region)
+        {
+            peer.checks.has_shrunk = false;
+            // Under API V2 an expired value has become a deletion mark.
+            if std::mem::take(&mut peer.checks.has_expired) && self.config.versioned_raw_keys {
+                peer.meta.stats.garbage = None;
             }
         }
+        self.sst_bytes(vec![range]).await[0] < threshold_bytes.max(live_bytes + DEAD_BYTES_MIN)
     }
 
     /// The ranges that neither a peer nor an arriving one has, ascending.

@@ -1,6 +1,7 @@
 //! Scans of a region for its size and split keys, and what their results change.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use base::RegionId;
 use executor::Class;
@@ -10,6 +11,9 @@ use super::meta::PeerMeta;
 use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard, add};
 use super::split::{Measured, measure};
+
+/// The pause before the periodic check repeats a failed scan.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 impl Shard {
     /// Starts a scan of a region that may have grown large enough to split.
@@ -54,7 +58,10 @@ impl Shard {
         let measured = match result {
             Ok(measured) if peer.meta.version() == before.version() => measured,
             Ok(_) => return self.maintenance.wake(),
-            Err(error) => return tracing::warn!(%region, %error, "failed to measure a region"),
+            Err(error) => {
+                peer.checks.retry_at = executor::now() + RETRY_PAUSE;
+                return tracing::warn!(%region, %error, "failed to measure a region");
+            }
         };
         add(&self.metrics.measured_bytes_total, measured.bytes);
         let reported = self.reported_bytes(peer);

@@ -48,8 +48,13 @@ impl RocksEngine {
         let mut buffer = vec![0; bytes.min(file.bytes - cursor.bytes) as usize];
         let opened = match fs::File::open(path) {
             Ok(opened) => opened,
-            // A compaction has replaced it, or the process is out of descriptors.
-            Err(_) => return true,
+            Err(error) => {
+                // Most often a compaction has replaced it. The repair ignores reports of files that are not live.
+                if error.kind() == ErrorKind::NotFound {
+                    self.shared.corruption.report(file.number);
+                }
+                return true;
+            }
         };
         let is_readable = opened.read_exact_at(&mut buffer, cursor.bytes).is_ok();
         cursor.checksum = crc32c::crc32c_append(cursor.checksum, &buffer);
