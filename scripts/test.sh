@@ -19,7 +19,10 @@ check_wire() {
   if [ -f ../shared/wire/check.py ]; then
     python3 -c 'import google.protobuf' 2>/dev/null || pip install -q protobuf
     "$BASALT_TARGET_DIR/release/examples/descriptor" >"$BASALT_TARGET_DIR/ours.desc"
-    python3 ../shared/wire/check.py "$BASALT_TARGET_DIR/ours.desc"
+    local report
+    report=$(python3 ../shared/wire/check.py "$BASALT_TARGET_DIR/ours.desc") && return
+    # The reference predates TiKV 8.5.6. Exactly the fields added there may be absent from it.
+    diff <(sed 's/^[0-9]* compared, //' <<<"$report") scripts/wire-fields-since-8.5.6.txt
   fi
 }
 
