@@ -52,8 +52,9 @@ def test_versions_that_nobody_can_read_go_and_at_last_the_removal_too(cluster, c
     assert [value.start_ts for value in stored(client, key).values] == [19]
     assert client.ask(get(key, 25)) == kv.GetResponse(value=b"long" * 100)
     assert client.ask(get(key, 30)) == kv.GetResponse(not_found=True)
-    # Who reads below the safe point is not refused: clients look at it before.
-    assert client.ask(get(key, 15)) == kv.GetResponse(not_found=True)
+    # Below the safe point, only a read that needs a removed version is refused.
+    assert "GC life time" in client.ask(get(key, 15)).error.abort
+    assert client.ask(get(key, 20)) == kv.GetResponse(value=b"long" * 100)
     collect(cluster, 30)
     wait_for("nothing to be left", lambda: stored(client, key) == EMPTY)
 
