@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::clients::Clients;
 use crate::common::storage::{
     Api, KEYS_PER_MIB, MIB, Refused, VALUE_BYTES, ask, check_values, config, fill, key, restart, sst_files, try_fill,
-    value, wait_for_scrub,
+    try_fill_with, value, wait_for_scrub,
 };
 use crate::common::{bytes, on_a_runtime, txn};
 use basalt_wire::fleet::{Fleet, Plan};
@@ -163,8 +163,9 @@ fn space_returns_after_expiry_under_api_v2() {
 #[test]
 fn space_returns_after_overwrites_under_api_v2() {
     let mut fleet = one_node(&format!("{V2}basalt.gc-life-time = '0s'"));
-    for _ in 0..16 {
-        try_fill(&fleet, Api::RawV2, 0..KEYS / 16, 0).expect("puts");
+    // The versions of a key differ, so that a compaction cannot compress them.
+    for round in (0..16).rev() {
+        try_fill_with(&fleet, Api::RawV2, 0..KEYS / 16, 0, |number| value(number + round * KEYS)).expect("puts");
     }
     wait_for_ssts(&fleet, 0);
     fleet.members[0].environment.push(("BASALT_BASALT__GC_LIFE_TIME".into(), "3s".into()));

@@ -113,6 +113,17 @@ pub(crate) fn ask<Q: Message, A: Message + Default>(
 
 /// Puts raw keys of one region, a MiB at a time. A `ttl` of 0 is none.
 pub(crate) fn try_fill(fleet: &Fleet, api: Api, numbers: Range<u32>, ttl: u64) -> Result<(), Refused> {
+    try_fill_with(fleet, api, numbers, ttl, value)
+}
+
+/// As [`try_fill`], with the values that `value` gives for the key numbers.
+pub(crate) fn try_fill_with(
+    fleet: &Fleet,
+    api: Api,
+    numbers: Range<u32>,
+    ttl: u64,
+    value: impl Fn(u32) -> Bytes,
+) -> Result<(), Refused> {
     for first in numbers.clone().step_by(KEYS_PER_MIB as usize) {
         let pair = |number| kv::KvPair { key: key(number), value: value(number), ..Default::default() };
         let pairs: Vec<_> = (first..numbers.end.min(first + KEYS_PER_MIB)).map(pair).collect();
