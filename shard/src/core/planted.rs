@@ -137,11 +137,21 @@ pub enum PlantedFault {
     ReplacedLockRemembered,
     /// A follower takes its leader's resolved timestamp over before it has applied as much.
     SafeBeforeApplied,
+    /// A deposed leader fails its undecided proposals with StaleCommand, which clients retry.
+    UndecidedWriteRetried,
+    /// A stale read ahead of PD raises `max_ts`.
+    StaleReadRaisesMaxTs,
+    /// PD's leader keeps its leadership while its disk is stalled.
+    PdLeadsWithStalledDisk,
+    /// An election in one region invalidates `max_ts` for all regions of the core.
+    MaxTsInvalidatedPerCore,
+    /// Raft heartbeats and votes share a queue and a connection with entries.
+    HeartbeatsBehindData,
 }
 
 impl PlantedFault {
     /// All of them.
-    pub const ALL: [PlantedFault; 66] = [
+    pub const ALL: [PlantedFault; 71] = [
         PlantedFault::AnswerBeforeLog,
         PlantedFault::NoSync,
         PlantedFault::ForgetTail,
@@ -208,6 +218,11 @@ impl PlantedFault {
         PlantedFault::ReadBeforeWritten,
         PlantedFault::ReplacedLockRemembered,
         PlantedFault::SafeBeforeApplied,
+        PlantedFault::UndecidedWriteRetried,
+        PlantedFault::StaleReadRaisesMaxTs,
+        PlantedFault::PdLeadsWithStalledDisk,
+        PlantedFault::MaxTsInvalidatedPerCore,
+        PlantedFault::HeartbeatsBehindData,
     ];
 }
 
