@@ -133,6 +133,8 @@ struct Checker<'r, 'v, V> {
     start_ts: TimeStamp,
     for_update_ts: TimeStamp,
     skips_constraints: bool,
+    /// A flush into a range without any record.
+    is_empty_flush: bool,
     is_retry: bool,
     txn_source: u64,
     generation: u64,
@@ -155,6 +157,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             start_ts: TimeStamp(request.start_version),
             for_update_ts: TimeStamp(request.for_update_ts),
             skips_constraints: skips,
+            is_empty_flush: skips && generation > 0,
             is_retry: context.is_some_and(|context| context.is_retry_request),
             txn_source: context.map_or(0, |context| context.txn_source),
             generation,
@@ -252,9 +255,10 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         let user_key = &mutation.key;
         let encoded = key::encode(user_key);
         let must_lock = self.is_pessimistic() && action == PessimisticAction::DoPessimisticCheck;
+        let mut amended = None;
         let held = match self.reader.locks(&encoded)? {
             None if must_lock => {
-                self.amend(user_key, &encoded)?;
+                amended = Some(self.amend(user_key, &encoded)?);
                 None
             }
             None => None,
@@ -284,7 +288,9 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             (true, PessimisticAction::SkipPessimisticCheck) => !self.is_retry,
         };
         let newest = if skips { None } else { Some(self.check_constraints(mutation, &encoded, action)?) };
-        if let Some(failed) = self.check_assertion(mutation, &encoded, newest.as_ref().map(Option::as_ref))? {
+        // The level Fast checks an assertion wherever the newest record is known without another read.
+        let known = newest.as_ref().or(amended.as_ref()).map(Option::as_ref).or(self.is_empty_flush.then_some(None));
+        if let Some(failed) = self.check_assertion(mutation, &encoded, known)? {
             if skips {
                 // Another transaction's commit is the better reason.
                 self.check_constraints(mutation, &encoded, action)?;
@@ -378,12 +384,14 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
     }
 
     /// A pessimistic lock that was only in some leader's memory is gone. If nobody has written since, nothing was lost.
-    fn amend(&self, user_key: &Bytes, encoded: &[u8]) -> Result<(), TxnError> {
+    ///
+    /// Returns the newest record.
+    fn amend(&self, user_key: &Bytes, encoded: &[u8]) -> Result<Option<(TimeStamp, WriteRecord)>, TxnError> {
         match self.reader.newest(encoded, TimeStamp::MAX)? {
             Some((commit_ts, _)) if commit_ts >= self.start_ts => {
                 Err(TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: user_key.clone() })
             }
-            _ => Ok(()),
+            newest => Ok(newest),
         }
     }
 

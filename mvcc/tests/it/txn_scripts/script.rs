@@ -151,6 +151,14 @@ fn bytes(word: &str) -> Bytes {
     }
 }
 
+fn assertion_level(words: &Words<'_>) -> kv::AssertionLevel {
+    match words.named.get("level") {
+        None => kv::AssertionLevel::Off,
+        Some(&"fast") => kv::AssertionLevel::Fast,
+        Some(_) => kv::AssertionLevel::Strict,
+    }
+}
+
 fn mutation(word: &str) -> kv::Mutation {
     let mut parts: Vec<&str> = word.split(':').collect();
     let mut out = kv::Mutation::default();
@@ -245,9 +253,7 @@ impl script_runner::World for World {
                     lock_ttl: 3000,
                     ..Default::default()
                 };
-                if words.has("level") {
-                    request.set_assertion_level(kv::AssertionLevel::Strict);
-                }
+                request.set_assertion_level(assertion_level(words));
                 self.run(
                     out,
                     |reader| command::flush(reader, &request),
@@ -427,11 +433,7 @@ impl World {
             mutations,
             ..Default::default()
         };
-        request.set_assertion_level(match words.named.get("level") {
-            None => kv::AssertionLevel::Off,
-            Some(&"fast") => kv::AssertionLevel::Fast,
-            Some(_) => kv::AssertionLevel::Strict,
-        });
+        request.set_assertion_level(assertion_level(words));
         self.region.memory.read_at(command::prewrite_reads_at(&request));
         let checked = self.region.run(None, |reader| Ok(command::prewrite(reader, &request)?)).expect("readable");
         let Planned { plan, answer } = checked.finish(self.region.memory.max_ts());
