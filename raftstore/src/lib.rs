@@ -34,6 +34,6 @@ pub use init::{
     InitError, LogPosition, PeerInit, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, conf_state, first_hard_state,
 };
 pub use io::{Committed, Effect, Input, RejectReason, Role, RoleKind};
-pub use peer::{Peer, PeerLoad, is_transfer};
+pub use peer::{Peer, PeerLoad, is_transfer, read_context};
 /// The messages of raft-rs.
 pub use raft_proto::eraftpb;

@@ -339,12 +339,7 @@ impl Peer {
         };
         match refused {
             Some(reason) => self.reject(id, reason),
-            None => {
-                let mut name = BytesMut::with_capacity(16);
-                name.put_u64(self.peer.id);
-                name.put_u64(id);
-                self.node.read_index(name.into());
-            }
+            None => self.node.read_index(read_context(self.peer.id, id)),
         }
     }
 
@@ -363,6 +358,11 @@ impl Peer {
     fn reject(&mut self, id: u64, reason: RejectReason) {
         self.effects.push_back(Effect::Rejected { id, reason });
     }
+}
+
+/// The context of the ReadIndex `id` of `peer`.
+pub fn read_context(peer: u64, id: u64) -> Vec<u8> {
+    [peer.to_be_bytes(), id.to_be_bytes()].concat()
 }
 
 /// Whether a candidate asks for a vote since its leader has told it to take over. That one has given its lease up before.

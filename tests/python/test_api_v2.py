@@ -5,14 +5,17 @@ import pytest
 from client.answers import abort_of, committed, is_empty, lock_info, locked, pairs, region_error, stored
 from client.batch import ask_in_batch
 from client.calls import (
+    MAX,
     batch_get,
     batch_rollback,
+    check_secondaries,
     check_status,
     commit,
     get,
     heart_beat,
     pessimistic_lock,
     pessimistic_prewrite,
+    pessimistic_rollback,
     prewrite,
     put,
     resolve,
@@ -89,14 +92,22 @@ def test_keys_of_another_mode_are_refused(client, wrong):
     for request in (
         get(wrong, 10),
         prewrite(10, put(wrong)),
-        commit(10, 15, wrong),
         pessimistic_lock(10, 10, wrong),
-        batch_rollback(10, wrong),
-        check_status(10, wrong),
-        heart_beat(10, wrong, 5000),
     ):
         abort_of(client.ask(request), "InvalidKeyMode")
-    assert "InvalidKeyMode" in client.ask(kv.MvccGetByKeyRequest(key=wrong)).error
+
+
+def test_a_client_without_a_keyspace_resolves_the_locks_of_one(client, key):
+    keys = [key + name for name in (b"a", b"b", b"c")]
+    assert is_empty(client.ask(prewrite(31, *(put(one) for one in keys))))
+    assert is_empty(client.ask(pessimistic_lock(32, 32, key + b"d")))
+    collector = client.using(api_version=kv.V1)
+    assert collector.ask(check_status(31, keys[0], current=MAX)).action == kv.TTLExpireRollback
+    assert [lock.key for lock in collector.ask(check_secondaries(31, keys[1])).locks] == [keys[1]]
+    for request in (batch_rollback(31, keys[1]), resolve(31, 0), pessimistic_rollback(32, MAX, key + b"d")):
+        assert is_empty(collector.ask(request))
+    assert is_empty(collector.ask(scan_lock(40, key, key + b"\xff")))
+    abort_of(collector.ask(prewrite(33, put(key))), "InvalidKeyMode")
 
 
 def test_one_key_of_another_mode_keeps_all_from_being_written(client, key):

@@ -48,6 +48,8 @@ pub enum Answered {
     Bytes(Bytes),
     /// The region is not on that core any more, or not yet: nothing was done, ask again.
     Moving(RegionId),
+    /// The command may or may not be applied, and only a failed call tells clients so.
+    Undetermined,
     /// The request cannot be decoded.
     Malformed(String),
 }

@@ -522,6 +522,7 @@ impl Shard {
             return false;
         }
         peer.phase = Phase::Stopped;
+        peer.refuse_writes(&RegionError::Merging(source));
         peer.fail_waiters(&RegionError::Undetermined);
         true
     }

@@ -56,6 +56,7 @@ mod stall;
 mod standing;
 mod stats;
 mod turn;
+mod undecided;
 mod work;
 
 pub use absent::{AbsentPeers, AbsentVote, note_vote};
@@ -79,6 +80,7 @@ pub(crate) use peer::check_store;
 pub use peer::{Done, hex};
 pub use pessimistic::PessimisticConfig;
 pub use planted::PlantedFault;
+pub use proposal::Retry;
 pub use recovery::{Acceptance, DamageReport, DamagedRegion, OpenError, Opened, PeerSet, examine, open};
 pub use replication::answer_merged;
 pub(crate) use rows::{KeyKind, Row};

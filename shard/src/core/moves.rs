@@ -186,6 +186,8 @@ enum Standing {
     Follows,
     /// Nobody leads that it knows of.
     Leaderless,
+    /// It has led, and clients wait for the outcomes of its writes.
+    Undecided,
 }
 
 /// `merges`: it is the source of a merge. All others lead on while their group cannot do without them: two that want to leave
@@ -193,6 +195,7 @@ enum Standing {
 fn standing(peer: &PeerState, merges: bool) -> Standing {
     match peer.leader {
         _ if peer.raft.is_sole_voter() => Standing::Alone,
+        _ if !peer.leads() && peer.has_undecided_writes() => Standing::Undecided,
         None => Standing::Leaderless,
         Some(_) if peer.leads() => Standing::Leads(peer.heir().filter(|_| merges || peer.can_spare_itself())),
         Some(_) => Standing::Follows,
@@ -213,6 +216,7 @@ enum Step {
 fn next_step(standing: Standing, led: bool, merges: bool) -> Step {
     match standing {
         Standing::Alone => Step::Go,
+        Standing::Undecided => Step::Wait,
         Standing::Leads(heir) => heir.map_or(Step::Wait, Step::HandOver),
         // A source that merges takes no writes that would have to wait. One that has handed over and knows of no leader has
         // voted for its heir; but the others may have merged meanwhile, and then nobody is ever elected.

@@ -22,6 +22,7 @@ use super::pessimistic::HeldLocks;
 use super::proposal::Replies;
 use super::repair::PeerRepair;
 use super::replication::Contacts;
+use super::undecided::StalledProposals;
 use super::work::Work;
 
 /// A follower is reported as down after so long without a word (`raftstore.max-peer-down-duration`).
@@ -69,6 +70,9 @@ pub struct Done {
 /// Somebody who waits for an entry.
 pub(crate) struct Waiter {
     pub(crate) proposed: Instant,
+    pub(crate) index: u64,
+    /// The entry's term; `None` if Raft has refused the proposal.
+    pub(crate) term: Option<u64>,
     /// The entry may change the region: what was proposed for the old one is refused behind it.
     pub(crate) is_admin: bool,
     pub(crate) replies: Replies,
@@ -103,6 +107,8 @@ pub(crate) struct PeerState {
     pub(crate) waiting: BTreeMap<u64, Waiter>,
     /// When it ceased to lead, while writes from then wait.
     pub(crate) deposed: Option<Instant>,
+    /// The proposals that waited when it gave up its leadership outside of the turn.
+    pub(crate) stalled_proposals: Option<Box<StalledProposals>>,
     /// Term and last index of the log when those who waited were told that their results are not known. They hold no
     /// latches and no locks in memory any more, so nothing is served in that term before all of it is applied.
     unsettled: Option<(u64, u64)>,
@@ -189,6 +195,7 @@ impl PeerState {
             hashed: None,
             hashing: None,
             deposed: None,
+            stalled_proposals: None,
             unsettled: None,
             lease: Lease::default(),
             snapshots: BTreeMap::new(),
@@ -381,17 +388,11 @@ impl PeerState {
         }
     }
 
-    /// Those who wait for writes are told that the result is not known.
-    pub(crate) fn fail_writes(&mut self) {
-        for waiter in std::mem::take(&mut self.waiting).into_values() {
-            waiter.answer(Err(RegionError::Undetermined));
-        }
-    }
-
-    /// Everybody who waits is told that the result is not known, although it may yet be this peer that makes it known.
+    /// Fails the reads and the requests that can be retried, although this peer may yet apply their entries.
     pub(crate) fn give_waiters_up(&mut self) {
         self.unsettled = Some((self.term, self.raft.last_index()));
-        self.fail_waiters(&RegionError::Undetermined);
+        self.lease.end(&RegionError::NotLeader { region: self.meta.region_id(), leader: None });
+        self.abandon_writes(executor::now(), true);
     }
 
     /// Everybody who waits is told `error`.

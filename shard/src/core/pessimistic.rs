@@ -38,6 +38,7 @@ use proto::{kvrpcpb, metapb};
 
 use super::error::RegionError;
 use super::peer::{PeerState, Phase};
+use super::proposal::Retry;
 use super::shard::{Input, Shard};
 
 /// For how long a region whose locks were stored has new ones stored as well. What they were stored for takes less.
@@ -112,7 +113,7 @@ impl HeldLocks {
 
 impl PeerState {
     /// Whether a change of the region may be in the log that is not applied yet.
-    fn is_changing(&self) -> bool {
+    pub(crate) fn is_changing(&self) -> bool {
         self.waiting.values().any(|waiter| waiter.is_admin)
     }
 
@@ -223,7 +224,7 @@ impl Shard {
         let Some((mut context, _)) = self.context_of(region).filter(|_| !locks.is_empty()) else { return Ok(()) };
         // They take no more than the transactions that wait behind them free.
         context.set_disk_full_opt(kvrpcpb::DiskFullOpt::AllowedOnAlreadyFull);
-        let stored = self.write_in(term, &context, to_store(locks), true, None).await;
+        let stored = self.write_in(term, &context, to_store(locks), true, None, Retry::Safe).await;
         if matches!(stored, Ok(_) | Err(RegionError::Undetermined)) {
             let keys: Vec<Bytes> = locks.keys().cloned().collect();
             self.forget_locks(region, &keys);

@@ -3,6 +3,7 @@
 //! Writes to one region that wait for the same turn travel in one entry: an entry costs raft, the log and each replica more
 //! than a small write in it does. They stay what they are by themselves: all of them pass the checks, or none is joined.
 
+use base::Instant;
 use futures_channel::oneshot;
 use raftstore::command::EncodedWrite;
 use raftstore::eraftpb::ConfChangeV2;
@@ -44,15 +45,37 @@ impl Body {
     }
 }
 
-type Reply = oneshot::Sender<Result<Done, RegionError>>;
+/// What a client may do when it does not learn the outcome of a proposal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// Send it again: the command recognises its own earlier attempt, as all commands of transactions do.
+    Safe,
+    /// Nothing: a second attempt could overwrite a later write. The request waits until the log decides it.
+    Unsafe {
+        /// When it stops waiting for a peer that has lost its leadership.
+        until: Instant,
+    },
+}
 
-/// Those who wait for one entry.
+/// One request that waits for an entry.
+pub(crate) struct Reply {
+    pub(crate) sender: oneshot::Sender<Result<Done, RegionError>>,
+    pub(crate) retry: Retry,
+}
+
+/// The requests that wait for one entry.
 pub(crate) struct Replies {
     first: Reply,
     joined: Vec<Reply>,
+    /// The region version at which the entry passes the checks of the apply. `None` if it fails them or is no write.
+    pub(crate) valid_at: Option<u64>,
 }
 
 impl Replies {
+    pub(crate) fn new(first: Reply, valid_at: Option<u64>) -> Replies {
+        Replies { first, joined: Vec::new(), valid_at }
+    }
+
     /// One more.
     pub(crate) fn add(&mut self, reply: Reply) {
         self.joined.push(reply);
@@ -61,15 +84,24 @@ impl Replies {
     /// Tells all of them. Some may have given up waiting.
     pub(crate) fn answer(self, result: Result<Done, RegionError>) {
         for reply in self.joined {
-            let _ = reply.send(result.clone());
+            let _ = reply.sender.send(result.clone());
         }
-        let _ = self.first.send(result);
+        let _ = self.first.sender.send(result);
     }
-}
 
-impl From<Reply> for Replies {
-    fn from(first: Reply) -> Replies {
-        Replies { first, joined: Vec::new() }
+    /// Whether one of the requests cannot be retried.
+    pub(crate) fn has_unsafe(&self) -> bool {
+        std::iter::once(&self.first).chain(&self.joined).any(|reply| reply.retry != Retry::Safe)
+    }
+
+    /// Fails the requests that are `due` with [`RegionError::Undetermined`], and returns the others.
+    pub(crate) fn abandon(self, due: impl Fn(Retry) -> bool) -> Option<Replies> {
+        let (abandoned, mut joined): (Vec<_>, Vec<_>) =
+            std::iter::once(self.first).chain(self.joined).partition(|reply| due(reply.retry));
+        for reply in abandoned {
+            let _ = reply.sender.send(Err(RegionError::Undetermined));
+        }
+        joined.pop().map(|first| Replies { first, joined, valid_at: self.valid_at })
     }
 }
 
@@ -106,11 +138,25 @@ mod tests {
     fn all_who_wait_for_an_entry_are_told() {
         let (first, mut one) = oneshot::channel();
         let (second, mut other) = oneshot::channel();
-        let mut replies = Replies::from(first);
-        replies.add(second);
+        let mut replies = Replies::new(Reply { sender: first, retry: Retry::Safe }, None);
+        replies.add(Reply { sender: second, retry: Retry::Safe });
         replies.answer(Err(RegionError::StaleCommand));
         for answer in [&mut one, &mut other] {
             assert!(matches!(answer.try_recv(), Ok(Some(Err(RegionError::StaleCommand)))));
         }
+    }
+
+    #[test]
+    fn requests_that_share_an_entry_are_abandoned_separately() {
+        let (first, mut safe) = oneshot::channel();
+        let (second, mut raw) = oneshot::channel();
+        let mut replies = Replies::new(Reply { sender: first, retry: Retry::Safe }, Some(1));
+        assert!(!replies.has_unsafe());
+        replies.add(Reply { sender: second, retry: Retry::Unsafe { until: Instant::default() } });
+        let left = replies.abandon(|retry| retry == Retry::Safe).expect("the raw write waits on");
+        assert!(matches!(safe.try_recv(), Ok(Some(Err(RegionError::Undetermined)))));
+        assert!(matches!(raw.try_recv(), Ok(None)) && left.has_unsafe());
+        assert!(left.abandon(|_| true).is_none());
+        assert!(matches!(raw.try_recv(), Ok(Some(Err(RegionError::Undetermined)))));
     }
 }

@@ -41,7 +41,7 @@ use super::maintenance::Maintenance;
 use super::meta::PeerMeta;
 use super::peer::{Done, PeerState, Phase, check_store};
 use super::planted::PlantedFault;
-use super::proposal::{Body, Replies};
+use super::proposal::{Body, Replies, Reply, Retry};
 use super::records::{ApplyingRecord, HomeRecord};
 use super::repair::Repairs;
 use super::rows::Rows;
@@ -54,6 +54,10 @@ use crate::log::{HardState, LogEntry};
 /// Inputs that may wait before raft messages are dropped. The bytes of each are bounded by
 /// [`raftstore::RaftConfig::message_bytes_max`] and those in flight per follower.
 const RAFT_INBOX_MAX: usize = 8192;
+
+/// Upper bounds of what an entry takes besides keys and values: for each change, and once.
+const OP_OVERHEAD_BYTES: usize = 32;
+const HEADER_BYTES_MAX: usize = 128;
 
 /// What a shard tells its core.
 pub trait Outlet {
@@ -537,7 +541,7 @@ impl Shard {
         atomic: bool,
         deadline: Option<Instant>,
     ) -> Result<Done, RegionError> {
-        self.write_in(None, context, changes, atomic, deadline).await
+        self.write_in(None, context, changes, atomic, deadline, Retry::Safe).await
     }
 
     /// As [`write`](Self::write), if this peer has led without a break since `term`: what was read then still holds but
@@ -552,8 +556,9 @@ impl Shard {
         changes: Vec<Modify>,
         atomic: bool,
         deadline: Option<Instant>,
+        retry: Retry,
     ) -> Result<Done, RegionError> {
-        self.begin_write_in(term, context, changes, atomic, deadline).await?.done().await
+        self.begin_write_in(term, context, changes, atomic, deadline, retry).await?.done().await
     }
 
     /// As [`write_in`](Self::write_in), up to where the changes are proposed.
@@ -567,13 +572,14 @@ impl Shard {
         changes: Vec<Modify>,
         atomic: bool,
         deadline: Option<Instant>,
+        retry: Retry,
     ) -> Result<Writing, RegionError> {
         self.throttle(|| changes.iter().map(Modify::data_bytes).sum(), deadline).await?;
         let entries = self.cut(RegionId(context.region_id), changes, atomic)?;
         self.wait_for_room(deadline).await?;
         let mut answers = Vec::with_capacity(entries.len());
         for ops in &entries {
-            match self.propose_write(term, context, ops) {
+            match self.propose_write(term, context, ops, retry) {
                 Ok(answer) => answers.push(answer),
                 Err(error) if answers.is_empty() => return Err(error),
                 Err(error) => return Ok(Writing { answers, refused: Some(error) }),
@@ -590,6 +596,12 @@ impl Shard {
         let _ = answer.await;
     }
 
+    /// Whether `changes` can be written atomically.
+    pub(crate) fn fits_one_entry(&self, changes: &[Modify]) -> bool {
+        let bytes: usize = changes.iter().map(|change| change.data_bytes() + OP_OVERHEAD_BYTES).sum();
+        (bytes + HEADER_BYTES_MAX) as u64 <= self.config.entry_max_bytes
+    }
+
     pub(crate) fn cut(
         &self,
         region: RegionId,
@@ -599,7 +611,7 @@ impl Shard {
         let mut entries = vec![Vec::with_capacity(changes.len())];
         let mut bytes = 0;
         for change in changes {
-            let size = change.data_bytes() + 32;
+            let size = change.data_bytes() + OP_OVERHEAD_BYTES;
             if bytes > 0 && bytes + size > self.config.entry_cut_bytes && !atomic {
                 entries.push(Vec::new());
                 bytes = 0;
@@ -635,21 +647,23 @@ impl Shard {
         term: Option<u64>,
         context: &kvrpcpb::Context,
         ops: &[command::WriteOp],
+        retry: Retry,
     ) -> Result<oneshot::Receiver<Result<Done, RegionError>>, RegionError> {
         check_store(self.store, context)?;
         let region = RegionId(context.region_id);
-        let data = {
+        let (data, valid_at) = {
             let peers = self.peers.borrow();
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
             self.check_write(term, peer, context)?;
             let header = header(peer);
             let is_sound = check_changes(&peer.meta, &header, ops).is_ok();
-            Body::Write { data: command::EncodedWrite::new(&header, ops), is_sound }
+            let data = Body::Write { data: command::EncodedWrite::new(&header, ops), is_sound };
+            (data, is_sound.then(|| peer.meta.version()))
         };
         if data.len() as u64 > self.config.entry_max_bytes {
             return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
         }
-        Ok(self.propose(region, data))
+        Ok(self.enqueue(region, data, retry, valid_at))
     }
 
     /// Whether `peer` takes a client's write, in `term` only if there is one.
@@ -685,7 +699,18 @@ impl Shard {
     }
 
     pub(crate) fn propose(&self, region: RegionId, body: Body) -> oneshot::Receiver<Result<Done, RegionError>> {
-        let (reply, answer) = oneshot::channel();
+        self.enqueue(region, body, Retry::Safe, None)
+    }
+
+    fn enqueue(
+        &self,
+        region: RegionId,
+        body: Body,
+        retry: Retry,
+        valid_at: Option<u64>,
+    ) -> oneshot::Receiver<Result<Done, RegionError>> {
+        let (sender, answer) = oneshot::channel();
+        let reply = Reply { sender, retry };
         let count = |bytes| self.inbox_bytes.set(self.inbox_bytes.get() + bytes);
         if let Some((waiting, replies)) = last_write(&mut self.inbox.borrow_mut(), region)
             // A quarter of what is written to the engine at a time: the first of them does not wait for long.
@@ -696,7 +721,7 @@ impl Shard {
             return answer;
         }
         count(body.len());
-        self.push(Input::Propose { region, body, replies: reply.into() });
+        self.push(Input::Propose { region, body, replies: Replies::new(reply, valid_at) });
         answer
     }
 
@@ -800,6 +825,9 @@ impl Shard {
 
     /// Takes a raft message into the next turn, or loses it if too many wait: raft sends it again.
     pub fn push_raft(&self, letter: Box<raft_serverpb::RaftMessage>) {
+        if self.stalled.get() {
+            self.observe_stalled(&letter);
+        }
         if self.inbox.borrow().len() >= RAFT_INBOX_MAX {
             add(&self.metrics.raft_dropped_total, 1);
             return;

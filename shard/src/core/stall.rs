@@ -3,9 +3,9 @@
 //! While a log write hangs, the shard's turn stands still: its leaders acknowledge nothing and send no heartbeats. The
 //! others would elect after a time-out, and clients that wait here would not hear of it. So a shard whose write takes
 //! longer than [`ShardConfig::log_stall`](super::config::ShardConfig::log_stall) gives its leaders up from outside of the
-//! turn: their leases end, their heirs are told to campaign at once, whoever waits is told that the result is not known,
-//! and whoever comes is sent elsewhere. When the write returns, raft tells who leads by then. A log that fails does the
-//! same before its node stops.
+//! turn: their leases end, a follower is told to campaign at once, and new requests are sent elsewhere. `undecided.rs` handles
+//! the proposals in flight. When the write returns, Raft tells the peers the new leader. A log that fails does the same before
+//! its node stops.
 //!
 //! A region with one voter waits: nobody else can serve it.
 
@@ -43,16 +43,21 @@ impl Shard {
     /// Looks whether the log answers. Called every `tick`, beside the turn.
     pub fn watch_log(&self, tick: Duration) {
         let Some(since) = self.log_busy_since.get() else { return };
+        if self.stalled.get() {
+            return self.tick_stalled_proposals();
+        }
         self.log_busy_ticks.set(self.log_busy_ticks.get() + 1);
         // A machine that stood still itself has not waited for its disk: it has missed ticks.
         let least = (self.config.log_stall.as_nanos() / tick.as_nanos().max(1)) as u32;
         let is_long = executor::now().since(since) >= self.config.log_stall && self.log_busy_ticks.get() >= least;
-        if !is_long || self.stalled.replace(true) {
+        if !is_long {
             return;
         }
+        self.stalled.set(true);
         self.outlet.stalled(true);
         add(&self.metrics.log_stalls_total, 1);
         let given_up = self.give_leaders_up(since);
+        self.observe_inbox();
         self.tell_bystanders();
         tracing::warn!(shard = self.id.0, given_up, limit = ?self.config.log_stall, "the log's disk does not answer");
     }
@@ -74,6 +79,7 @@ impl Shard {
         if !self.config.is_planted(PlantedFault::TransferKeepsLease) {
             peer.lease.hand_over();
         }
+        peer.watch_successor();
         peer.give_waiters_up();
         if let Some(heir) = peer.heir_of(since) {
             self.appoint(peer, heir);

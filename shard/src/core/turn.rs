@@ -161,7 +161,11 @@ impl Shard {
         for peer in self.peers.borrow_mut().values_mut() {
             peer.fail_waiters(&RegionError::Undetermined);
         }
-        self.inbox.borrow_mut().clear();
+        for input in self.inbox.take() {
+            if let Input::Propose { replies, .. } = input {
+                replies.answer(Err(RegionError::Closing));
+            }
+        }
         for waiter in turn.close_waiters.drain(..) {
             // Whoever closes us may have given up.
             let _ = waiter.send(());
@@ -359,8 +363,7 @@ impl Shard {
                 let now = executor::now();
                 turn.next_proposal += 1;
                 let is_admin = matches!(body, Body::Admin(_));
-                peer.waiting.insert(turn.next_proposal, Waiter { proposed: now, is_admin, replies });
-                let id = turn.next_proposal;
+                let (id, index) = (turn.next_proposal, peer.raft.last_index() + 1);
                 peer.raft.handle(match body {
                     Body::Write { data, .. } => {
                         RaftInput::Propose { id, data: data.into(), context: Default::default() }
@@ -370,6 +373,8 @@ impl Shard {
                         RaftInput::ProposeConfChange { id, change, context: Default::default() }
                     }
                 });
+                let term = (peer.raft.last_index() == index).then(|| peer.raft.hard_state().term);
+                peer.waiting.insert(id, Waiter { proposed: now, index, term, is_admin, replies });
                 turn.dirty.insert(region);
                 add(&self.metrics.proposals_total, 1);
                 return;
@@ -395,7 +400,7 @@ impl Shard {
                     self.ask_to_leave(peer);
                 }
                 self.ask_again(*region, peer, turn);
-                self.give_writes_up(peer);
+                self.tick_undecided(peer);
                 peer.begin_chain();
                 // PD waits for those who catch up, also beside one that never will.
                 if peer.reported_pending > 0 && peer.leads() && peer.pending_peers().len() < peer.reported_pending {
@@ -408,15 +413,6 @@ impl Shard {
     /// The shortest time without a leader after which raft's peers ask for an election.
     pub(crate) fn election_timeout(&self) -> std::time::Duration {
         self.config.tick * self.config.raft.election_ticks
-    }
-
-    /// Writes of a leader that was deposed get their answers from its successor's log. One that does not hear from that
-    /// one would have clients wait in vain: they are told that the result is not known.
-    fn give_writes_up(&self, peer: &mut PeerState) {
-        if peer.deposed.is_some_and(|since| executor::now().since(since) > self.election_timeout()) {
-            peer.deposed = None;
-            peer.fail_writes();
-        }
     }
 
     fn step_campaign(&self, region: RegionId, leads: bool, turn: &mut Turn) {
@@ -448,6 +444,7 @@ impl Shard {
             Some(peer)
                 if peer.phase != Phase::Serving
                     || peer.leads() != peer.raft.is_sole_voter()
+                    || (!peer.leads() && peer.has_undecided_writes())
                     || peer.merging.absorbing =>
             {
                 RegionError::NotLeader { region, leader: None }
@@ -873,6 +870,9 @@ impl Shard {
                 Some(peer) if peer.phase == Phase::Frozen => {
                     let (applied, last) = (peer.meta.applied_index, peer.raft.last_index());
                     let is_drained = last == applied || !peer.merging.parked.is_empty();
+                    if !peer.merging.parked.is_empty() {
+                        peer.refuse_writes(&RegionError::Moving(freezing.region));
+                    }
                     if !peer.raft.is_sole_voter() || !peer.merging.parked.is_empty() {
                         // What it proposed while it led is in other hands; a merge, and what is behind it, goes along.
                         peer.give_waiters_up();

@@ -20,13 +20,13 @@ use bytes::Bytes;
 use executor::{Class, Notify, Task};
 use futures_util::FutureExt as _;
 use prost::Message as _;
-use proto::rpc::{RawInbound, RawOutbound, Status};
+use proto::rpc::{Code, RawInbound, RawOutbound, Status};
 use proto::shallow::{self, Command, tag};
 use proto::{kvrpcpb, tikvpb};
 
 use super::ledger::count;
 use super::together::{Together, gather};
-use super::{TikvService, command, errors, refusal};
+use super::{TikvService, command, errors, refusal, undetermined};
 use crate::core::{Answered, RegionError};
 
 /// Commands of one stream that may be in flight.
@@ -73,6 +73,17 @@ impl Stream {
         }
         self.answers.borrow_mut().push_back(Command { id, tag, body });
         self.answered.notify();
+    }
+
+    /// Answers with the result of a unary call. client-go takes a response without a command for a failed call.
+    fn answer_call(&self, id: u64, tag: u32, result: Result<Bytes, Status>) {
+        match result {
+            Ok(body) => self.answer(id, tag, body),
+            Err(status) if status.code == Code::Unavailable => self.answer(id, 0, Bytes::new()),
+            Err(status) => {
+                self.answer(id, tag, refusal(&proto::errorpb::Error { message: status.message, ..Default::default() }));
+            }
+        }
     }
 }
 
@@ -249,6 +260,7 @@ fn start_there(stream: &Rc<Stream>, core: base::CoreId, command: Command, arrive
 fn finish(stream: &Rc<Stream>, command: Command, answered: Answered, arrived: Instant) {
     match answered {
         Answered::Bytes(body) => stream.answer(command.id, command.tag, body),
+        Answered::Undetermined => stream.answer_call(command.id, command.tag, undetermined::response(command.tag)),
         Answered::Malformed(_) => answer_malformed(stream, &command),
         Answered::Moving(_) => again(stream, command, arrived),
     }
@@ -260,11 +272,7 @@ fn again(stream: &Rc<Stream>, command: Command, arrived: Instant) {
     executor::spawn_local(Class::Foreground, async move {
         executor::sleep(Duration::from_millis(1)).await;
         let Command { id, tag, body } = command;
-        let answer = match stream.service.call(tag, body, arrived, None).await {
-            Ok(answer) => answer,
-            Err(status) => refusal(&proto::errorpb::Error { message: status.message, ..Default::default() }),
-        };
-        stream.answer(id, tag, answer);
+        stream.answer_call(id, tag, stream.service.call(tag, body, arrived, None).await);
     });
 }
 

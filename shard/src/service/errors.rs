@@ -26,7 +26,8 @@ pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
         RegionError::DataIsNotReady { region, peer } => {
             out.data_is_not_ready = Some(errorpb::DataIsNotReady { region_id: region.0, peer_id: peer.0, safe_ts: 0 });
         }
-        RegionError::StaleCommand => out.stale_command = Some(errorpb::StaleCommand {}),
+        // Only for commands that are safe to retry: see `undetermined.rs`.
+        RegionError::StaleCommand | RegionError::Undetermined => out.stale_command = Some(errorpb::StaleCommand {}),
         RegionError::EpochNotMatch { current, .. } => {
             out.epoch_not_match = Some(errorpb::EpochNotMatch { current_regions: current });
         }
@@ -63,16 +64,6 @@ pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
         }
         RegionError::FlashbackNotPrepared(region) => {
             out.flashback_not_prepared = Some(errorpb::FlashbackNotPrepared { region_id: region.0 });
-        }
-        RegionError::Undetermined => {
-            // Writes of a leader that was deposed get their answers from its successor's log; only where it hears of none for an
-            // election time-out are clients told this. They come again then, and whoever leads by that time knows what became of the
-            // write. What is left: where nobody leads for as long as they try, they may report a failure that turns out to be none.
-            //
-            // No other answer is better for all of them. `undetermined_result` (field 22) ends the transaction at once in client-go of
-            // 2025, and those before do not know it. After a broken call client-go remembers that the outcome was open, for async
-            // commits even when the next leader has refused them for good; tikv-client 0.4 does not remember it.
-            out.stale_command = Some(errorpb::StaleCommand {});
         }
         RegionError::MaxTimestampNotSynced(_) => {
             out.max_timestamp_not_synced = Some(errorpb::MaxTimestampNotSynced {});

@@ -98,6 +98,8 @@ pub(crate) struct ServiceMetrics {
     commands: Rows,
     /// Requests that ended with a region error.
     pub(crate) region_errors: Cell<u64>,
+    /// Writes whose outcome could not be told.
+    pub(crate) undetermined: Cell<u64>,
     /// Requests that were sent to another core.
     pub(crate) hops: Cell<u64>,
     /// Requests that were asked for again because their region was moving.
@@ -170,6 +172,7 @@ impl ServiceMetrics {
         }
         let label = format!("core=\"{core}\"");
         line(out, "basalt_service_region_errors_total", &label, self.region_errors.get());
+        line(out, "basalt_service_undetermined_total", &label, self.undetermined.get());
         line(out, "basalt_service_hops_total", &label, self.hops.get());
         line(out, "basalt_service_retries_total", &label, self.retries.get());
         line(out, "basalt_service_cache_misses_total", &label, self.cache_misses.get());

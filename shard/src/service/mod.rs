@@ -20,9 +20,11 @@ mod memory;
 mod patience;
 mod raft;
 mod raw;
+mod raw_write;
 mod room;
 mod together;
 mod txn;
+mod undetermined;
 mod waits;
 mod walk;
 
@@ -136,8 +138,8 @@ impl TikvService {
                 let (give, answer) = oneshot::channel();
                 // The client may have hung up.
                 match self.host.ask(core, (tag, body.clone()), arrived, deadline, |answer| drop(give.send(answer))) {
-                    // A core that is gone answers nothing more.
-                    Ok(()) => answer.await.map_err(|_| Status::unavailable("TiKV is Closing"))?,
+                    // A core that is gone may have carried the request out.
+                    Ok(()) => answer.await.unwrap_or(Answered::Undetermined),
                     Err(_full) => {
                         is_full = true;
                         Answered::Moving(region)
@@ -146,6 +148,7 @@ impl TikvService {
             };
             match answered {
                 Answered::Bytes(answer) => return Ok(answer),
+                Answered::Undetermined => return undetermined::response(tag),
                 Answered::Malformed(why) => return Err(Status::internal(format!("request: {why}"))),
                 Answered::Moving(_) => {}
             }

@@ -1,4 +1,4 @@
-//! The raw commands at the core of their region: decode, check, read or write, encode.
+//! A request at the core of its region (decode, check, encode), and the raw reads.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use executor::Class;
 use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step, batch_ranges};
 use mvcc::txn::TimeStamp;
-use mvcc::{Cf, Modify, ReadError};
+use mvcc::{Cf, ReadError};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::rpc::LocalFuture;
 use proto::shallow::tag;
@@ -20,13 +20,9 @@ use super::room::{ANSWER_BYTES_MAX, Share};
 use super::walk::Walk;
 use super::{TikvService, command};
 use crate::core::{
-    Answered, ApiMode, KeyKind, PlantedFault, RegionError, RegionRead, Row, Shard, SplitError, check_store,
-    cuts_inside, split_at,
+    Answered, ApiMode, KeyKind, RegionError, RegionRead, Row, Shard, SplitError, check_store, cuts_inside, split_at,
 };
 use crate::engine::{RegionView, Tier};
-
-/// Longest key, as the client sends it (`storage.max-key-size` of TiKV).
-const KEY_BYTES_MAX: usize = 8 << 10;
 
 /// How long a request waits for a merge of its region to be over. Most take some milliseconds, and a client that is refused
 /// pauses for longer, or gives up: stock Rust clients do so after ten refusals.
@@ -250,6 +246,11 @@ impl Request {
             {
                 return Answered::Moving(region);
             }
+            Err(Refusal::Region(RegionError::Undetermined)) => {
+                super::ledger::count(&self.service.metrics.undetermined);
+                self.service.metrics.done(number, 1, &self.ledger, now);
+                return Answered::Undetermined;
+            }
             Err(Refusal::Region(error)) => {
                 super::ledger::count(&self.service.metrics.region_errors);
                 A::region(region_error(error))
@@ -266,12 +267,15 @@ impl Request {
         Answered::Bytes(self.service.room.answer(answer.encode_to_vec()))
     }
 
-    pub(super) fn shard(&self, context: &Context) -> Result<Rc<Shard>, RegionError> {
+    /// The earlier of the call's deadline and the command's own.
+    pub(super) fn deadline_of(&self, context: &Context) -> Option<Instant> {
         let longest = context.max_execution_duration_ms;
         let own = (longest > 0).then(|| self.ledger.arrived + Duration::from_millis(longest));
-        if let Some(deadline) = [self.deadline, own].into_iter().flatten().min()
-            && executor::now() >= deadline
-        {
+        [self.deadline, own].into_iter().flatten().min()
+    }
+
+    pub(super) fn shard(&self, context: &Context) -> Result<Rc<Shard>, RegionError> {
+        if self.deadline_of(context).is_some_and(|deadline| executor::now() >= deadline) {
             return Err(RegionError::DeadlineExceeded);
         }
         // Before the look-up: a region that this store never had is of no interest to a client that means another.
@@ -327,12 +331,6 @@ impl Request {
                     "invalid key mode, command: raw, storage_api_version: {storage}, key: {key}"
                 )));
             }
-            if key.len() > KEY_BYTES_MAX {
-                return Err(Refusal::Request(format!(
-                    "max key size exceeded, size: {}, limit: {KEY_BYTES_MAX}",
-                    key.len()
-                )));
-            }
         }
         // Where nothing expires, nobody asks for the time.
         let now = if mode.has_ttl() { executor::unix_time().seconds() } else { 0 };
@@ -363,7 +361,7 @@ impl Request {
     }
 
     /// A range of API V2 must lie within the raw keys of one keyspace byte.
-    fn check_range(&self, start: &[u8], end: &[u8]) -> Outcome<()> {
+    pub(super) fn check_range(&self, start: &[u8], end: &[u8]) -> Outcome<()> {
         let raw = |key: &[u8]| key.first() == Some(&b'r');
         if self.mode() != RawMode::V2 || (raw(start) && (raw(end) || end == b"s")) {
             return Ok(());
@@ -459,9 +457,7 @@ impl Request {
         })
     }
 
-    async fn batch_get(&mut self, mut message: kv::RawBatchGetRequest) -> Outcome<kv::RawBatchGetResponse> {
-        // An over-long key is absent, as in TiKV. Clients would take an error pair to mean that all keys are.
-        message.keys.retain(|key| key.len() <= KEY_BYTES_MAX);
+    async fn batch_get(&mut self, message: kv::RawBatchGetRequest) -> Outcome<kv::RawBatchGetResponse> {
         let context = message.context.unwrap_or_default();
         let reader = self.reader(&context, &message.cf, &message.keys)?;
         let (shard, read) = self.view(&context).await?;
@@ -632,9 +628,27 @@ impl Request {
         let options =
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.limit as usize };
         let (shard, read) = self.view(&context).await?;
+        self.check_reverse_start(&read, options, &range)?;
         let scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
         let pairs = self.walk(&read, scan, 0).await?.into_pairs();
         Ok(kv::RawScanResponse { kvs: self.pairs(&shard, &read, pairs), ..Default::default() })
+    }
+
+    /// A reverse scan must start in the region or at its end. From anywhere else it would return keys that are not the highest.
+    fn check_reverse_start(&self, read: &RegionRead, options: ScanOptions, range: &RawRange) -> Outcome<()> {
+        if !options.reverse || options.limit == 0 {
+            return Ok(());
+        }
+        let (start, end) = (&read.region.start_key, &read.region.end_key);
+        let from = self.mode().prefix(&range.end);
+        let is_inside = match range.end.is_empty() {
+            true => end.is_empty(),
+            false => from == *end || base::keys::contains(start, end, &from),
+        };
+        if is_inside {
+            return Ok(());
+        }
+        Err(RegionError::KeyNotInRegion { key: range.end.to_vec(), region: Box::new((*read.region).clone()) }.into())
     }
 
     fn pairs(&mut self, shard: &Shard, read: &RegionRead, pairs: Vec<(Bytes, RawValue)>) -> Vec<kv::KvPair> {
@@ -658,6 +672,7 @@ impl Request {
         let mut kvs = Vec::new();
         let mut bytes = 0;
         for range in &ranges {
+            self.check_reverse_start(&read, options, range)?;
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
             let scan = self.walk(&read, scan, bytes).await?;
             bytes += scan.bytes();
@@ -701,197 +716,6 @@ impl Request {
         }
         let Checksum { checksum, pairs, bytes } = sum;
         Ok(kv::RawChecksumResponse { checksum, total_kvs: pairs, total_bytes: bytes, ..Default::default() })
-    }
-
-    /// Seconds from now on as the time of expiry.
-    pub(super) fn expires(&self, reader: RawReader, ttl: u64) -> Outcome<u64> {
-        match ttl {
-            0 => Ok(0),
-            _ if !reader.mode.has_ttl() => {
-                Err(Refusal::Request("ttl is not enabled, but get put request with ttl".into()))
-            }
-            ttl => Ok(reader.now.saturating_add(ttl)),
-        }
-    }
-
-    pub(super) async fn timestamp(&self, reader: RawReader) -> Outcome<u64> {
-        match reader.mode {
-            RawMode::V2 => Ok(self.service.clock.next(&self.service.host).await?),
-            _ => Ok(0),
-        }
-    }
-
-    pub(super) async fn write(&mut self, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
-        self.write_in(None, context, changes).await
-    }
-
-    /// Writes if the region is led as it was in `term`.
-    async fn write_in(&mut self, term: Option<u64>, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
-        let shard = self.shard(context)?;
-        let done = shard.write_in(term, context, changes, false, self.deadline).await?;
-        self.ledger.wrote(&done);
-        Ok(())
-    }
-
-    async fn put(&mut self, message: kv::RawPutRequest) -> Outcome<kv::RawPutResponse> {
-        let context = message.context.unwrap_or_default();
-        let reader = self.reader(&context, &message.cf, [&message.key])?;
-        let expires = self.expires(reader, message.ttl)?;
-        let keys = vec![message.key.clone()];
-        let change = move |ts| vec![put_change(reader, &message.key, &message.value, expires, ts)];
-        self.write_changes(context, reader, keys, message.for_cas, change).await?;
-        Ok(kv::RawPutResponse::default())
-    }
-
-    async fn batch_put(&mut self, message: kv::RawBatchPutRequest) -> Outcome<kv::RawBatchPutResponse> {
-        let context = message.context.unwrap_or_default();
-        let reader = self.reader(&context, &message.cf, message.pairs.iter().map(|pair| &pair.key))?;
-        let ttl = |i: usize| match message.ttls.as_slice() {
-            [] => Ok(0),
-            [one] => Ok(*one),
-            many if many.len() == message.pairs.len() => Ok(many[i]),
-            _ => Err(Refusal::Request("The length of ttls does not equal to the length of pairs".into())),
-        };
-        let mut expires = Vec::with_capacity(message.pairs.len());
-        for i in 0..message.pairs.len() {
-            expires.push(self.expires(reader, ttl(i)?)?);
-        }
-        let keys = message.pairs.iter().map(|pair| pair.key.clone()).collect();
-        let pairs = message.pairs;
-        let changes = move |ts| {
-            let put = |(pair, expires): (&kv::KvPair, &u64)| put_change(reader, &pair.key, &pair.value, *expires, ts);
-            pairs.iter().zip(&expires).map(put).collect()
-        };
-        self.write_changes(context, reader, keys, message.for_cas, changes).await?;
-        Ok(kv::RawBatchPutResponse::default())
-    }
-
-    async fn delete(&mut self, message: kv::RawDeleteRequest) -> Outcome<kv::RawDeleteResponse> {
-        let context = frees(message.context);
-        let reader = self.reader(&context, &message.cf, [&message.key])?;
-        let key = message.key.clone();
-        let change = move |ts| vec![delete_change(reader, &key, ts)];
-        self.write_changes(context, reader, vec![message.key], message.for_cas, change).await?;
-        Ok(kv::RawDeleteResponse::default())
-    }
-
-    async fn batch_delete(&mut self, message: kv::RawBatchDeleteRequest) -> Outcome<kv::RawBatchDeleteResponse> {
-        let context = frees(message.context);
-        let reader = self.reader(&context, &message.cf, &message.keys)?;
-        let keys = message.keys.clone();
-        let changes = move |ts| keys.iter().map(|key| delete_change(reader, key, ts)).collect();
-        self.write_changes(context, reader, message.keys, message.for_cas, changes).await?;
-        Ok(kv::RawBatchDeleteResponse::default())
-    }
-
-    /// Writes what `changes` makes of a timestamp; under the keys' latches if it must not cross a compare-and-swap.
-    ///
-    /// The timestamp is taken under the latch: one from before it would hide this write behind the swap that it waited
-    /// for.
-    async fn write_changes(
-        &mut self,
-        context: Context,
-        reader: RawReader,
-        keys: Vec<Bytes>,
-        latched: bool,
-        changes: impl FnOnce(u64) -> Vec<Modify> + 'static,
-    ) -> Outcome<()> {
-        if keys.is_empty() {
-            // Nothing to replicate; the region is checked all the same.
-            self.view_of_leader(&context).await?;
-            return Ok(());
-        }
-        if !latched {
-            let ts = self.timestamp(reader).await?;
-            return self.write(&context, changes(ts)).await;
-        }
-        let mut inner = Request::new(self.service.clone(), self.deadline, self.ledger);
-        // A task of its own: a client that hangs up must not free the latches before the write has ended.
-        let (result, ledger) = executor::spawn_local(Class::Foreground, async move {
-            let result = async {
-                let _latched = inner.latch(&context, keys.iter().map(|key| &key[..])).await?;
-                let ts = inner.timestamp(reader).await?;
-                inner.write(&context, changes(ts)).await
-            }
-            .await;
-            (result, inner.ledger)
-        })
-        .await;
-        self.ledger = ledger;
-        result
-    }
-
-    async fn delete_range(&mut self, message: kv::RawDeleteRangeRequest) -> Outcome<kv::RawDeleteRangeResponse> {
-        let context = frees(message.context);
-        let reader = self.reader(&context, &message.cf, [])?;
-        self.check_range(&message.start_key, &message.end_key)?;
-        for key in [&message.start_key, &message.end_key] {
-            if key.len() > KEY_BYTES_MAX {
-                let size = key.len();
-                return Err(Refusal::Request(format!("max key size exceeded, size: {size}, limit: {KEY_BYTES_MAX}")));
-            }
-        }
-        if !message.end_key.is_empty() && message.start_key >= message.end_key {
-            self.view_of_leader(&context).await?;
-            return Ok(kv::RawDeleteRangeResponse::default());
-        }
-        let end = if message.end_key.is_empty() { Vec::new() } else { reader.mode.prefix(&message.end_key) };
-        let change = Modify::DeleteRange {
-            cf: reader.cf,
-            start: reader.mode.prefix(&message.start_key).into(),
-            end: end.into(),
-        };
-        self.write(&context, vec![change]).await?;
-        Ok(kv::RawDeleteRangeResponse::default())
-    }
-
-    async fn compare_and_swap(&mut self, message: kv::RawCasRequest) -> Outcome<kv::RawCasResponse> {
-        let context = message.context.clone().unwrap_or_default();
-        let reader = self.reader(&context, &message.cf, [&message.key])?;
-        let expires = self.expires(reader, message.ttl)?;
-        let mut inner = Request::new(self.service.clone(), self.deadline, self.ledger);
-        // A task of its own: a client that hangs up must not free the latch between the read and the write.
-        let (result, ledger) = executor::spawn_local(Class::Foreground, async move {
-            let result = inner.swap(context, reader, expires, message).await;
-            (result, inner.ledger)
-        })
-        .await;
-        self.ledger = ledger;
-        result
-    }
-
-    async fn swap(
-        &mut self,
-        context: Context,
-        reader: RawReader,
-        expires: u64,
-        message: kv::RawCasRequest,
-    ) -> Outcome<kv::RawCasResponse> {
-        let unlatched = self.shard(&context)?.config.is_planted(PlantedFault::NoLatches);
-        let latched = (!unlatched).then_some(&message.key[..]);
-        let _latched = self.latch(&context, latched).await?;
-        let (_, read) = self.view_of_leader(&context).await?;
-        self.check_keys(&read, [&message.key])?;
-        let key = message.key.clone();
-        let found = self.look(&read, 1, value_bytes, move |view| mvcc::raw::get(view, reader, &key)).await?;
-        let expected = match &found {
-            None => message.previous_not_exist,
-            Some(value) => !message.previous_not_exist && value.value == message.previous_value,
-        };
-        if expected {
-            let ts = self.timestamp(reader).await?;
-            let change = put_change(reader, &message.key, &message.value, expires, ts);
-            // Another leader may have written between two terms of this one.
-            let is_blind = self.shard(&context)?.config.is_planted(PlantedFault::SwapAcrossTerms);
-            let term = (!is_blind).then_some(read.term);
-            self.write_in(term, &context, vec![change]).await?;
-        }
-        Ok(kv::RawCasResponse {
-            succeed: expected,
-            previous_not_exist: found.is_none(),
-            previous_value: found.map(|value| value.value).unwrap_or_default(),
-            ..Default::default()
-        })
     }
 
     async fn coprocessor(&mut self, message: kv::RawCoprocessorRequest) -> Outcome<kv::RawCoprocessorResponse> {
@@ -971,38 +795,11 @@ pub(super) fn check_answer(bytes: usize) -> Result<(), ReadError> {
     Err(ReadError::Failed(answer_too_large()))
 }
 
-fn value_bytes(found: &Option<RawValue>) -> usize {
+pub(super) fn value_bytes(found: &Option<RawValue>) -> usize {
     found.as_ref().map_or(0, |value| value.value.len())
 }
 
 #[allow(clippy::ptr_arg, reason = "what a look gives is a vector, and this is what measures it")]
 fn pairs_bytes(found: &Vec<(Bytes, RawValue)>) -> usize {
     found.iter().map(|(key, value)| key.len() + value.value.len()).sum()
-}
-
-pub(super) fn put_change(reader: RawReader, key: &Bytes, value: &Bytes, expires: u64, ts: u64) -> Modify {
-    let RawReader { mode, cf, .. } = reader;
-    Modify::Put { cf, key: stored_key(mode, key, ts), value: mode.encode_value(value, expires) }
-}
-
-/// The context of a request that makes room in the end: it is taken though the disk is full.
-pub(super) fn frees(context: Option<Context>) -> Context {
-    let mut context = context.unwrap_or_default();
-    context.set_disk_full_opt(kv::DiskFullOpt::AllowedOnAlreadyFull);
-    context
-}
-
-fn delete_change(reader: RawReader, key: &Bytes, ts: u64) -> Modify {
-    let RawReader { mode, cf, .. } = reader;
-    match mode {
-        RawMode::V2 => Modify::Put { cf, key: mode.encode_key(key, ts), value: RawMode::tombstone() },
-        _ => Modify::Delete { cf, key: key.clone() },
-    }
-}
-
-fn stored_key(mode: RawMode, key: &Bytes, ts: u64) -> Bytes {
-    match mode {
-        RawMode::V2 => mode.encode_key(key, ts),
-        _ => key.clone(),
-    }
 }

@@ -48,6 +48,14 @@ impl Troubled {
         self.fleet.dir().join(format!("trouble-{number}"))
     }
 
+    /// Puts the disk of a node into trouble.
+    ///
+    /// # Panics
+    /// If the switch cannot be written.
+    pub fn begin(&self, number: usize) {
+        std::fs::write(self.switch(number), "").expect("a file");
+    }
+
     fn leaders(&self, number: usize) -> usize {
         let store = self.fleet.members[number].store_id;
         let leads = |region: &&serde_json::Value| region["leader"]["store_id"].as_u64() == Some(store);
@@ -67,7 +75,7 @@ impl Troubled {
             let number = tokio::task::block_in_place(|| self.fleet.with_most_leaders());
             let before = tokio::task::block_in_place(|| self.leaders(number));
             let begun = Instant::now();
-            std::fs::write(self.switch(number), "").expect("a file");
+            self.begin(number);
             let gaps = probes.gaps(begun).await;
             let longest = gaps[gaps.len() - 1];
             println!("{:?} {round} of node {number} with {before} leaders: all keys after {longest:?}", self.trouble);

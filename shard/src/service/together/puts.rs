@@ -11,10 +11,10 @@ use proto::shallow::wire::Fields;
 
 use super::Together;
 use crate::core::RegionError;
-use crate::service::errors::region_error;
 use crate::service::ledger::{Ledger, count};
-use crate::service::raw::{Outcome, Refusal, Request, put_change};
-use crate::service::{TikvService, refusal};
+use crate::service::raw::{Outcome, Refusal, Request};
+use crate::service::raw_write::put_change;
+use crate::service::{TikvService, undetermined};
 
 /// A `kvrpcpb.RawPutRequest` without its context, which is read once for all.
 #[derive(Debug, Default, PartialEq)]
@@ -63,9 +63,9 @@ impl TikvService {
         let answer = match request.put_all(&context, &decoded).await {
             // An answer without a field.
             Ok(()) => Bytes::new(),
-            Err(Refusal::Region(error @ RegionError::Undetermined)) => {
-                puts.requests.iter().for_each(|_| count(&self.metrics.region_errors));
-                refusal(&region_error(error))
+            Err(Refusal::Region(RegionError::Undetermined)) => {
+                puts.requests.iter().for_each(|_| count(&self.metrics.undetermined));
+                undetermined::error_text()
             }
             Err(_) => return None,
         };
@@ -79,7 +79,7 @@ impl Request {
         let ts = self.timestamp(self.reader(context, "", [])?).await?;
         let mut changes = Vec::with_capacity(puts.len());
         for put in puts {
-            let reader = self.reader(context, put.cf, [&put.key])?;
+            let reader = self.writer(context, put.cf, [&put.key])?;
             changes.push(put_change(reader, &put.key, &put.value, self.expires(reader, put.ttl)?, ts));
         }
         self.write(context, changes).await

@@ -10,7 +10,7 @@ use mvcc::txn::Released;
 use mvcc::{Cf, Modify};
 use proto::kvrpcpb::Context;
 
-use crate::core::{Latched, PlantedFault, RegionError};
+use crate::core::{Latched, PlantedFault, RegionError, Retry};
 use crate::service::raw::{Outcome, Request};
 
 /// What a command wants to have changed.
@@ -44,7 +44,7 @@ impl Request {
             return Ok(());
         }
         let replaced = shard.look_beside(region, |locks| locks.replaced_by(&changes));
-        let writing = shard.begin_write_in(term, &context, changes, is_atomic, self.deadline).await?;
+        let writing = shard.begin_write_in(term, &context, changes, is_atomic, self.deadline, Retry::Safe).await?;
         let replaced =
             if shard.config.is_planted(PlantedFault::ReplacedLockRemembered) { Vec::new() } else { replaced };
         let keeper = shard.clone();

@@ -25,7 +25,8 @@ pub(super) use stale::StaleReads;
 
 use base::RegionId;
 use bytes::Bytes;
-use mvcc::txn::{ReadOptions, Reader, TxnError, key};
+use mvcc::Modify;
+use mvcc::txn::{ReadOptions, Reader, TimeStamp, TxnError, key};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::rpc::LocalFuture;
 use proto::shallow::tag;
@@ -81,7 +82,7 @@ impl From<TxnError> for Refusal {
 }
 
 impl Request {
-    /// The checks of `compat/4-store.md` 4.2 and 4.5: API version, the mode byte of every key, its length.
+    /// Checks the API version and the mode byte of every key, for reads and for commands that take locks.
     fn check_txn<'a>(&self, context: &Context, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
         let storage = self.storage_version();
         let asked = kv::ApiVersion::try_from(context.api_version).ok();
@@ -103,9 +104,14 @@ impl Request {
                     "InvalidKeyMode: command: txn, storage_api_version: {storage}, key: {key}"
                 )));
             }
-            check_length(key)?;
         }
         Ok(())
+    }
+
+    /// The check for commands that end or inspect a transaction. A store of API V2 serves them for keys of any mode, because a
+    /// garbage collector without a keyspace resolves the locks of all keyspaces.
+    fn check_txn_api(&self, context: &Context) -> Outcome<()> {
+        self.check_txn(context, [])
     }
 
     /// A range of API V2 must lie within one mode byte.
@@ -200,11 +206,16 @@ fn ranges_of<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<kv::KeyRange>
     keys.into_iter().map(range).collect()
 }
 
-/// Longer keys are not stored.
+/// Longer keys are not stored. Reads and rollbacks find them absent.
 fn check_length(key: &Bytes) -> Outcome<()> {
     let size = base::codec::memcomparable_len(key.len());
     if size > KEY_BYTES_MAX {
         return Err(Refusal::Request(format!("max key size exceeded, size: {size}, limit: {KEY_BYTES_MAX}")));
     }
     Ok(())
+}
+
+/// Whether a change is on a key that [`check_length`] lets pass. A rollback record on any other would guard against nothing.
+fn is_storable(change: &Modify) -> bool {
+    !matches!(change, Modify::Put { key, .. } if key.len() > KEY_BYTES_MAX + size_of::<TimeStamp>())
 }

@@ -169,7 +169,7 @@ impl Request {
         message: kv::MvccGetByKeyRequest,
     ) -> Outcome<kv::MvccGetByKeyResponse> {
         let context = message.context.unwrap_or_default();
-        self.check_txn(&context, [&message.key])?;
+        self.check_txn_api(&context)?;
         let encoded = encode_all([&message.key]);
         // A pipelined lock is granted before it is applied; its latch is held until then.
         let _latched = self.latch(&context, encoded.iter().map(|key| &key[..])).await?;
@@ -184,7 +184,7 @@ impl Request {
         message: kv::MvccGetByStartTsRequest,
     ) -> Outcome<kv::MvccGetByStartTsResponse> {
         let context = message.context.unwrap_or_default();
-        self.check_txn(&context, [])?;
+        self.check_txn_api(&context)?;
         let read = self.view_of_leader(&context).await?.1;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let mut search = StartTsSearch::new(TimeStamp(message.start_ts), start, end);

@@ -17,10 +17,11 @@ use proto::kvrpcpb::write_conflict::Reason;
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::change::Change;
-use super::{check_length, encode_all, planted, reader};
+use super::{check_length, encode_all, is_storable, planted, reader};
 use crate::core::{PlantedFault, RegionError, Standing};
 use crate::engine::RegionView;
-use crate::service::raw::{Outcome, Refusal, Request, frees};
+use crate::service::raw::{Outcome, Refusal, Request};
+use crate::service::raw_write::frees;
 use crate::service::waits::{Edges, Place};
 
 /// Locks that a command over a whole region takes up at once.
@@ -123,7 +124,12 @@ impl Request {
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A> + 'static,
     ) -> Outcome<Ran<A>> {
-        self.check_txn(&job.context, &job.keys)?;
+        if job.locks_for.is_some() {
+            self.check_txn(&job.context, &job.keys)?;
+            job.keys.iter().try_for_each(check_length)?;
+        } else {
+            self.check_txn_api(&job.context)?;
+        }
         self.region.set(Some(RegionId(job.context.region_id)));
         let mut inner = Request::new(self.service.clone(), self.deadline, self.ledger);
         let (result, ledger) = executor::spawn_local(Class::Foreground, async move {
@@ -190,7 +196,8 @@ impl Request {
         };
         let Planned { mut plan, answer } = finish(looked, memory.max_ts());
         planted::misplan(fault, &mut plan);
-        let Plan { changes, in_memory, released } = plan;
+        let Plan { mut changes, in_memory, released } = plan;
+        changes.retain(is_storable);
         let _held = (fault != Some(PlantedFault::MemoryLocksUnheld)).then(|| memory.hold(&in_memory));
         if !changes.is_empty() {
             let change = Change {
@@ -227,18 +234,22 @@ impl Request {
             _ => false,
         };
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
+        let picks_ts = message.use_async_commit || message.try_one_pc;
         let job = Job {
             reads_at: command::prewrite_reads_at(&message),
-            picks_ts: message.use_async_commit || message.try_one_pc,
+            picks_ts,
             ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
         };
-        self.latched(
+        let ran = self.latched(
             job,
             move |reader| Ok(command::prewrite(reader, &message)?),
             move |prewritten: Prewritten, max_ts| prewritten.finish(if is_below { TimeStamp::ZERO } else { max_ts }),
-        )
-        .await?
-        .done()
+        );
+        match ran.await {
+            // An ordinary prewrite commits nothing, so a plain retry is all that its client needs.
+            Err(Refusal::Region(RegionError::Undetermined)) if !picks_ts => Err(RegionError::StaleCommand.into()),
+            ran => ran?.done(),
+        }
     }
 
     pub(super) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
@@ -440,7 +451,7 @@ impl Request {
         work: impl Fn(&Reader<'_, RegionView>, &[Bytes]) -> Result<Plan, TxnError> + Send + Sync + Clone + 'static,
     ) -> Outcome<()> {
         let context = context.unwrap_or_default();
-        self.check_txn(&context, [])?;
+        self.check_txn_api(&context)?;
         let mut from = Bytes::new();
         loop {
             let (shard, read) = self.view_of_leader(&context).await?;
@@ -481,7 +492,8 @@ impl Request {
         }
         let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
         let replaced = shard.look_beside(region, |locks| locks.replaced_by(&changes));
-        let done = shard.write(&context, changes, true, self.deadline).await?;
+        let retry = self.no_retry(&context, shard.config.tick);
+        let done = shard.write_in(None, &context, changes, true, self.deadline, retry).await?;
         shard.forget_locks(region, &replaced);
         shard.note_erasure(region);
         self.ledger.wrote(&done);

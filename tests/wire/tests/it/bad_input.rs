@@ -80,7 +80,7 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
             name,
             "RawGet",
             &kv::RawGetRequest { context: context.clone(), key: key.clone(), ..Default::default() },
-            &kv::RawGetResponse { error: error.clone(), ..Default::default() },
+            &kv::RawGetResponse { not_found: true, ..Default::default() },
         ),
         row(
             name,
@@ -134,7 +134,7 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
             name,
             "RawGetKeyTTL",
             &kv::RawGetKeyTtlRequest { context: context.clone(), key: key.clone(), ..Default::default() },
-            &kv::RawGetKeyTtlResponse { error: error.clone(), ..Default::default() },
+            &kv::RawGetKeyTtlResponse { error: "ttl is not enabled, but get ttl request".into(), ..Default::default() },
         ),
         row(
             name,

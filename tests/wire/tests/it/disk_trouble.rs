@@ -36,6 +36,36 @@ fn a_node_whose_disk_fails_ends_and_the_others_go_on() {
     try_it(Trouble::Fail);
 }
 
+#[test]
+fn a_swap_in_the_log_of_a_stalled_leader_is_decided_by_its_successor() {
+    let troubled = Troubled::start(Trouble::Hang);
+    on_a_runtime(async {
+        let clients = Clients::connect(&troubled.fleet).await;
+        let mut place = clients.put(COUNTER, b"0").await;
+        // The log writes once more after its last entry. The swap is to be the write that hangs.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let stalled = troubled.fleet.members.iter().position(|member| member.store_id == place.leader.store_id);
+        troubled.begin(stalled.expect("a node"));
+        for _ in 0..500 {
+            let request = kv::RawCasRequest {
+                context: Some(place.context(place.leader)),
+                key: bytes(COUNTER),
+                previous_value: bytes("0"),
+                value: bytes("1"),
+                ..Default::default()
+            };
+            let answer: kv::RawCasResponse = clients.store(place.leader).tikv("RawCompareAndSwap", &request).await;
+            if answer.region_error.is_none() {
+                assert!(answer.succeed, "{answer:?}");
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            place = clients.place(COUNTER).await;
+        }
+        panic!("no leader takes the swap");
+    });
+}
+
 /// A node that stands still until this is dropped.
 struct Paused<'a> {
     fleet: &'a Fleet,

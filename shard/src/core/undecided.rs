@@ -1,0 +1,244 @@
+//! Proposals of a leader that has lost its leadership or whose log is stalled.
+//!
+//! Clients take a region error to mean that nothing was written, and send the request again. So a proposal fails with one only when
+//! the log has decided against it. Until then:
+//!
+//! - A request with [`Retry::Safe`] is [`RegionError::Undetermined`] after an election timeout, or at once at a stall, so that its
+//!   client can try the next leader.
+//! - A request with [`Retry::Unsafe`] waits for the decision, and is undetermined only shortly before its deadline.
+//!
+//! A stalled shard cannot append or apply. It reads the decision from the next leader's messages instead: the first append shows
+//! how much of the old term that leader has, and a ReadIndex, which promises nothing, shows that this much is committed.
+
+use base::{Instant, RegionId};
+use prost::Message as _;
+use proto::raft_serverpb::RaftMessage;
+use raftstore::eraftpb::{Entry, Message, MessageType};
+
+use super::error::RegionError;
+use super::peer::{Done, PeerState, Waiter};
+use super::proposal::Retry;
+use super::shard::{Input, Shard};
+
+/// What the messages of a later leader show of its log.
+#[derive(Debug, Default)]
+struct SuccessorLog {
+    /// The term in which this peer led.
+    own_term: u64,
+    /// The term of the leader that the other fields describe.
+    term: u64,
+    /// The highest index at which its log has an entry of `own_term`.
+    last_own: u64,
+    /// The lowest index at which its log has an entry of a later term.
+    first_later: Option<u64>,
+    commit: u64,
+}
+
+impl SuccessorLog {
+    fn new(own_term: u64) -> SuccessorLog {
+        SuccessorLog { own_term, term: own_term, ..SuccessorLog::default() }
+    }
+
+    /// Takes a message in; false if it is not from the latest known successor.
+    fn observe(&mut self, message: &Message) -> bool {
+        let commit = match message.msg_type() {
+            MessageType::MsgAppend | MessageType::MsgHeartbeat => message.commit,
+            MessageType::MsgReadIndexResp => message.index,
+            _ => return false,
+        };
+        if message.term <= self.own_term || message.term < self.term {
+            return false;
+        }
+        if message.term > self.term {
+            // This leader may have replaced entries of the one before.
+            *self = SuccessorLog { term: message.term, ..SuccessorLog::new(self.own_term) };
+        }
+        self.commit = self.commit.max(commit);
+        if message.msg_type() == MessageType::MsgAppend {
+            let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
+            for (index, term) in std::iter::once((message.index, message.log_term)).chain(entries) {
+                if term == self.own_term {
+                    self.last_own = self.last_own.max(index);
+                } else if term > self.own_term {
+                    self.first_later = Some(self.first_later.map_or(index, |first| first.min(index)));
+                }
+            }
+        }
+        true
+    }
+
+    /// Whether the entry that this peer appended at `index` is committed (true) or never will be (false), by log matching.
+    fn decision(&self, index: u64) -> Option<bool> {
+        if index <= self.last_own.min(self.commit) {
+            return Some(true);
+        }
+        self.first_later.is_some_and(|first| first <= index.min(self.commit)).then_some(false)
+    }
+}
+
+/// The proposals of a stalled leader that its successor can decide.
+#[derive(Debug)]
+pub(crate) struct StalledProposals {
+    log: SuccessorLog,
+    /// Their ids, each with whether it is certain to pass the checks of the apply.
+    ids: Vec<(u64, bool)>,
+}
+
+impl PeerState {
+    /// Whether a write that cannot be retried waits for the log. The peer must stay on its shard to learn the outcome.
+    pub(crate) fn has_undecided_writes(&self) -> bool {
+        self.waiting.values().any(|waiter| waiter.replies.has_unsafe())
+    }
+
+    /// Fails the requests that have waited long enough with [`RegionError::Undetermined`].
+    pub(crate) fn abandon_writes(&mut self, now: Instant, safe_too: bool) {
+        let due = |retry| match retry {
+            Retry::Safe => safe_too,
+            Retry::Unsafe { until } => now >= until,
+        };
+        for (id, waiter) in std::mem::take(&mut self.waiting) {
+            if let Some(replies) = waiter.replies.abandon(due) {
+                self.waiting.insert(id, Waiter { replies, ..waiter });
+            }
+        }
+    }
+
+    /// Fails the waiting writes with `error` because the region has changed before them, so that no replica applies them.
+    pub(crate) fn refuse_writes(&mut self, error: &RegionError) {
+        for (_, waiter) in self.waiting.extract_if(.., |_, waiter| !waiter.is_admin) {
+            waiter.answer(Err(error.clone()));
+        }
+    }
+
+    /// Begins to look for the outcomes of this term's proposals in the next leader's messages.
+    pub(crate) fn watch_successor(&mut self) {
+        let is_stable = self.serves() && !self.is_changing() && !self.meta.region.is_in_flashback;
+        let version = Some(self.meta.version());
+        let own = self.waiting.iter().filter(|(_, waiter)| waiter.term == Some(self.term));
+        let ids = own.map(|(id, waiter)| (*id, is_stable && waiter.replies.valid_at == version)).collect();
+        self.stalled_proposals = Some(Box::new(StalledProposals { log: SuccessorLog::new(self.term), ids }));
+    }
+
+    /// Answers the proposals that `message` decides. Returns a ReadIndex if others wait for its sender's commit index.
+    fn learn_from(&mut self, message: &Message) -> Option<Message> {
+        let stalled = self.stalled_proposals.as_mut()?;
+        if !stalled.log.observe(message) {
+            return None;
+        }
+        let (log, waiting, now) = (&stalled.log, &mut self.waiting, executor::now());
+        stalled.ids.retain(|(id, applies)| {
+            let Some(&Waiter { index, proposed, .. }) = waiting.get(id) else { return false };
+            let result = match log.decision(index) {
+                None => return true,
+                Some(true) if *applies => Ok(Done { index, proposed, persisted: now, applied: now, ..Done::default() }),
+                // Only this peer's own apply can tell.
+                Some(true) => return false,
+                Some(false) => Err(RegionError::StaleCommand),
+            };
+            waiting.remove(id).expect("just seen").answer(result);
+            false
+        });
+        // A new leader drops a ReadIndex before its first commit, so each of its heartbeats prompts another.
+        let asks = !stalled.ids.is_empty() && message.msg_type() != MessageType::MsgReadIndexResp;
+        asks.then(|| Message {
+            msg_type: MessageType::MsgReadIndex as i32,
+            from: self.meta.peer.id,
+            to: message.from,
+            // No read has the id 0, so Raft ignores the response when the shard runs again.
+            entries: vec![Entry { data: raftstore::read_context(self.meta.peer.id, 0).into(), ..Entry::default() }],
+            ..Message::default()
+        })
+    }
+}
+
+impl Shard {
+    /// The tick of a deposed leader's proposals.
+    pub(crate) fn tick_undecided(&self, peer: &mut PeerState) {
+        let Some(since) = peer.deposed else { return };
+        let now = executor::now();
+        peer.abandon_writes(now, now.since(since) > self.election_timeout());
+        if peer.waiting.is_empty() {
+            peer.deposed = None;
+        }
+    }
+
+    /// The same for all peers while the log is stalled and the turn does not tick.
+    pub(crate) fn tick_stalled_proposals(&self) {
+        let now = executor::now();
+        for peer in self.peers.borrow_mut().values_mut().filter(|peer| !peer.raft.is_sole_voter()) {
+            peer.abandon_writes(now, !peer.leads());
+        }
+    }
+
+    /// Looks at the Raft messages that arrived before the stall was noticed.
+    pub(crate) fn observe_inbox(&self) {
+        for input in self.inbox.borrow().iter() {
+            if let Input::Raft(envelope) = input {
+                self.observe_stalled(envelope);
+            }
+        }
+    }
+
+    /// Looks at a Raft message that waits for the end of a stall.
+    pub(crate) fn observe_stalled(&self, envelope: &RaftMessage) {
+        let mut peers = self.peers.borrow_mut();
+        let Some(peer) = peers.get_mut(&RegionId(envelope.region_id)) else { return };
+        if peer.waiting.is_empty() || envelope.to_peer.is_none_or(|to| to.id != peer.meta.peer.id) {
+            return;
+        }
+        let Ok(message) = Message::decode(envelope.message.clone()) else { return };
+        if let Some((store, request)) = peer.learn_from(&message).and_then(|request| peer.letter(&request)) {
+            self.outlet.send_raft(store, request);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An append of the leader of `term` whose entries follow `after`, an index and a term.
+    fn append(term: u64, after: (u64, u64), entry_terms: &[u64]) -> Message {
+        let entry = |(index, term): (u64, &u64)| Entry { index, term: *term, ..Entry::default() };
+        let entries = (after.0 + 1..).zip(entry_terms).map(entry).collect();
+        let msg_type = MessageType::MsgAppend as i32;
+        Message { msg_type, term, index: after.0, log_term: after.1, entries, commit: 8, ..Message::default() }
+    }
+
+    fn read_index(term: u64, index: u64) -> Message {
+        Message { msg_type: MessageType::MsgReadIndexResp as i32, term, index, ..Message::default() }
+    }
+
+    fn decisions(log: &SuccessorLog) -> [Option<bool>; 4] {
+        [9, 10, 11, 12].map(|index| log.decision(index))
+    }
+
+    #[test]
+    fn the_first_commit_of_the_successor_decides_all_proposals() {
+        let mut log = SuccessorLog::new(5);
+        assert!(log.observe(&append(6, (10, 5), &[6])));
+        assert_eq!(decisions(&log), [None; 4], "another leader may yet replace these entries");
+        assert!(log.observe(&read_index(6, 11)));
+        assert_eq!(decisions(&log), [Some(true), Some(true), Some(false), Some(false)]);
+    }
+
+    #[test]
+    fn the_log_of_one_leader_is_not_combined_with_the_commit_of_another() {
+        let mut log = SuccessorLog::new(5);
+        log.observe(&append(6, (10, 5), &[6]));
+        log.observe(&read_index(7, 20));
+        assert!(!log.observe(&append(6, (10, 5), &[6])));
+        assert_eq!(decisions(&log), [None; 4]);
+        log.observe(&append(7, (11, 6), &[7]));
+        assert_eq!(decisions(&log), [None, None, Some(false), Some(false)], "term 6 may begin below 11");
+    }
+
+    #[test]
+    fn messages_of_the_own_term_and_of_candidates_decide_nothing() {
+        let mut log = SuccessorLog::new(5);
+        assert!(!log.observe(&read_index(5, 20)));
+        let vote = Message { msg_type: MessageType::MsgRequestVote as i32, commit: 20, ..append(6, (10, 5), &[]) };
+        assert!(!log.observe(&vote));
+        assert_eq!(decisions(&log), [None; 4]);
+    }
+}

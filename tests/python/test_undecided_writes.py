@@ -1,0 +1,98 @@
+"""Writes in the log of a leader that loses its quorum: no response says that one is not applied while it may yet be."""
+
+import time
+from contextlib import contextmanager
+
+import grpc
+import pytest
+
+import test_three_nodes
+from client.batch import Stream
+from client.calls import commit, get, prewrite, put
+from client.cluster import without_costs
+from client.patience import wait_for
+from client.process import stopped
+from client.protos import kv
+from client.waits import TooSlow, again_if_slow
+from test_three_nodes import followers, led
+
+cluster = test_three_nodes.cluster
+
+LEASE_SECONDS = 0.5
+
+
+@contextmanager
+def without_quorum(cluster, key):
+    """The key's leader with a new lease, while its followers are stopped. Transaction 10 has locked the key."""
+    place = led(cluster, key)
+    client = cluster.client_of(place.region, place.leader)
+    proposed(client.ask(prewrite(cluster.timestamps(1), put(key + b"first"), try_one_pc=True)))
+    proposed(client.ask(prewrite(10, put(key))))
+    time.sleep(LEASE_SECONDS)
+    client.ask(get(key, 1))
+    with stopped(*(cluster.store(peer.store_id).pid for peer in followers(place))):
+        yield client
+
+
+def proposed(answer):
+    """The answer, unless the request came too late for the leader."""
+    if answer is not None and answer.region_error.HasField("not_leader"):
+        raise TooSlow()
+    return answer
+
+
+def raw_value(cluster, key):
+    place = led(cluster, key)
+    return cluster.client_of(place.region, place.leader).ask(kv.RawGetRequest(key=key)).value
+
+
+@again_if_slow
+def test_a_raw_write_waits_until_the_log_decides_it(cluster, key):
+    with without_quorum(cluster, key) as client:
+        swap = client.begin(kv.RawCASRequest(key=key + b"a", value=b"v", previous_not_exist=True))
+        write = client.begin(kv.RawPutRequest(key=key + b"b", value=b"v"))
+        # A rollback is safe to retry, so it is released first.
+        released = proposed(client.ask(kv.BatchRollbackRequest(start_version=11, keys=[key + b"c"])))
+        assert released.region_error.HasField("stale_command")
+        for call in (swap, write):
+            assert not call.done() or not proposed(call.result()), "answered without a quorum"
+    for call, name in ((swap, b"a"), (write, b"b")):
+        answer = without_costs(call.result())
+        assert not answer.error
+        assert raw_value(cluster, key + name) == (b"" if answer.HasField("region_error") else b"v")
+
+
+@again_if_slow
+def test_at_its_deadline_a_raw_write_gets_an_error_that_no_client_retries(cluster, key):
+    with without_quorum(cluster, key) as client, Stream(client.store) as stream:
+        client = client.using(max_execution_duration_ms=2000)
+        before = client.store.metric("basalt_service_undetermined_total")
+        calls = [
+            client.begin(kv.RawDeleteRequest(key=key)),
+            client.begin(kv.DeleteRangeRequest(start_key=key + b"x", end_key=key + b"y")),
+        ]
+        answers = stream.ask(client.filled(kv.RawPutRequest(key=key + name, value=b"v")) for name in (b"a", b"b"))
+        for answer in [*answers, *(call.result() for call in calls)]:
+            assert proposed(answer).error.startswith("result undetermined")
+            assert not answer.HasField("region_error")
+        assert client.store.metric("basalt_service_undetermined_total") == before + 4
+
+
+@again_if_slow
+def test_an_undecided_commit_fails_as_a_call(cluster, key):
+    start = cluster.timestamps(1)
+    with without_quorum(cluster, key) as client, Stream(client.store) as stream:
+        one_phase = stream.send([client.filled(prewrite(start, put(key + b"a"), try_one_pc=True))])
+        ordinary = client.begin(prewrite(start + 1, put(key + b"b")))
+        with pytest.raises(grpc.RpcError) as failure:
+            proposed(client.ask(commit(10, 15, key)))
+        assert failure.value.code() == grpc.StatusCode.UNAVAILABLE
+        assert proposed(*stream.receive(one_phase)) is None
+        assert proposed(ordinary.result()).region_error.HasField("stale_command")
+
+    def retried():
+        place = led(cluster, key)
+        answer = cluster.client_of(place.region, place.leader).ask(commit(10, 15, key))
+        return None if answer.HasField("region_error") else answer
+
+    assert wait_for("a leader", retried) == kv.CommitResponse(commit_version=15)
