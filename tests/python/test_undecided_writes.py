@@ -41,25 +41,29 @@ def proposed(answer):
     return answer
 
 
-def raw_value(cluster, key):
+def leader(cluster, key):
     place = led(cluster, key)
-    return cluster.client_of(place.region, place.leader).ask(kv.RawGetRequest(key=key)).value
+    return cluster.client_of(place.region, place.leader)
 
 
 @again_if_slow
-def test_a_raw_write_waits_until_the_log_decides_it(cluster, key):
+def test_a_write_waits_until_the_log_decides_it(cluster, key):
     with without_quorum(cluster, key) as client:
         swap = client.begin(kv.RawCASRequest(key=key + b"a", value=b"v", previous_not_exist=True))
         write = client.begin(kv.RawPutRequest(key=key + b"b", value=b"v"))
+        committing = client.begin(commit(10, 15, key))
         # A rollback is safe to retry, so it is released first.
         released = proposed(client.ask(kv.BatchRollbackRequest(start_version=11, keys=[key + b"c"])))
         assert released.region_error.HasField("stale_command")
-        for call in (swap, write):
+        for call in (swap, write, committing):
             assert not call.done() or not proposed(call.result()), "answered without a quorum"
     for call, name in ((swap, b"a"), (write, b"b")):
         answer = without_costs(call.result())
         assert not answer.error
-        assert raw_value(cluster, key + name) == (b"" if answer.HasField("region_error") else b"v")
+        found = leader(cluster, key).ask(kv.RawGetRequest(key=key + name))
+        assert found.value == (b"" if answer.HasField("region_error") else b"v")
+    is_refused = committing.result().HasField("region_error")
+    assert leader(cluster, key).ask(get(key, 20)).value == (b"" if is_refused else b"v")
 
 
 @again_if_slow
@@ -85,14 +89,13 @@ def test_an_undecided_commit_fails_as_a_call(cluster, key):
         one_phase = stream.send([client.filled(prewrite(start, put(key + b"a"), try_one_pc=True))])
         ordinary = client.begin(prewrite(start + 1, put(key + b"b")))
         with pytest.raises(grpc.RpcError) as failure:
-            proposed(client.ask(commit(10, 15, key)))
+            proposed(client.ask(commit(10, 15, key), timeout=5))
         assert failure.value.code() == grpc.StatusCode.UNAVAILABLE
         assert proposed(*stream.receive(one_phase)) is None
         assert proposed(ordinary.result()).region_error.HasField("stale_command")
 
     def retried():
-        place = led(cluster, key)
-        answer = cluster.client_of(place.region, place.leader).ask(commit(10, 15, key))
+        answer = leader(cluster, key).ask(commit(10, 15, key))
         return None if answer.HasField("region_error") else answer
 
     assert wait_for("a leader", retried) == kv.CommitResponse(commit_version=15)

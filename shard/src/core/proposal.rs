@@ -48,9 +48,9 @@ impl Body {
 /// What a client may do when it does not learn the outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Send it again: the command recognises its own earlier attempt, as all commands of transactions do.
+    /// Send it again: the command recognises its own earlier attempt, as the commands of transactions do.
     Safe,
-    /// Nothing: a second attempt could overwrite a later write. The request waits until the log decides it.
+    /// Nothing: a second attempt could overwrite a later write, or end in a false failure. It waits until the log decides it.
     Unsafe {
         /// When it stops waiting for a peer that has lost its leadership.
         until: Instant,

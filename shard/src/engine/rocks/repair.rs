@@ -52,6 +52,8 @@ impl RocksEngine {
                 // Most often a compaction has replaced it. The repair ignores reports of files that are not live.
                 if error.kind() == ErrorKind::NotFound {
                     self.shared.corruption.report(file.number);
+                } else {
+                    tracing::warn!(file = file.number, %error, "the scrub cannot open an SST and skips it in this pass");
                 }
                 return true;
             }

@@ -25,6 +25,8 @@ pub(super) struct Change {
     pub(super) met_stored_lock: bool,
     /// Its answer goes before the changes are applied. They are locks that may be lost.
     pub(super) is_pipelined: bool,
+    /// It may commit its transaction.
+    pub(super) commits: bool,
     /// The latches of its keys, until it is over.
     pub(super) latched: Latched,
 }
@@ -32,7 +34,8 @@ pub(super) struct Change {
 impl Request {
     /// Carries a change out, and tells those who wait for its keys.
     pub(super) async fn carry_out(&mut self, change: Change) -> Outcome<()> {
-        let Change { term, is_atomic, context, changes, released, met_stored_lock, is_pipelined, latched } = change;
+        let Change { term, is_atomic, context, changes, released, met_stored_lock, is_pipelined, commits, latched } =
+            change;
         let (shard, region, service) = (self.shard(&context)?, RegionId(context.region_id), self.service.clone());
         let locks: Vec<(Bytes, Bytes)> = changes.iter().filter_map(lock).collect();
         let tell = move || {
@@ -44,7 +47,11 @@ impl Request {
             return Ok(());
         }
         let replaced = shard.look_beside(region, |locks| locks.replaced_by(&changes));
-        let writing = shard.begin_write_in(term, &context, changes, is_atomic, self.deadline, Retry::Safe).await?;
+        // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go batches its
+        // commands and remembers a failed one, so it is better off trying the next leader at once.
+        let is_held = commits && self.deadline.is_some();
+        let retry = if is_held { self.no_retry(&context, shard.config.tick) } else { Retry::Safe };
+        let writing = shard.begin_write_in(term, &context, changes, is_atomic, self.deadline, retry).await?;
         let replaced =
             if shard.config.is_planted(PlantedFault::ReplacedLockRemembered) { Vec::new() } else { replaced };
         let keeper = shard.clone();

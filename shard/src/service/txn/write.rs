@@ -44,6 +44,8 @@ pub(super) struct Job {
     locks_for: Option<TimeStamp>,
     /// It picks its commit timestamp.
     picks_ts: bool,
+    /// Its entry may be the one that commits the transaction.
+    commits: bool,
     /// If another transaction holds a key, it waits.
     waits: Option<WaitFor>,
     /// It only locks, pessimistically: its answer need not wait until that is applied.
@@ -84,6 +86,7 @@ impl Job {
             reads_at: TimeStamp::ZERO,
             locks_for: None,
             picks_ts: false,
+            commits: false,
             waits: None,
             is_pipelined: false,
         }
@@ -147,7 +150,7 @@ impl Request {
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A>,
     ) -> Outcome<Ran<A>> {
-        let Job { context, keys, reads_at, locks_for, picks_ts, waits, is_pipelined } = job;
+        let Job { context, keys, reads_at, locks_for, picks_ts, commits, waits, is_pipelined } = job;
         let service = self.service.clone();
         let (memory, host) = (&service.memory, &service.host);
         memory.allow(host, reads_at).await?;
@@ -209,6 +212,7 @@ impl Request {
                 released,
                 met_stored_lock,
                 is_pipelined,
+                commits,
                 latched,
             };
             self.carry_out(change).await?;
@@ -238,6 +242,7 @@ impl Request {
         let job = Job {
             reads_at: command::prewrite_reads_at(&message),
             picks_ts,
+            commits: picks_ts,
             ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
         };
         let ran = self.latched(
@@ -253,7 +258,7 @@ impl Request {
     }
 
     pub(super) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
-        let job = Job::ending(message.context.clone(), message.keys.clone());
+        let job = Job { commits: true, ..Job::ending(message.context.clone(), message.keys.clone()) };
         let moves = self.is_planted(&job.context, PlantedFault::CommitAtAnotherTs);
         self.command(job, move |reader| {
             let outcome = command::commit(reader, &message);
