@@ -39,4 +39,6 @@ pub struct Faults {
     pub answer_before_commit: bool,
     /// A member votes straight after its start, though it may have confirmed a lease before.
     pub vote_after_restart: bool,
+    /// A leader whose disk is stalled keeps its leadership.
+    pub leads_with_stalled_disk: bool,
 }
