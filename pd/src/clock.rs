@@ -1,8 +1,109 @@
-//! The clock that leases go by.
+//! The clock that leases go by, and the one that timestamps and times to live go by.
 
-use base::Instant;
+use base::{Instant, UnixTime};
+use std::time::Duration;
+
+/// A change of the wall clock against the monotonic one from which on it is a step. Slewing is allowed for besides.
+const STEP_MIN: Duration = Duration::from_secs(1);
+/// While it is ahead of the wall clock, the steady clock loses one part in so many.
+const SLOWDOWN: u32 = 20;
+/// The last part of a lead is given up at half speed: every leader begins up to this far ahead, at the durable bound.
+const SHORT_LEAD: Duration = Duration::from_millis(crate::tso::WINDOW_MS);
 
 /// Time that also passes while the machine sleeps: a leader that wakes up must not take its lease for a fresh one.
 pub(crate) fn lease_now() -> Instant {
     executor::clocks().boottime
+}
+
+/// A step of the wall clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Backward(Duration),
+    Forward(Duration),
+}
+
+/// Wall-clock time that neither falls nor stands still.
+///
+/// It follows the wall clock forwards at once. While it is ahead, it advances by the monotonic clock, slower, until the
+/// wall clock has caught up.
+#[derive(Debug)]
+pub(crate) struct SteadyClock {
+    time: UnixTime,
+    /// Both clocks at the last reading.
+    wall: UnixTime,
+    monotonic: Instant,
+}
+
+impl SteadyClock {
+    /// A clock that shows at least `floor`.
+    pub(crate) fn new(floor: UnixTime, monotonic: Instant, wall: UnixTime) -> SteadyClock {
+        SteadyClock { time: floor.max(wall), wall, monotonic }
+    }
+
+    /// Takes a reading of both clocks. Returns the wall clock's step since the last one, if any.
+    pub(crate) fn advance(&mut self, monotonic: Instant, wall: UnixTime) -> Option<Step> {
+        let elapsed = monotonic.since(self.monotonic);
+        let now = since_epoch(wall);
+        let lead = (since_epoch(self.time) + elapsed).saturating_sub(now);
+        let gentle = elapsed.min(lead.saturating_sub(SHORT_LEAD) * SLOWDOWN);
+        let lead = lead.saturating_sub(gentle / SLOWDOWN + (elapsed - gentle) / 2);
+        let expected = since_epoch(self.wall) + elapsed;
+        let time = UnixTime(u64::try_from((now + lead).as_nanos()).unwrap_or(u64::MAX));
+        *self = SteadyClock { time, wall, monotonic };
+        let by = expected.abs_diff(now);
+        // NTP slews by at most one part in two thousand.
+        (by >= STEP_MIN + elapsed / 1_000).then_some(if now < expected {
+            Step::Backward(by)
+        } else {
+            Step::Forward(by)
+        })
+    }
+
+    /// Goes on from `floor`, if that is later.
+    pub(crate) fn raise(&mut self, floor: UnixTime) {
+        self.time = self.time.max(floor);
+    }
+
+    /// The time at the last reading.
+    pub(crate) fn time(&self) -> UnixTime {
+        self.time
+    }
+
+    /// How far it was ahead of the wall clock then.
+    pub(crate) fn lead(&self) -> Duration {
+        since_epoch(self.time).saturating_sub(since_epoch(self.wall))
+    }
+}
+
+fn since_epoch(time: UnixTime) -> Duration {
+    Duration::from_nanos(time.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000_000;
+
+    fn read(clock: &mut SteadyClock, monotonic_s: u64, wall_s: u64) -> (Option<Step>, u64) {
+        (clock.advance(Instant(monotonic_s * SECOND), UnixTime(wall_s * SECOND)), clock.time().millis())
+    }
+
+    #[test]
+    fn after_a_step_back_it_runs_slower_until_the_wall_clock_catches_up() {
+        let mut clock = SteadyClock::new(UnixTime(0), Instant(0), UnixTime(10_000 * SECOND));
+        assert_eq!(read(&mut clock, 10, 10_010), (None, 10_010_000));
+        assert_eq!(read(&mut clock, 11, 6_411), (Some(Step::Backward(Duration::from_secs(3_600))), 10_010_950));
+        assert_eq!(read(&mut clock, 111, 6_511), (None, 10_105_950));
+        assert_eq!(read(&mut clock, 80_000, 86_400), (None, 86_400_000));
+        assert_eq!(read(&mut clock, 80_001, 90_001), (Some(Step::Forward(Duration::from_secs(3_600))), 90_001_000));
+    }
+
+    #[test]
+    fn the_lead_of_a_new_leader_is_gone_in_twice_its_time() {
+        let mut clock = SteadyClock::new(UnixTime(105 * SECOND), Instant(0), UnixTime(100 * SECOND));
+        assert_eq!(read(&mut clock, 2, 102), (None, 106_000));
+        assert_eq!(read(&mut clock, 10, 110), (None, 110_000));
+        assert_eq!(clock.lead(), Duration::ZERO);
+    }
 }

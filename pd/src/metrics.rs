@@ -26,6 +26,14 @@ pub struct PdMetrics {
     pub journal_bytes_total: Cell<u64>,
     /// Images written.
     pub journal_images_total: Cell<u64>,
+    /// Writes of the journal that stalled.
+    pub journal_stalls_total: Cell<u64>,
+    /// Times that this member gave up its leadership because of a stall.
+    pub stall_transfers_total: Cell<u64>,
+    /// Steps of the wall clock backwards while this member led.
+    pub clock_steps_backward_total: Cell<u64>,
+    /// The same forwards.
+    pub clock_steps_forward_total: Cell<u64>,
 }
 
 /// Adds to a counter.
@@ -47,6 +55,10 @@ impl PdMetrics {
             ("pd_journal_records_total", &self.journal_records_total),
             ("pd_journal_bytes_total", &self.journal_bytes_total),
             ("pd_journal_images_total", &self.journal_images_total),
+            ("pd_journal_stalls_total", &self.journal_stalls_total),
+            ("pd_stall_transfers_total", &self.stall_transfers_total),
+            ("pd_clock_steps_backward_total", &self.clock_steps_backward_total),
+            ("pd_clock_steps_forward_total", &self.clock_steps_forward_total),
         ];
         let mut text = String::new();
         let mut put = |name: &str, kind: &str, value: u64| {

@@ -18,8 +18,13 @@ pub const LOGICAL_BITS: u32 = 18;
 pub const LOGICAL_END: u64 = 1 << LOGICAL_BITS;
 /// How far ahead of physical the durable bound is set.
 pub const WINDOW_MS: u64 = 5_000;
-/// With less than this left of the window, a new bound is saved in the background.
-const RENEW_MS: u64 = 2_500;
+/// With less than this left of the window, a new bound is saved in the background. So a busy leader writes, and
+/// finds out about a stalled disk, at least every one and a half seconds.
+const RENEW_MS: u64 = 3_500;
+/// A save that takes longer than this widens the window.
+const SLOW_SAVE_MS: u64 = 500;
+/// The most by which it does: the next leader begins that much further ahead of the clock.
+const MARGIN_MS_MAX: u64 = 20_000;
 
 /// A batch of timestamps: `logical - count + 1 ..= logical` at one physical value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,6 +66,8 @@ pub struct Oracle {
     behind: bool,
     /// The least that physical follows, wherever the clock is.
     floor: u64,
+    /// How much wider the window is because saves are slow.
+    margin: u64,
 }
 
 impl Oracle {
@@ -76,6 +83,7 @@ impl Oracle {
             exhausted: true,
             behind: true,
             floor: 0,
+            margin: 0,
         }
     }
 
@@ -90,8 +98,8 @@ impl Oracle {
         } else {
             self.physical
         };
-        if next + RENEW_MS >= self.durable {
-            self.wanted = self.wanted.max(next + WINDOW_MS);
+        if next + RENEW_MS + self.margin >= self.durable {
+            self.wanted = self.wanted.max(next + WINDOW_MS + self.margin);
         }
         self.behind = next >= self.durable;
         if next > self.physical && !self.behind {
@@ -111,11 +119,18 @@ impl Oracle {
         (self.wanted > self.durable).then_some(self.wanted)
     }
 
+    /// The last save took this long. On a slow disk bounds are set further ahead, or they would be used up when they
+    /// are durable.
+    pub fn save_took(&mut self, millis: u64) {
+        let margin = millis.saturating_mul(2).clamp(self.margin, MARGIN_MS_MAX);
+        self.margin = if millis > SLOW_SAVE_MS { margin } else { 0 };
+    }
+
     /// A bound is durable.
     pub fn saved(&mut self, bound: u64) {
         self.durable = self.durable.max(bound);
         // Ticks during the save have asked for a little more; that can wait for the next one.
-        if self.wanted < self.durable || self.physical + RENEW_MS < self.durable {
+        if self.wanted < self.durable || self.physical + RENEW_MS + self.margin < self.durable {
             self.wanted = self.durable;
         }
     }

@@ -12,7 +12,7 @@ mod schedulers;
 mod settings;
 mod stores;
 
-use crate::service::Core;
+use crate::service::{Core, StoreStatus};
 use crate::state::{GcScope, State};
 use encoding::{Query, unescape};
 use net::{HttpRequest, HttpResponse};
@@ -87,7 +87,8 @@ async fn get(core: &Rc<Core>, path: &[&str], query: &Query) -> Answer {
         ["min-resolved-ts", rest @ ..] => min_resolved_ts(core, rest, query),
         ["gc", "safepoint"] => gc_safe_point(core).await,
         ["stores", "limit"] => stores::limits(core).await,
-        ["stores"] | ["stores", "check"] => stores::list(core, query).await,
+        ["stores"] => stores::list(core, query).await,
+        ["stores", "check"] => stores::check(core, query).await,
         ["store", id] => stores::one(core, id).await,
         ["labels"] => stores::labels(core).await,
         ["labels", "stores"] => stores::labelled(core, query).await,
@@ -155,20 +156,27 @@ async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Q
 
 /// The counters of a leader, and `more` gauges besides, as Prometheus reads them.
 pub(crate) fn metrics(core: &Core, more: &[(&str, u64)]) -> String {
+    let stores = core.peek().stores();
+    let statuses: Vec<StoreStatus> = stores.iter().map(|store| core.store_status(store)).collect();
+    let count = |status: StoreStatus| statuses.iter().filter(|other| **other == status).count() as u64;
     let scheduler = core.scheduler();
     let operators = scheduler.controller();
     let state = core.peek();
     let mut gauges = vec![
         ("pd_schedule_operators_running", operators.operators().count() as u64),
-        ("pd_schedule_up_stores", scheduler.stores().values().filter(|store| store.is_up()).count() as u64),
+        ("pd_schedule_up_stores", count(StoreStatus::Up)),
         ("pd_regions", core.directory.borrow().len() as u64),
-        ("pd_stores", state.stores().len() as u64),
+        ("pd_stores", stores.len() as u64),
         ("pd_keys", state.space().len() as u64),
         ("pd_keys_bytes", state.space().bytes() as u64),
         ("pd_journal_backlog_bytes", core.line.backlog() as u64),
+        ("pd_clock_lead_seconds", core.clock_lead().as_secs()),
     ];
     gauges.extend_from_slice(more);
-    let text = core.metrics.to_prometheus(&gauges);
+    let by_status = StoreStatus::ALL.map(|status| {
+        format!("pd_cluster_status{{type=\"store_{}_count\"}} {}\n", status.name().to_lowercase(), count(status))
+    });
+    let text = core.metrics.to_prometheus(&gauges) + "# TYPE pd_cluster_status gauge\n" + &by_status.concat();
     let counts = operators.counts().iter().map(|((name, event), count)| {
         format!("pd_schedule_operators_count{{type=\"{name}\",event=\"{event}\"}} {count}\n")
     });
@@ -190,10 +198,11 @@ async fn cluster_status(core: &Core) -> Answer {
     }))
 }
 
-/// The smallest of all, of one store, or with `scope=cluster` or `scope=1,4` each store's, too. What is not known is told as the
-/// largest number.
+/// The smallest of all, of one store, or with `scope=cluster` or `scope=1,4` each store's, too. What is not known, and a store
+/// that does not count, is told as the largest number: clients then ask the store itself.
 fn min_resolved_ts(core: &Core, path: &[&str], query: &Query) -> Answer {
-    let of = |store: u64| (store, core.vitals.borrow().of(store).min_resolved_ts.unwrap_or(u64::MAX));
+    let by_store = core.resolved_ts_by_store();
+    let of = |store: u64| (store, by_store.get(&store).copied().unwrap_or(u64::MAX));
     let all = || core.min_resolved_ts().unwrap_or(u64::MAX);
     let (ts, stores) = match (path, query.text("scope").unwrap_or_default()) {
         ([], "") => (all(), None),
@@ -218,7 +227,7 @@ fn min_resolved_ts(core: &Core, path: &[&str], query: &Query) -> Answer {
 }
 
 async fn gc_safe_point(core: &Core) -> Answer {
-    let now = executor::unix_time();
+    let now = core.now();
     let look = |state: &State| (state.gc_state(GcScope::CLUSTER, now), state.global_gc_barriers(now));
     let (state, global) = core.read(look).await?;
     let barriers: Vec<Value> = state
@@ -237,7 +246,7 @@ async fn gc_safe_point(core: &Core) -> Answer {
 
 /// `DELETE /gc/safepoint/{service}`: what it holds back is free; `gc_worker` itself stays.
 async fn forget_service(core: &Core, service: &str) -> Answer {
-    let (service, now) = (unescape(service, false), executor::unix_time());
+    let (service, now) = (unescape(service, false), core.now());
     let service = String::from_utf8_lossy(&service);
     let freed = core.write(|state| state.update_service_safe_point(GcScope::CLUSTER, &service, 0, 0, now)).await?;
     freed.map_err(Failure::bad)?;

@@ -59,7 +59,7 @@ pub(super) async fn set(core: &Core, path: &[&str], request: &HttpRequest, query
     let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
     let items = body.as_object().ok_or_else(|| Failure::bad("the body is not an object"))?;
     let ttl = query.text("ttlSecond").filter(|ttl| !ttl.is_empty()).map(str::parse::<u32>);
-    let (ttl, now) = (ttl.transpose().map_err(Failure::bad)?, executor::unix_time());
+    let (ttl, now) = (ttl.transpose().map_err(Failure::bad)?, core.now());
     let until = |seconds: u32| (seconds > 0).then(|| UnixTime(now.0 + u64::from(seconds) * 1_000_000_000));
     let changed = core
         .change_settings(|config| {

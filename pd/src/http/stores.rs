@@ -6,7 +6,7 @@ use super::{Answer, Failure, ok};
 use crate::directory::Tally;
 use crate::schedule::config::{ScheduleConfig, Weight, as_float};
 use crate::schedule::limits::Rates;
-use crate::service::{Core, StoreVitals};
+use crate::service::{Core, StoreStatus, StoreVitals};
 use crate::state::ClusterError;
 use base::UnixTime;
 use net::HttpRequest;
@@ -31,6 +31,18 @@ pub(super) async fn list(core: &Core, query: &Query) -> Answer {
         asked => asked.contains(&u64::from(store.state.unsigned_abs())),
     };
     ok(listed(core, stores.into_iter().filter(wanted)))
+}
+
+/// `/stores/check`: as `/stores`, but a state's name is that of `state_name`: Up, Disconnected, Down, Offline or Tombstone.
+pub(super) async fn check(core: &Core, query: &Query) -> Answer {
+    let is_asked =
+        |status: &StoreStatus| query.all("state").any(|name| name.eq_ignore_ascii_case(status.name().as_bytes()));
+    let asked: Vec<StoreStatus> = StoreStatus::ALL.into_iter().filter(is_asked).collect();
+    if asked.is_empty() {
+        return list(core, query).await;
+    }
+    let stores = core.read(|state| state.stores()).await?;
+    ok(listed(core, stores.into_iter().filter(|store| asked.contains(&core.store_status(store)))))
 }
 
 fn listed(core: &Core, stores: impl Iterator<Item = metapb::Store>) -> Value {
@@ -225,22 +237,11 @@ fn to_json(core: &Core, store: metapb::Store) -> Value {
             "last_heartbeat": store.last_heartbeat,
             "node_state": store.node_state,
             "state": store.state,
-            "state_name": state_name(&store, &vitals),
+            "state_name": core.store_status(&store).name(),
             "node_state_name": node_state_name(&store),
         },
-        "status": status(&vitals, tally, core.settings().weight(store.id)),
+        "status": status(&vitals, store.last_heartbeat, tally, core.settings().weight(store.id)),
     })
-}
-
-fn state_name(store: &metapb::Store, vitals: &StoreVitals) -> &'static str {
-    match store.state() {
-        StoreState::Up if vitals.heartbeat_ns > 0 && !vitals.is_connected(executor::unix_time().seconds()) => {
-            "Disconnected"
-        }
-        StoreState::Up => "Up",
-        StoreState::Offline => "Offline",
-        StoreState::Tombstone => "Tombstone",
-    }
 }
 
 fn node_state_name(store: &metapb::Store) -> &'static str {
@@ -252,7 +253,7 @@ fn node_state_name(store: &metapb::Store) -> &'static str {
     }
 }
 
-fn status(vitals: &StoreVitals, tally: &Tally, weight: Weight) -> Value {
+fn status(vitals: &StoreVitals, last_heartbeat: i64, tally: &Tally, weight: Weight) -> Value {
     let stats = &vitals.stats;
     let mut status = json!({
         "capacity": byte_size(stats.capacity),
@@ -276,8 +277,8 @@ fn status(vitals: &StoreVitals, tally: &Tally, weight: Weight) -> Value {
         status["start_ts"] = json!(rfc3339(start));
         status["uptime"] = json!(go_duration(vitals.heartbeat_ns.saturating_sub(start.0)));
     }
-    if vitals.heartbeat_ns > 0 {
-        status["last_heartbeat_ts"] = json!(rfc3339(UnixTime(vitals.heartbeat_ns)));
+    if last_heartbeat > 0 {
+        status["last_heartbeat_ts"] = json!(rfc3339(UnixTime(last_heartbeat.unsigned_abs())));
     }
     status
 }

@@ -245,6 +245,7 @@ fn metrics(member: &Member, net: &NetMetrics) -> String {
         ("pd_net_tls_refused_total", net.tls_refused_total.get()),
         ("pd_net_tls_reloads_total", reloads.swapped),
         ("pd_net_tls_reloads_refused_total", reloads.refused),
+        ("pd_journal_stalled", u64::from(node.is_stalled())),
         ("pd_raft_term", node.term()),
         ("pd_raft_applied_index", node.applied().index),
         ("pd_raft_is_leader", u64::from(node.leads().is_some())),

@@ -80,6 +80,8 @@ pub(crate) struct Member {
     over: Cell<bool>,
     /// The others know this member from before, and its folder is empty.
     lost_data: Cell<bool>,
+    /// A stall of the disk was logged, and its end was not.
+    stalled: Cell<bool>,
     /// This member begins or ceases to serve.
     changed: Signal,
 }
@@ -110,6 +112,7 @@ impl Member {
             stopping: Cell::new(false),
             over: Cell::new(false),
             lost_data: Cell::new(false),
+            stalled: Cell::new(false),
             changed: Signal::default(),
         }
     }

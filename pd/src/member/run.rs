@@ -40,7 +40,7 @@ struct Writing {
 
 /// When something is to be done though nothing has happened.
 struct Pace {
-    /// The next tick; none for a member that is alone.
+    /// The next tick; none for a member that is alone and writes nothing.
     tick: Option<Instant>,
     /// When the journal is to be sealed.
     rest: Option<Instant>,
@@ -70,11 +70,15 @@ impl Member {
             self.carry_out(outputs);
             self.follow_roster();
             self.follow_term();
+            self.follow_disk();
             if self.node.borrow().leader() != leader {
                 self.changed.raise();
             }
             if writing.is_none() {
                 writing = self.begin_write(&mut pace);
+            }
+            if writing.is_some() {
+                pace.tick.get_or_insert_with(|| executor::now() + self.config.raft_tick);
             }
             let is_out = {
                 let node = self.node.borrow();
@@ -95,6 +99,8 @@ impl Member {
                 if writing.take().is_some_and(|writing| writing.is_piece) {
                     self.node.borrow_mut().written();
                     pace.rest = Some(executor::now() + REST_AFTER);
+                } else {
+                    self.node.borrow_mut().sealed();
                 }
             }
         }
@@ -104,7 +110,7 @@ impl Member {
     fn take_in(&self, pace: &mut Pace, is_idle: bool) {
         let now = lease_now();
         let mut node = self.node.borrow_mut();
-        if node.is_alone() {
+        if node.is_alone() && is_idle {
             pace.tick = None;
         } else if pace.tick.is_none_or(|due| executor::now() >= due) {
             node.tick(now);
@@ -196,6 +202,23 @@ impl Member {
         }
     }
 
+    /// Logs and counts stalls of the disk.
+    fn follow_disk(&self) {
+        let node = self.node.borrow();
+        let path = self.config.data_dir.display();
+        match (self.stalled.replace(node.is_stalled()), node.is_stalled()) {
+            (false, true) => {
+                add(&self.metrics.journal_stalls_total, 1);
+                tracing::warn!(%path, "a write of the journal is stalled; check the disk");
+            }
+            (true, false) => tracing::info!(%path, "the stalled write of the journal has completed"),
+            _ => {}
+        }
+        if self.metrics.stall_transfers_total.replace(node.stall_transfers()) != node.stall_transfers() {
+            tracing::warn!(%path, "this member gives up its leadership because its disk is stalled");
+        }
+    }
+
     fn begin_write(&self, pace: &mut Pace) -> Option<Writing> {
         let piece = self.node.borrow_mut().begin_write(|len| self.journal.has_room(len));
         match piece {
@@ -210,6 +233,7 @@ impl Member {
             }
             None if pace.rest.is_some_and(|due| executor::now() >= due) => {
                 pace.rest = None;
+                self.node.borrow_mut().begin_seal();
                 Some(Writing { done: self.journal.rest(), is_piece: false })
             }
             None => None,

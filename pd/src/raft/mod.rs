@@ -9,6 +9,7 @@
 //!
 //! - [`Node`] holds the raft peer (crate `raftstore`), the log's tail in memory, and the state as of the applied index.
 //! - [`Lease`] says how long a leader may answer without asking the others again.
+//! - `stall` says when a leader hands over because its disk does not answer.
 //! - [`Roster`] is who the members are: changed by entries of the log, one member at a time.
 //! - [`Stored`] is what all of that looks like on disk: see there for the bytes.
 //!
@@ -18,6 +19,7 @@ mod lease;
 mod log;
 mod node;
 mod roster;
+mod stall;
 mod stored;
 
 pub use lease::{Lease, Right};

@@ -16,6 +16,7 @@ use super::Faults;
 use super::lease::{Lease, Right};
 use super::log::Log;
 use super::roster::{ChangeError, MemberChange, MemberRole, Roster};
+use super::stall::{Action, StallDetector, WriteKind};
 use super::stored::{self, Stage, Stored};
 use crate::state::{LoadError, State};
 use base::{Instant, PeerId};
@@ -30,6 +31,10 @@ use std::time::Duration;
 const QUESTION: u64 = 1 << 63;
 /// Marks the numbers of changes of members, which do so too.
 const CHANGE: u64 = 1 << 62;
+/// The number of a probe of the others' disks. No question has it.
+const PROBE: u64 = QUESTION;
+/// Batches of messages that may wait for the disk. Older ones are lost, which raft tolerates.
+const HELD_MAX: usize = 4096;
 /// Entries by which a learner may be behind when it is made a voter.
 const BEHIND_MAX: u64 = 64;
 
@@ -145,6 +150,9 @@ pub struct Node {
     /// The last `Persist` of the piece that is under way.
     writing: Option<u64>,
     durable: u64,
+    /// Term and vote in the last piece that was begun.
+    written_vote: (u64, u64),
+    stall: StallDetector,
     held: VecDeque<(u64, Vec<Message>)>,
     outputs: Vec<Output>,
     image_wanted: bool,
@@ -154,6 +162,7 @@ pub struct Node {
     /// Leadership was to be handed over until then.
     handing_over: Option<Instant>,
     begin_anew: bool,
+    stall_transfers: u64,
     questions: u64,
     heard: BTreeMap<u64, Instant>,
     /// The latest moment that it was told.
@@ -191,6 +200,8 @@ impl Node {
             pending: Pending::default(),
             writing: None,
             durable: 0,
+            written_vote: (hard_state.term, hard_state.vote),
+            stall: StallDetector::new(config.tick),
             held: VecDeque::new(),
             outputs: Vec::new(),
             image_wanted: stage != Stage::Asking,
@@ -198,6 +209,7 @@ impl Node {
             installing: None,
             handing_over: None,
             begin_anew: false,
+            stall_transfers: 0,
             questions: 0,
             heard: BTreeMap::new(),
             now: Instant(0),
@@ -326,8 +338,12 @@ impl Node {
     /// A tick has passed. Ticks that were missed are not made up for: a member's patience is in ticks that it lived.
     pub fn tick(&mut self, now: Instant) {
         self.now = self.now.max(now);
+        self.stall.tick(self.peer.is_leader());
         // Who leaves disturbs nobody by standing for election.
         if !self.has_begun() || self.installing.is_some() || self.leaving && !self.peer.is_leader() {
+            return;
+        }
+        if self.holds_raft_clock() {
             return;
         }
         self.peer.handle(Input::Tick);
@@ -337,7 +353,51 @@ impl Node {
             self.begin_anew = true;
         } else if !self.is_sole_voter() && self.handing_over.is_none() {
             self.ask(now);
+            self.hand_over_if_stalled(now);
         }
+    }
+
+    /// Whether raft must not see time pass, because of this member's disk.
+    fn holds_raft_clock(&self) -> bool {
+        if self.config.faults.leads_with_stalled_disk {
+            return false;
+        }
+        if self.peer.is_leader() {
+            // It steps back only when its writes are done. Without its heartbeats the others need not wait for that.
+            return self.begin_anew;
+        }
+        // A member that cannot write its vote does not campaign.
+        self.stall.is_stalled() || self.leader().is_none() && self.stall.delays_election()
+    }
+
+    fn hand_over_if_stalled(&mut self, now: Instant) {
+        if !self.stall.is_stalled() || self.config.faults.leads_with_stalled_disk {
+            return;
+        }
+        let last = self.peer.last_index();
+        let up_to_date = self.voting_followers().iter().filter(|(_, matched)| *matched == last).count();
+        match self.stall.action(up_to_date > self.roster.voters().count() / 2) {
+            Action::Wait => {}
+            Action::Probe => {
+                self.peer.handle(Input::Propose { id: PROBE, data: Bytes::new(), context: Bytes::new() });
+                if self.peer.last_index() > last {
+                    self.stall.probed();
+                }
+            }
+            Action::HandOver => {
+                self.stall_transfers += u64::from(self.begin_transfer(now, None));
+            }
+        }
+    }
+
+    /// Whether a write has been pending for too long.
+    pub fn is_stalled(&self) -> bool {
+        self.stall.is_stalled()
+    }
+
+    /// How often this member has given its leadership up because of its disk.
+    pub fn stall_transfers(&self) -> u64 {
+        self.stall_transfers
     }
 
     /// Asks the members whether this one still leads.
@@ -356,6 +416,7 @@ impl Node {
             }
             match self.tells_instead_of_voting(&message) {
                 Some(answer) => self.outputs.push(Output::Send(answer)),
+                None if message.msg_type() == MessageType::MsgTimeoutNow && self.is_stalled() => {}
                 None => self.peer.handle(Input::Step(message)),
             }
         }
@@ -436,11 +497,18 @@ impl Node {
     /// Hands leadership to `to`, or to whoever has most of the log. From here on this member does not lead. False if there
     /// is nobody to hand it to, or nothing to hand over.
     pub fn transfer(&mut self, now: Instant, to: Option<u64>) -> bool {
-        if self.leads().is_none() {
-            return false;
-        }
+        self.leads().is_some() && self.begin_transfer(now, to)
+    }
+
+    /// The other voters, each with the index up to which it has written this leader's log.
+    fn voting_followers(&self) -> Vec<(PeerId, u64)> {
         let mut others = self.peer.followers();
         others.retain(|(member, _)| self.roster.voters().any(|voter| voter == member.0));
+        others
+    }
+
+    fn begin_transfer(&mut self, now: Instant, to: Option<u64>) -> bool {
+        let others = self.voting_followers();
         let best = others.iter().max_by_key(|(member, matched)| (*matched, self.heard(member.0)));
         let Some(to) = to.map(PeerId).or(best.map(|(member, _)| *member)) else { return false };
         if !others.iter().any(|(member, _)| *member == to) {
@@ -575,7 +643,12 @@ impl Node {
 
     fn send(&mut self, messages: Vec<Message>, after: Option<u64>) {
         match after.filter(|number| *number > self.durable && !self.config.faults.promise_before_persist) {
-            Some(number) => self.held.push_back((number, messages)),
+            Some(number) => {
+                if self.held.len() == HELD_MAX {
+                    self.held.pop_front();
+                }
+                self.held.push_back((number, messages));
+            }
             None => self.outputs.extend(messages.into_iter().map(Output::Send)),
         }
     }
@@ -592,7 +665,7 @@ impl Node {
             };
             if conf_change.is_none() && entry.context.is_empty() {
                 self.state.replay(&entry.data)?;
-                self.outputs.extend(proposal.map(Output::Committed));
+                self.outputs.extend(proposal.filter(|number| *number != PROBE).map(Output::Committed));
                 continue;
             }
             let bytes = conf_change.as_ref().map_or(&entry.context, |change| &change.context);
@@ -646,6 +719,8 @@ impl Node {
         }
         let pending = std::mem::take(&mut self.pending);
         self.writing = Some(pending.number);
+        let vote = (self.hard_state.term, self.hard_state.vote);
+        let has_vote = std::mem::replace(&mut self.written_vote, vote) != vote;
         if !self.image_wanted {
             let mut record = BytesMut::new();
             if pending.hard_state {
@@ -656,9 +731,11 @@ impl Node {
                 stored::put_hard_state(&mut record, self.hard_state);
             }
             if fits(record.len()) {
+                self.stall.begin_write(WriteKind { is_image: false, has_vote });
                 return Some(Write::Record(record.freeze()));
             }
         }
+        self.stall.begin_write(WriteKind { is_image: true, has_vote });
         self.image_wanted = false;
         self.imaged = Some((self.roster.removed().to_vec(), self.stage));
         Some(Write::Image(self.image()))
@@ -674,8 +751,19 @@ impl Node {
         Stored::image(hard_state, &self.roster, self.id, &self.log, self.applied, &self.state, self.stage)
     }
 
+    /// The journal begins a write of its own, which holds up the next piece: a seal.
+    pub fn begin_seal(&mut self) {
+        self.stall.begin_write(WriteKind::default());
+    }
+
+    /// The seal is written.
+    pub fn sealed(&mut self) {
+        self.stall.end_write();
+    }
+
     /// The piece that [`Node::begin_write`] began is durable.
     pub fn written(&mut self) {
+        self.stall.end_write();
         let number = self.writing.take().expect("a piece was begun");
         if let Some((removed, stage)) = self.imaged.take() {
             (self.removed, self.durable_stage) = (removed, stage);

@@ -38,6 +38,7 @@ pub use config::ScheduleConfig;
 pub use controller::{Controller, Order, Refused};
 pub use operator::{Kind, Operator, Plan, Record};
 pub use request::{Request, RequestError};
+pub(crate) use view::DISCONNECTED_AFTER;
 pub use view::StoreView;
 
 use crate::directory::Directory;

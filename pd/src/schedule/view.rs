@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A store that is silent for so long gets no new peers, and its peers do not count as healthy.
-const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
+pub(crate) const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
 /// From this score on a store is slow (1 is healthy, 100 the worst).
 const SLOW_SCORE: u64 = 80;
 
@@ -21,7 +21,9 @@ pub struct StoreView {
     pub state: StoreState,
     /// Its last heartbeat, or when the placement driver started if that was later.
     pub heard: Instant,
-    /// Whether it has sent a heartbeat since then.
+    /// How long it had been silent by then.
+    pub silent_before: Duration,
+    /// Whether it has sent a heartbeat since the start.
     pub has_reported: bool,
     /// Its labels, keys in lower case.
     pub labels: BTreeMap<String, String>,
@@ -50,7 +52,7 @@ impl StoreView {
 
     /// Whether it has been silent for so long that its replicas are replaced.
     pub fn is_down(&self, now: Instant, config: &ScheduleConfig) -> bool {
-        now.since(self.heard) >= config.max_store_down_time.max(DISCONNECTED_AFTER)
+        now.since(self.heard) + self.silent_before >= config.max_store_down_time.max(DISCONNECTED_AFTER)
     }
 
     /// The value of a label; empty when it has none.

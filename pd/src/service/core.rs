@@ -5,10 +5,11 @@ use super::etcd_lease::LeaseGranted;
 use super::heartbeat::Streams;
 use super::line::Line;
 use super::lost::Lost;
+use super::resolved::Resolved;
 use super::scheduling::Scheduling;
 use super::tso::Clock;
 use super::vitals::Vitals;
-use crate::clock::lease_now;
+use crate::clock::{SteadyClock, lease_now};
 use crate::config::PdConfig;
 use crate::directory::Directory;
 use crate::metrics::PdMetrics;
@@ -49,6 +50,8 @@ pub(crate) struct Core {
     pub(crate) state: Rc<RefCell<State>>,
     pub(crate) directory: RefCell<Directory>,
     pub(crate) vitals: RefCell<Vitals>,
+    pub(super) resolved: RefCell<Resolved>,
+    pub(super) time: RefCell<SteadyClock>,
     pub(crate) line: Line,
     pub(crate) clock: Clock,
     pub(crate) streams: Streams,
@@ -69,7 +72,9 @@ impl Core {
             state.drop_region(id);
         }
         let clock = Clock::resume(state.timestamp_bound());
-        let vitals = Vitals::resume(state.min_resolved_ts());
+        let time = super::time::resume(state.timestamp_bound());
+        let vitals = Vitals::resume(&state.stores(), executor::now(), time.time());
+        let resolved = Resolved::resume(state.min_resolved_ts());
         let scheduling = Scheduling::new(&config, executor::now());
         let state = Rc::new(RefCell::new(state));
         Core {
@@ -77,6 +82,8 @@ impl Core {
             config,
             directory: RefCell::new(directory),
             vitals: RefCell::new(vitals),
+            resolved: RefCell::new(resolved),
+            time: RefCell::new(time),
             line: Line::new(Rc::clone(&state), around.wake),
             metrics: around.metrics,
             state,

@@ -141,6 +141,10 @@ impl Core {
     ) -> Result<Result<Option<RegionHeartbeatResponse>, Refused>, Status> {
         self.line.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
         let now_s = executor::unix_time().seconds();
+        let led = request.region.as_ref().zip(request.leader);
+        let moved = led.and_then(|(region, leader)| {
+            self.resolved.borrow().judge(&self.directory.borrow(), region, leader.store_id)
+        });
         let taken = self.directory.borrow_mut().heartbeat(request, now_s);
         let taken = match taken {
             Ok(taken) => taken,
@@ -150,6 +154,8 @@ impl Core {
             }
         };
         add(&self.metrics.region_heartbeats_total, 1);
+        let id = request.region.as_ref().map_or(0, |region| region.id);
+        self.resolved.borrow_mut().note(id, moved);
         self.lost.reported(taken.leaves_hole);
         if taken.changed {
             let mut state = self.state.borrow_mut();
@@ -161,7 +167,7 @@ impl Core {
             self.line.collect();
             self.regions_gone(&taken.overlapped);
         }
-        Ok(Ok(self.order_for(request.region.as_ref().map_or(0, |region| region.id))))
+        Ok(Ok(self.order_for(id)))
     }
 
     fn refusal(&self, request: &RegionHeartbeatRequest, refused: &Refused) -> RegionHeartbeatResponse {

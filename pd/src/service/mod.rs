@@ -12,6 +12,7 @@ mod heartbeat;
 mod keyspace;
 mod keyspace_bounds;
 mod line;
+mod liveness;
 mod lost;
 mod meta_storage;
 mod newer_gc;
@@ -19,14 +20,17 @@ mod pd;
 mod pd_gc;
 mod pd_regions;
 mod pd_stores;
+mod resolved;
 mod scatter;
 mod scheduling;
 mod split;
+mod time;
 mod tso;
 mod vitals;
 mod watch;
 
 pub(crate) use self::core::{Core, Identity, Surroundings, not_leader};
+pub(crate) use liveness::StoreStatus;
 pub(crate) use scheduling::OrderError;
 pub(crate) use vitals::StoreVitals;
 

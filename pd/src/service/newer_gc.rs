@@ -153,7 +153,7 @@ impl Core {
         if let Some(header) = self.unless_bootstrapped() {
             return Ok(rpc::encode(&StateResponse { header: Some(header), gc_state: None }));
         }
-        let now = executor::unix_time();
+        let now = self.now();
         match method {
             "GetGCState" => self.gc_state_of(rpc::decode(request)?, now).await,
             "GetAllKeyspacesGCStates" => {

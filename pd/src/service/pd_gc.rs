@@ -80,7 +80,7 @@ impl Core {
     }
 
     async fn advance(&self, keyspace: Option<u32>, target: u64) -> Result<u64, Status> {
-        let now = executor::unix_time();
+        let now = self.now();
         let command = |state: &mut State| {
             let scope = state.gc_scope(keyspace)?;
             state.update_gc_safe_point(scope, target, now)
@@ -95,7 +95,7 @@ impl Core {
         ttl: i64,
         safe_point: u64,
     ) -> Result<(String, i64, u64), Status> {
-        let now = executor::unix_time();
+        let now = self.now();
         let service = String::from_utf8_lossy(service);
         let command = |state: &mut State| {
             let scope = state.gc_scope(keyspace)?;

@@ -199,6 +199,7 @@ impl Core {
         let mut directory = self.directory.borrow_mut();
         let parent = regions.iter().find_map(|region| directory.by_id(region.id));
         let store = parent.and_then(|parent| parent.leader.as_ref().map(|leader| leader.store_id));
+        let moved = parent.and_then(|parent| self.resolved.borrow().moved(parent.meta.id));
         let mut gone = Vec::new();
         let mut state = self.state.borrow_mut();
         for region in regions {
@@ -209,6 +210,7 @@ impl Core {
             {
                 taken.overlapped.iter().for_each(|id| state.drop_region(*id));
                 state.put_region(region);
+                self.resolved.borrow_mut().note(region.id, moved);
                 gone.extend(taken.overlapped);
             }
         }

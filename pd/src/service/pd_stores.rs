@@ -66,6 +66,7 @@ impl Core {
         let outcome = self.write(|state| state.put_store_of(&store, start)).await?;
         match &outcome {
             Ok(()) => {
+                self.vitals.borrow_mut().heard(store.id, executor::now());
                 tracing::info!(store = store.id, address = store.address, version = store.version, ?start, "put store");
             }
             Err(error) => tracing::warn!(store = store.id, address = store.address, %error, "store refused"),
@@ -83,10 +84,12 @@ impl Core {
         Ok(GetAllStoresResponse { header: self.header(), stores })
     }
 
-    /// The description with the time of the last heartbeat, which is not kept on disk.
+    /// The description with the time of the last heartbeat, which is saved only for a disconnected store.
     pub(crate) fn with_heartbeat(&self, mut store: metapb::Store) -> metapb::Store {
         let heartbeat = self.vitals.borrow().of(store.id).heartbeat_ns;
-        store.last_heartbeat = store.last_heartbeat.max(i64::try_from(heartbeat).unwrap_or(i64::MAX));
+        if heartbeat > 0 {
+            store.last_heartbeat = i64::try_from(heartbeat).unwrap_or(i64::MAX);
+        }
         store
     }
 
@@ -95,7 +98,10 @@ impl Core {
         if stores.is_empty() {
             return Ok(());
         }
-        stores.iter().for_each(|store| self.vitals.borrow_mut().forget(*store));
+        for store in stores {
+            self.vitals.borrow_mut().forget(*store);
+            self.resolved.borrow_mut().forget_store(*store);
+        }
         let changed = self.change_settings(|config| {
             stores.iter().for_each(|store| config.forget_store(*store));
             Ok::<(), Infallible>(())
@@ -115,6 +121,10 @@ impl Core {
         if leaving && stats.region_count == 0 && !self.directory.borrow().has_peer_on(store) {
             self.write(|state| state.bury_store(store)).await?;
         }
+        // Before the wait for the journal: a store is not silent because PD's disk is slow.
+        if self.peek().store(store).is_some_and(|store| store.state() != StoreState::Tombstone) {
+            self.vitals.borrow_mut().heartbeat(stats, executor::unix_time().0, executor::now());
+        }
         let (version, alive) = self.write(|state| (state.cluster_version(), state.store_is_alive(store))).await?;
         let store = match alive {
             Ok(store) => store,
@@ -123,7 +133,6 @@ impl Core {
                 return Ok(StoreHeartbeatResponse { header, ..StoreHeartbeatResponse::default() });
             }
         };
-        self.vitals.borrow_mut().heartbeat(stats, executor::unix_time().0, executor::now());
         add(&self.metrics.store_heartbeats_total, 1);
         Ok(StoreHeartbeatResponse {
             header: self.header(),
@@ -159,15 +168,8 @@ impl Core {
             let header = self.header_of(&ClusterError::StoreNotFound(id));
             return Ok(ReportMinResolvedTsResponse { header });
         }
-        self.vitals.borrow_mut().resolved(id, request.min_resolved_ts);
+        self.resolved.borrow_mut().report(id, request.min_resolved_ts);
         Ok(ReportMinResolvedTsResponse { header: self.header() })
-    }
-
-    /// The smallest resolved timestamp over the stores that count; `None` while it is unknown.
-    pub(crate) fn min_resolved_ts(&self) -> Option<u64> {
-        let stores = self.peek().stores();
-        let counted = stores.iter().filter(|store| store.state() != StoreState::Tombstone).map(|store| store.id);
-        self.vitals.borrow_mut().min_resolved(counted)
     }
 
     pub(super) async fn get_min_ts(self: &Rc<Self>, _: GetMinTsRequest) -> Result<GetMinTsResponse, Status> {

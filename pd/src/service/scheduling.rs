@@ -2,7 +2,9 @@
 
 use super::Core;
 use crate::config::PdConfig;
-use crate::schedule::{Order, Plan, Refused, Request, RequestError, ScheduleConfig, Scheduler, StoreView};
+use crate::schedule::{
+    DISCONNECTED_AFTER, Order, Plan, Refused, Request, RequestError, ScheduleConfig, Scheduler, StoreView,
+};
 use base::{Instant, UnixTime};
 use bytes::Bytes;
 use proto::metapb::{self, StoreState};
@@ -68,7 +70,9 @@ impl Core {
                 wait = UNTIL_BOOTSTRAP;
                 continue;
             }
-            if self.scheduling.end.get().is_some_and(|end| end <= executor::unix_time()) {
+            // Also the reading by which an idle leader notices a step of the wall clock.
+            let time = self.now();
+            if self.scheduling.end.get().is_some_and(|end| end <= time) {
                 // The settings are read anew.
                 self.scheduling.kept.take();
             }
@@ -82,6 +86,7 @@ impl Core {
             self.push_all(ticked.orders).await;
             // A journal that is behind is no reason to stop: the next tick tries again.
             let _ = self.fetch_ids().await;
+            let _ = self.save_disconnected_stores().await;
             let _ = self.bury_silent_stores().await;
         }
     }
@@ -118,7 +123,7 @@ impl Core {
                 Err(error) => tracing::warn!(%error, "the settings that were kept are no JSON"),
             }
         }
-        let (for_now, end) = config.at(executor::unix_time());
+        let (for_now, end) = config.at(self.now());
         self.scheduling.scheduler.borrow_mut().set_config(for_now);
         self.scheduling.end.set(end);
         self.scheduling.settings.replace(config);
@@ -142,6 +147,8 @@ impl Core {
     /// Tells the scheduler what is known of the stores.
     fn refresh_stores(&self) {
         let vitals = self.vitals.borrow();
+        // A store that came back while nobody led gets the time to report before its replicas are replaced.
+        let is_settled = executor::now().since(self.scheduling.started) >= DISCONNECTED_AFTER;
         let view = |store: metapb::Store| {
             let vitals = vitals.of(store.id);
             let stats = &vitals.stats;
@@ -150,7 +157,8 @@ impl Core {
                 id: store.id,
                 state: store.state(),
                 heard: vitals.heard.unwrap_or(self.scheduling.started),
-                has_reported: vitals.heard.is_some(),
+                silent_before: if is_settled { vitals.silent_before } else { Duration::ZERO },
+                has_reported: vitals.heartbeat_ns > 0,
                 labels,
                 capacity: stats.capacity,
                 available: stats.available,
@@ -175,6 +183,7 @@ impl Core {
 
     /// Regions have gone into others.
     pub(super) fn regions_gone(&self, ids: &[u64]) {
+        self.resolved.borrow_mut().forget_regions(ids);
         let (mut scheduler, now) = (self.scheduler_mut(), executor::now());
         ids.iter().for_each(|id| scheduler.region_gone(now, *id));
     }

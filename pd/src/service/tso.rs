@@ -113,7 +113,7 @@ impl Core {
 
     fn tick(self: &Rc<Self>) {
         self.clock.ticked.set(Some(executor::now()));
-        self.clock.oracle.borrow_mut().tick(executor::unix_time().millis());
+        self.clock.oracle.borrow_mut().tick(self.now().millis());
         let wanted = self.clock.oracle.borrow().wanted_bound();
         if let Some(bound) = wanted
             && !self.clock.saving.replace(true)
@@ -132,6 +132,7 @@ impl Core {
             return;
         }
         let min_resolved_ts = self.min_resolved_ts();
+        let begun = executor::now();
         let outcome = self
             .write(|state| {
                 state.set_timestamp_bound(bound);
@@ -143,7 +144,9 @@ impl Core {
         match outcome {
             Ok(()) => {
                 add(&self.metrics.tso_bounds_total, 1);
-                self.clock.oracle.borrow_mut().saved(bound);
+                let mut oracle = self.clock.oracle.borrow_mut();
+                oracle.save_took(u64::try_from(executor::now().since(begun).as_millis()).unwrap_or(u64::MAX));
+                oracle.saved(bound);
             }
             Err(status) => tracing::warn!(%status, bound, "the bound of timestamps could not be saved"),
         }
@@ -183,6 +186,7 @@ impl Core {
             return Ok(Err(RaiseError::Far));
         }
         self.clock.oracle.borrow_mut().raise(physical + 1);
+        self.time.borrow_mut().raise(super::time::from_millis(physical + 1));
         self.tick();
         // It is given out when all of that is durable.
         let next = self.fresh_timestamp().await?;

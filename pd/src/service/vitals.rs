@@ -1,11 +1,11 @@
-//! What stores report of themselves, as far as it need not survive a restart.
+//! The stores' heartbeats in this term.
 
-use base::Instant;
+use super::liveness::saved_silence;
+use base::{Instant, UnixTime};
+use proto::metapb;
 use proto::pdpb::StoreStats;
 use std::collections::BTreeMap;
-
-/// Without a heartbeat for so long a store counts as disconnected.
-const DISCONNECTED_AFTER_S: u64 = 20;
+use std::time::Duration;
 
 /// One store's reports.
 #[derive(Clone, Debug, Default)]
@@ -14,62 +14,54 @@ pub(crate) struct StoreVitals {
     pub(crate) stats: StoreStats,
     /// When it came, in nanoseconds since the epoch; 0 before the first.
     pub(crate) heartbeat_ns: u64,
-    /// The same on the clock that never steps; `None` before the first.
+    /// Its last heartbeat or registration, on the clock that never steps; `None` before the first.
     pub(crate) heard: Option<Instant>,
-    /// The store's resolved timestamp; `None` until it has reported one.
-    pub(crate) min_resolved_ts: Option<u64>,
-}
-
-impl StoreVitals {
-    /// Whether the store has been heard lately.
-    pub(crate) fn is_connected(&self, now_s: u64) -> bool {
-        self.heartbeat_ns > 0 && now_s.saturating_sub(self.heartbeat_ns / 1_000_000_000) < DISCONNECTED_AFTER_S
-    }
+    /// How long it had been silent when the term began; zero once it is heard.
+    pub(crate) silent_before: Duration,
 }
 
 /// The reports of all stores. Bounded by the number of stores: only known ones are kept.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Vitals {
     by_store: BTreeMap<u64, StoreVitals>,
-    /// The smallest resolved timestamp that all stores had reached.
-    min_resolved_ts: Option<u64>,
+    started: Instant,
 }
 
 impl Vitals {
+    /// What the descriptions of `stores` say at the start of a term.
+    pub(super) fn resume(stores: &[metapb::Store], started: Instant, now: UnixTime) -> Vitals {
+        let of = |store| StoreVitals { silent_before: saved_silence(store, now), ..StoreVitals::default() };
+        Vitals { by_store: stores.iter().map(|store| (store.id, of(store))).collect(), started }
+    }
+
     /// A store's reports.
     pub(crate) fn of(&self, store: u64) -> StoreVitals {
         self.by_store.get(&store).cloned().unwrap_or_default()
     }
 
-    /// Takes a heartbeat.
-    pub(super) fn heartbeat(&mut self, stats: StoreStats, now_ns: u64, now: Instant) {
-        let vitals = self.by_store.entry(stats.store_id).or_default();
-        vitals.stats = stats;
-        vitals.heartbeat_ns = now_ns;
-        vitals.heard = Some(now);
+    /// How long a store has been silent.
+    pub(super) fn silence(&self, store: u64, now: Instant) -> Duration {
+        let vitals = self.by_store.get(&store);
+        let heard = vitals.and_then(|vitals| vitals.heard).unwrap_or(self.started);
+        now.since(heard) + vitals.map_or(Duration::ZERO, |vitals| vitals.silent_before)
     }
 
-    /// Takes a store's resolved timestamp.
-    pub(super) fn resolved(&mut self, store: u64, ts: u64) {
+    /// A store has given a sign of life.
+    pub(super) fn heard(&mut self, store: u64, now: Instant) -> &mut StoreVitals {
         let vitals = self.by_store.entry(store).or_default();
-        vitals.min_resolved_ts = vitals.min_resolved_ts.max(Some(ts));
+        (vitals.heard, vitals.silent_before) = (Some(now), Duration::ZERO);
+        vitals
+    }
+
+    /// Takes a heartbeat.
+    pub(super) fn heartbeat(&mut self, stats: StoreStats, now_ns: u64, now: Instant) {
+        let vitals = self.heard(stats.store_id, now);
+        vitals.stats = stats;
+        vitals.heartbeat_ns = now_ns;
     }
 
     /// Drops the reports of a store that has left.
     pub(super) fn forget(&mut self, store: u64) {
         self.by_store.remove(&store);
-    }
-
-    /// The smallest resolved timestamp that was kept by a former process.
-    pub(super) fn resume(min_resolved_ts: Option<u64>) -> Vitals {
-        Vitals { min_resolved_ts, ..Vitals::default() }
-    }
-
-    /// The smallest resolved timestamp over `stores`. It never falls, and stays while one of them has not reported.
-    pub(super) fn min_resolved(&mut self, stores: impl Iterator<Item = u64>) -> Option<u64> {
-        let mut reported = stores.map(|store| self.by_store.get(&store)?.min_resolved_ts);
-        let min = reported.try_fold(u64::MAX, |min, ts| Some(min.min(ts?))).filter(|min| *min != u64::MAX);
-        self.min_resolved_ts = self.min_resolved_ts.max(min);
-        self.min_resolved_ts
     }
 }

@@ -74,7 +74,7 @@ impl State {
         let id = self.cluster_id;
         let (store, region) = check_first(store, region, id.0).map_err(BootstrapError::Invalid)?;
         let cluster = metapb::Cluster { id: id.0, max_peer_count };
-        let store = metapb::Store { node_state: NodeState::Serving.into(), ..store.clone() };
+        let store = metapb::Store { node_state: NodeState::Serving.into(), last_heartbeat: 0, ..store.clone() };
         self.commit(vec![
             Op::put(self.keys.cluster(), cluster.encode_to_vec()),
             Op::put(self.keys.bootstrap_time(), now.0.to_be_bytes().to_vec()),
@@ -160,7 +160,7 @@ impl State {
         check_engine(store)?;
         self.check_address(store)?;
         self.check_version(store)?;
-        let mut merged = store.clone();
+        let mut merged = metapb::Store { last_heartbeat: 0, ..store.clone() };
         match known {
             None => {
                 merged.set_state(StoreState::Up);
@@ -171,7 +171,6 @@ impl State {
                 known.labels.retain(|label| !label.key.eq_ignore_ascii_case("injected-fault"));
                 merged.state = known.state;
                 merged.node_state = known.node_state;
-                merged.last_heartbeat = known.last_heartbeat;
                 merged.labels = merge_labels(known.labels, &store.labels);
             }
         }
@@ -191,7 +190,8 @@ impl State {
         Ok(())
     }
 
-    /// Moves a store from preparing to serving. There is nothing to be prepared: it gets its share bit by bit.
+    /// A store has sent a heartbeat: it is not disconnected, and moves from preparing to serving. There is nothing to be
+    /// prepared: it gets its share bit by bit.
     ///
     /// # Errors
     /// [`ClusterError`] for an unknown store or a tombstone.
@@ -200,11 +200,22 @@ impl State {
         if store.state() == StoreState::Tombstone {
             return Err(ClusterError::Tombstone);
         }
-        if store.node_state() == NodeState::Preparing {
+        let is_preparing = store.node_state() == NodeState::Preparing;
+        if is_preparing {
             store.set_node_state(NodeState::Serving);
+        }
+        if std::mem::take(&mut store.last_heartbeat) != 0 || is_preparing {
             self.save_store(&store);
         }
         Ok(store)
+    }
+
+    /// Saves the last heartbeat of a store that has become disconnected. Other stores have 0 there.
+    pub fn store_is_disconnected(&mut self, id: u64, last_heartbeat: UnixTime) {
+        if let Some(store) = self.store(id) {
+            let last_heartbeat = i64::try_from(last_heartbeat.0).unwrap_or(i64::MAX).max(1);
+            self.save_store(&metapb::Store { last_heartbeat, ..store });
+        }
     }
 
     /// Begins to take a store out (`physically_destroyed`: it will never come back).

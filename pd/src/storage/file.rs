@@ -23,8 +23,8 @@ const PREFIX: &str = "journal-";
 /// How the journal is kept.
 #[derive(Clone, Debug)]
 pub struct JournalConfig {
-    /// Bytes of a file. At 4 KiB a record and a record each two and a half seconds of timestamps, 4 MiB last three
-    /// quarters of an hour before the image is written again.
+    /// Bytes of a file. At 4 KiB a record and a record with its seal each one and a half seconds of timestamps, 4 MiB last
+    /// 13 minutes before the image is written again.
     pub file_bytes: u64,
     /// What makes a write durable.
     pub sync: LogSync,

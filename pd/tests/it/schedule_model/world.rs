@@ -250,6 +250,7 @@ impl World {
                 id: *id,
                 state: store.state,
                 heard,
+                silent_before: Duration::ZERO,
                 has_reported: true,
                 labels,
                 capacity,

@@ -9,6 +9,7 @@ mod pd_client;
 
 mod calls;
 mod group;
+mod scenarios;
 mod single;
 
 use base::Prng;

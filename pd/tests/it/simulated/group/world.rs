@@ -170,8 +170,8 @@ impl World {
         let taken = self.taken();
         let any = taken[prng.below(taken.len() as u64) as usize];
         let leader = Some(self.leader.get()).filter(|at| taken.contains(at)).unwrap_or(any);
-        let kind = prng.below(16);
-        let first = if matches!(kind, 1 | 2 | 8) { any } else { leader };
+        let kind = prng.below(20);
+        let first = if matches!(kind, 1 | 2 | 8 | 17) { any } else { leader };
         let second = if taken.len() == 5 && prng.one_in(2) { taken[prng.below(5) as usize] } else { first };
         let (hit, others): (Vec<usize>, Vec<usize>) = taken.iter().partition(|at| [first, second].contains(at));
         match kind {
@@ -232,8 +232,23 @@ impl World {
                 };
                 sim.spawn_on(self.clients[0], async move { drop(ask(&address(any), "POST", &path, "").await) });
             }
+            16 | 17 => self.stall_disks(prng, &hit),
+            18 => self.stall_disks(prng, &taken),
+            19 => hit.iter().for_each(|at| sim.step_clock(self.members[*at], -3_600_000_000_000)),
             _ => self.change_members(prng, any, taken.len()),
         }
+    }
+
+    /// Their disks are slow for a while, or as good as hung. A member may lose its power before the disk answers.
+    fn stall_disks(&self, prng: &mut Prng, hit: &[usize]) {
+        let delay = Duration::from_millis(100 + prng.below(2_000));
+        hit.iter().for_each(|at| self.sim.disk(self.members[*at]).slow(delay));
+        self.sim.run_for(Duration::from_millis(prng.below(4_000)));
+        hit.iter().for_each(|at| self.sim.disk(self.members[*at]).slow(Duration::ZERO));
+        if prng.one_in(4) {
+            self.leave_down(&hit[..1]);
+        }
+        self.sim.run_for(delay * 2);
     }
 
     /// They lose their power until the next fault.

@@ -1,0 +1,72 @@
+//! Whether stores are alive: Up, then Disconnected, then Down.
+//!
+//! Heartbeats are kept in memory. Only when a store becomes Disconnected is the time of its last heartbeat saved, in
+//! `metapb.Store.last_heartbeat`; its next heartbeat clears that. So a new leader goes on counting the silence of such a
+//! store, and counts that of all others from the start of its term, however long nobody led.
+
+use super::Core;
+use crate::schedule::DISCONNECTED_AFTER;
+use base::UnixTime;
+use proto::metapb::{self, StoreState};
+use proto::rpc::Status;
+use std::time::Duration;
+
+/// A store's state together with its liveness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StoreStatus {
+    Up,
+    Disconnected,
+    Down,
+    Offline,
+    Tombstone,
+}
+
+impl StoreStatus {
+    pub(crate) const ALL: [StoreStatus; 5] = [Self::Up, Self::Disconnected, Self::Down, Self::Offline, Self::Tombstone];
+
+    /// PD's `state_name`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            StoreStatus::Up => "Up",
+            StoreStatus::Disconnected => "Disconnected",
+            StoreStatus::Down => "Down",
+            StoreStatus::Offline => "Offline",
+            StoreStatus::Tombstone => "Tombstone",
+        }
+    }
+}
+
+/// How long a store has been silent at `now` by its description; zero unless it is saved as Disconnected.
+pub(super) fn saved_silence(store: &metapb::Store, now: UnixTime) -> Duration {
+    match u64::try_from(store.last_heartbeat) {
+        Ok(last) if last > 0 => Duration::from_nanos(now.0.saturating_sub(last)).max(DISCONNECTED_AFTER),
+        _ => Duration::ZERO,
+    }
+}
+
+impl Core {
+    pub(crate) fn store_status(&self, store: &metapb::Store) -> StoreStatus {
+        let silence = self.vitals.borrow().silence(store.id, executor::now());
+        match store.state() {
+            StoreState::Up if silence < DISCONNECTED_AFTER => StoreStatus::Up,
+            StoreState::Up if silence < self.scheduler().config().max_store_down_time => StoreStatus::Disconnected,
+            StoreState::Up => StoreStatus::Down,
+            StoreState::Offline => StoreStatus::Offline,
+            StoreState::Tombstone => StoreStatus::Tombstone,
+        }
+    }
+
+    /// Saves the last heartbeat of the stores that have become Disconnected.
+    pub(super) async fn save_disconnected_stores(&self) -> Result<(), Status> {
+        let stores = self.peek().stores();
+        for store in stores.iter().filter(|store| store.state() != StoreState::Tombstone && store.last_heartbeat <= 0) {
+            let silence = self.vitals.borrow().silence(store.id, executor::now());
+            if silence >= DISCONNECTED_AFTER {
+                tracing::warn!(store = store.id, address = store.address, ?silence, "the store is disconnected");
+                let last = self.now().0.saturating_sub(u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX));
+                self.write(|state| state.store_is_disconnected(store.id, UnixTime(last))).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,63 @@
+//! Calls by way of a follower, and the replacement of a member.
+
+use super::{Cluster, address, region_heartbeat, secs, stub};
+use proto::pdpb;
+use proto::rpc::{CallContext, Metadata};
+
+#[test]
+fn a_follower_forwards_for_a_client_that_is_cut_from_the_leader() {
+    let cluster = Cluster::new(3);
+    cluster.bootstrap();
+    let (leader, header) = (cluster.leader(0), cluster.header());
+    let follower = (leader + 1) % 3;
+    cluster.sim.partition(cluster.client, cluster.machines[leader]);
+    let ends = cluster.run(async move {
+        let mut metadata = Metadata::new();
+        metadata.push("pd-forwarded-host", format!("http://{}", address(leader)).as_str());
+        let cx = || CallContext { metadata: metadata.clone(), ..CallContext::default() };
+        let pd = stub(follower);
+        let stats = Some(pdpb::StoreStats { store_id: 1, ..Default::default() });
+        let heartbeat = pdpb::StoreHeartbeatRequest { header, stats, ..Default::default() };
+        let answer = pd.store_heartbeat(cx(), &heartbeat).await.expect("forwarded");
+        assert_eq!(answer.header.expect("a header").error, None);
+
+        let (reports, mut orders) = pd.region_heartbeat(cx()).await.expect("opens");
+        reports.send(&region_heartbeat(header, 2, 7)).await.expect("sent");
+        // A stale report shows that answers come back.
+        reports.send(&region_heartbeat(header, 1, 6)).await.expect("sent");
+        let refusal = orders.next().await.expect("no error").expect("an answer");
+        assert!(refusal.region_id == 2 && refusal.header.expect("a header").error.is_some());
+        let request = pdpb::GetRegionByIdRequest { header, region_id: 2, need_buckets: false };
+        let found = pd.get_region_by_id(cx(), &request).await.expect("forwarded");
+        assert_eq!(found.leader.map(|peer| peer.store_id), Some(2));
+
+        let (requests, mut answers) = pd.tso(cx()).await.expect("opens");
+        for count in 1..4 {
+            requests.send(&pdpb::TsoRequest { header, count, ..Default::default() }).await.expect("sent");
+            assert_eq!(answers.next().await.expect("no error").expect("an answer").count, count);
+            executor::sleep(secs(4)).await;
+        }
+        super::ask(&address(follower), "POST", "/pd/api/v1/leader/resign", "").await.expect("an answer");
+        [answers.next().await.map(drop), orders.next().await.map(drop)]
+    });
+    assert_eq!(ends.map(|end| end.expect_err("it ends").message), ["not leader", "not leader"]);
+}
+
+#[test]
+fn timestamps_go_on_while_a_member_is_replaced() {
+    for offset in [0, 1] {
+        let cluster = Cluster::new(3);
+        let removed = (cluster.leader(0) + offset) % 3;
+        let other = (removed + 1) % 3;
+        cluster.take_timestamps();
+        cluster.sim.run_for(secs(1));
+        cluster.rest(other, "DELETE", &format!("/pd/api/v1/members/name/pd-{removed}"), "");
+        assert!(cluster.longest_gap(secs(3)) < secs(1));
+        cluster.start(3);
+        assert!(cluster.longest_gap(secs(8)) < secs(1));
+        // The new member votes: the group survives the loss of another.
+        cluster.sim.kill(cluster.machines[other]);
+        assert!(cluster.longest_gap(secs(6)) < secs(3));
+        assert_eq!(cluster.members(3).members.len(), 3);
+    }
+}
