@@ -79,6 +79,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
         status_listen: args.status_addr,
         joins: !args.join.is_empty(),
         pd: if args.join.is_empty() { args.pd } else { args.join },
+        pd_options: config.pd,
         data_dir: args.data_dir,
         disk: config.disk,
         cores,

@@ -54,6 +54,9 @@ impl Config {
         if self.labels.iter().any(|(name, _)| name.eq_ignore_ascii_case(FAULT_LABEL)) {
             return Err(format!("server.labels: `{FAULT_LABEL}` is reserved for --plant; use another name"));
         }
+        if self.pd.update_interval.as_millis() < 100 {
+            return Err("pd.update-interval must be at least 100ms: each refresh is a call to PD".into());
+        }
         self.check_raft()?;
         self.check_maintenance()?;
         self.sync().map(drop)

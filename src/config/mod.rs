@@ -18,6 +18,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shard::core::{ApiMode, GcConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
 use shard::engine::rocks::{Compression, RocksOptions};
+use shard::pd_client::PdOptions;
 use toml::Value;
 
 pub use machine::Machine;
@@ -66,6 +67,8 @@ pub struct Config {
     pub pd_heartbeat: Duration,
     /// `raftstore.pd-store-heartbeat-tick-interval`.
     pub pd_store_heartbeat: Duration,
+    /// `pd.update-interval`, at least 100 ms, and `pd.enable-forwarding`.
+    pub pd: PdOptions,
     /// `server.grpc-compression-type`: `none` or `gzip`.
     pub gzip: bool,
     /// `storage.block-cache.capacity`.
@@ -124,6 +127,7 @@ impl Default for Config {
             raft_entry_max_size: shard.entry_max_bytes,
             pd_heartbeat: Duration::from_secs(60),
             pd_store_heartbeat: Duration::from_secs(10),
+            pd: PdOptions::default(),
             gzip: false,
             block_cache: None,
             row_cache: None,
@@ -265,6 +269,8 @@ impl Config {
             "raftstore.raft-entry-max-size" => self.raft_entry_max_size = bytes(key, value)?,
             "raftstore.pd-heartbeat-tick-interval" => self.pd_heartbeat = span(key, value)?,
             "raftstore.pd-store-heartbeat-tick-interval" => self.pd_store_heartbeat = span(key, value)?,
+            "pd.update-interval" => self.pd.update_interval = span(key, value)?,
+            "pd.enable-forwarding" => self.pd.enable_forwarding = flag(key, value)?,
             "server.grpc-compression-type" => self.gzip = compression(key, value)?,
             "server.snap-io-max-bytes-per-sec" => self.snapshots.bytes_per_second = bytes(key, value)?,
             "server.labels" => self.labels = labels(key, value)?,

@@ -43,6 +43,10 @@ impl Config {
                 "raft-entry-max-size": show(shard.entry_max_bytes),
                 "region-compact-check-interval": millis(self.maintenance.check_interval),
             },
+            "pd": {
+                "update-interval": millis(self.pd.update_interval),
+                "enable-forwarding": self.pd.enable_forwarding,
+            },
             "security": {
                 "ca-path": self.security.ca_path,
                 "cert-path": self.security.cert_path,

@@ -63,6 +63,15 @@ fn pessimistic_locks_have_tikvs_keys_and_limits() {
 }
 
 #[test]
+fn pd_keys_are_honoured_or_reported_as_unused() {
+    let text = "[pd]\nupdate-interval = '2s'\nenable-forwarding = true\nendpoints = ['pd:2379']\n\
+                retry-interval = '300ms'\nretry-log-every = 10\nretry-max-count = -1";
+    let (config, unused) = load(text).expect("valid");
+    assert_eq!(config.pd, PdOptions { update_interval: Duration::from_secs(2), enable_forwarding: true });
+    assert_eq!(unused, ["pd.endpoints", "pd.retry-interval", "pd.retry-log-every", "pd.retry-max-count"]);
+}
+
+#[test]
 fn block_size_and_compression_can_be_set() {
     let (config, _) = load("[basalt]\nblock-size = \"4KiB\"\nbottommost-compression = \"zstd\"").expect("valid");
     assert_eq!((config.block_size, config.bottommost_compression), (4 << 10, Compression::Zstd));
@@ -133,6 +142,7 @@ fn values_out_of_range_are_refused_by_name() {
         ("raftstore.raft-entry-max-size", "0"),
         ("raftstore.pd-heartbeat-tick-interval", "'0s'"),
         ("raftstore.pd-store-heartbeat-tick-interval", "'0s'"),
+        ("pd.update-interval", "'99ms'"),
         ("raftstore.region-compact-check-interval", "'99ms'"),
         ("basalt.log-segment-size", "0"),
         ("basalt.log-segment-size", "5000"),

@@ -18,8 +18,8 @@ use super::ident::identify;
 use super::pd_events::PdEvents;
 use super::traffic::Traffic;
 use super::{
-    DRAIN_GRACE, DRAIN_LIMIT, FromCore, Node, NodeError, NodeIdent, NodeReady, ToCore, disk, gc_worker, leave,
-    resolved, safe_point, status,
+    DRAIN_GRACE, DRAIN_LIMIT, FromCore, Node, NodeConfig, NodeError, NodeIdent, NodeReady, ToCore, disk, gc_worker,
+    leave, resolved, safe_point, status,
 };
 use crate::core::directory::{Claim, Directory, MoveTicket, Occupied, Placement, Tombstone, Tombstones, bury};
 use crate::core::{
@@ -206,8 +206,7 @@ async fn start(
     zero: &Rc<CoreZero>,
     from_cores: &mut MailReceiver<FromCore>,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    let pd =
-        patiently(async || PdClient::connect(&node.config.pd, node.config.channels()).await.map_err(pd_error)).await?;
+    let pd = patiently(async || connect(&node.config).await).await?;
     let (ident, start) = patiently(async || identify(node, &pd).await).await?;
     // Core 0 sets this once.
     let _ = zero.pd.set(pd);
@@ -256,6 +255,17 @@ async fn start(
         }
     }
     Ok((ident, start))
+}
+
+/// Connects to the PD of the cluster that the data directory belongs to.
+async fn connect(config: &NodeConfig) -> Result<PdClient, NodeError> {
+    let cluster_id = NodeIdent::load(&config.data_dir).await?.map(|ident| ident.cluster_id);
+    let connect = |cluster_id| PdClient::connect_with(&config.pd, config.channels(), config.pd_options, cluster_id);
+    match connect(cluster_id).await {
+        // No endpoint is of our cluster. `identify` refuses the start, and says why.
+        Err(PdClientError::OtherCluster { .. }) => connect(None).await.map_err(pd_error),
+        connected => connected.map_err(pd_error),
+    }
 }
 
 async fn tell_cores(node: &Node, letter: impl Fn() -> ToCore) -> Result<(), NodeError> {

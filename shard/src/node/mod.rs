@@ -50,6 +50,7 @@ use crate::core::{
 };
 use crate::engine::Engine;
 use crate::log::LogConfig;
+use crate::pd_client::PdOptions;
 
 use core_zero::CoreZero;
 pub use damage::examine_node;
@@ -71,6 +72,8 @@ pub struct NodeConfig {
     pub status_listen: SocketAddr,
     /// PD's addresses, `host:port`.
     pub pd: Vec<String>,
+    /// How the node follows PD's members.
+    pub pd_options: PdOptions,
     /// The cluster must be there already: the node does not make its first region.
     pub joins: bool,
     /// Everything that the node keeps.
@@ -381,6 +384,7 @@ async fn run_shards(
     let _ = node.up.send(FromCore::HandedOver(core)).await;
     drain(node, core, &mailroom, &mut begin).await;
     ticker.cancel();
+    mailroom.max_ts_sync.cancel();
     for shard in host.shards() {
         shard.close().await;
     }

@@ -81,9 +81,8 @@ impl PdClient {
         &self,
         ask: impl AsyncFn(KvClient<Channel>, CallContext) -> Result<Answer, Status>,
     ) -> Result<Answer, PdClientError> {
-        let leader = self.0.leader().await?;
-        let etcd = KvClient::new(Channel::new(leader.address.clone(), self.0.channels.clone()));
-        let cx = CallContext::with_deadline(executor::now() + self.0.call_timeout());
-        Ok(ask(etcd, cx).await.inspect_err(|_| self.0.leader_failed(&leader))?)
+        let route = self.0.members.route().await?;
+        let etcd = KvClient::new(route.channel.clone());
+        Ok(self.0.attempt(&route, ask(etcd, self.0.call_context())).await?)
     }
 }

@@ -2,16 +2,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{Either, select};
+use futures_util::future::select;
 use proto::pdpb::{RegionHeartbeatRequest, RegionHeartbeatResponse};
-use proto::rpc::{CallContext, Inbound, Outbound, Status};
+use proto::rpc::{CallContext, Status};
 
-use super::{BACKOFF_MAX, Inner, PdClientError};
+use super::{BACKOFF_MAX, Inner, Route};
 
 /// Wait before the stream is opened again. It doubles up to [`BACKOFF_MAX`] while streams cannot be opened, or one member's end
 /// at once: each new one has every region reported.
@@ -95,50 +96,28 @@ fn join(older: &RegionHeartbeatRequest, newer: &mut RegionHeartbeatRequest) {
 
 /// Keeps the stream open for as long as there is a client.
 pub(super) async fn run(inner: Rc<Inner>) {
-    let (mut wait, mut known) = (REOPEN_WAIT, String::new());
+    let mut wait = REOPEN_WAIT;
     loop {
-        match open(&inner).await {
-            Ok((requests, answers)) => {
-                let opened = executor::now();
-                let leader = inner.last_leader.borrow().clone();
-                if leader != known {
-                    (wait, known) = (REOPEN_WAIT, leader);
-                }
-                inner.heartbeats.connected.set(true);
-                inner.heartbeats.tell(PdEvent::Connected);
-                let ended = serve(&inner, requests, answers).await;
-                inner.heartbeats.connected.set(false);
-                if executor::now().since(opened) >= GOOD_STREAM {
-                    wait = REOPEN_WAIT;
-                }
-                tracing::debug!(%ended, "the stream of region heartbeats has ended");
-            }
-            Err(error) => {
-                tracing::debug!(%error, "the stream of region heartbeats cannot be opened")
-            }
+        let Ok(route) = inner.members.route().await else { continue };
+        let opened = executor::now();
+        let Err(ended) = inner.members.while_on(&route, serve(&inner, &route)).await;
+        inner.heartbeats.connected.set(false);
+        tracing::debug!(%ended, "the stream of region heartbeats has ended");
+        inner.members.failed(&route);
+        if executor::now().since(opened) >= GOOD_STREAM {
+            wait = REOPEN_WAIT;
         }
-        let leader = inner.leader.borrow().clone();
-        leader.iter().for_each(|leader| inner.leader_failed(leader));
-        executor::sleep(wait).await;
-        wait = (wait * 2).min(BACKOFF_MAX);
+        // A new leader needs the reports at once.
+        let paused = inner.members.while_on(&route, executor::sleep(wait).map(Ok)).await;
+        wait = if paused.is_ok() { (wait * 2).min(BACKOFF_MAX) } else { REOPEN_WAIT };
     }
 }
 
-type Streams = (Outbound<RegionHeartbeatRequest>, Inbound<RegionHeartbeatResponse>);
-
-async fn open(inner: &Rc<Inner>) -> Result<Streams, PdClientError> {
-    let leader = inner.leader().await?;
-    // A call that is left over is about the leader that was just found.
-    let _ = inner.moved.notified().now_or_never();
-    Ok(leader.stub.region_heartbeat(CallContext::default()).await?)
-}
-
-/// Sends reports and passes orders on until the stream ends.
-async fn serve(
-    inner: &Rc<Inner>,
-    requests: Outbound<RegionHeartbeatRequest>,
-    mut answers: Inbound<RegionHeartbeatResponse>,
-) -> Status {
+/// Opens a stream, then sends reports and passes orders on until it ends.
+async fn serve(inner: &Inner, route: &Route) -> Result<Infallible, Status> {
+    let (requests, mut answers) = route.stub().region_heartbeat(CallContext::default()).await?;
+    inner.heartbeats.connected.set(true);
+    inner.heartbeats.tell(PdEvent::Connected);
     let send = async {
         loop {
             let next = inner.heartbeats.reports.borrow_mut().pop_first();
@@ -162,14 +141,5 @@ async fn serve(
             }
         }
     };
-    // Whoever else finds another leader first: the reports belong there.
-    let moved = async {
-        inner.moved.notified().await;
-        Status::unavailable("another member leads")
-    };
-    let (send, receive) = (pin!(send), pin!(receive));
-    match select(select(send, receive), pin!(moved)).await {
-        Either::Left((Either::Left((status, _)) | Either::Right((status, _)), _)) => status,
-        Either::Right((status, _)) => status,
-    }
+    Err(select(pin!(send), pin!(receive)).await.factor_first().0)
 }

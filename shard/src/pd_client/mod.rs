@@ -6,9 +6,9 @@
 
 mod etcd;
 mod heartbeat;
+mod members;
 mod tso;
 
-use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,6 +20,9 @@ use proto::pdpb::{self, ErrorType};
 use proto::rpc::{CallContext, Code, Status};
 
 pub use heartbeat::PdEvent;
+pub use members::PdOptions;
+
+use members::{Members, Route};
 
 type Stub = pdpb::PdClient<Channel>;
 
@@ -27,23 +30,17 @@ type Stub = pdpb::PdClient<Channel>;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same where there are other members to turn to.
 const CALL_TIMEOUT_OF_MANY: Duration = Duration::from_secs(1);
-/// How long one of several members may take to say who leads: twice as long after each round in vain, up to [`CALL_TIMEOUT`], since over
-/// a long way to connect and to ask takes longer.
-const FIND_TIMEOUT: Duration = Duration::from_millis(300);
 /// Tries of a call before its error goes to the caller: about four seconds, three elections' time.
 const TRIES: u32 = 8;
 /// Wait before the second try; it doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between tries.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Rounds over all addresses before [`PdClient::connect`] gives up: about half a minute.
-const CONNECT_ROUNDS: u32 = 32;
+/// How long [`PdClient::connect`] searches for the leader.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Metadata of `PutStore`: which start of the store this is.
 const STORE_START: &str = "basalt-store-start";
-
-/// What our own placement driver says where others name the commit that they were built from.
-const OURS: &str = "basalt";
 
 /// One start of a store: tells two processes on copies of one data folder from each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,24 +114,9 @@ impl std::ops::Deref for Handle {
 }
 
 struct Inner {
-    /// Addresses to look for members at: the configured ones, then those that members have told.
-    addresses: RefCell<Vec<String>>,
-    leader: RefCell<Option<Leader>>,
-    /// Who was the leader last, and calls for those who hold streams to it when it is another.
-    last_leader: RefCell<String>,
-    /// How long one of several members may take now to say who leads.
-    find_timeout: Cell<Duration>,
-    moved: executor::Notify,
-    cluster_id: Cell<u64>,
-    channels: ChannelConfig,
+    members: Members,
     tso: tso::Queue,
     heartbeats: heartbeat::Outbox,
-}
-
-#[derive(Clone)]
-struct Leader {
-    address: String,
-    stub: Stub,
 }
 
 /// Answers that carry a header.
@@ -159,7 +141,6 @@ headed!(
     GetAllGcSafePointV2Response,
     GetAllStoresResponse,
     GetGcSafePointResponse,
-    GetMembersResponse,
     GetRegionResponse,
     ScanRegionsResponse,
     GetStoreResponse,
@@ -206,50 +187,42 @@ macro_rules! call_once {
 }
 
 impl PdClient {
-    /// Finds the member that leads, asking each of `addresses` (`host:port`, a scheme is allowed) in turn. All
-    /// connections are made as `channels` says.
+    /// Finds the leader by way of `endpoints` (`host:port`, a scheme is allowed), with the default options. All connections
+    /// are made as `channels` says.
     ///
     /// # Errors
     /// [`PdClientError::NoLeader`] if none is found within half a minute.
-    pub async fn connect(addresses: &[String], channels: ChannelConfig) -> Result<PdClient, PdClientError> {
-        let inner = Inner {
-            addresses: RefCell::new(addresses.to_vec()),
-            leader: RefCell::new(None),
-            last_leader: RefCell::default(),
-            find_timeout: Cell::new(FIND_TIMEOUT),
-            moved: executor::Notify::new(),
-            cluster_id: Cell::new(0),
-            channels: ChannelConfig {
-                connect_timeout: Duration::from_secs(1),
-                backoff_max: Duration::from_secs(1),
-                ..channels
-            },
-            tso: tso::Queue::default(),
-            heartbeats: heartbeat::Outbox::default(),
-        };
-        let inner = Rc::new(inner);
-        let mut wait = BACKOFF_MIN;
-        for _ in 0..CONNECT_ROUNDS {
-            match inner.find_leader().await {
-                Ok(_) => {
-                    let tasks = vec![
-                        executor::spawn_local(Class::Foreground, tso::run(Rc::clone(&inner))),
-                        executor::spawn_local(Class::Background, heartbeat::run(Rc::clone(&inner))),
-                    ];
-                    return Ok(PdClient(Rc::new(Handle { inner, tasks })));
-                }
-                Err(error @ PdClientError::OtherCluster { .. }) => return Err(error),
-                Err(_) => {}
-            }
-            executor::sleep(wait).await;
-            wait = (wait * 2).min(BACKOFF_MAX);
-        }
-        Err(PdClientError::NoLeader(addresses.to_vec()))
+    pub async fn connect(endpoints: &[String], channels: ChannelConfig) -> Result<PdClient, PdClientError> {
+        PdClient::connect_with(endpoints, channels, PdOptions::default(), None).await
+    }
+
+    /// As [`connect`](Self::connect). It skips the members of other clusters than `cluster_id`; without one, the first endpoint
+    /// that answers decides the cluster.
+    ///
+    /// # Errors
+    /// Also [`PdClientError::OtherCluster`], if every endpoint belongs to another cluster.
+    pub async fn connect_with(
+        endpoints: &[String],
+        channels: ChannelConfig,
+        options: PdOptions,
+        cluster_id: Option<u64>,
+    ) -> Result<PdClient, PdClientError> {
+        let members = Members::new(endpoints, channels, options, cluster_id.unwrap_or(0));
+        let searched = executor::timeout(CONNECT_TIMEOUT, members.search()).await;
+        searched.map_err(|_| PdClientError::NoLeader(endpoints.to_vec()))??;
+        let inner = Rc::new(Inner { members, tso: tso::Queue::default(), heartbeats: heartbeat::Outbox::default() });
+        let shared = Rc::clone(&inner);
+        let tasks = vec![
+            executor::spawn_local(Class::Foreground, async move { shared.members.maintain().await }),
+            executor::spawn_local(Class::Foreground, tso::run(Rc::clone(&inner))),
+            executor::spawn_local(Class::Background, heartbeat::run(Rc::clone(&inner))),
+        ];
+        Ok(PdClient(Rc::new(Handle { inner, tasks })))
     }
 
     /// The cluster that the members belong to.
     pub fn cluster_id(&self) -> u64 {
-        self.0.cluster_id.get()
+        self.0.members.cluster_id()
     }
 
     /// Takes an id that nobody else has or will get.
@@ -496,7 +469,7 @@ impl PdClient {
 
 impl Inner {
     fn header(&self) -> Option<pdpb::RequestHeader> {
-        Some(pdpb::RequestHeader { cluster_id: self.cluster_id.get(), sender_id: 0 })
+        self.members.header()
     }
 
     /// Calls until an answer comes, a refusal, or the tries are used up.
@@ -507,12 +480,11 @@ impl Inner {
         let mut wait = BACKOFF_MIN;
         for _ in 1..TRIES {
             match self.call_once(&one).await {
-                Err(PdClientError::Call(status)) if may_pass(&status) => {}
+                Err(PdClientError::Call(status)) if may_pass(&status) => back_off(&mut wait).await,
+                // The try has waited for a route already.
                 Err(PdClientError::NoLeader(_)) => {}
                 done => return done,
             }
-            executor::sleep(wait).await;
-            wait = (wait * 2).min(BACKOFF_MAX);
         }
         self.call_once(&one).await
     }
@@ -521,129 +493,46 @@ impl Inner {
     where
         F: Future<Output = Result<Answer, Status>>,
     {
-        let leader = self.leader().await?;
-        let limit = self.call_timeout();
-        let cx = CallContext::with_deadline(executor::now() + limit);
-        let answer = match executor::timeout(limit, one(leader.stub.clone(), cx)).await {
-            Ok(answer) => answer,
-            Err(_) => Err(Status::deadline_exceeded(format!("{} does not answer", leader.address))),
-        };
-        let answer = answer.inspect_err(|_| self.leader_failed(&leader))?;
+        let route = self.members.route().await?;
+        let answer = self.attempt(&route, one(route.stub(), self.call_context())).await?;
         check(answer.header())?;
         Ok(answer)
     }
 
-    fn is_one_of_many(&self) -> bool {
-        self.addresses.borrow().len() > 1
+    /// Runs one exchange on `route`, until it times out or the route is replaced. A failure starts a search for the leader.
+    async fn attempt<T>(&self, route: &Rc<Route>, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let done = executor::timeout(self.call_timeout(), self.members.while_on(route, work)).await;
+        let late = |_| Err(Status::deadline_exceeded(format!("{} does not answer", route.leader())));
+        done.unwrap_or_else(late).inspect_err(|_| self.members.failed(route))
     }
 
-    /// How the connection to a leader is watched: one that is cut off says nothing. Of several of ours, another one leads after
-    /// half a second of silence or a little more, and wants to hear of the regions; a single one may be busy for longer. A stock
-    /// one ends connections that are pinged more often than every five seconds.
-    fn watching(&self, leader: &pdpb::Member) -> ChannelConfig {
-        let (interval, timeout) = match (leader.git_hash == OURS, self.is_one_of_many()) {
-            (false, _) => return self.channels.clone(),
-            (true, true) => (Duration::from_millis(250), Duration::from_millis(500)),
-            (true, false) => (Duration::from_secs(1), Duration::from_secs(2)),
-        };
-        ChannelConfig { keepalive_interval: Some(interval), keepalive_timeout: timeout, ..self.channels.clone() }
+    fn call_context(&self) -> CallContext {
+        CallContext::with_deadline(executor::now() + self.call_timeout())
     }
 
     /// How long one try may take.
     fn call_timeout(&self) -> Duration {
-        if self.is_one_of_many() { CALL_TIMEOUT_OF_MANY } else { CALL_TIMEOUT }
-    }
-
-    /// The member that leads, looked for if it is not known.
-    async fn leader(&self) -> Result<Leader, PdClientError> {
-        let known = self.leader.borrow().clone();
-        match known {
-            Some(leader) => Ok(leader),
-            None => self.find_leader().await,
-        }
-    }
-
-    /// Has the leader looked for again, unless that has happened meanwhile.
-    fn leader_failed(&self, failed: &Leader) {
-        let mut leader = self.leader.borrow_mut();
-        // A channel reconnects by itself; only who answers "not leader" or nothing at all is doubted.
-        if leader.as_ref().is_some_and(|leader| leader.address == failed.address) {
-            *leader = None;
-            self.ask_last(&failed.address);
-        }
-    }
-
-    /// Asks every address for the members, and goes to the one that leads. Who does not know is asked last next time.
-    async fn find_leader(&self) -> Result<Leader, PdClientError> {
-        let addresses = self.addresses.borrow().clone();
-        for address in &addresses {
-            let stub = Stub::new(Channel::new(address.clone(), self.channels.clone()));
-            let limit = if self.is_one_of_many() { self.find_timeout.get() } else { CALL_TIMEOUT };
-            let cx = CallContext::with_deadline(executor::now() + limit);
-            let request = pdpb::GetMembersRequest::default();
-            let Ok(Ok(answer)) = executor::timeout(limit, stub.get_members(cx, &request)).await else {
-                self.ask_last(address);
-                continue;
-            };
-            let theirs = answer.header().map_or(0, |header| header.cluster_id);
-            let leader = answer.leader.as_ref().and_then(|leader| Some((leader, leader.client_urls.first()?)));
-            let Some((member, url)) = leader else {
-                self.ask_last(address);
-                continue;
-            };
-            if theirs == 0 {
-                continue;
-            }
-            let ours = self.cluster_id.get();
-            if ours != 0 && ours != theirs {
-                return Err(PdClientError::OtherCluster { address: address.clone(), theirs, ours });
-            }
-            self.cluster_id.set(theirs);
-            self.learn(&answer.members);
-            // A connection of its own, also to who was asked: how it is watched depends on the answer.
-            let stub = Stub::new(Channel::new(url.clone(), self.watching(member)));
-            let leader = Leader { address: url.clone(), stub };
-            self.find_timeout.set(FIND_TIMEOUT);
-            *self.leader.borrow_mut() = Some(leader.clone());
-            if self.last_leader.replace(url.clone()) != *url {
-                self.moved.notify();
-            }
-            return Ok(leader);
-        }
-        self.find_timeout.set(CALL_TIMEOUT.min(self.find_timeout.get() * 2));
-        Err(PdClientError::NoLeader(addresses))
-    }
-
-    fn ask_last(&self, address: &str) {
-        let mut addresses = self.addresses.borrow_mut();
-        if let Some(at) = addresses.iter().position(|other| bare(other) == bare(address)) {
-            let address = addresses.remove(at);
-            addresses.push(address);
-        }
-    }
-
-    /// Adds the members' addresses to those that are asked. Bounded by the members, of whom there are a handful.
-    fn learn(&self, members: &[pdpb::Member]) {
-        let mut addresses = self.addresses.borrow_mut();
-        for url in members.iter().flat_map(|member| &member.client_urls) {
-            if !addresses.iter().any(|known| bare(known) == bare(url)) {
-                addresses.push(url.clone());
-            }
-        }
+        if self.members.are_several() { CALL_TIMEOUT_OF_MANY } else { CALL_TIMEOUT }
     }
 }
 
 impl std::fmt::Debug for PdClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "PdClient({:?})", self.0.addresses.borrow())
+        write!(f, "PdClient({:?})", self.0.members.addresses())
     }
 }
 
-/// Whether repeating may help: the member is away, slow, or does not lead.
-fn may_pass(status: &Status) -> bool {
-    matches!(status.code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::ResourceExhausted)
+/// Sleeps for `wait`, and doubles it.
+async fn back_off(wait: &mut Duration) {
+    executor::sleep(*wait).await;
+    *wait = (*wait * 2).min(BACKOFF_MAX);
 }
 
-fn bare(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/')
+/// Whether repeating may help: the member is away, slow or does not lead, or another cluster has taken its address.
+fn may_pass(status: &Status) -> bool {
+    match status.code {
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::ResourceExhausted => true,
+        Code::FailedPrecondition => status.message.contains("mismatch cluster id"),
+        _ => false,
+    }
 }

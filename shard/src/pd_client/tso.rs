@@ -9,7 +9,7 @@ use futures_channel::oneshot;
 use proto::pdpb::{TsoRequest, TsoResponse};
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
-use super::{BACKOFF_MAX, BACKOFF_MIN, Inner, PdClientError, TRIES};
+use super::{BACKOFF_MIN, Inner, PdClientError, Route, TRIES, back_off};
 
 /// Most timestamps of one request, well under the 2^18 of one physical value.
 const BATCH_MAX: u32 = 65_536;
@@ -88,6 +88,7 @@ impl Batch {
 
 /// An open stream.
 struct Stream {
+    route: Rc<Route>,
     requests: Outbound<TsoRequest>,
     answers: Inbound<TsoResponse>,
 }
@@ -116,35 +117,37 @@ async fn fetch(inner: &Rc<Inner>, count: u32, stream: &mut Option<Stream>) -> Re
     let mut tries = 0;
     loop {
         tries += 1;
-        let error = match executor::timeout(inner.call_timeout(), fetch_once(inner, count, stream)).await {
-            Ok(Ok(largest)) => return Ok(largest),
-            Ok(Err(error)) => error,
-            Err(_) => PdClientError::Call(Status::deadline_exceeded("no timestamp in time")),
-        };
-        *stream = None;
-        let leader = inner.leader.borrow().clone();
-        leader.iter().for_each(|leader| inner.leader_failed(leader));
-        if tries == TRIES {
-            return Err(error);
+        match fetch_once(inner, count, stream).await {
+            Ok(largest) => return Ok(largest),
+            Err(error) if tries == TRIES => return Err(error),
+            // The try has waited for a route already.
+            Err(PdClientError::NoLeader(_)) => {}
+            Err(_) => back_off(&mut wait).await,
         }
-        executor::sleep(wait).await;
-        wait = (wait * 2).min(BACKOFF_MAX);
     }
 }
 
-async fn fetch_once(inner: &Rc<Inner>, count: u32, stream: &mut Option<Stream>) -> Result<u64, PdClientError> {
-    let open = match stream {
-        Some(open) => open,
+/// Leaves a stream in `kept` only if it has served this request.
+async fn fetch_once(inner: &Rc<Inner>, count: u32, kept: &mut Option<Stream>) -> Result<u64, PdClientError> {
+    let mut stream = match kept.take().filter(|stream| !inner.members.has_left(&stream.route)) {
+        Some(stream) => stream,
         None => {
-            let leader = inner.leader().await?;
-            let (requests, answers) = leader.stub.tso(CallContext::default()).await?;
-            stream.insert(Stream { requests, answers })
+            let route = inner.members.route().await?;
+            let (requests, answers) = inner.attempt(&route, route.stub().tso(CallContext::default())).await?;
+            Stream { route, requests, answers }
         }
     };
-    let request = TsoRequest { header: inner.header(), count, dc_location: "global".into() };
-    open.requests.send(&request).await?;
-    let answer = open.answers.next().await?;
-    let answer = answer.ok_or_else(|| Status::unavailable("the stream of timestamps has ended"))?;
+    let exchange = async {
+        stream.requests.send(&TsoRequest { header: inner.header(), count, dc_location: "global".into() }).await?;
+        stream.answers.next().await?.ok_or_else(|| Status::unavailable("the stream of timestamps has ended"))
+    };
+    let answer = inner.attempt(&stream.route, exchange).await?;
+    let largest = largest_of(&answer, count).inspect_err(|_| inner.members.failed(&stream.route))?;
+    *kept = Some(stream);
+    Ok(largest)
+}
+
+fn largest_of(answer: &TsoResponse, count: u32) -> Result<u64, PdClientError> {
     super::check(answer.header.as_ref())?;
     let timestamp = answer.timestamp.unwrap_or_default();
     let (physical, logical) = (timestamp.physical.unsigned_abs(), timestamp.logical.unsigned_abs());
