@@ -8,6 +8,7 @@
 mod pd_client;
 
 mod calls;
+mod discovery;
 mod group;
 mod single;
 

@@ -646,6 +646,7 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         advertise: String::new(),
         status_listen: SocketAddr::new(NODE_IP, 20180),
         pd: vec![format!("{PD_IP}:{PD_PORT}")],
+        pd_options: Default::default(),
         joins: false,
         data_dir: PathBuf::from("/node"),
         // A reserve file takes memory here: the stories about full disks ask for it.

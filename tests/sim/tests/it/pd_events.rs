@@ -152,6 +152,7 @@ fn config(cores: usize) -> NodeConfig {
         advertise: String::new(),
         status_listen: STATUS,
         pd: vec![PD.to_string()],
+        pd_options: Default::default(),
         joins: false,
         data_dir: PathBuf::from("/node"),
         disk: Default::default(),
