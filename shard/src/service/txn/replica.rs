@@ -50,7 +50,7 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let options = ReadOptions::of(&context, message.start_ts);
         let service = self.service.clone();
-        service.memory.allow(&service.host, options.ts).await?;
+        self.admit_read(&context, options.ts).await?;
         let (_, read) = self.view_of_leader_at(&context, options.ts).await?;
         if !self.is_planted(&context, PlantedFault::ReadsLeaveMaxTs) {
             service.memory.read_at(options.ts);

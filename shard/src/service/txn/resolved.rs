@@ -39,6 +39,7 @@ impl TikvService {
     ///
     /// Cost for each region that it leads: a lease, and a scan of its locks.
     pub(crate) async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> Resolved {
+        self.memory.note_allocated(fresh);
         for shard in self.host.shards() {
             let regions: Vec<RegionId> = shard.peers.borrow().keys().copied().collect();
             for some in regions.chunks(REGIONS_AT_ONCE) {

@@ -5,6 +5,9 @@
 //! is the peer's *safe timestamp*. While a region is read so, it is moved on once a second, to a timestamp of the placement
 //! driver. A read above it asks the leader.
 //!
+//! Clients compute the timestamp of a stale read from their own clocks. One that PD has not allocated yet gets DataIsNotReady:
+//! serving it would raise `max_ts`, and commits would then lie above the start of later transactions.
+//!
 //! A peer that begins to follow anew (a restart, a split, a merge, a move) has none.
 //!
 //! Without any reader it moves on as well, but seldom, and no further than the oldest lock: by what leaders tell (`resolved.rs`).
@@ -20,7 +23,7 @@ use mvcc::txn::{ReadOptions, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::replica::ask_leader;
-use crate::core::{RegionRead, Shard};
+use crate::core::{PlantedFault, RegionError, RegionRead, Shard};
 use crate::service::TikvService;
 use crate::service::raw::{Outcome, Refusal, Request};
 
@@ -38,7 +41,39 @@ pub(crate) struct StaleReads {
     is_running: Cell<bool>,
 }
 
+/// A region's resolved timestamp, as its leader sent it with CheckLeader.
+struct Told {
+    shard: Rc<Shard>,
+    region: RegionId,
+    version: u64,
+    applied_index: u64,
+    ts: TimeStamp,
+}
+
 impl Request {
+    /// Checks that a read at `ts` may raise `max_ts`, here or at the leader.
+    ///
+    /// # Errors
+    /// [`RegionError::DataIsNotReady`] for a stale read that is ahead of PD, or may be while PD does not answer.
+    pub(super) async fn admit_read(&mut self, context: &Context, ts: TimeStamp) -> Outcome<()> {
+        let service = self.service.clone();
+        let (memory, host) = (&service.memory, &service.host);
+        if !context.stale_read || self.is_planted(context, PlantedFault::StaleReadRaisesMaxTs) {
+            return Ok(memory.allow(host, ts).await?);
+        }
+        let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
+        if ts.is_max() || ts <= shard.safe_ts(region) {
+            return Ok(());
+        }
+        let leads = shard.leader_beside(context)?.is_none();
+        let raises_nothing = leads && ts <= memory.max_ts();
+        if raises_nothing || memory.allocated(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
+            return Ok(());
+        }
+        let peer = context.peer.map_or(0, |peer| peer.id).into();
+        Err(RegionError::DataIsNotReady { region, peer }.into())
+    }
+
     /// A view for a stale read of `ranges`; `None` at the leader, which reads as always.
     pub(super) async fn view_of_past(
         &mut self,
@@ -73,22 +108,36 @@ impl TikvService {
     /// The regions of `leaders` whose peers on this core see the same leader in the same term and epoch. Those take over up to when
     /// it says that nothing will change any more, once they have applied as much as it had.
     pub(crate) fn confirm_leaders(self: &Rc<Self>, leaders: &[kv::LeaderInfo]) -> Vec<u64> {
-        let is_confirmed = |leader: &&kv::LeaderInfo| {
+        let (mut confirmed, mut states) = (Vec::new(), Vec::new());
+        for leader in leaders {
             let region = RegionId(leader.region_id);
-            let Ok(shard) = self.host.local(region) else { return false };
-            let Some(version) = shard.version_under(leader) else { return false };
-            if let Some(kv::ReadState { applied_index, safe_ts: ts @ 1.. }) = leader.read_state {
-                let (service, ts) = (self.clone(), TimeStamp(ts));
+            let Ok(shard) = self.host.local(region) else { continue };
+            let Some(version) = shard.version_under(leader) else { continue };
+            confirmed.push(leader.region_id);
+            if let Some(kv::ReadState { applied_index, safe_ts: ts @ 1.. }) = leader.read_state
+                && !TimeStamp(ts).is_max()
+            {
+                states.push(Told { shard, region, version, applied_index, ts: TimeStamp(ts) });
+            }
+        }
+        if !states.is_empty() {
+            executor::spawn_local(Class::Background, self.clone().take_over(states));
+        }
+        confirmed
+    }
+
+    /// Takes over resolved timestamps, except those ahead of PD, which no leader sends. Without PD, plausible ones are trusted.
+    async fn take_over(self: Rc<Self>, states: Vec<Told>) {
+        let highest = states.iter().map(|told| told.ts).max().unwrap_or_default();
+        let allocated = self.memory.allocated(&self.host, highest).await;
+        for Told { shard, region, version, applied_index, ts } in states {
+            if allocated.as_ref().map_or_else(|_| self.memory.is_plausible(ts), |allocated| ts <= *allocated) {
                 executor::spawn_local(Class::Background, async move {
-                    // One that is far ahead of the placement driver's is no leader's. What fails comes again with its next word.
-                    if !ts.is_max() && service.memory.allow(&service.host, ts).await.is_ok() {
-                        let _ = shard.set_resolved_ts(region, version, applied_index, ts).await;
-                    }
+                    // After a failure the next round brings a newer one.
+                    let _ = shard.set_resolved_ts(region, version, applied_index, ts).await;
                 });
             }
-            true
-        };
-        leaders.iter().filter(is_confirmed).map(|leader| leader.region_id).collect()
+        }
     }
 }
 

@@ -346,7 +346,8 @@ fn followers_read_snapshots_that_stay_as_they_are() {
 
 #[test]
 fn a_store_takes_over_what_a_leader_says_to_be_past() {
-    let fleet = Fleet::replicated(3, 1, "");
+    // Without rounds and stale reads, nothing else moves the safe timestamp.
+    let fleet = Fleet::replicated(3, 1, "[resolved-ts]\nadvance-ts-interval = \"0s\"\n");
     let key = bytes("told");
     on_a_runtime(async {
         let client = Client { clients: Clients::connect(&fleet).await, dead: None };
@@ -356,13 +357,10 @@ fn a_store_takes_over_what_a_leader_says_to_be_past() {
         let peer = place.followers().next().expect("a follower");
         let context = Context { replica_read: false, stale_read: true, ..place.context(peer) };
         let read = async |ts| client.get(peer, context.clone(), &key, ts).await;
-        // From now on the region's safe timestamp is looked after, and told.
-        assert_eq!(read(20).await.value, bytes("value"));
-        // Half a minute ahead: nobody else says so.
-        let safe_ts = client.clients.timestamp().await + (30_000 << 18);
-        let read_state = Some(kv::ReadState { applied_index: 1, safe_ts });
+        let safe_ts = client.clients.timestamp().await;
         // One of these terms is the region's.
-        let check = async |peer_id, region_epoch| {
+        let check_at = async |safe_ts, peer_id, region_epoch| {
+            let read_state = Some(kv::ReadState { applied_index: 1, safe_ts });
             let region_id = place.region.id;
             let under = |term| kv::LeaderInfo { region_id, peer_id, term, region_epoch, read_state };
             let request = kv::CheckLeaderRequest { regions: (1..100).map(under).collect(), ts: safe_ts };
@@ -370,6 +368,7 @@ fn a_store_takes_over_what_a_leader_says_to_be_past() {
             assert_eq!(answer.ts, safe_ts);
             answer.regions
         };
+        let check = async |peer_id, region_epoch| check_at(safe_ts, peer_id, region_epoch).await;
         let epoch = place.region.region_epoch;
         assert!(check(u64::MAX, epoch).await.is_empty(), "nobody is its leader");
         assert!(check(place.leader.id, Some(Default::default())).await.is_empty(), "it has another epoch");
@@ -382,12 +381,15 @@ fn a_store_takes_over_what_a_leader_says_to_be_past() {
         for round in 0.. {
             // Another one may have been elected meanwhile.
             let leader = client.place(&key).await.leader.id;
+            // No leader resolves ahead of PD.
+            check_at(safe_ts + (50_000 << 18), leader, epoch).await;
             if check(leader, epoch).await == [place.region.id] && told().await >= safe_ts {
                 break;
             }
             assert!(round < TRIES, "{} is below {safe_ts}", told().await);
             tokio::time::sleep(PAUSE).await;
         }
+        assert_eq!(told().await, safe_ts);
         let answer = read(safe_ts).await;
         assert_eq!((answer.region_error, answer.error, answer.value), (None, None, bytes("value")));
     });
