@@ -21,6 +21,7 @@ use super::latches::Latches;
 use super::lines::Lines;
 use super::mail::{Answered, Control, CoreMail, PeerView, RegionReport, RemoteRequest, Reply, Route, reply};
 use super::outbox::Outbox;
+use super::planted::PlantedFault;
 use super::shard::{Outlet, Shard};
 
 /// Letters that a core takes at most before it looks at its other tasks.
@@ -85,8 +86,12 @@ pub struct CoreHost {
     next_name: Cell<u64>,
     /// What keeps its transactions from writing to the same keys at once.
     pub(crate) latches: Rc<Latches>,
-    /// Rises when another core or node may have written with timestamps above those that are held here.
-    clock_life: Cell<u64>,
+    /// Counts the calls of [`invalidate_timestamps`](Self::invalidate_timestamps).
+    ts_generation: Cell<u64>,
+    /// The generation that each region's last invalidation began. An entry goes with the region's route.
+    invalidated_in: RefCell<BTreeMap<RegionId, u64>>,
+    /// Notified when a generation begins.
+    pub(crate) ts_invalidated: executor::Notify,
 }
 
 impl CoreHost {
@@ -101,19 +106,34 @@ impl CoreHost {
             waiting: RefCell::default(),
             next_name: Cell::new(0),
             latches: Rc::default(),
-            clock_life: Cell::new(0),
+            ts_generation: Cell::new(0),
+            invalidated_in: RefCell::default(),
+            ts_invalidated: executor::Notify::new(),
         })
     }
 
-    /// Voids the timestamps that this core holds: a region begins to be served here, or gets a larger range, and whoever
-    /// served that before may have written with higher ones.
-    pub fn void_timestamps(&self) {
-        self.clock_life.set(self.clock_life.get() + 1);
+    /// Invalidates this core's timestamps for `region`, which begins to be served here or gets a larger range. Its previous
+    /// leader or core may have read and written at higher ones.
+    pub fn invalidate_timestamps(&self, region: RegionId) {
+        self.ts_generation.set(self.ts_generation.get() + 1);
+        self.invalidated_in.borrow_mut().insert(region, self.ts_generation.get());
+        self.ts_invalidated.notify();
     }
 
-    /// Timestamps that were fetched in another life are void.
-    pub(crate) fn clock_life(&self) -> u64 {
-        self.clock_life.get()
+    /// The generation to record before asking PD for a timestamp.
+    pub(crate) fn ts_generation(&self) -> u64 {
+        self.ts_generation.get()
+    }
+
+    /// Whether a timestamp that was requested in `generation` is above all that `region` was served at elsewhere. For a region
+    /// without an entry only the current generation is.
+    pub(crate) fn is_ts_valid(&self, generation: u64, region: RegionId) -> bool {
+        if generation == self.ts_generation() {
+            return true;
+        }
+        let is_per_core = |shard: Rc<Shard>| shard.config.is_planted(PlantedFault::MaxTsInvalidatedPerCore);
+        !self.local(region).is_ok_and(is_per_core)
+            && self.invalidated_in.borrow().get(&region).is_some_and(|invalidated| generation >= *invalidated)
     }
 
     /// A name for a file that no other one of this core had since its start.
@@ -189,7 +209,10 @@ impl CoreHost {
         for (region, shard) in news {
             match shard {
                 Some(shard) => routes.insert(*region, *shard),
-                None => routes.remove(region),
+                None => {
+                    self.invalidated_in.borrow_mut().remove(region);
+                    routes.remove(region)
+                }
             };
         }
     }
@@ -383,15 +406,15 @@ impl Outlet for CoreOutlet {
         }
     }
 
-    fn begins_to_lead(&self) {
+    fn begins_to_lead(&self, region: RegionId) {
         if let Some(host) = self.host.upgrade() {
-            host.void_timestamps();
+            host.invalidate_timestamps(region);
         }
     }
 
     fn reranged(&self, shard: ShardId, region: metapb::Region, bytes: u64) {
         if let Some(host) = self.host.upgrade() {
-            host.void_timestamps();
+            host.invalidate_timestamps(RegionId(region.id));
             host.control(CoreId(0), Control::Reranged { shard, region, bytes });
         }
     }

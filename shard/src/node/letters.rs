@@ -19,6 +19,8 @@ const REPORTS_PER_LETTER: usize = 256;
 /// What reads the mail of a core, and what serves the connections that come with it.
 pub(super) struct Mailroom {
     pub(super) reader: Task<()>,
+    /// Keeps `max_ts` synced.
+    pub(super) max_ts_sync: Task<()>,
     pub(super) server: Rc<net::Server>,
     pub(super) health: Rc<net::Health>,
 }
@@ -31,6 +33,7 @@ pub(super) fn read(
     mail: MailReceiver<CoreMail>,
 ) -> Mailroom {
     let service = TikvService::new(host.clone(), &node.config.shard);
+    let max_ts_sync = executor::spawn_local(Class::Foreground, service.clone().keep_max_ts_synced());
     let health = net::Health::new();
     let deadlock = DeadlockService::new(Rc::new(DeadlockHandle(host.clone())));
     let tikv = Forwarding::new(service.clone(), node.config.channels());
@@ -46,8 +49,8 @@ pub(super) fn read(
         }
         CoreMail::Requests { from, requests } => service::serve_remote(&service, from, requests),
         CoreMail::Control(control) => match *control {
-            control @ Control::MoveActivate { .. } => {
-                handler_host.void_timestamps();
+            control @ Control::MoveActivate { region, .. } => {
+                handler_host.invalidate_timestamps(region);
                 moves::handle(&handler_host, control);
             }
             control @ (Control::Move { .. }
@@ -131,7 +134,7 @@ pub(super) fn read(
         CoreMail::Replies(_) => {}
     };
     let reader = executor::spawn_local(Class::Foreground, host.clone().read_mail(mail, handler));
-    Mailroom { reader, server, health }
+    Mailroom { max_ts_sync, reader, server, health }
 }
 
 /// Reports all leaders of this core to core 0, some at a time: a core may have thousands.

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use base::CoreId;
+use base::{CoreId, RegionId};
 
 use super::memory::busy;
 use crate::core::{Control, CoreHost, RegionError, reply};
@@ -20,36 +20,33 @@ const WAIT: Duration = Duration::from_secs(3);
 pub(crate) struct CausalClock {
     next: Cell<u64>,
     end: Cell<u64>,
-    /// The [`CoreHost::clock_life`] in which the supply was fetched.
-    life: Cell<u64>,
+    /// The [`CoreHost::ts_generation`] in which the supply was requested.
+    generation: Cell<u64>,
 }
 
 impl CausalClock {
-    /// A timestamp above all that this core handed out before. A batch is used up within one refill, so a timestamp is
-    /// never older than the last refill.
+    /// A timestamp above all that this core handed out before, and above all that `region` was written with
+    /// elsewhere: a write with a lower one would be hidden behind an earlier write.
     ///
     /// # Errors
     /// [`RegionError::ServerIsBusy`] if the placement driver does not answer.
-    pub(crate) async fn next(&self, host: &CoreHost) -> Result<u64, RegionError> {
+    pub(crate) async fn next(&self, host: &CoreHost, region: RegionId) -> Result<u64, RegionError> {
         loop {
-            let life = host.clock_life();
-            if self.life.replace(life) != life {
-                // A write with a lower timestamp than an earlier one would be hidden behind it.
-                self.end.set(self.next.get());
-            }
             let next = self.next.get();
-            if next < self.end.get() {
+            if next < self.end.get() && host.is_ts_valid(self.generation.get(), region) {
                 self.next.set(next + 1);
                 return Ok(next);
             }
+            let generation = host.ts_generation();
             let (place, answer) = reply();
             host.control(CoreId(0), Control::Timestamps { count: BATCH, reply: place });
             let last = match executor::timeout(WAIT, answer.wait()).await {
                 Ok(answer) => answer.ok_or(RegionError::Closing)?.map_err(busy)?,
                 Err(_) => return Err(busy("the placement driver does not answer".into())),
             };
-            // Another task may have refilled meanwhile; the newer batch is the higher one.
-            if life == host.clock_life() && last >= self.end.get() {
+            // Another task may have refilled meanwhile. The higher batch stays, and is valid wherever the lower one is.
+            self.generation.set(self.generation.get().max(generation));
+            if last >= self.end.get() {
                 self.next.set((last + 1).saturating_sub(u64::from(BATCH)).max(self.end.get()));
                 self.end.set(last + 1);
             }

@@ -1,22 +1,31 @@
 //! What this core remembers of transactional reads and of locks on their way, and from when on that is all there is.
 //!
-//! Whoever served a region before it came here may have read it at higher timestamps than this core knows: its leader on
-//! another node, another core, the leader of what was merged into it. So whenever a region begins to be served here
-//! ([`CoreHost::void_timestamps`]), the first transaction that picks its own commit timestamp takes a fresh one of the
-//! placement driver, which is above all reads that were answered before.
+//! A region may have been read at higher timestamps than this core knows: by its leader on another node, by another core, or by
+//! the leader of a region that was merged into it. So when a region begins to be served here
+//! ([`CoreHost::invalidate_timestamps`]), the core raises `max_ts` to a fresh timestamp of PD, which is above all reads that were
+//! answered before. Until then async commit and 1PC wait in that region, and in no other. The child of a split is elected, so it
+//! waits for a timestamp of its own.
 
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
 use base::{CoreId, Instant, RegionId};
 use bytes::Bytes;
 use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
-use crate::core::{Control, CoreHost, RegionError, reply};
+use super::TikvService;
+use crate::core::{Control, CoreHost, PlantedFault, RegionError, Shard, reply};
 
 /// How long a transaction waits for the placement driver. One that restarts, or hands over, is back by then; and some
 /// clients tell their user where the server says that it is busy.
 const WAIT: Duration = Duration::from_secs(3);
+
+/// How long a stale read waits for PD. Its client has a quick alternative: an ordinary read at the leader.
+const STALE_WAIT: Duration = Duration::from_secs(1);
+
+/// Pause after a failed attempt to sync `max_ts` in the background.
+const SYNC_PAUSE: Duration = Duration::from_millis(200);
 
 /// How far ahead of the placement driver's clock a client's timestamp may be (`max-ts.max-drift`).
 const DRIFT_MS_MAX: u64 = 60_000;
@@ -25,7 +34,7 @@ const DRIFT_MS_MAX: u64 = 60_000;
 #[derive(Default)]
 pub(crate) struct TxnMemory {
     locks: RefCell<MemoryLocks>,
-    /// The [`CoreHost::clock_life`] that `max_ts` covers.
+    /// The [`CoreHost::ts_generation`] that `max_ts` covers.
     synced_in: Cell<Option<u64>>,
     /// The newest timestamp that came from the placement driver, and when.
     newest: Cell<Option<(TimeStamp, Instant)>>,
@@ -86,25 +95,50 @@ impl TxnMemory {
         InMemory { memory: self, keys: locks.iter().map(|(key, _)| key.clone()).collect() }
     }
 
-    /// Whether `max_ts` covers all reads of what this core serves.
-    pub(crate) fn is_synced(&self, host: &CoreHost) -> bool {
-        self.synced_in.get() == Some(host.clock_life())
+    /// Whether `max_ts` covers all reads that `region` has served elsewhere.
+    pub(crate) fn is_synced(&self, host: &CoreHost, region: RegionId) -> bool {
+        self.synced_in.get().is_some_and(|generation| host.is_ts_valid(generation, region))
     }
 
-    /// Waits until [`is_synced`](Self::is_synced).
+    /// Waits until [`is_synced`](Self::is_synced), or until the region is not led here: the caller then answers NotLeader, which
+    /// needs no PD. The caller checks `is_synced` before it uses `max_ts`.
     ///
     /// # Errors
     /// [`RegionError::MaxTimestampNotSynced`] if the placement driver does not answer in time.
     pub(crate) async fn sync(&self, host: &CoreHost, region: RegionId) -> Result<(), RegionError> {
         let started = executor::now();
-        while !self.is_synced(host) {
-            let life = host.clock_life();
+        let leads = |shard: Rc<Shard>| shard.peers.borrow().get(&region).is_some_and(|peer| peer.leads());
+        while !self.is_synced(host, region) && host.local(region).is_ok_and(leads) {
             let left = WAIT.saturating_sub(executor::now().since(started));
-            let ts = self.fetch(host, left).await.map_err(|_| RegionError::MaxTimestampNotSynced(region))?;
-            self.read_at(ts);
-            self.synced_in.set(Some(life));
+            self.sync_once(host, left).await.map_err(|_| RegionError::MaxTimestampNotSynced(region))?;
         }
         Ok(())
+    }
+
+    /// Raises `max_ts` to a fresh timestamp, which covers every invalidation before this call.
+    async fn sync_once(&self, host: &CoreHost, wait: Duration) -> Result<(), String> {
+        let generation = host.ts_generation();
+        self.read_at(self.fetch(host, wait).await?);
+        self.synced_in.set(self.synced_in.get().max(Some(generation)));
+        Ok(())
+    }
+
+    /// The newest timestamp that PD is known to have allocated. PD is asked if that is below `wanted`. `max_ts` stays as it is.
+    ///
+    /// # Errors
+    /// Why PD gave no timestamp.
+    pub(crate) async fn allocated(&self, host: &CoreHost, wanted: TimeStamp) -> Result<TimeStamp, String> {
+        match self.newest.get() {
+            Some((newest, _)) if newest >= wanted => Ok(newest),
+            _ => self.fetch(host, STALE_WAIT).await,
+        }
+    }
+
+    /// Records a timestamp that has just come from PD.
+    pub(crate) fn note_allocated(&self, ts: TimeStamp) {
+        if self.newest.get().is_none_or(|(newest, _)| newest < ts) {
+            self.newest.set(Some((ts, executor::now())));
+        }
     }
 
     /// Whether a client's timestamp may be from the placement driver: one far in the future would force all commits
@@ -147,7 +181,8 @@ impl TxnMemory {
         self.fetch(host, WAIT).await
     }
 
-    fn is_plausible(&self, ts: TimeStamp) -> bool {
+    /// Whether `ts` is at most the allowed drift ahead of PD's clock, as estimated from its last timestamp.
+    pub(crate) fn is_plausible(&self, ts: TimeStamp) -> bool {
         self.newest.get().is_some_and(|(newest, at)| {
             let since = executor::now().since(at).as_millis() as u64;
             ts.millis() <= newest.millis().saturating_add(since).saturating_add(DRIFT_MS_MAX)
@@ -160,10 +195,25 @@ impl TxnMemory {
         let answer = executor::timeout(wait, answer.wait()).await;
         let answer = answer.map_err(|_| "the placement driver does not answer".to_owned())?;
         let ts = TimeStamp(answer.ok_or_else(|| "the node is closing".to_owned())??);
-        if self.newest.get().is_none_or(|(newest, _)| newest < ts) {
-            self.newest.set(Some((ts, executor::now())));
-        }
+        self.note_allocated(ts);
         Ok(ts)
+    }
+}
+
+impl TikvService {
+    /// Syncs `max_ts` right after each invalidation, so that a region's first async commit does not depend on PD at that time.
+    pub(crate) async fn keep_max_ts_synced(self: Rc<Self>) {
+        let (memory, host) = (&self.memory, &self.host);
+        if host.shards().iter().any(|shard| shard.config.is_planted(PlantedFault::MaxTsNotSynced)) {
+            return;
+        }
+        loop {
+            if memory.synced_in.get() == Some(host.ts_generation()) {
+                host.ts_invalidated.notified().await;
+            } else if memory.sync_once(host, WAIT).await.is_err() {
+                executor::sleep(SYNC_PAUSE).await;
+            }
+        }
     }
 }
 
