@@ -100,7 +100,7 @@ pub trait Outlet {
     /// A shard's log does not answer, or does so again.
     fn stalled(&self, _is_stalled: bool) {}
     /// A leader is about to serve its region.
-    fn begins_to_lead(&self) {}
+    fn begins_to_lead(&self, _region: RegionId) {}
     /// A peer has heard of no leader for long.
     fn leaderless(&self, _shard: ShardId, _peer: PeerView) {}
     /// A source and its target, which had this version when the merge was prepared, are to be on one shard.

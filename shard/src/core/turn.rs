@@ -766,7 +766,7 @@ impl Shard {
             if peer.leads() && !peer.readable && peer.meta.applied_term == peer.term {
                 peer.readable = true;
                 tracing::debug!(%region, term = peer.term, "leads");
-                self.outlet.begins_to_lead();
+                self.outlet.begins_to_lead(region);
                 self.report(peer);
             }
             self.finish_reads(region, peer, turn);

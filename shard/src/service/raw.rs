@@ -714,9 +714,9 @@ impl Request {
         }
     }
 
-    pub(super) async fn timestamp(&self, reader: RawReader) -> Outcome<u64> {
+    pub(super) async fn timestamp(&self, context: &Context, reader: RawReader) -> Outcome<u64> {
         match reader.mode {
-            RawMode::V2 => Ok(self.service.clock.next(&self.service.host).await?),
+            RawMode::V2 => Ok(self.service.clock.next(&self.service.host, RegionId(context.region_id)).await?),
             _ => Ok(0),
         }
     }
@@ -802,7 +802,7 @@ impl Request {
             return Ok(());
         }
         if !latched {
-            let ts = self.timestamp(reader).await?;
+            let ts = self.timestamp(&context, reader).await?;
             return self.write(&context, changes(ts)).await;
         }
         let mut inner = Request::new(self.service.clone(), self.deadline, self.ledger);
@@ -810,7 +810,7 @@ impl Request {
         let (result, ledger) = executor::spawn_local(Class::Foreground, async move {
             let result = async {
                 let _latched = inner.latch(&context, keys.iter().map(|key| &key[..])).await?;
-                let ts = inner.timestamp(reader).await?;
+                let ts = inner.timestamp(&context, reader).await?;
                 inner.write(&context, changes(ts)).await
             }
             .await;
@@ -879,7 +879,7 @@ impl Request {
             Some(value) => !message.previous_not_exist && value.value == message.previous_value,
         };
         if expected {
-            let ts = self.timestamp(reader).await?;
+            let ts = self.timestamp(&context, reader).await?;
             let change = put_change(reader, &message.key, &message.value, expires, ts);
             // Another leader may have written between two terms of this one.
             let is_blind = self.shard(&context)?.config.is_planted(PlantedFault::SwapAcrossTerms);

@@ -76,7 +76,7 @@ impl TikvService {
 
 impl Request {
     async fn put_all(&mut self, context: &Context, puts: &[Put<'_>]) -> Outcome<()> {
-        let ts = self.timestamp(self.reader(context, "", [])?).await?;
+        let ts = self.timestamp(context, self.reader(context, "", [])?).await?;
         let mut changes = Vec::with_capacity(puts.len());
         for put in puts {
             let reader = self.reader(context, put.cf, [&put.key])?;

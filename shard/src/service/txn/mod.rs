@@ -150,7 +150,7 @@ impl Request {
         ranges: impl FnOnce() -> Vec<kv::KeyRange>,
     ) -> Outcome<RegionRead> {
         let service = self.service.clone();
-        service.memory.allow(&service.host, options.ts).await?;
+        self.admit_read(context, options.ts).await?;
         let beside = match (context.stale_read, context.replica_read) {
             (true, _) => self.view_of_past(context, options, ranges).await?,
             (false, true) => self.view_beside_leader(context, options, ranges()).await?,

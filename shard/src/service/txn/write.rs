@@ -180,7 +180,7 @@ impl Request {
                 (looked, _) => looked?,
             };
             memory.give_out(host, unseen).await?;
-            if !must_sync || memory.is_synced(host) {
+            if !must_sync || memory.is_synced(host, region) {
                 break (read, looked, met_stored_lock);
             }
             // A region has come to this core meanwhile, perhaps this one.

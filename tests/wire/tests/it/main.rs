@@ -17,6 +17,7 @@ mod gc_scopes;
 mod interop_client_go;
 mod interop_pd;
 mod limits;
+mod max_ts;
 mod operations;
 mod pd_members;
 mod raw_api;
