@@ -254,6 +254,7 @@ fn calls_are_forwarded_if_enabled_and_only_while_the_leader_is_unreachable() {
         world.sim.partition(world.client, world.members[0]);
         assert_eq!(world.arrive_at(1, 3 * SECOND), enable_forwarding);
         world.sim.heal_all();
-        assert!(world.arrive_at(0, 20 * SECOND), "the direct path is used again");
+        // Without forwarding, the stream of heartbeats has stayed where it was.
+        assert!(!enable_forwarding || world.arrive_at(0, 4 * SECOND), "the direct path is used again");
     }
 }
