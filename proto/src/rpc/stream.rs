@@ -15,6 +15,14 @@ use std::task::{Context, Poll};
 pub trait RawInbound {
     /// The next message; `None` at the end, and from then on. One task polls at a time.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>>;
+
+    /// Bytes of the next message that have arrived, if the transport knows: they tell a slow sender from a silent one.
+    fn partial_bytes(&self) -> usize {
+        0
+    }
+
+    /// Asks a server to go on reading messages below this size while its memory for requests is used up.
+    fn exempt_small_messages(&mut self, _bytes: usize) {}
 }
 
 /// The sending half of a call, as a transport gives it.
@@ -42,6 +50,11 @@ impl<M: prost::Message + Default> Inbound<M> {
     /// Decodes what comes out of `raw`.
     pub fn new(raw: Box<dyn RawInbound>) -> Inbound<M> {
         Inbound { raw, message: PhantomData }
+    }
+
+    /// See [`RawInbound::partial_bytes`].
+    pub fn partial_bytes(&self) -> usize {
+        self.raw.partial_bytes()
     }
 
     /// The next message, or `None` at the end.

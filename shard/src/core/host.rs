@@ -332,6 +332,14 @@ impl Outlet for CoreOutlet {
         self.lines.channel(store)
     }
 
+    fn snapshot_channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {
+        self.lines.snapshot_channel(store)
+    }
+
+    fn prefetch_address(&self, store: StoreId) {
+        self.lines.prefetch_address(store);
+    }
+
     fn stalled(&self, is_stalled: bool) {
         let Some(host) = self.host.upgrade() else { return };
         match is_stalled {

@@ -263,8 +263,10 @@ pub enum Control {
     StoreAddress {
         /// Which.
         store: StoreId,
-        /// Its address, or why it is unknown.
-        reply: Reply<Result<String, String>>,
+        /// Whether the last known address will do.
+        lookup: super::Lookup,
+        /// Its address, if one is known.
+        reply: Reply<Option<String>>,
     },
     /// To core 0: which store is at that address?
     StoreAt {

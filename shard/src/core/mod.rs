@@ -69,8 +69,8 @@ pub use host::{ApiMode, CoreHost, CoreOutlet, NodeShared, Overloaded, SplitError
 pub use inspect::{StoredPair, StoredPeer, living_data, stored_data, stored_peers};
 pub(crate) use latches::Latched;
 pub use latches::Latches;
-pub(crate) use lines::{CLUSTER, RECIPIENT};
-pub use lines::{LineFaults, Lines};
+pub(crate) use lines::{CLUSTER, RECIPIENT, SMALL_BATCH_BYTES};
+pub use lines::{LineFaults, Lines, Lookup};
 pub use mail::{
     Answer, Answered, Control, CoreMail, MoveError, PeerView, RegionDescription, RegionReport, RemoteRequest, Reply,
     Resolved, Route, ShardDescription, reply,

@@ -69,10 +69,16 @@ pub trait Outlet {
     fn leads(&self, _region: RegionId, _peer: PeerId, _term: u64) {}
     /// A raft message leaves for another store. It may be lost on its way.
     fn send_raft(&self, _to: StoreId, _letter: raft_serverpb::RaftMessage) {}
-    /// The way to another store, for a snapshot; nothing if the store is unknown.
+    /// The way to another store, for small requests; nothing if the store is unknown.
     fn channel(&self, _store: StoreId) -> LocalFuture<Option<net::Channel>> {
         Box::pin(std::future::ready(None))
     }
+    /// A connection to another store for one snapshot; nothing if the store is unknown.
+    fn snapshot_channel(&self, _store: StoreId) -> LocalFuture<Option<net::Channel>> {
+        Box::pin(std::future::ready(None))
+    }
+    /// A region here has a peer on `store`, whose address may be needed while PD is down.
+    fn prefetch_address(&self, _store: StoreId) {}
     /// The bandwidth that all snapshots of the node share.
     fn snapshot_io(&self) -> Arc<TokenBucket> {
         Arc::new(TokenBucket::unbounded())
@@ -800,7 +806,9 @@ impl Shard {
 
     /// Takes a raft message into the next turn, or loses it if too many wait: raft sends it again.
     pub fn push_raft(&self, letter: Box<raft_serverpb::RaftMessage>) {
-        if self.inbox.borrow().len() >= RAFT_INBOX_MAX {
+        // Appends leave room for heartbeats and votes.
+        let limit = if super::lines::is_append(&letter) { RAFT_INBOX_MAX } else { 2 * RAFT_INBOX_MAX };
+        if self.inbox.borrow().len() >= limit {
             add(&self.metrics.raft_dropped_total, 1);
             return;
         }

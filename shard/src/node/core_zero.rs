@@ -11,6 +11,7 @@ use executor::{Class, MailReceiver};
 use futures_util::FutureExt as _;
 use proto::{metapb, pdpb, raft_serverpb};
 
+use super::addresses::{self, StoreAddresses};
 use super::balance::{self, Balancing};
 use super::detector::Detector;
 use super::heartbeats::{ask_for_reports, region_heartbeats, report_splits, store_heartbeats};
@@ -42,6 +43,7 @@ pub(crate) struct CoreZero {
     pd: OnceCell<PdClient>,
     host: OnceCell<Rc<CoreHost>>,
     pub(super) traffic: Traffic,
+    pub(super) addresses: Rc<StoreAddresses>,
     pub(super) balancing: Balancing,
     pub(super) wake_balancer: executor::Notify,
     /// Splits that PD has not been told of yet, in order. Bounded by the splits that one round trip to PD lets happen.
@@ -169,6 +171,7 @@ async fn do_duties(
         ),
         executor::spawn_local(Class::Background, balance::carry_out_moves(zero.clone())),
         executor::spawn_local(Class::Background, balance::watch_load(zero.clone(), node.config.spread.beat)),
+        executor::spawn_local(Class::Background, addresses::refresh(zero.clone(), node.config.store_heartbeat)),
         executor::spawn_local(Class::Background, report_splits(zero.clone())),
         executor::spawn_local(Class::Background, disk::watch(node.clone(), zero.clone())),
         executor::spawn_local(Class::Background, safe_point::watch(node.clone(), zero.clone())),
@@ -306,6 +309,7 @@ impl CoreZero {
             pd: OnceCell::new(),
             host: OnceCell::new(),
             traffic: Traffic::default(),
+            addresses: Rc::default(),
             balancing: Balancing::default(),
             wake_balancer: executor::Notify::new(),
             splits: RefCell::default(),
@@ -453,12 +457,7 @@ impl CoreZero {
             Control::Waits { reply } => reply.send(self.detector.list()),
             Control::Detect { request, reply } => self.detect(*request, reply),
             Control::Raft(letter) => self.answer_for_absent(&letter),
-            Control::StoreAddress { store, reply } => {
-                let zero = self.clone();
-                executor::spawn_local(Class::Background, async move {
-                    reply.send(zero.store_address(store).await.map_err(|error| error.to_string()));
-                });
-            }
+            Control::StoreAddress { store, lookup, reply } => self.store_address(store, lookup, reply),
             Control::StoreAt { address, reply } => {
                 let zero = self.clone();
                 executor::spawn_local(Class::Background, async move { reply.send(zero.store_at(&address).await) });
@@ -562,10 +561,6 @@ impl CoreZero {
             }
         }
         true
-    }
-
-    async fn store_address(&self, store: StoreId) -> Result<String, NodeError> {
-        Ok(self.pd()?.store(store.0).await.map_err(pd_error)?.address)
     }
 
     async fn store_at(&self, address: &str) -> Option<StoreId> {

@@ -11,6 +11,7 @@
 //!
 //! [`run_core`] is the main of each core, on every backend.
 
+mod addresses;
 mod balance;
 mod core_zero;
 mod damage;
@@ -397,12 +398,12 @@ async fn run_shards(
 /// The lines of `host`'s core to other stores.
 fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig) -> Lines {
     let (resolving, losing) = (Rc::downgrade(host), Rc::downgrade(host));
-    let resolve = move |store| -> LocalFuture<Option<String>> {
+    let resolve = move |store, lookup| -> LocalFuture<Option<String>> {
         let host = resolving.upgrade();
         Box::pin(async move {
             let (reply, answer) = reply();
-            host?.control(CoreId(0), Control::StoreAddress { store, reply });
-            answer.wait().await?.ok()
+            host?.control(CoreId(0), Control::StoreAddress { store, lookup, reply });
+            answer.wait().await?
         })
     };
     let on_lost = move |region, peer| {

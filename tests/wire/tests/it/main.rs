@@ -19,6 +19,7 @@ mod interop_pd;
 mod limits;
 mod operations;
 mod pd_members;
+mod raft_transport;
 mod raw_api;
 mod read_results;
 mod readme;
