@@ -41,6 +41,8 @@ pub(crate) struct Contacts {
     strangers: BTreeMap<u64, metapb::Peer>,
     /// When each other member was heard of last.
     heard: BTreeMap<u64, base::Instant>,
+    /// The `conf_ver` of the members whose stores' addresses were asked for.
+    prefetched_conf_ver: u64,
 }
 
 impl Contacts {
@@ -235,6 +237,7 @@ impl Shard {
             return;
         }
         peer.contacts.note(&peer.meta.region, from);
+        self.prefetch_addresses(peer);
         if message.msg_type() == MessageType::MsgAppend
             && message.term == peer.term
             && (peer.skips_for_repair(&message) || (!message.entries.is_empty() && self.is_flush_behind()))
@@ -264,6 +267,16 @@ impl Shard {
         }
         peer.raft.handle(RaftInput::Step(message));
         turn.dirty.insert(region);
+    }
+
+    /// Has the node look up the stores of new members. A follower sends to the other followers only when it campaigns.
+    fn prefetch_addresses(&self, peer: &mut PeerState) {
+        let conf_ver = peer.meta.conf_ver();
+        if std::mem::replace(&mut peer.contacts.prefetched_conf_ver, conf_ver) != conf_ver {
+            for member in peer.meta.region.peers.iter().filter(|member| member.store_id != self.store.0) {
+                self.outlet.prefetch_address(StoreId(member.store_id));
+            }
+        }
     }
 
     /// A peer that led before it moved here is to ask for that back once it may vote again.
