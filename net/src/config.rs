@@ -125,6 +125,9 @@ pub struct ChannelConfig {
     pub keepalive_interval: Option<Duration>,
     /// How long the server may take to answer a ping before the connection counts as dead. 3 s.
     pub keepalive_timeout: Duration,
+    /// The slowest link to allow for. A ping waits behind what was sent before it, so the time that those bytes take at this
+    /// rate is added to `keepalive_timeout`, up to `stalled_write_timeout`. `None` adds nothing. None.
+    pub keepalive_bytes_per_second: Option<u64>,
     /// How long bytes may wait for a server that reads nothing. 30 s.
     pub stalled_write_timeout: Duration,
     /// How long sent bytes may wait for the server's machine to acknowledge them before the connection counts as dead
@@ -150,6 +153,7 @@ impl Default for ChannelConfig {
             backoff_max: Duration::from_secs(3),
             keepalive_interval: Some(Duration::from_secs(10)),
             keepalive_timeout: Duration::from_secs(3),
+            keepalive_bytes_per_second: None,
             stalled_write_timeout: Duration::from_secs(30),
             user_timeout: None,
             metadata: Metadata::new(),

@@ -13,6 +13,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 /// How a connection ended.
 pub(crate) struct Ended {
@@ -35,6 +36,9 @@ pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
     config: ChannelConfig,
     pings: Option<PingPong>,
     ping_sent: Option<Instant>,
+    /// Bytes written before the last ping, and before the last one that was answered.
+    pinged_bytes: u64,
+    confirmed_bytes: u64,
     timer: Option<Sleep>,
     has_read: bool,
     error: Option<h2::Error>,
@@ -63,6 +67,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             config,
             pings,
             ping_sent: None,
+            pinged_bytes: 0,
+            confirmed_bytes: 0,
             timer: None,
             has_read: false,
             error: None,
@@ -91,6 +97,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.watch(executor::now(), activity, frames > 0, cx)
     }
 
+    /// How long the last ping may take. A server's first bytes wait for nothing of ours.
+    fn ping_timeout(&self) -> Duration {
+        let rate = self.config.keepalive_bytes_per_second.filter(|_| self.has_read).unwrap_or(0);
+        let millis = (self.pinged_bytes - self.confirmed_bytes).saturating_mul(1000).checked_div(rate).unwrap_or(0);
+        self.config.keepalive_timeout + Duration::from_millis(millis).min(self.config.stalled_write_timeout)
+    }
+
     /// Gives up on a server that does not read or does not answer pings; sets the timer for the next look.
     fn watch(&mut self, now: Instant, activity: Activity, has_framed: bool, cx: &mut Context<'_>) -> Poll<()> {
         let is_quiet = self.open.get() == 0;
@@ -107,21 +120,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.had_output = has_output;
         let output = has_output.then(|| self.last_written + self.config.stalled_write_timeout);
         let mut ping = match (self.ping_sent, self.config.keepalive_interval) {
-            (Some(sent), _) => Some(sent + self.config.keepalive_timeout),
+            (Some(sent), _) => Some(sent + self.ping_timeout()),
             (None, Some(interval)) if !is_quiet => Some(self.last_read + interval),
             (None, _) => None,
         };
         if self.ping_sent.is_none() && ping.is_some_and(|at| at <= now) {
             self.ping_sent = Some(now);
-            ping = Some(now + self.config.keepalive_timeout);
             if let Some(pings) = &mut self.pings {
                 // h2 sends no other one before the answer to the last one was taken. That it came is seen by the bytes
                 // that are read, so nobody waits for it here.
-                let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
+                if pings.poll_pong(&mut Context::from_waker(Waker::noop())).is_ready() {
+                    self.confirmed_bytes = self.pinged_bytes;
+                }
                 // An error means that the answer to the last one is still out.
-                let _ = pings.send_ping(Ping::opaque());
+                if pings.send_ping(Ping::opaque()).is_ok() {
+                    self.pinged_bytes = activity.written_bytes;
+                }
                 cx.waker().wake_by_ref();
             }
+            ping = Some(now + self.ping_timeout());
         }
         let Some(at) = output.into_iter().chain(ping).min() else {
             return Poll::Pending;

@@ -68,6 +68,11 @@ impl Deframer {
         Ok(Some(Framed { is_compressed: self.prefix[0] == 1, bytes }))
     }
 
+    /// Bytes of the incomplete message so far.
+    pub(crate) fn partial_bytes(&self) -> usize {
+        self.body.len()
+    }
+
     /// True between messages: the stream may end here.
     pub(crate) fn is_at_boundary(&self) -> bool {
         self.prefix_len == 0 && self.chunk.is_empty()

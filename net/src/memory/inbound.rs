@@ -62,6 +62,13 @@ impl InboundCharge {
             push_waker(&mut self.memory.core.inbound_waiters.borrow_mut(), cx.waker());
         }
         if may {
+            self.release_now(flow);
+        }
+    }
+
+    /// Releases window for what arrived, whatever the budgets say.
+    pub(crate) fn release_now(&mut self, flow: &mut FlowControl) {
+        if self.owed > 0 {
             // An error means that the stream is gone, and its window with it.
             let _ = flow.release_capacity(std::mem::take(&mut self.owed));
         }

@@ -68,6 +68,8 @@ pub(crate) struct Reader {
     /// The stream has no end of its own, and is told when the server stops.
     is_session: bool,
     is_over: bool,
+    /// See [`RawInbound::exempt_small_messages`].
+    exempt_bytes: usize,
 }
 
 /// A whole message that is still compressed.
@@ -116,6 +118,7 @@ impl Reader {
             owes_end: shape == Shape::Unary,
             is_session: matches!(shape, Shape::Bidi | Shape::ClientStream),
             is_over: false,
+            exempt_bytes: 0,
         }
     }
 
@@ -188,7 +191,11 @@ impl Reader {
                         self.is_over = true;
                         return Poll::Ready(Err(ReadError::Bad(Status::unavailable("the server stops"))));
                     }
-                    self.charge.release(self.body.flow_control(), is_inside, cx);
+                    if self.deframer.partial_bytes() < self.exempt_bytes {
+                        self.charge.release_now(self.body.flow_control());
+                    } else {
+                        self.charge.release(self.body.flow_control(), is_inside, cx);
+                    }
                     let owes = is_inside || self.owes_end;
                     self.note(if owes { waiting_in(self.charge.line()) } else { Waiting::No });
                     return Poll::Pending;
@@ -293,5 +300,13 @@ impl RawInbound for Reader {
             Ok(message) => message.map(Ok),
             Err(ReadError::Gone(status) | ReadError::Bad(status)) => Some(Err(status)),
         })
+    }
+
+    fn partial_bytes(&self) -> usize {
+        self.deframer.partial_bytes()
+    }
+
+    fn exempt_small_messages(&mut self, bytes: usize) {
+        self.exempt_bytes = bytes;
     }
 }

@@ -49,6 +49,7 @@ struct State<S> {
     is_unflushed: bool,
     /// Bytes were written since it was last asked.
     has_written: bool,
+    written_bytes: u64,
     meter: Option<Meter>,
     metrics: Rc<NetMetrics>,
 }
@@ -117,6 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.out_at += written;
+            self.written_bytes += written as u64;
             self.has_written = true;
             self.is_unflushed = true;
             add(&self.metrics.socket_writes_total, 1);
@@ -171,6 +173,8 @@ pub(crate) struct Activity {
     pub(crate) has_read: bool,
     /// Bytes went.
     pub(crate) has_written: bool,
+    /// All bytes that went so far.
+    pub(crate) written_bytes: u64,
     /// Something was left undone for the next pass: come again.
     pub(crate) has_more: bool,
     /// The peer is in the midst of a frame or header block.
@@ -204,6 +208,7 @@ pub(crate) fn wire<S: AsyncRead + AsyncWrite + Unpin>(
         out_at: 0,
         is_unflushed: false,
         has_written: false,
+        written_bytes: 0,
         meter,
         metrics,
     }));
@@ -251,6 +256,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WireHandle<S> {
         Activity {
             has_read: std::mem::take(&mut state.has_read),
             has_written: std::mem::take(&mut state.has_written),
+            written_bytes: state.written_bytes,
             has_more: state.has_more,
             is_inside_frame: state.meter.as_ref().is_some_and(Meter::is_inside),
             has_settings: state.meter.as_ref().is_some_and(Meter::has_settings),

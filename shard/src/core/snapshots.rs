@@ -50,7 +50,7 @@ use crate::engine::{EngineSnapshot, HorizonRecord, data_range};
 /// How long one may take where nothing but the network holds it back. Slow ones move a region of usual size within minutes.
 const SEND_LIMIT: Duration = Duration::from_secs(600);
 /// A receiver that has room gives one up of which it has heard nothing for so long: its sender is gone, and the range is to be free
-/// for the next one. A value of the greatest length takes as much where 7 Mbit/s are left for it.
+/// for the next one. Part of a chunk counts as a sign of life.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How often a sender says that it is there while it waits for its disk, or for its part of the bandwidth.
 const SIGN_EVERY: Duration = Duration::from_secs(1);
@@ -182,7 +182,7 @@ impl Shard {
 
     async fn send_snapshot(&self, job: Job) -> Result<(), SnapshotError> {
         let store = StoreId(job.to.store_id);
-        let channel = self.outlet.channel(store).await.ok_or(SnapshotError::NoWay(store))?;
+        let channel = self.outlet.snapshot_channel(store).await.ok_or(SnapshotError::NoWay(store))?;
         let context = CallContext { deadline: Some(executor::now() + job.limit), ..Default::default() };
         let io = self.outlet.snapshot_io();
         let (chunks, done) = tikvpb::TikvClient::new(channel).snapshot(context).await?;
@@ -431,11 +431,18 @@ async fn reserve(host: Rc<CoreHost>, region: metapb::Region, peer: PeerId, term:
 }
 
 /// The next chunk, of a sender that is there.
-async fn next_chunk(
+pub(super) async fn next_chunk(
     chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<Option<raft_serverpb::SnapshotChunk>, Status> {
-    let next = executor::timeout(SILENCE_MAX, chunks.next()).await;
-    next.map_err(|_| Status::deadline_exceeded("the sender has fallen silent"))?
+    let (mut arrived, mut silence) = (0, Duration::ZERO);
+    while silence < SILENCE_MAX {
+        if let Ok(next) = executor::timeout(SIGN_EVERY, chunks.next()).await {
+            return next;
+        }
+        let before = std::mem::replace(&mut arrived, chunks.partial_bytes());
+        silence = if arrived > before { Duration::ZERO } else { silence + SIGN_EVERY };
+    }
+    Err(Status::deadline_exceeded("the sender has fallen silent"))
 }
 
 async fn take_all(

@@ -7,7 +7,7 @@ use proto::raft_serverpb::{Done, RaftMessage};
 use proto::rpc::{CallContext, Code, Inbound, Outbound, RawInbound, RawOutbound, Status};
 use proto::tikvpb::BatchRaftMessage;
 
-use crate::core::{CLUSTER, CoreHost, RECIPIENT, snapshots};
+use crate::core::{CLUSTER, CoreHost, RECIPIENT, SMALL_BATCH_BYTES, snapshots};
 
 /// Messages that are taken in before other tasks get their turn.
 const MESSAGES_PER_PASS: usize = 256;
@@ -35,9 +35,12 @@ pub(super) fn wrong_store(store: StoreId) -> Status {
 pub(super) async fn serve(
     host: Rc<CoreHost>,
     method: String,
-    inbound: Box<dyn RawInbound>,
+    mut inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
+    if method != "Snapshot" {
+        inbound.exempt_small_messages(SMALL_BATCH_BYTES);
+    }
     let done = match method.as_str() {
         "Raft" => messages(&host, Inbound::new(inbound), |message: RaftMessage| vec![message]).await?,
         "BatchRaft" => messages(&host, Inbound::new(inbound), |batch: BatchRaftMessage| batch.msgs).await?,

@@ -1,0 +1,134 @@
+//! Raft messages that wait for one connection.
+//!
+//! A leader that probes a follower repeats its append after every heartbeat response. Heartbeats overtake entries, so on a slow
+//! link it would queue a copy of a large entry in every tick. The queue drops such a repeat while the first copy is in flight.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use base::Instant;
+use proto::raft_serverpb::RaftMessage;
+use proto::shallow::wire::{Fields, Value};
+use raftstore::eraftpb::MessageType;
+
+/// Most messages in one batch.
+const BATCH_MESSAGES: usize = 1024;
+/// Appends from this size on are not repeated while they are in flight.
+const TRACKED_BYTES_MIN: usize = 4 << 10;
+/// Longest time for which an append counts as in flight after the connection took it. The receiver may have dropped it.
+const IN_FLIGHT_MAX: Duration = Duration::from_secs(2);
+
+/// Field numbers of `eraftpb.Message`.
+const TYPE: u32 = 1;
+const TERM: u32 = 4;
+const INDEX: u32 = 6;
+
+/// An integer field of the encoded Raft message, whose fields are in ascending order; 0 if it is absent.
+fn field(message: &RaftMessage, number: u32) -> u64 {
+    match Fields::of(&message.message).map_while(Result::ok).find(|(found, _)| *found >= number) {
+        Some((found, Value::Varint(value))) if found == number => value,
+        _ => 0,
+    }
+}
+
+/// Whether a message is an append. An empty one counts: it would be rejected if it overtook the entries before it.
+pub(crate) fn is_append(message: &RaftMessage) -> bool {
+    field(message, TYPE) == MessageType::MsgAppend as u64
+}
+
+/// About what a message takes in memory.
+fn size(message: &RaftMessage) -> usize {
+    message.message.len() + 128
+}
+
+/// The region and the peer that a message is for.
+pub(super) fn recipient(message: &RaftMessage) -> (u64, u64) {
+    (message.region_id, message.to_peer.map_or(0, |peer| peer.id))
+}
+
+/// The term of an append, and the index that its entries follow.
+fn position(message: &RaftMessage) -> (u64, u64) {
+    (field(message, TERM), field(message, INDEX))
+}
+
+/// The last append for a peer, if it was large.
+struct InFlight {
+    position: (u64, u64),
+    queued: Instant,
+    /// How many messages were queued before it.
+    sequence: u64,
+    /// When it has probably arrived; `None` until the connection has taken it.
+    until: Option<Instant>,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Queue {
+    messages: VecDeque<RaftMessage>,
+    bytes: usize,
+    /// Messages taken out so far.
+    taken: u64,
+    in_flight: BTreeMap<(u64, u64), InFlight>,
+}
+
+impl Queue {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    /// Adds a message, unless it repeats a large append that is in flight.
+    pub(super) fn push(&mut self, message: RaftMessage, now: Instant) {
+        let is_large = message.message.len() >= TRACKED_BYTES_MIN;
+        if (is_large || !self.in_flight.is_empty()) && is_append(&message) {
+            let (to, position) = (recipient(&message), position(&message));
+            let repeats = |first: &InFlight| first.position == position && first.until.is_none_or(|until| now < until);
+            if self.in_flight.get(&to).is_some_and(repeats) {
+                return;
+            }
+            if is_large {
+                let sequence = self.taken + self.messages.len() as u64;
+                self.in_flight.insert(to, InFlight { position, queued: now, sequence, until: None });
+            } else {
+                self.in_flight.remove(&to);
+            }
+        }
+        self.bytes += size(&message);
+        self.messages.push_back(message);
+    }
+
+    /// Takes the oldest messages, until they reach `bytes_max`.
+    pub(super) fn take(&mut self, bytes_max: usize) -> Vec<RaftMessage> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        while bytes < bytes_max
+            && batch.len() < BATCH_MESSAGES
+            && let Some(message) = self.messages.pop_front()
+        {
+            bytes += size(&message);
+            batch.push(message);
+        }
+        self.bytes -= bytes;
+        self.taken += batch.len() as u64;
+        batch
+    }
+
+    /// The connection has accepted all that was taken. Its buffers hide when that arrives, so an append stays in flight for as
+    /// long again as it has waited: no time at all on a link that keeps up.
+    pub(super) fn written(&mut self, now: Instant) {
+        self.in_flight.retain(|_, append| {
+            if append.sequence < self.taken && append.until.is_none() {
+                append.until = Some(now + now.since(append.queued).min(IN_FLIGHT_MAX));
+            }
+            append.until.is_none_or(|until| now < until)
+        });
+    }
+
+    /// The connection broke: nothing is in flight any more. Returns what was waiting.
+    pub(super) fn clear(&mut self) -> VecDeque<RaftMessage> {
+        std::mem::take(self).messages
+    }
+}
