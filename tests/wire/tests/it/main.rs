@@ -20,6 +20,7 @@ mod limits;
 mod max_ts;
 mod operations;
 mod pd_members;
+mod raft_transport;
 mod raw_api;
 mod read_results;
 mod readme;
