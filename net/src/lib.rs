@@ -22,7 +22,9 @@ mod config;
 pub mod echo;
 mod fetch;
 mod forward;
-mod grpc;
+// Public for the fuzz targets only.
+#[doc(hidden)]
+pub mod grpc;
 mod health;
 mod http1;
 mod memory;

@@ -13,7 +13,7 @@ const DEFLATE_RATIO_MAX: usize = 1032;
 
 /// Why a message could not be inflated.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum InflateError {
+pub enum InflateError {
     #[error("message inflates beyond the limit of {0} bytes")]
     TooLarge(usize),
     #[error("message is not valid gzip")]
@@ -41,7 +41,7 @@ pub(crate) fn inflated_len(message: &[u8], bytes_max: usize) -> Result<usize, In
 ///
 /// # Errors
 /// [`InflateError`] as [`inflated_len`], or if the message is no gzip or inflates to another length than it says.
-pub(crate) fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, InflateError> {
+pub fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, InflateError> {
     let len = inflated_len(message, bytes_max)?;
     let mut out = Vec::with_capacity(len);
     GzDecoder::new(message).take(len as u64 + 1).read_to_end(&mut out).map_err(|_| InflateError::Corrupt)?;
@@ -52,7 +52,7 @@ pub(crate) fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, Inflate
 }
 
 /// Compresses `message` at the fastest level.
-pub(crate) fn deflate(message: &[u8]) -> Bytes {
+pub fn deflate(message: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(message.len() / 2);
     GzEncoder::new(message, Compression::fast()).read_to_end(&mut out).expect("reading from memory does not fail");
     Bytes::from(out)

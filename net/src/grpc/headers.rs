@@ -15,7 +15,7 @@ pub(crate) const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
 /// Whether a request or answer with this content type is gRPC: `application/grpc`, alone or with `+proto` or
 /// parameters.
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+pub fn is_grpc(headers: &HeaderMap) -> bool {
     let Some(value) = headers.get(http::header::CONTENT_TYPE) else {
         return false;
     };
@@ -29,13 +29,13 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 
 /// How the messages of the other side are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
+pub enum Encoding {
     Identity,
     Gzip,
 }
 
 /// Reads `grpc-encoding`; the error is the name of an encoding that we do not know.
-pub(crate) fn encoding(headers: &HeaderMap) -> Result<Encoding, String> {
+pub fn encoding(headers: &HeaderMap) -> Result<Encoding, String> {
     match headers.get(GRPC_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(Encoding::Identity),
         Some(b"gzip") => Ok(Encoding::Gzip),
@@ -44,7 +44,7 @@ pub(crate) fn encoding(headers: &HeaderMap) -> Result<Encoding, String> {
 }
 
 /// Whether the other side's `grpc-accept-encoding` names gzip.
-pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
+pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     headers
         .get_all(GRPC_ACCEPT_ENCODING)
         .iter()
@@ -52,7 +52,7 @@ pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
 }
 
 /// The custom metadata among `headers`. Values of `-bin` names that are no base64 are left out.
-pub(crate) fn metadata(headers: &HeaderMap) -> Metadata {
+pub fn metadata(headers: &HeaderMap) -> Metadata {
     let mut metadata = Metadata::new();
     for (name, value) in headers {
         let name = name.as_str();
@@ -76,7 +76,7 @@ pub(crate) fn metadata(headers: &HeaderMap) -> Metadata {
 ///
 /// # Errors
 /// INVALID_ARGUMENT for a name or value that HTTP/2 cannot carry, or a name that is not the caller's to set.
-pub(crate) fn append_metadata(headers: &mut HeaderMap, metadata: &Metadata) -> Result<(), Status> {
+pub fn append_metadata(headers: &mut HeaderMap, metadata: &Metadata) -> Result<(), Status> {
     for (name, value) in metadata.iter() {
         let bad = |what: &str| Status::invalid_argument(format!("metadata {name:?} {what}"));
         if is_reserved(name) {

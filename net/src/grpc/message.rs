@@ -9,14 +9,14 @@ const GROWTH: usize = 4;
 
 /// One message as it came, still compressed if `is_compressed`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Framed {
-    pub(crate) is_compressed: bool,
-    pub(crate) bytes: Bytes,
+pub struct Framed {
+    pub is_compressed: bool,
+    pub bytes: Bytes,
 }
 
 /// Why a byte stream is not a stream of messages.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum FrameError {
+pub enum FrameError {
     #[error("message of {0} bytes is larger than the limit of {1}")]
     TooLarge(usize, usize),
     #[error("compressed flag is {0}, neither 0 nor 1")]
@@ -28,7 +28,7 @@ pub(crate) enum FrameError {
 /// A message that lies within one chunk is a slice of it; one that spans chunks is copied together once, into memory
 /// that grows as the message arrives, so that a large announced length costs nothing by itself.
 #[derive(Debug)]
-pub(crate) struct Deframer {
+pub struct Deframer {
     chunk: Bytes,
     prefix: [u8; PREFIX_BYTES],
     prefix_len: usize,
@@ -37,18 +37,18 @@ pub(crate) struct Deframer {
 }
 
 impl Deframer {
-    pub(crate) fn new(message_bytes_max: usize) -> Deframer {
+    pub fn new(message_bytes_max: usize) -> Deframer {
         Deframer { chunk: Bytes::new(), prefix: [0; PREFIX_BYTES], prefix_len: 0, body: Vec::new(), message_bytes_max }
     }
 
     /// Takes the next chunk. Only after [`Deframer::next_message`] has answered `None`.
-    pub(crate) fn feed(&mut self, chunk: Bytes) {
+    pub fn feed(&mut self, chunk: Bytes) {
         debug_assert!(self.chunk.is_empty(), "the chunk before is used up");
         self.chunk = chunk;
     }
 
     /// The next complete message, or `None` if more bytes are needed.
-    pub(crate) fn next_message(&mut self) -> Result<Option<Framed>, FrameError> {
+    pub fn next_message(&mut self) -> Result<Option<Framed>, FrameError> {
         if self.prefix_len < PREFIX_BYTES && !self.take_prefix()? {
             return Ok(None);
         }
@@ -69,7 +69,7 @@ impl Deframer {
     }
 
     /// True between messages: the stream may end here.
-    pub(crate) fn is_at_boundary(&self) -> bool {
+    pub fn is_at_boundary(&self) -> bool {
         self.prefix_len == 0 && self.chunk.is_empty()
     }
 
@@ -107,7 +107,7 @@ impl Deframer {
 }
 
 /// The five bytes before a message of `len` bytes.
-pub(crate) fn prefix(is_compressed: bool, len: usize) -> [u8; PREFIX_BYTES] {
+pub fn prefix(is_compressed: bool, len: usize) -> [u8; PREFIX_BYTES] {
     let [a, b, c, d] = u32::try_from(len).expect("callers bound messages below 4 GiB").to_be_bytes();
     [u8::from(is_compressed), a, b, c, d]
 }

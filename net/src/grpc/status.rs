@@ -19,7 +19,7 @@ pub(crate) fn ok_trailers() -> HeaderMap {
 }
 
 /// The trailers of a call that ended with `status`.
-pub(crate) fn trailers(status: &Status) -> HeaderMap {
+pub fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(3);
     write(&mut trailers, status);
     trailers
@@ -50,7 +50,7 @@ fn shortened(message: &str) -> &str {
 }
 
 /// The status in trailers or trailers-only headers; `None` if they have none.
-pub(crate) fn read(headers: &HeaderMap) -> Option<Status> {
+pub fn read(headers: &HeaderMap) -> Option<Status> {
     let code = std::str::from_utf8(headers.get(GRPC_STATUS)?.as_bytes()).ok();
     let number = code.and_then(|text| text.parse().ok()).unwrap_or(Code::Unknown.number());
     let message = headers.get(GRPC_MESSAGE).map(|value| percent::decode(value.as_bytes()));

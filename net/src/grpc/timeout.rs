@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Reads a `grpc-timeout` value such as `200m`. `None` if it is malformed.
-pub(crate) fn parse(value: &[u8]) -> Option<Duration> {
+pub fn parse(value: &[u8]) -> Option<Duration> {
     let (&unit, digits) = value.split_last()?;
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
         return None;
@@ -22,7 +22,7 @@ pub(crate) fn parse(value: &[u8]) -> Option<Duration> {
 
 /// Writes `timeout` as a `grpc-timeout` value, in the finest unit that holds it; rounded up, so that a peer never
 /// gives up before we do.
-pub(crate) fn format(timeout: Duration) -> String {
+pub fn format(timeout: Duration) -> String {
     const LARGEST: u128 = 99_999_999;
     let units: [(u128, char); 6] = [
         (1, 'n'),
