@@ -7,6 +7,8 @@
 use base::ShardId;
 use bytes::Bytes;
 
+use super::COUNTER_MAX;
+
 /// The unit of writing, in bytes.
 pub(crate) const UNIT: usize = 4096;
 /// Bytes of a block before its payload.
@@ -58,6 +60,13 @@ impl Header {
     /// Units that the block takes.
     pub(crate) fn units(&self) -> u32 {
         units_of(body_len(self.length, self.escapes))
+    }
+
+    /// Whether a log can have written these numbers. Recovery relies on that.
+    pub(crate) fn is_valid(&self) -> bool {
+        [self.segment, self.incarnation, self.sequence, self.event].iter().all(|counter| *counter <= COUNTER_MAX)
+            && (1..=self.segment).contains(&self.oldest)
+            && self.durable < self.sequence
     }
 }
 

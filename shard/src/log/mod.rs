@@ -49,6 +49,9 @@ pub const ENTRY_BYTES_MAX: usize = 128 << 20;
 /// it receives, whatever its own settings. Reading has no limit.
 pub const RECORD_BYTES_MAX: usize = 2 * ENTRY_BYTES_MAX;
 
+/// Largest index, event, segment, sequence or incarnation that is read. No log counts this far, and adding to it cannot overflow.
+const COUNTER_MAX: u64 = u64::MAX / 2;
+
 /// Settings of a log.
 #[derive(Clone, Debug)]
 pub struct LogConfig {

@@ -101,7 +101,10 @@ pub enum OpenError {
         known: u16,
     },
     /// A block is whole, but holds what no version 1 writes.
-    #[error("the block in segment {segment} unit {unit} holds a record of an unknown kind or form")]
+    #[error(
+        "the Raft log's block in segment {segment} unit {unit} has a valid checksum but an invalid header or record; \
+         start the release that wrote it, or replace this store"
+    )]
     Malformed {
         /// Number of the segment.
         segment: u64,
@@ -145,6 +148,9 @@ impl<D: Disk> RaftLog<D> {
         engine: &EngineState,
     ) -> Result<(RaftLog<D>, Recovered), OpenError> {
         let mut scanned = scan(&disk, shard, config.replay_cap_bytes).await?;
+        if let Some(Seen { header, .. }) = scanned.blocks.iter().find(|seen| !seen.header.is_valid()) {
+            return Err(OpenError::Malformed { segment: header.segment, unit: header.unit });
+        }
         let linked = recover::link(&scanned.blocks);
         let mut replay = Replay::new(engine);
         for seen in linked.chain.iter().chain(&linked.salvage) {
@@ -371,7 +377,9 @@ impl<'a> Replay<'a> {
                 self.meet(*region, *peer);
             }
             Record::Entries { region, peer, first_index, entries } => {
-                self.gather(*region, *peer, *first_index, entries, !copied)
+                if self.meet(*region, *peer) {
+                    self.gather(*region, *peer, *first_index, entries, !copied);
+                }
             }
             Record::Truncated { region, peer, at } => {
                 if self.meet(*region, *peer)
@@ -395,9 +403,6 @@ impl<'a> Replay<'a> {
     }
 
     fn gather(&mut self, region: RegionId, peer: PeerId, first: u64, entries: &[LogEntry], cut: bool) {
-        if !self.meet(region, peer) {
-            return;
-        }
         let engine = self.engine.peers.get(&region);
         let applied = engine.filter(|(owner, _)| *owner == peer).map_or(0, |&(_, applied)| applied);
         let kept = self.entries.entry(region).or_default();
@@ -415,19 +420,19 @@ impl<'a> Replay<'a> {
 
     fn take_lifecycle(&mut self, lifecycle: &Lifecycle, copied: bool) {
         if !copied {
+            // The index takes the record afterwards, so it does not show what the record's earlier effects did.
+            let mut newest: BTreeMap<RegionId, Option<PeerId>> = BTreeMap::new();
             for effect in &lifecycle.effects {
-                match effect {
-                    LogEffect::Start { region, peer, truncated, entries, .. } => {
-                        if self.meet(*region, *peer) {
-                            self.entries.remove(region);
-                            self.gather(*region, *peer, truncated.index + 1, entries, true);
-                        }
-                    }
-                    LogEffect::End { region, peer } => {
-                        if !self.index.is_stale(*region, *peer) {
-                            self.entries.remove(region);
-                        }
-                    }
+                let (LogEffect::Start { region, peer, .. } | LogEffect::End { region, peer }) = effect;
+                let newest = newest.entry(*region).or_insert_with(|| self.index.peers.get(region).map(|log| log.peer));
+                if *newest > Some(*peer) {
+                    continue;
+                }
+                self.entries.remove(region);
+                *newest = None;
+                if let LogEffect::Start { truncated, entries, .. } = effect {
+                    *newest = Some(*peer);
+                    self.gather(*region, *peer, truncated.index + 1, entries, true);
                 }
             }
         }

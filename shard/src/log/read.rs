@@ -197,6 +197,10 @@ impl<D: Disk> RaftLog<D> {
         blocks: &mut Vec<Bytes>,
     ) -> Result<(), ReadError> {
         let units = u32::try_from(file.len_bytes() / UNIT as u64).unwrap_or(u32::MAX);
+        if last >= units {
+            // After damage two files may hold blocks of one segment, and this is the shorter one.
+            return Ok(());
+        }
         let mut reach = (last + block::units_bound(self.config.block_bytes)).min(units);
         loop {
             let len = (reach - start) as usize * UNIT;

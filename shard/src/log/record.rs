@@ -7,6 +7,8 @@ use base::{PeerId, RegionId};
 use bytes::Bytes;
 use prost::encoding::encoded_len_varint;
 
+use super::COUNTER_MAX;
+
 /// Raft's durable state of a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
@@ -355,7 +357,7 @@ fn decode_body(kind: u8, reader: &mut Reader<'_>) -> Result<Record, DecodeError>
     let (region, peer) = reader.ids()?;
     Ok(match kind {
         HARD_STATE => Record::HardState { region, peer, state: reader.hard_state()? },
-        ENTRIES => Record::Entries { region, peer, first_index: reader.int()?, entries: reader.entries()? },
+        ENTRIES => Record::Entries { region, peer, first_index: reader.counter()?, entries: reader.entries()? },
         TRUNCATED => Record::Truncated { region, peer, at: reader.position()? },
         DAMAGED => Record::Damaged {
             region,
@@ -371,14 +373,14 @@ fn decode_body(kind: u8, reader: &mut Reader<'_>) -> Result<Record, DecodeError>
 }
 
 fn decode_lifecycle(reader: &mut Reader<'_>) -> Result<Lifecycle, DecodeError> {
-    let event = reader.int()?;
+    let event = reader.counter()?;
     let kind = LifecycleKind::from_code(reader.byte()?).ok_or(DecodeError::Malformed)?;
     let (region, peer) = reader.ids()?;
     let scope = Scope {
         conf_ver: reader.int()?,
         version: reader.int()?,
-        applied: reader.int()?,
-        move_number: reader.int()?,
+        applied: reader.counter()?,
+        move_number: reader.counter()?,
         start: reader.bytes()?,
         end: reader.bytes()?,
     };
@@ -420,6 +422,11 @@ impl Reader<'_> {
         Ok(value)
     }
 
+    /// A number that is incremented later, such as an index.
+    fn counter(&mut self) -> Result<u64, DecodeError> {
+        Some(self.int()?).filter(|counter| *counter <= COUNTER_MAX).ok_or(DecodeError::Malformed)
+    }
+
     fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let len = usize::try_from(self.int()?).map_err(|_| DecodeError::Truncated)?;
         if len > self.0.len() {
@@ -433,7 +440,7 @@ impl Reader<'_> {
     }
 
     fn position(&mut self) -> Result<Position, DecodeError> {
-        Ok(Position { index: self.int()?, term: self.int()? })
+        Ok(Position { index: self.counter()?, term: self.int()? })
     }
 
     fn hard_state(&mut self) -> Result<HardState, DecodeError> {

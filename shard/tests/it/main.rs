@@ -7,6 +7,7 @@ mod engine_twin;
 mod log_crash;
 mod log_damage;
 mod log_files;
+mod log_malformed;
 mod log_model;
 mod log_size;
 mod log_support;
