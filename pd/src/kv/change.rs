@@ -15,6 +15,9 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+/// Largest revision or version that is read. No cluster counts this far, and adding to it cannot overflow.
+const COUNTER_MAX: i64 = i64::MAX / 2;
+
 /// A key's value with what etcd tells about it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
@@ -150,19 +153,19 @@ fn decode_one(tag: u8, rest: &mut Bytes) -> Option<Change> {
             let (key, value) = (take_bytes(rest)?, take_bytes(rest)?);
             let record = Record {
                 value,
-                create_revision: take_i64(rest)?,
-                mod_revision: take_i64(rest)?,
-                version: take_i64(rest)?,
+                create_revision: take_counter(rest)?,
+                mod_revision: take_counter(rest)?,
+                version: take_counter(rest)?,
                 lease: take_i64(rest)?,
             };
             Change::Put { key, record }
         }
-        2 => Change::Delete { key: take_bytes(rest)?, revision: take_i64(rest)? },
+        2 => Change::Delete { key: take_bytes(rest)?, revision: take_counter(rest)? },
         3 => Change::PutRegion { id: take_u64(rest)?, meta: take_bytes(rest)? },
         4 => Change::DropRegion { id: take_u64(rest)? },
         5 => Change::PutLease { id: take_i64(rest)?, ttl: take_i64(rest)? },
         6 => Change::DropLease { id: take_i64(rest)? },
-        7 => Change::Revision(take_i64(rest)?),
+        7 => Change::Revision(take_counter(rest)?),
         _ => return None,
     })
 }
@@ -183,6 +186,10 @@ fn take_u64(rest: &mut Bytes) -> Option<u64> {
 
 fn take_i64(rest: &mut Bytes) -> Option<i64> {
     rest.try_get_i64_le().ok()
+}
+
+fn take_counter(rest: &mut Bytes) -> Option<i64> {
+    take_i64(rest).filter(|counter| *counter <= COUNTER_MAX)
 }
 
 #[cfg(test)]
@@ -221,5 +228,20 @@ mod tests {
             }
         }
         assert!(Change::decode_all(&Bytes::from_static(&[99])).is_err());
+    }
+
+    #[test]
+    fn revisions_and_versions_that_would_overflow_are_refused() {
+        let record = Record { value: Bytes::new(), create_revision: 1, mod_revision: 1, version: 1, lease: 0 };
+        for change in [
+            Change::Revision(i64::MAX),
+            Change::Delete { key: Bytes::new(), revision: i64::MAX },
+            Change::Put { key: Bytes::new(), record: Record { mod_revision: i64::MAX, ..record.clone() } },
+            Change::Put { key: Bytes::new(), record: Record { version: i64::MAX, ..record } },
+        ] {
+            let mut run = BytesMut::new();
+            change.encode(&mut run);
+            assert!(Change::decode_all(&run.freeze()).is_err(), "{change:?}");
+        }
     }
 }

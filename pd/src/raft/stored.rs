@@ -21,12 +21,15 @@
 //! becomes that of a group of one, whose log begins behind that state.
 
 use super::log::Log;
-use super::roster::{MemberRecord, MemberRole, Roster};
+use super::roster::{MemberChange, MemberRecord, MemberRole, Roster};
 use crate::state::{LoadError, State};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
-use raftstore::eraftpb::{Entry, HardState};
+use raftstore::eraftpb::{ConfChangeV2, Entry, EntryType, HardState};
 use raftstore::{LogPosition, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, first_hard_state};
+
+/// Largest index or term that is read. No group counts this far, and adding to it cannot overflow.
+const COUNTER_MAX: u64 = u64::MAX / 2;
 
 /// How far a member has come. Only one that has begun votes, acknowledges or campaigns.
 ///
@@ -78,6 +81,9 @@ pub enum StoredError {
     /// The log has a hole.
     #[error("the journal's log has a hole in front of entry {0}")]
     Hole(u64),
+    /// The members are no Raft configuration.
+    #[error("the journal's members include no voter, or an id that is 0 or repeated; replace this member")]
+    Members,
     /// The state makes no sense.
     #[error(transparent)]
     State(#[from] LoadError),
@@ -168,6 +174,9 @@ impl Stored {
             }
         }
         stored.roster = Roster::new(group, members, removed);
+        if !is_configuration(&stored.roster) {
+            return Err(StoredError::Members);
+        }
         Ok(stored)
     }
 
@@ -212,6 +221,23 @@ impl Stored {
     }
 }
 
+/// Whether Raft can start with these members, which are sorted by id.
+fn is_configuration(roster: &Roster) -> bool {
+    let ids = roster.members().iter().map(|member| member.id);
+    roster.voters().next().is_some() && [0].into_iter().chain(ids).is_sorted_by(|a, b| a < b)
+}
+
+/// Whether an entry changes Raft's configuration as it changes the roster. A change that cannot be decoded passes: it may be
+/// of a later version, and is refused when it is applied.
+fn is_consistent(entry: &Entry) -> bool {
+    let conf_change = match entry.entry_type() {
+        EntryType::EntryConfChangeV2 => ConfChangeV2::decode(entry.data.clone()).ok(),
+        EntryType::EntryNormal | EntryType::EntryConfChange => None,
+    };
+    let context = conf_change.as_ref().map_or(&entry.context, |change| &change.context);
+    MemberChange::decode(context).is_none_or(|change| change.to_conf_change() == conf_change)
+}
+
 /// The state that an image holds. Its history begins there.
 pub(super) fn from_image(changes: &Bytes) -> Result<State, LoadError> {
     let mut state = State::blank();
@@ -236,18 +262,18 @@ pub(super) fn put_entry(out: &mut BytesMut, entry: &Entry) {
 fn take(tag: u8, rest: &mut Bytes) -> Option<Item> {
     Some(match tag {
         1 => {
-            let (term, vote, commit) = (take_u64(rest)?, take_u64(rest)?, take_u64(rest)?);
+            let (term, vote, commit) = (take_counter(rest)?, take_u64(rest)?, take_counter(rest)?);
             Item::HardState(HardState { term, vote, commit })
         }
-        2 => Item::Entry(Entry::decode(take_bytes(rest)?).ok()?),
+        2 => Item::Entry(Entry::decode(take_bytes(rest)?).ok().filter(is_consistent)?),
         3 => {
             let (id, name) = (take_u64(rest)?, String::from_utf8(take_bytes(rest)?.to_vec()).ok()?);
             Item::Member(MemberRecord { id, role: MemberRole::Voter, name, url: String::new() })
         }
         4 => Item::Place {
             own_id: take_u64(rest)?,
-            truncated: LogPosition { index: take_u64(rest)?, term: take_u64(rest)? },
-            applied: LogPosition { index: take_u64(rest)?, term: take_u64(rest)? },
+            truncated: LogPosition { index: take_counter(rest)?, term: take_counter(rest)? },
+            applied: LogPosition { index: take_counter(rest)?, term: take_counter(rest)? },
         },
         5 => Item::State(rest.split_to(rest.len())),
         6 => Item::Group(take_u64(rest)?),
@@ -266,6 +292,10 @@ fn take_bytes(rest: &mut Bytes) -> Option<Bytes> {
 
 fn take_u64(rest: &mut Bytes) -> Option<u64> {
     rest.try_get_u64_le().ok()
+}
+
+fn take_counter(rest: &mut Bytes) -> Option<u64> {
+    take_u64(rest).filter(|counter| *counter <= COUNTER_MAX)
 }
 
 #[cfg(test)]
@@ -320,6 +350,56 @@ mod tests {
         assert_eq!((stored.own_id, stored.roster.group), (4, 0));
         assert_eq!(stored.roster.voters().collect::<Vec<_>>(), [3, 4]);
         assert_eq!(stored.roster.members()[1].name, "b");
+    }
+
+    fn read_image(roster: &Roster, truncated: LogPosition, applied: LogPosition) -> Result<Stored, StoredError> {
+        let (log, state) = (Log::new(truncated), State::blank());
+        Stored::read(Some(&Stored::image(first_hard_state(), roster, 3, &log, applied, &state, Stage::Begun)), &[])
+    }
+
+    #[test]
+    fn indexes_and_terms_that_would_overflow_are_refused() {
+        let valid = LogPosition { index: 5, term: 5 };
+        assert!(read_image(&roster(), valid, valid).is_ok());
+        for huge in [LogPosition { index: u64::MAX, ..valid }, LogPosition { term: u64::MAX, ..valid }] {
+            assert!(matches!(read_image(&roster(), huge, valid), Err(StoredError::Malformed { tag: 4 })));
+            assert!(matches!(read_image(&roster(), valid, huge), Err(StoredError::Malformed { tag: 4 })));
+            let mut record = BytesMut::new();
+            put_hard_state(&mut record, HardState { term: huge.term, vote: 0, commit: huge.index });
+            assert!(matches!(Stored::read(Some(&image()), &[record.freeze()]), Err(StoredError::Malformed { tag: 1 })));
+        }
+    }
+
+    #[test]
+    fn members_that_raft_cannot_start_with_are_refused() {
+        use MemberRole::{Learner, Voter};
+        let start = LogPosition { index: 5, term: 5 };
+        for members in [&[][..], &[(3, Learner)], &[(0, Voter), (3, Learner)], &[(3, Voter), (3, Learner)]] {
+            let record = |&(id, role)| MemberRecord { id, role, name: String::new(), url: String::new() };
+            let roster = Roster::new(77, members.iter().map(record).collect(), Vec::new());
+            assert!(matches!(read_image(&roster, start, start), Err(StoredError::Members)), "{members:?}");
+        }
+    }
+
+    #[test]
+    fn an_entry_must_change_raft_and_the_roster_alike() {
+        let read = |entry: Entry| {
+            let mut record = BytesMut::new();
+            put_entry(&mut record, &entry);
+            Stored::read(Some(&image()), &[record.freeze()])
+        };
+        let promote = MemberChange::Promote { id: 4 };
+        let with_context = |context| {
+            let change = ConfChangeV2 { context, ..promote.to_conf_change().expect("it changes the voters") };
+            let entry_type = EntryType::EntryConfChangeV2.into();
+            Entry { entry_type, data: change.encode_to_vec().into(), ..entry(8, 7) }
+        };
+        assert!(read(with_context(promote.encode())).is_ok());
+        assert!(read(with_context(Bytes::from_static(b"a later version"))).is_ok());
+        let without_conf_change = Entry { context: promote.encode(), ..entry(8, 7) };
+        for entry in [with_context(MemberChange::Remove { id: 4 }.encode()), without_conf_change] {
+            assert!(matches!(read(entry), Err(StoredError::Malformed { tag: 2 })));
+        }
     }
 
     #[test]

@@ -19,6 +19,8 @@ use std::rc::Rc;
 
 const IMAGE: &str = "image";
 const PREFIX: &str = "journal-";
+/// Largest sequence or file number that is read. No journal counts this far, and adding to it cannot overflow.
+const COUNTER_MAX: u64 = u64::MAX / 2;
 
 /// How the journal is kept.
 #[derive(Clone, Debug)]
@@ -94,12 +96,19 @@ impl FileJournal {
             let damaged =
                 || JournalError::Damaged { path: image_path.clone(), offset: 0, what: "its checksum is wrong" };
             let (version, upto, journal, payload) = block::decode_image(Bytes::from(bytes)).ok_or_else(damaged)?;
+            if upto.max(journal) > COUNTER_MAX {
+                return Err(JournalError::Foreign { path: image_path, what: "its header has a number out of range" });
+            }
             (sequence, first, opened.image) = (upto, journal, Some(payload));
             opened.is_first_version = version == block::FIRST_VERSION;
         }
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
         numbers.sort_unstable();
         let newest = numbers.last().copied().unwrap_or(0).max(first);
+        if newest > COUNTER_MAX {
+            let path = folder.join(name_of(newest));
+            return Err(JournalError::Foreign { path, what: "the number in its name is out of range" });
+        }
         numbers.retain(|number| *number >= first);
         for number in &numbers {
             let path = folder.join(name_of(*number));
@@ -308,6 +317,8 @@ fn is_followed(bytes: &[u8], at: usize, number: u64, incarnation: Option<u64>) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use executor::sim::{Sim, SimConfig};
+    use std::time::Duration;
 
     fn file(payloads: &[&[u8]], from: u64) -> Vec<u8> {
         let (mut bytes, mut previous) = (Vec::new(), 0);
@@ -370,6 +381,27 @@ mod tests {
     fn an_empty_file_holds_nothing() {
         let scanned = read(&vec![0; 8 * BLOCK]).expect("never written");
         assert_eq!((scanned.records.len(), scanned.sequence, scanned.torn), (0, 10, Some(0)));
+    }
+
+    #[test]
+    fn numbers_that_would_overflow_are_refused() {
+        for (name, bytes) in [
+            (IMAGE.to_owned(), block::encode_image(u64::MAX, 1, b"")),
+            (IMAGE.to_owned(), block::encode_image(1, u64::MAX, b"")),
+            (name_of(u64::MAX), Vec::new()),
+        ] {
+            let sim = Sim::new(0, SimConfig::default());
+            let node = sim.add_node("pd", [10, 0, 0, 1].into());
+            sim.start(node, 1, |_| Box::pin(std::future::pending()));
+            let open = async move {
+                let directory = Path::new("/pd");
+                executor::fs::create_dir_all(directory).await.expect("created");
+                executor::fs::write_atomic(directory.join(name), &bytes).await.expect("written");
+                FileJournal::open(directory, JournalConfig::default()).await
+            };
+            let opened = sim.block_on(node, open, Duration::from_secs(60)).expect("ends");
+            assert!(matches!(opened, Err(JournalError::Foreign { .. })), "{opened:?}");
+        }
     }
 
     #[test]
