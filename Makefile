@@ -69,6 +69,11 @@ check:
 audit:
 	scripts/deny.sh advisories
 
+## Fuzz the decoders with cargo-fuzz, for MINUTES (10) each. DECODER=protobuf, grpc, raft_log or pd_journal selects one.
+.PHONY: fuzz
+fuzz:
+	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
+
 ## The simulator: `make sim SEED=42` replays one seed, `make sim N=2000` runs many, `SIM_FLAGS=--drawn` with what each chooses.
 sim:
 	$(BUILD) --package basalt-tests --bin sim
