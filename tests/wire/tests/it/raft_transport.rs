@@ -1,0 +1,156 @@
+//! Raft between real nodes over slow links, and without the placement driver.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::common::clients::{Clients, Place};
+use crate::common::{bytes, on_a_runtime, split_request};
+use basalt_wire::certificates::{Certificates, shared};
+use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::members::Members;
+use proto::kvrpcpb as kv;
+use proto::metapb;
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, sleep, sleep_until};
+
+const MIB: usize = 1 << 20;
+/// 25 Mbit/s.
+const BYTES_PER_SECOND: f64 = (3 * MIB) as f64;
+
+/// What the proxies in front of all nodes share.
+#[derive(Default)]
+struct Throttle {
+    is_on: AtomicBool,
+    /// Bytes that passed while it was on.
+    bytes: AtomicU64,
+}
+
+/// Passes connections on to `node`, throttling what each sends to it.
+async fn proxy(listener: TcpListener, node: String, throttle: Arc<Throttle>) {
+    while let Ok((near, _)) = listener.accept().await {
+        let Ok(far) = TcpStream::connect(&node).await else { continue };
+        // It fails if the connection has ended already.
+        let _ = (near.set_nodelay(true), far.set_nodelay(true));
+        let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.into_split(), far.into_split());
+        tokio::spawn(async move { tokio::io::copy(&mut from_far, &mut to_near).await });
+        let throttle = throttle.clone();
+        tokio::spawn(async move {
+            let (mut buffer, mut due) = (vec![0; 64 << 10], Instant::now());
+            while let Ok(read @ 1..) = from_near.read(&mut buffer).await {
+                if throttle.is_on.load(Ordering::Relaxed) {
+                    throttle.bytes.fetch_add(read as u64, Ordering::Relaxed);
+                    due = due.max(Instant::now()) + Duration::from_secs_f64(read as f64 / BYTES_PER_SECOND);
+                    sleep_until(due).await;
+                }
+                if to_far.write_all(&buffer[..read]).await.is_err() {
+                    break;
+                }
+            }
+        });
+    }
+}
+
+/// Three nodes that reach each other through proxies. `Member::address` leads past them.
+async fn proxied_fleet(throttle: &Arc<Throttle>) -> Fleet {
+    let mut fleet = Fleet::start(Plan::default());
+    for number in 0..fleet.members.len() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        fleet.stop(number);
+        let member = &mut fleet.members[number];
+        member.flags = vec!["--advertise-addr".into(), listener.local_addr().expect("bound").to_string()];
+        let address = member.address.clone();
+        tokio::spawn(proxy(listener, address.clone(), throttle.clone()));
+        fleet.launch(number);
+        fleet.members[number].address = address;
+    }
+    fleet.replicate(3);
+    fleet
+}
+
+/// Whether `peer` takes a put.
+async fn takes_put(clients: &Clients, place: &Place, peer: metapb::Peer, key: &str, value: &[u8]) -> bool {
+    let context = Some(kv::Context { replica_read: false, ..place.context(peer) });
+    let request = kv::RawPutRequest { context, key: bytes(key), value: bytes(value), ..Default::default() };
+    let answer: kv::RawPutResponse = clients.store(peer).tikv("RawPut", &request).await;
+    answer.region_error.is_none() && answer.error.is_empty()
+}
+
+/// The highest term of each region, by id.
+fn terms(fleet: &Fleet) -> std::collections::BTreeMap<u64, u64> {
+    let mut terms = std::collections::BTreeMap::new();
+    for number in 0..fleet.members.len() {
+        let status = fleet.status(number, "/status").expect("a status");
+        let shards = status["shards"].as_array().expect("shards");
+        for region in shards.iter().flat_map(|shard| shard["regions"].as_array().expect("regions")) {
+            let term = terms.entry(region["id"].as_u64().expect("an id")).or_insert(0);
+            *term = region["term"].as_u64().expect("a term").max(*term);
+        }
+    }
+    terms
+}
+
+#[test]
+fn a_large_put_over_slow_links_unseats_neither_its_leader_nor_that_of_an_idle_region() {
+    on_a_runtime(async {
+        let throttle = Arc::new(Throttle::default());
+        let fleet = proxied_fleet(&throttle).await;
+        fleet.post("/pd/api/v1/schedulers/all", &json!({ "delay": 3600 }));
+        let clients = Clients::connect(&fleet).await;
+        let place = clients.put(b"a", b"v").await;
+        let request = split_request(&place.context(place.leader), &[b"m"]);
+        let split: kv::SplitRegionResponse = clients.store(place.leader).tikv("SplitRegion", &request).await;
+        assert_eq!(split.region_error, None);
+        // A busy machine may cause an election by itself. Heartbeats that wait behind the entry cause one in every round.
+        for _ in 0..3 {
+            clients.put(b"z", b"v").await;
+            let place = clients.put(b"a", b"v").await;
+            let before = terms(&fleet);
+            assert_eq!(before.len(), 2);
+            throttle.bytes.store(0, Ordering::Relaxed);
+            throttle.is_on.store(true, Ordering::Relaxed);
+            let is_stored = takes_put(&clients, &place, place.leader, "a", &vec![7; 6 * MIB]).await;
+            throttle.is_on.store(false, Ordering::Relaxed);
+            if is_stored && terms(&fleet) == before {
+                assert!(throttle.bytes.load(Ordering::Relaxed) >= 6 * MIB as u64, "the entry took a slow link");
+                return;
+            }
+        }
+        panic!("in three rounds the put failed, or a region had an election");
+    });
+}
+
+#[test]
+fn followers_that_never_sent_to_each_other_elect_while_the_placement_driver_is_down() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let mut pd = Members::new(dir.path(), 1);
+    let flags: Vec<String> = shared().into_iter().flat_map(Certificates::flags).collect();
+    pd.begin(0, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+    // No periodic refresh of the addresses comes to the rescue: the second node starts before there is a third.
+    let config = "[raftstore]\npd-store-heartbeat-tick-interval = \"15s\"\n".into();
+    let mut fleet = Fleet::start(Plan { config, under: Some(pd.addresses[0].clone()), ..Plan::default() });
+    fleet.post("/pd/api/v1/schedulers/balance-leader-scheduler", &json!({ "delay": 3600 }));
+    fleet.replicate(3);
+    on_a_runtime(async {
+        let clients = Clients::connect(&fleet).await;
+        let place = clients.put(b"key", b"old").await;
+        for peer in place.followers() {
+            assert_eq!(clients.get(&place.context(peer), b"key").await.0, Some(bytes("old")));
+        }
+        // Ticks in which the followers' requests for addresses are answered.
+        sleep(Duration::from_secs(1)).await;
+        pd.running[0] = None;
+        fleet.kill(fleet.members.iter().position(|node| node.store_id == place.leader.store_id).expect("a node"));
+        for _ in 0..200 {
+            for peer in place.followers() {
+                if takes_put(&clients, &place, peer, "key", b"new").await {
+                    return;
+                }
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        panic!("no follower was elected");
+    });
+}
