@@ -19,8 +19,9 @@ DATA_DIR ?= basalt-data
 SUITE ?= all
 SOAK_FLAGS ?=
 SOAK_OPTIONS = $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(SOAK_FLAGS)
+FAULTS_FLAGS ?=
 
-.PHONY: run build deps test test-one python interop ycsb soak bitflips check audit sim bench measure clean distclean
+.PHONY: run build deps test test-one python interop ycsb soak bitflips faults check audit sim bench measure clean distclean
 
 ## Build, start a cluster on this machine, and say how to reach it.
 run: build
@@ -60,6 +61,11 @@ soak:
 ## The same load while 200 bits are flipped in one node's SSTs. MINUTES (2), SEED, SOAK_FLAGS. Needs Go.
 bitflips:
 	scripts/soak.sh bitflips $(SOAK_OPTIONS)
+
+## Stock client-go on three nodes and three PD members under partial failures: answers are right, and writes resume within 3 s.
+## MINUTES (20), SEED, FAULTS_FLAGS (-h). Needs Go, and root for hung disks.
+faults:
+	scripts/faults.sh $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(FAULTS_FLAGS)
 
 ## Formatting, layering, features, lints, licences, documentation.
 check:

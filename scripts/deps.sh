@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the system packages that a build needs: a C++ compiler, libclang for RocksDB's bindings, and ccache.
-# `deps.sh check` adds those of `make check`, and `deps.sh shellcheck` that one program.
+# `deps.sh check` adds those of `make check`, `deps.sh faults` those of `make faults`, and `deps.sh shellcheck` that one program.
 set -euo pipefail
 
 missing=()
@@ -14,6 +14,10 @@ case ${1:-} in
   check)
     command -v git >/dev/null || missing+=(git)
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3 python3-venv)
+    ;;
+  faults)
+    compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || missing+=(libfaketime)
+    command -v mkfs.ext4 >/dev/null || missing+=(e2fsprogs)
     ;;
   shellcheck) command -v shellcheck >/dev/null || missing+=(shellcheck) ;;
 esac

@@ -34,6 +34,10 @@ build_clients() (
   nice go -C sharedlocks build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" .
 )
 
+test_fault_checkers() {
+  nice go -C tests/interop/client-go test -p 2 -vet=off ./faults
+}
+
 if ! use_go; then
   echo "SKIPPED: interop, since Go is not installed (https://go.dev/dl)"
   exit 0
@@ -48,5 +52,6 @@ fi
 
 export BASALT_CLIENT_GO=$BASALT_TARGET_DIR/interop
 step "build the Go clients" build_clients
+step "checkers of make faults" test_fault_checkers
 step "build" build_basalt
 step "interop tests" wire_tests interop_pd:: interop_client_go:: --ignored

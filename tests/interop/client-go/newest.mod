@@ -3,6 +3,7 @@ module basalt/tests/interop/client-go
 go 1.23.0
 
 require (
+	github.com/anishathalye/porcupine v1.3.1
 	github.com/dgryski/go-farm v0.0.0-20240924180020-3414d57e47da
 	github.com/docker/go-units v0.5.0
 	github.com/pingcap/kvproto v0.0.0-20251023055424-e9d10f5dcd23

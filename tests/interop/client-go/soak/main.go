@@ -17,6 +17,9 @@ import (
 	"syscall"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/process"
+	"basalt/tests/interop/client-go/internal/verdict"
+
 	"github.com/pingcap/kvproto/pkg/kvrpcpb"
 	"github.com/pingcap/log"
 	"github.com/tikv/client-go/v2/rawkv"
@@ -53,7 +56,7 @@ var (
 )
 
 func main() {
-	// --die-with-parent follows the thread that starts a process.
+	// A server is killed when the thread that started it ends.
 	runtime.LockOSThread()
 	if len(os.Args) < 2 || os.Args[1] != "soak" && os.Args[1] != "bitflips" {
 		fmt.Fprintln(os.Stderr, "usage: soak soak|bitflips -binary PATH [options]; -h lists the options")
@@ -85,18 +88,16 @@ func main() {
 	}
 	fmt.Printf("seed %d, directory %s\n", *seed, dir)
 	var c cluster
-	var v verdicts
+	var v verdict.List
 	err = run(&c, dir, bitflips, &v)
 	c.kill()
 	good, bad := succeeded.Load(), failed.Load()
-	v.add(err == nil, "the run and the final comparison finish", "error: %v", err)
-	v.add(wrong.Load() == 0, "no wrong answer", "%d", wrong.Load())
-	v.add(unexpectedExits.Load() == 0, "no process exits by itself", "%d", unexpectedExits.Load())
-	v.add(good > 9*bad, "over 90 % of requests succeed", "%d succeeded, %d failed", good, bad)
-	for _, one := range v {
-		fmt.Printf("%-4s  %-42s %s\n", map[bool]string{true: "ok", false: "MISS"}[one.met], one.name, one.figure)
-	}
-	if !v.met() {
+	v.Add(err == nil, "the run and the final comparison finish", "error: %v", err)
+	v.Add(wrong.Load() == 0, "no wrong answer", "%d", wrong.Load())
+	v.Add(process.UnexpectedExits.Load() == 0, "no process exits by itself", "%d", process.UnexpectedExits.Load())
+	v.Add(good > 9*bad, "over 90 % of requests succeed", "%d succeeded, %d failed", good, bad)
+	v.Print()
+	if !v.Met() {
 		fmt.Println("logs and data are kept in", dir)
 		os.Exit(1)
 	}
@@ -148,7 +149,7 @@ func each(workers []*worker, work func(*worker) error) error {
 }
 
 // underLoad runs the faults while the workers run at the paced rate.
-func underLoad(workers []*worker, v *verdicts, faults func() error) error {
+func underLoad(workers []*worker, v *verdict.List, faults func() error) error {
 	ctx, stop := context.WithCancel(context.Background())
 	done, began, before := make(chan error), time.Now(), succeeded.Load()
 	pace, progress := time.NewTicker(time.Second/time.Duration(*rate)), time.NewTicker(time.Minute)
@@ -171,11 +172,11 @@ func underLoad(workers []*worker, v *verdicts, faults func() error) error {
 	err := faults()
 	stop()
 	achieved := float64(succeeded.Load()-before) / time.Since(began).Seconds()
-	v.add(achieved >= float64(*rate)/4, "at least a quarter of the paced rate", "%.0f requests/s", achieved)
+	v.Add(achieved >= float64(*rate)/4, "at least a quarter of the paced rate", "%.0f requests/s", achieved)
 	return errors.Join(err, <-done)
 }
 
-func run(c *cluster, dir string, bitflips bool, v *verdicts) error {
+func run(c *cluster, dir string, bitflips bool, v *verdict.List) error {
 	config := ""
 	for key, value := range settings {
 		if value != "" {
@@ -185,7 +186,7 @@ func run(c *cluster, dir string, bitflips bool, v *verdicts) error {
 	if err := c.start(*binaryPath, dir, config); err != nil {
 		return err
 	}
-	workers, err := connect(c.pd.address, dir)
+	workers, err := connect(c.pd.Address, dir)
 	if err != nil {
 		return err
 	}
@@ -197,7 +198,7 @@ func run(c *cluster, dir string, bitflips bool, v *verdicts) error {
 	if bitflips {
 		node := c.nodes[random.IntN(3)]
 		// A clean stop flushes the loaded data to SSTs.
-		if err := node.restart(syscall.SIGTERM); err != nil {
+		if err := node.Restart(syscall.SIGTERM); err != nil {
 			return err
 		}
 		if err := underLoad(workers, v, func() error { return flipBits(node, *flips, duration, random) }); err != nil {
@@ -212,17 +213,17 @@ func run(c *cluster, dir string, bitflips bool, v *verdicts) error {
 		for _, w := range workers {
 			live += w.liveBytes()
 		}
-		var space verdicts
-		waitFor(*settle, func() bool { space = c.space(live); return space.met() })
+		var space verdict.List
+		waitFor(*settle, func() bool { space = c.space(live); return space.Met() })
 		*v = append(*v, space...)
 	}
 	compared := each(workers, (*worker).compareAll)
 	// A split, merge or leader change can interrupt the check. Replicas that differ fail every attempt.
 	err = retry(c.consistency)
-	v.add(err == nil, "replicas are equal", "error: %v", err)
+	v.Add(err == nil, "replicas are equal", "error: %v", err)
 	for _, node := range c.nodes {
 		if !bitflips {
-			v.add(node.peak() <= 512*mib, filepath.Base(node.dir)+" peak memory <= 512 MiB", "%.0f MiB", node.peak()/mib)
+			v.Add(node.PeakBytes() <= 512*mib, filepath.Base(node.Dir)+" peak memory <= 512 MiB", "%.0f MiB", node.PeakBytes()/mib)
 		}
 	}
 	return compared

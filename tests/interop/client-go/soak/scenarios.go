@@ -13,29 +13,17 @@ import (
 	"syscall"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/pdapi"
+	"basalt/tests/interop/client-go/internal/verdict"
+
 	"github.com/docker/go-units"
 )
-
-type verdict struct {
-	met          bool
-	name, figure string
-}
-
-type verdicts []verdict
-
-func (v *verdicts) add(met bool, name, format string, arguments ...any) {
-	*v = append(*v, verdict{met, name, fmt.Sprintf(format, arguments...)})
-}
-
-func (v verdicts) met() bool {
-	return !slices.ContainsFunc(v, func(one verdict) bool { return !one.met })
-}
 
 // cpuPerOperation measures the nodes' CPU microseconds per successful request for a period.
 func (c *cluster) cpuPerOperation(period time.Duration) float64 {
 	total := func() (sum float64) {
 		for _, node := range c.nodes {
-			sum += node.cpuSeconds()
+			sum += node.CPUSeconds()
 		}
 		return sum
 	}
@@ -45,17 +33,17 @@ func (c *cluster) cpuPerOperation(period time.Duration) float64 {
 }
 
 // restarts measures CPU in the first and last sixth of the run. Between them it alternates rolling restarts and kills.
-func (c *cluster) restarts(duration time.Duration, random *rand.Rand, v *verdicts) error {
+func (c *cluster) restarts(duration time.Duration, random *rand.Rand, v *verdict.List) error {
 	window := duration / 6
 	first := c.cpuPerOperation(window)
 	for round, end := 0, time.Now().Add(3*window+window/2); time.Now().Before(end); round++ {
 		nodes, signal := c.nodes, syscall.SIGTERM
 		if round%3 != 0 {
-			nodes, signal = []*process{c.nodes[random.IntN(3)]}, syscall.SIGKILL
+			nodes, signal = []*server{c.nodes[random.IntN(3)]}, syscall.SIGKILL
 		}
 		for _, node := range nodes {
-			fmt.Printf("restarting %s (%v)\n", filepath.Base(node.dir), signal)
-			if err := node.restart(signal); err != nil {
+			fmt.Printf("restarting %s (%v)\n", filepath.Base(node.Dir), signal)
+			if err := node.Restart(signal); err != nil {
 				return err
 			}
 			if err := c.waitHealthy(); err != nil {
@@ -66,14 +54,14 @@ func (c *cluster) restarts(duration time.Duration, random *rand.Rand, v *verdict
 	}
 	time.Sleep(window / 2)
 	last := c.cpuPerOperation(window)
-	v.add(last <= 1.3*first, "CPU per operation <= 1.3 x first", "%.0f us, then %.0f us: %.2f x", first, last, last/first)
+	v.Add(last <= 1.3*first, "CPU per operation <= 1.3 x first", "%.0f us, then %.0f us: %.2f x", first, last, last/first)
 	return nil
 }
 
-func (c *cluster) space(live float64) (v verdicts) {
+func (c *cluster) space(live float64) (v verdict.List) {
 	near := func(a, b float64) bool { return math.Abs(a-b) <= b/4 }
 	count, size, _ := c.regions()
-	v.add(near(size, live), "region sizes within 25 % of live data", "%.0f MiB in %d regions, %.0f MiB live", size/mib, count, live/mib)
+	v.Add(near(size, live), "region sizes within 25 % of live data", "%.0f MiB in %d regions, %.0f MiB live", size/mib, count, live/mib)
 	var answer struct {
 		Stores []struct {
 			Store  struct{ Address string }
@@ -82,19 +70,19 @@ func (c *cluster) space(live float64) (v verdicts) {
 			}
 		}
 	}
-	err := c.api("stores", &answer)
+	err := pdapi.Member(c.pd.Address).Get("stores", &answer)
 	for _, node := range c.nodes {
-		name := filepath.Base(node.dir)
+		name := filepath.Base(node.Dir)
 		_, ssts := node.files(".sst")
 		_, log := node.files(".raftlog")
-		v.add(ssts <= 2*live, name+" SSTs <= 2 x live data", "%.0f MiB: %.2f x", ssts/mib, ssts/live)
+		v.Add(ssts <= 2*live, name+" SSTs <= 2 x live data", "%.0f MiB: %.2f x", ssts/mib, ssts/live)
 		var used int64
 		for _, s := range answer.Stores {
-			if s.Store.Address == node.address {
+			if s.Store.Address == node.Address {
 				used, err = units.RAMInBytes(s.Status.Used)
 			}
 		}
-		v.add(err == nil && near(float64(used), ssts+log), name+" used_size within 25 % of files", "%d MiB, files %.0f MiB", used/mib, (ssts+log)/mib)
+		v.Add(err == nil && near(float64(used), ssts+log), name+" used_size within 25 % of files", "%d MiB, files %.0f MiB", used/mib, (ssts+log)/mib)
 	}
 	return v
 }
@@ -125,7 +113,7 @@ func flipBit(path string, random *rand.Rand) (bool, error) {
 	return true, file.Sync()
 }
 
-func flipBits(node *process, flips int, duration time.Duration, random *rand.Rand) error {
+func flipBits(node *server, flips int, duration time.Duration, random *rand.Rand) error {
 	end := time.Now().Add(2*duration + time.Minute)
 	for done := 0; done < flips; time.Sleep(duration / time.Duration(flips)) {
 		if time.Now().After(end) {
@@ -148,7 +136,7 @@ func flipBits(node *process, flips int, duration time.Duration, random *rand.Ran
 }
 
 // repaired waits until the node has had no corrupt range for several scrub intervals, then restarts it.
-func (c *cluster) repaired(node *process, limit time.Duration, v *verdicts) {
+func (c *cluster) repaired(node *server, limit time.Duration, v *verdict.List) {
 	since := time.Now()
 	clean := waitFor(limit, func() bool {
 		if _, _, healthy := c.regions(); !healthy || node.metric("basalt_shard_corrupt_ranges") != 0 {
@@ -156,12 +144,12 @@ func (c *cluster) repaired(node *process, limit time.Duration, v *verdicts) {
 		}
 		return time.Since(since) > 20*time.Second
 	})
-	v.add(clean, "healthy replicas, no corrupt range", "%.0f corrupt ranges", node.metric("basalt_shard_corrupt_ranges"))
+	v.Add(clean, "healthy replicas, no corrupt range", "%.0f corrupt ranges", node.metric("basalt_shard_corrupt_ranges"))
 	found := node.metric("basalt_shard_corruptions_total")
-	v.add(found > 0, "corruption was detected", "%.0f times", found)
-	err := node.restart(syscall.SIGTERM)
+	v.Add(found > 0, "corruption was detected", "%.0f times", found)
+	err := node.Restart(syscall.SIGTERM)
 	if err == nil {
 		err = c.waitHealthy()
 	}
-	v.add(err == nil, "the node restarts", "error: %v", err)
+	v.Add(err == nil, "the node restarts", "error: %v", err)
 }
