@@ -15,10 +15,7 @@ case ${1:-} in
     command -v git >/dev/null || missing+=(git)
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3 python3-venv)
     ;;
-  faults)
-    compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || missing+=(libfaketime)
-    command -v mkfs.ext4 >/dev/null || missing+=(e2fsprogs)
-    ;;
+  faults) command -v mkfs.ext4 >/dev/null || missing+=(e2fsprogs) ;;
   shellcheck) command -v shellcheck >/dev/null || missing+=(shellcheck) ;;
 esac
 

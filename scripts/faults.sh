@@ -10,11 +10,11 @@ if ! use_go; then
   exit 1
 fi
 export PATH=$PATH:/usr/sbin:/sbin
-# The program refuses the fault kinds whose tools are missing, and the others can run without them.
-scripts/deps.sh faults || echo "faults: continuing without these packages" >&2
-faketime=$(compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' | head -n 1) || true
+# Only hung disks need more packages, and without root the program refuses those.
+[ "$(id -u)" -ne 0 ] || scripts/deps.sh faults
 [ -n "${BASALT_BIN:-}" ] || build_basalt
 mkdir -p "$BASALT_TARGET_DIR"
 program=$(realpath "$BASALT_TARGET_DIR")/faults
+cc -Wall -Wextra -O2 -shared -fPIC -o "$program-clockstep.so" tests/interop/client-go/faults/clockstep/clockstep.c
 go build -C tests/interop/client-go -p 2 -buildvcs=false -o "$program" ./faults
-exec "$program" -binary "${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}" -faketime "$faketime" "$@"
+exec "$program" -binary "${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}" -clockstep "$program-clockstep.so" "$@"

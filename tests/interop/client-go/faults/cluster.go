@@ -39,13 +39,7 @@ type server struct {
 
 func (s *server) advertised() string { return s.proxy.Addr().String() }
 
-func (s *server) kill() {
-	pid := s.Pid()
-	s.Stop(syscall.SIGKILL)
-	if s.clock != "" && pid != 0 {
-		removeSharedMemory(pid)
-	}
-}
+func (s *server) kill() { s.Stop(syscall.SIGKILL) }
 
 // remove kills a server and unmounts its disk, which must not be frozen. The proxy keeps its port, so that those who
 // still dial it reach no other program.
@@ -82,8 +76,8 @@ func boundary(prefix string) string { return fmt.Sprintf("%X", codec.EncodeBytes
 // cluster is three nodes and three PD members. Other goroutines than main's use only its topology.
 type cluster struct {
 	binary, dir string
-	// faketime is the path of libfaketime, or empty if clocks are not stepped.
-	faketime       string
+	// clockstep is the path of the library that steps clocks, or empty if none is stepped.
+	clockstep      string
 	ownDisks       bool
 	network        *network
 	nodes, members []*server
@@ -135,9 +129,9 @@ func (c *cluster) newMember() (*server, error) {
 	}
 	s.Arguments = []string{"pd", "--name", s.name, "--advertise-url", "http://" + s.advertised()}
 	c.members = append(c.members, s)
-	if c.faketime != "" {
+	if c.clockstep != "" {
 		s.clock = clock(filepath.Join(c.dir, s.name+".clock"))
-		s.Environment = s.clock.environment(c.faketime)
+		s.Environment = s.clock.environment(c.clockstep)
 		err = s.clock.set(c.clockOffset)
 	}
 	return s, err
@@ -261,9 +255,14 @@ func (c *cluster) split() error {
 	return errors.Join(fmt.Errorf("no region starts at %v", missing), err)
 }
 
+// pauseSchedulers keeps PD from moving leaders for a time. Zero seconds resume them.
+func (c *cluster) pauseSchedulers(seconds int) error {
+	return c.send(http.MethodPost, "schedulers/all", map[string]any{"delay": seconds})
+}
+
 // placeLeaders succeeds once the regions are led by the nodes in turn, and otherwise asks for the missing transfers.
 func (c *cluster) placeLeaders(nodes []*server) (err error) {
-	if err := c.split(); err != nil {
+	if err := errors.Join(c.pauseSchedulers(60), c.split()); err != nil {
 		return err
 	}
 	for i, prefix := range prefixes {

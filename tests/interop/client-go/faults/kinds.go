@@ -152,7 +152,7 @@ func (f *fault) replace(ctx context.Context) error {
 // stepClock steps the target's clock and makes it the leader. Locks expire by the physical part of timestamps, so that
 // must keep advancing.
 func (f *fault) stepClock(ctx context.Context, step time.Duration) error {
-	if err := errors.Join(f.target.clock.set(f.cluster.clockOffset+step), sleep(ctx, clockDelay)); err != nil {
+	if err := f.target.clock.set(f.cluster.clockOffset + step); err != nil {
 		return err
 	}
 	err := until(ctx, f.target.name+" leads", func() error {
@@ -165,12 +165,12 @@ func (f *fault) stepClock(ctx context.Context, step time.Duration) error {
 		return err
 	}
 	first, err := f.direct.physicalTime(ctx)
-	if err := errors.Join(err, sleep(ctx, *hold-clockDelay)); err != nil {
+	if err := errors.Join(err, sleep(ctx, *hold)); err != nil {
 		return err
 	}
 	last, err := f.direct.physicalTime(ctx)
-	if advance := last.Sub(first); err == nil && advance < (*hold-clockDelay)/2 {
-		f.missed = fmt.Sprintf("the physical part of timestamps advanced by %v in %v", advance, *hold-clockDelay)
+	if advance := last.Sub(first); err == nil && advance < *hold/2 {
+		f.missed = fmt.Sprintf("the physical part of timestamps advanced by %v in %v", advance, *hold)
 	}
 	return err
 }
@@ -190,7 +190,7 @@ func (f *fault) clockForward(ctx context.Context) error {
 	f.cluster.clockOffset += clockStep
 	now, err := f.direct.physicalTime(ctx)
 	if err == nil && time.Until(now) < f.cluster.clockOffset-time.Minute {
-		return fmt.Errorf("timestamps did not follow the clock of %s: check that %s can be preloaded", f.target.name, f.cluster.faketime)
+		return fmt.Errorf("timestamps did not follow the clock of %s: check that %s can be preloaded", f.target.name, f.cluster.clockstep)
 	}
 	for _, member := range f.cluster.members {
 		err = errors.Join(err, member.clock.set(f.cluster.clockOffset))

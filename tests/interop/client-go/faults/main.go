@@ -32,7 +32,7 @@ var (
 	hold       = flag.Duration("hold", 8*time.Second, "duration of each fault; disks hang twice as long")
 	deadline   = flag.Duration("deadline", time.Second, "deadline of each call of the latency-critical client")
 	cores      = flag.Int("cores", 1, "cores of each node")
-	faketime   = flag.String("faketime", "", "path of libfaketimeMT.so.1, which steps PD's wall clock")
+	clockstep  = flag.String("clockstep", "", "the library built from clockstep.c, which steps PD's wall clock")
 	keep       = flag.Bool("keep", false, "keep the logs, histories and data of a run that passes")
 )
 
@@ -53,7 +53,7 @@ func plan() (selected []kind, roles []string, err error) {
 	selected = slices.DeleteFunc(selected, func(k kind) bool {
 		return slices.ContainsFunc(skipped, func(other kind) bool { return other.name == k.name })
 	})
-	_, faketimeErr := os.Stat(*faketime)
+	_, clockstepErr := os.Stat(*clockstep)
 	switch {
 	case onlyErr != nil || skipErr != nil:
 		err = errors.Join(onlyErr, skipErr)
@@ -69,8 +69,8 @@ func plan() (selected []kind, roles []string, err error) {
 		err = errors.New("-only and -skip leave no fault kind")
 	case slices.ContainsFunc(selected, kind.needsDisk) && os.Geteuid() != 0:
 		err = errors.New("hung disks need root to mount and freeze loop devices: run as root, or pass -skip disk")
-	case slices.ContainsFunc(selected, kind.needsClock) && faketimeErr != nil:
-		err = errors.New("clock steps need libfaketime: install it and pass -faketime PATH, or pass -skip clock")
+	case slices.ContainsFunc(selected, kind.needsClock) && clockstepErr != nil:
+		err = errors.New("clock steps need the library that scripts/faults.sh builds: pass -clockstep PATH, or -skip clock")
 	}
 	return selected, roles, err
 }
@@ -93,7 +93,7 @@ func main() {
 	refuse(err)
 	c := &cluster{binary: *binaryPath, dir: dir, network: newNetwork(), ownDisks: slices.ContainsFunc(selected, kind.needsDisk)}
 	if slices.ContainsFunc(selected, kind.needsClock) {
-		c.faketime, err = filepath.Abs(*faketime)
+		c.clockstep, err = filepath.Abs(*clockstep)
 		refuse(err)
 	}
 	fmt.Printf("seed %d, directory %s\n", *seed, dir)
