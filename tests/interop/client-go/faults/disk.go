@@ -7,17 +7,20 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"syscall"
 )
 
-// releaseScript thaws and unmounts a filesystem when its input ends, so it also does after this program was killed.
+// releaseScript thaws and unmounts a directory when its input ends, so it also does after this program was killed.
 const releaseScript = `trap '' HUP INT TERM PIPE
 read -r _
-mountpoint -q "$1" || exit 0
-fsfreeze --unfreeze "$1" 2>/dev/null
-umount "$1" 2>/dev/null || umount --lazy "$1"`
+while mountpoint -q "$1"; do
+  fsfreeze --unfreeze "$1" 2>/dev/null
+  umount "$1" 2>/dev/null || umount --lazy "$1" || exit
+done`
 
-// disk is an ext4 filesystem in a sparse file, mounted through a loop device. No other filesystem is ever frozen.
+// disk is an ext4 filesystem on a loop device. No other filesystem is ever frozen.
+// Its image is in memory, because six servers that sync one shared disk through loop devices stall without any fault.
 type disk struct {
 	dir     string
 	release *exec.Cmd
@@ -34,13 +37,9 @@ func execute(program string, arguments ...string) error {
 	return nil
 }
 
-// mountDisk creates the directory, and its image beside it.
+// mountDisk creates the directory, mounts a tmpfs for the image on it, and the image on top of that.
 func mountDisk(dir string) (_ *disk, err error) {
 	if err := os.Mkdir(dir, 0o755); err != nil {
-		return nil, err
-	}
-	image := dir + ".img"
-	if err := execute("mkfs.ext4", "-q", "-T", "largefile", "-E", "lazy_itable_init=1,lazy_journal_init=1", image, "32G"); err != nil {
 		return nil, err
 	}
 	d := &disk{dir: dir, release: exec.Command("sh", "-c", releaseScript, "release", dir)}
@@ -52,8 +51,15 @@ func mountDisk(dir string) (_ *disk, err error) {
 	if err := d.release.Start(); err != nil {
 		return nil, err
 	}
-	if err := execute("mount", "-o", "loop,noinit_itable", image, dir); err != nil {
-		return nil, errors.Join(err, d.unmount())
+	image := filepath.Join(dir, "image")
+	for _, command := range [][]string{
+		{"mount", "-t", "tmpfs", "tmpfs", dir},
+		{"mkfs.ext4", "-q", "-T", "largefile", "-E", "lazy_itable_init=1,lazy_journal_init=1", image, "32G"},
+		{"mount", "-o", "loop,noinit_itable", image, dir},
+	} {
+		if err := execute(command[0], command[1:]...); err != nil {
+			return nil, errors.Join(err, d.unmount())
+		}
 	}
 	return d, nil
 }

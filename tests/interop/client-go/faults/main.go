@@ -33,7 +33,7 @@ var (
 	deadline   = flag.Duration("deadline", time.Second, "deadline of each call of the latency-critical client")
 	cores      = flag.Int("cores", 1, "cores of each node")
 	clockstep  = flag.String("clockstep", "", "the library built from clockstep.c, which steps PD's wall clock")
-	keep       = flag.Bool("keep", false, "keep the logs, histories and data of a run that passes")
+	keep       = flag.Bool("keep", false, "keep the logs and histories of a run that passes")
 )
 
 func usage() {
@@ -118,7 +118,7 @@ func main() {
 		os.RemoveAll(dir)
 		return
 	}
-	fmt.Println("logs, histories and data are kept in", dir)
+	fmt.Println("logs and histories are kept in", dir)
 	if !v.Met() {
 		os.Exit(1)
 	}
