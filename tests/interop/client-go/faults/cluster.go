@@ -255,7 +255,7 @@ func (c *cluster) split() error {
 	return errors.Join(fmt.Errorf("no region starts at %v", missing), err)
 }
 
-// pauseSchedulers keeps PD from moving leaders for a time. Zero seconds resume them.
+// pauseSchedulers keeps PD from moving leaders for a time, which replaces that of an earlier call.
 func (c *cluster) pauseSchedulers(seconds int) error {
 	return c.send(http.MethodPost, "schedulers/all", map[string]any{"delay": seconds})
 }

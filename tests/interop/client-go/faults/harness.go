@@ -127,7 +127,7 @@ func (h *harness) awaitProgress(ctx context.Context) error {
 }
 
 // prepare chooses the target. A node as "leader" leads five of the seven regions, and as "follower" none.
-// The schedulers are paused only until the fault starts.
+// The schedulers resume a few seconds into the fault, so that it meets these leaders.
 func (h *harness) prepare(ctx context.Context, k kind, role string) (*fault, error) {
 	nodes := slices.Clone(h.cluster.nodes)
 	h.random.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
@@ -144,7 +144,7 @@ func (h *harness) prepare(ctx context.Context, k kind, role string) (*fault, err
 	if err := errors.Join(h.awaitProgress(ctx), sleep(ctx, time.Duration(h.random.IntN(500))*time.Millisecond)); err != nil {
 		return nil, err
 	}
-	if err := until(ctx, "the schedulers resume", func() error { return h.cluster.pauseSchedulers(0) }); err != nil {
+	if err := until(ctx, "the pause is shortened", func() error { return h.cluster.pauseSchedulers(4) }); err != nil {
 		return nil, err
 	}
 	if !k.onPD() {

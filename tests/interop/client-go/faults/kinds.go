@@ -32,7 +32,7 @@ var kinds = []kind{
 	{"node-partition", "cut off from the other nodes only", (*fault).partition},
 	{"node-one-way", "sends to the other nodes but receives nothing, so the next leader commits its writes", (*fault).oneWay},
 	{"node-without-pd", "cut off from PD only", (*fault).withoutPD},
-	{"node-narrow", "25 Mbit/s to each other node, and a 6 MiB put", (*fault).narrow},
+	{"node-narrow", "a 6 MiB put at 25 Mbit/s to each other node; for a leader, also between those", (*fault).narrow},
 	{"node-disk", "all disk writes hang (needs root)", (*fault).hangDisk},
 	{"pd-kill", "SIGKILL, then a restart", (*fault).kill},
 	{"pd-freeze", "SIGSTOP, then SIGCONT", (*fault).freeze},
@@ -115,7 +115,12 @@ func (f *fault) withoutPD(ctx context.Context) error {
 }
 
 func (f *fault) narrow(ctx context.Context) error {
-	f.cluster.network.narrow(narrowBytesPerSecond, both(f.target.name, f.peers)...)
+	links := both(f.target.name, f.peers)
+	// With a wide link left, a leader that the put unseats would hide behind its successor.
+	if f.cluster.topology.Load().region(largePrefix).Leader.Store == f.target.store {
+		links = append(links, both(f.peers[0], f.peers[1:])...)
+	}
+	f.cluster.network.narrow(narrowBytesPerSecond, links...)
 	defer f.cluster.network.heal()
 	end := time.Now().Add(*hold)
 	value := make([]byte, largeValueBytes)

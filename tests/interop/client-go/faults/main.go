@@ -30,7 +30,7 @@ var (
 	skip       = flag.String("skip", "", "leave out the kinds whose names contain one of these comma-separated words")
 	onlyRole   = flag.String("role", "both", "inject faults into a leader, a follower or both")
 	hold       = flag.Duration("hold", 8*time.Second, "duration of each fault; disks hang twice as long")
-	deadline   = flag.Duration("deadline", time.Second, "deadline of each call of the latency-critical client")
+	deadline   = flag.Duration("deadline", 500*time.Millisecond, "deadline of each call of the latency-critical client")
 	cores      = flag.Int("cores", 1, "cores of each node")
 	clockstep  = flag.String("clockstep", "", "the library built from clockstep.c, which steps PD's wall clock")
 	keep       = flag.Bool("keep", false, "keep the logs and histories of a run that passes")
