@@ -63,9 +63,15 @@ func (h *harness) connect(ctx context.Context) (err error) {
 	if h.tuned, err = connect(ctx, pd, 1, *deadline); err != nil {
 		return err
 	}
+	// A call that misses its deadline makes client-go avoid that store for a second, even if it only waited for a lock.
+	// The probes therefore do not share a client with the bank.
+	probing, err := connect(ctx, pd, 1, *deadline)
+	if err != nil {
+		return err
+	}
 	h.direct = &direct{topology: h.cluster.topology.Load, clusterID: h.stock.raw.ClusterID(), report: h.wrongAnswer,
 		connections: map[string]*grpc.ClientConn{}}
-	h.probes = newProbes(h.direct, h.tuned)
+	h.probes = newProbes(h.direct, probing)
 	return nil
 }
 
