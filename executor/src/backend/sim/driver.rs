@@ -13,6 +13,7 @@ use base::{CoreId, Instant, UnixTime};
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::net::IpAddr;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -190,6 +191,11 @@ impl Sim {
     /// with `None`. What is under way arrives as it would have.
     pub fn set_link_one_way(&self, from: SimNode, to: SimNode, link: Option<Link>) {
         self.world.set_link(from.0, to.0, link);
+    }
+
+    /// Limits what `from` sends to `to`, over all connections together, to so many bytes per second. `None` lifts the limit.
+    pub fn set_bandwidth(&self, from: SimNode, to: SimNode, bytes_per_second: Option<NonZeroU64>) {
+        self.world.set_bandwidth(from.0, to.0, bytes_per_second);
     }
 
     /// Adds so much to the start of everything that helpers of the node do, as a disk does whose reads hang. Log files

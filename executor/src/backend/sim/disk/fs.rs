@@ -205,7 +205,7 @@ impl World {
         self.note(Note::Disk, birth);
         let (promise, answer) = promise();
         let owner = node.clone();
-        let after = self.disk_delay(node).saturating_add(self.sync_delay(node));
+        let after = self.disk_delay(node).saturating_add(self.sync_after_write_delay(node));
         self.disk_later(node, after, move |_| {
             let mut disk = owner.disk.borrow_mut();
             let failed = disk.fails_syncs;

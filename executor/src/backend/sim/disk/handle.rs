@@ -1,6 +1,7 @@
 //! A test's view of a node's disk.
 
 use super::Entry;
+use crate::backend::sim::config::nanos;
 use crate::backend::sim::node::Node;
 use crate::backend::sim::world::{Note, World};
 use memchr::memmem::Finder;
@@ -121,6 +122,11 @@ impl SimDisk {
     /// Adds so much to every operation from now on.
     pub fn slow(&self, by: Duration) {
         self.node.disk.borrow_mut().slow = by;
+    }
+
+    /// Holds every operation that is issued within `duration` from now until its end.
+    pub fn stall(&self, duration: Duration) {
+        self.node.disk.borrow_mut().stalled_until = self.world.now().saturating_add(nanos(duration));
     }
 
     /// With true, everything that makes durable fails, and what it covered may be lost.

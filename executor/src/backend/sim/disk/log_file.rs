@@ -127,7 +127,7 @@ impl SimLogFile {
         let dsync = self.sync == LogSync::Dsync;
         let mut after = world.disk_delay(node);
         if dsync {
-            after = after.saturating_add(world.sync_delay(node));
+            after = after.saturating_add(world.sync_after_write_delay(node));
         }
         let (promise, answer) = promise();
         let (owner, file) = (node.clone(), self.file.clone());

@@ -69,6 +69,8 @@ pub(super) struct Disk {
     free_max: Option<u64>,
     fails_syncs: bool,
     slow: Duration,
+    /// No operation begins before this world time.
+    stalled_until: u64,
     counters: DiskCounters,
 }
 
@@ -280,13 +282,22 @@ impl World {
     /// Draws how long the disk takes for a small operation, in nanoseconds.
     fn disk_delay(&self, node: &Node) -> u64 {
         let drawn = self.config.disk.draw(&mut self.chance.disk.borrow_mut());
-        drawn + nanos(node.disk.borrow().slow)
+        drawn + nanos(node.disk.borrow().slow) + self.stall_left(node)
     }
 
     /// Draws how long a sync takes.
     fn sync_delay(&self, node: &Node) -> u64 {
+        self.sync_after_write_delay(node) + self.stall_left(node)
+    }
+
+    /// Draws how long a sync takes behind a write, which has waited for the end of a stall already.
+    fn sync_after_write_delay(&self, node: &Node) -> u64 {
         let drawn = self.config.disk_sync.draw(&mut self.chance.disk.borrow_mut());
         drawn + nanos(node.disk.borrow().slow)
+    }
+
+    fn stall_left(&self, node: &Node) -> u64 {
+        node.disk.borrow().stalled_until.saturating_sub(self.now())
     }
 
     /// Lets the disk finish something later. It does so though nobody waits, unless the power fails before.

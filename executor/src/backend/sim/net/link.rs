@@ -1,16 +1,28 @@
-//! Links: each direction between two nodes has its delays, and may be blocked.
+//! Links: each direction between two nodes has its delays, and may be blocked or limited in bandwidth.
+//!
+//! A link with a bandwidth transmits the segments of all its connections in one queue. Each connection keeps only a short
+//! backlog there, as TCP's congestion control does, so a bulk transfer delays other connections only a little.
 
 use super::{EndKey, Net};
 use crate::backend::sim::config::{Link, nanos};
 use crate::backend::sim::timer::Event;
 use crate::backend::sim::world::{Note, World};
+use std::num::NonZeroU64;
 
 /// One direction between two nodes, where it is not as configured.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Wire {
     link: Option<Link>,
     blocked: bool,
+    /// Bytes per second; `None` is unlimited.
+    bandwidth: Option<NonZeroU64>,
+    /// When the last queued segment has been transmitted.
+    busy_until: u64,
 }
+
+/// A connection's window on a link with a bandwidth holds this fraction of a second's bytes, and at least one packet.
+const WINDOWS_PER_SECOND: u64 = 50;
+const PACKET_BYTES: u64 = 1460;
 
 /// Longest wait of a retransmission, beyond the link's own delay, after a blockade ended.
 const RETRANSMIT_NS: u64 = 200_000_000;
@@ -28,6 +40,20 @@ impl Net {
         &mut row[to]
     }
 
+    /// The most bytes that the bandwidth lets one connection have in flight.
+    pub(super) fn congestion_window(&self, from: usize, to: usize) -> usize {
+        let window = |rate: NonZeroU64| (rate.get() / WINDOWS_PER_SECOND).max(PACKET_BYTES) as usize;
+        self.wire(from, to).bandwidth.map_or(usize::MAX, window)
+    }
+
+    /// Queues `len` bytes for transmission, and returns when the last of them leaves.
+    pub(super) fn transmit(&mut self, from: usize, to: usize, now: u64, len: usize) -> u64 {
+        let Some(rate) = self.wire(from, to).bandwidth else { return now };
+        let wire = self.wire_mut(from, to);
+        wire.busy_until = wire.busy_until.max(now) + len as u64 * 1_000_000_000 / rate;
+        wire.busy_until
+    }
+
     pub(super) fn is_blocked(&self, from: usize, to: usize) -> bool {
         self.wire(from, to).blocked
     }
@@ -43,6 +69,11 @@ impl World {
         self.note(Note::Link, (from as u64) << 16 | to as u64);
         let mut net = self.net.borrow_mut();
         net.wire_mut(from, to).link = link;
+    }
+
+    pub(in crate::backend::sim) fn set_bandwidth(&self, from: usize, to: usize, bandwidth: Option<NonZeroU64>) {
+        self.note(Note::Link, 3 << 32 | (from as u64) << 16 | to as u64);
+        self.net.borrow_mut().wire_mut(from, to).bandwidth = bandwidth;
     }
 
     /// Blocks one direction: what is under way or sent later waits for [`World::unblock`], or for its sender to give up.

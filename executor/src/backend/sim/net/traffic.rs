@@ -19,19 +19,20 @@ impl World {
     /// Writes what fits into the window, or a part of it by the seed.
     pub(super) fn write(&self, end: EndKey, cx: &Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let mut net = self.net.borrow_mut();
-        let Some(conn) = net.conn(end) else {
+        let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
             return Poll::Ready(Err(ErrorKind::NotConnected.into()));
         };
+        let window = self.config.window_bytes.min(net.congestion_window(from, to));
+        let conn = net.conn(end).expect("it was found above");
         if let Some(error) = conn.end(end.side).error {
             return Poll::Ready(Err(error.into()));
         }
-        let (from, to) = conn.way(end.side);
         let pipe = conn.pipe(end.side);
         if pipe.closed {
             return Poll::Ready(Err(ErrorKind::BrokenPipe.into()));
         }
         let wanted = parts.iter().map(|part| part.len()).sum::<usize>();
-        let space = self.config.window_bytes.saturating_sub(pipe.ring.len());
+        let space = window.saturating_sub(pipe.ring.len());
         let len = self.short(wanted.min(space));
         if wanted == 0 {
             return Poll::Ready(Ok(0));
@@ -62,7 +63,7 @@ impl World {
         let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
             return;
         };
-        let at = self.now() + self.latency(net, from, to);
+        let at = net.transmit(from, to, self.now(), len) + self.latency(net, from, to);
         let rate = self.link(net, from, to).reset_rate;
         let resets = rate > 0.0 && self.chance.net.borrow_mut().unit() < rate;
         if let Some(conn) = net.conn(end) {

@@ -405,3 +405,14 @@ fn a_slow_disk_is_slow() {
     );
     assert!(took.expect("it ends") >= SECOND);
 }
+
+#[test]
+fn a_stalled_disk_holds_operations_until_the_stall_ends() {
+    let (sim, nodes) = world(5, SimConfig::default(), 1);
+    sim.disk(nodes[0]).stall(3 * SECOND);
+    sim.run_for(2 * SECOND);
+    let write = async { drop(create(LogSync::Fdatasync).await) };
+    sim.block_on(nodes[0], write, 10 * SECOND).expect("the stall ends");
+    let ended = sim.now().since(Instant(0));
+    assert!((3 * SECOND..3 * SECOND + millis(200)).contains(&ended), "{ended:?}");
+}

@@ -462,3 +462,25 @@ fn a_full_backlog_makes_clients_try_again() {
     sim.run_for(Duration::from_secs(3));
     assert_eq!(connected.get(), 5);
 }
+
+#[test]
+fn connections_share_a_narrow_link_and_a_bulk_transfer_starves_no_other() {
+    const BYTES: usize = 100_000;
+    let (sim, nodes) = echo_world(1, SimConfig::default(), 2);
+    sim.set_bandwidth(nodes[1], nodes[0], std::num::NonZeroU64::new(BYTES as u64));
+    let (done, finished) = counter();
+    for _ in 0..2 {
+        let done = done.clone();
+        sim.spawn_on(nodes[1], async move {
+            let (mut read, mut write) = tokio::io::split(connect().await);
+            drop(spawn_local(Class::Foreground, async move { write.write_all(&vec![1; BYTES]).await }));
+            read.read_exact(&mut vec![0; BYTES]).await.expect("all is echoed");
+            bump(&done);
+        });
+    }
+    sim.run_for(millis(500));
+    assert_eq!(sim.block_on(nodes[1], async { ping(&mut connect().await).await }, millis(100)), Some(Ok(7)));
+    assert!(sim.run_until(10 * SECOND, || finished.get() == 2));
+    let ended = sim.now().since(Instant(0));
+    assert!((2 * SECOND..2 * SECOND + millis(200)).contains(&ended), "{ended:?}");
+}
