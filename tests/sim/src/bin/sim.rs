@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use basalt_tests::sim::{Fault, Focus, Plan, Report, STORIES, World, planted};
+use basalt_tests::sim::{Fault, Focus, OLD_SEEDS, Plan, Report, STORIES, World, planted};
 use clap::Parser;
 use shard::core::PlantedFault;
 use tracing_subscriber::filter::LevelFilter;
@@ -27,8 +27,8 @@ struct Args {
     /// So many seeds.
     #[arg(long, default_value_t = 200)]
     count: u64,
-    /// The first of them.
-    #[arg(long, default_value_t = 1)]
+    /// The first of them. Seeds below the default draw only the older faults.
+    #[arg(long, default_value_t = OLD_SEEDS)]
     from: u64,
     /// Seeds that run at the same time, each on a thread of its own.
     #[arg(long, default_value_t = 2)]
@@ -36,8 +36,11 @@ struct Args {
     /// Nodes of the cluster.
     #[arg(long, default_value_t = 1)]
     nodes: usize,
-    /// Each seed chooses the nodes, three or five, what the run is about, and whether small regions are merged.
-    #[arg(long, conflicts_with_all = ["nodes", "merges"])]
+    /// PD members at the start: 1, 3 or 5.
+    #[arg(long, default_value_t = 1, value_parser = pd_members)]
+    pd_members: usize,
+    /// Each seed chooses the nodes, three or five, PD's members, what the run is about, and whether small regions are merged.
+    #[arg(long, conflicts_with_all = ["nodes", "pd_members", "merges"])]
     drawn: bool,
     /// Small regions are merged.
     #[arg(long)]
@@ -69,6 +72,10 @@ struct Args {
     /// Print every step.
     #[arg(long)]
     trace: bool,
+}
+
+fn pd_members(text: &str) -> Result<usize, &'static str> {
+    text.parse().ok().filter(|count| [1, 3, 5].contains(count)).ok_or("a PD group begins with 1, 3 or 5 members")
 }
 
 #[derive(Default)]
@@ -145,7 +152,9 @@ fn work(args: &Args, next: &AtomicU64, end: u64, sums: &Mutex<Sums>) {
         }
         let usual = match args.drawn {
             true => Plan::drawn(seed),
-            false => Plan { nodes: args.nodes.max(1), merges: args.merges, ..Plan::default() },
+            false => {
+                Plan { nodes: args.nodes.max(1), pd_members: args.pd_members, merges: args.merges, ..Plan::default() }
+            }
         };
         let focus = if args.scenario.is_some() { Focus::Leaders } else { usual.focus };
         let usual = Plan { focus, txn: args.txn, only: args.scenario, ..usual };

@@ -38,7 +38,7 @@ impl World {
         let writer = client.clone();
         self.ask(RECOVERY_LIMIT, async move {
             for number in 0..KEYS {
-                while writer.put(&key(number), &value(0)).await != Fate::Done(()) {}
+                while writer.put(&key(number), &value(0)).await.fate != Fate::Done(()) {}
             }
         });
         let (stopped, is_done) = (stop.clone(), Rc::new(Cell::new(false)));
@@ -47,7 +47,7 @@ impl World {
             // Only a third of the keys is written, so that some regions are idle.
             for version in (1..).take_while(|_| !stopped.get()) {
                 let (target, other) = (version as usize % (KEYS / 3), version as usize * 7 % KEYS);
-                while worker.put(&key(target), &value(version)).await != Fate::Done(()) {}
+                while worker.put(&key(target), &value(version)).await.fate != Fate::Done(()) {}
                 written.borrow_mut()[target] = version;
                 if let Fate::Done(found) = worker.get(&key(other), None).await {
                     assert_eq!(found, Some(value(written.borrow()[other])), "seed {seed}: key {other}");

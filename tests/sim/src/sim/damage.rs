@@ -6,7 +6,6 @@
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,8 +17,9 @@ use proto::metapb::{Peer, PeerRole, Region};
 use shard::node::examine_node;
 
 use super::orders;
+use super::pd_group::PD_ENDPOINTS;
 use super::workload::Hush;
-use super::world::{PD_IP, PD_PORT, RECOVERY_LIMIT, World};
+use super::world::{RECOVERY_LIMIT, World};
 use crate::client::Client;
 
 /// The unit of the log's blocks, in bytes, and how each block begins.
@@ -60,7 +60,7 @@ impl World {
     pub(super) fn damage_block(&mut self, at: usize) {
         // Or a member might be removed just then, and of two that are left one be damaged: perhaps as it was ordered minutes ago.
         self.hush.set(Hush::Orders);
-        let taken_back = orders::take_back(SocketAddr::new(PD_IP, PD_PORT));
+        let taken_back = orders::take_back();
         self.sim.spawn_on(self.client, async { drop(executor::timeout(Duration::from_secs(1), taken_back).await) });
         self.pass(1000, 3000);
         if self.disks_are_damaged.get() || !self.has_three_voters_everywhere() {
@@ -96,7 +96,7 @@ impl World {
         self.closed.clone_from(&damaged);
         self.restart_node(at);
         if !damaged.is_empty() {
-            let replacing = replace(SocketAddr::new(PD_IP, PD_PORT), store, damaged);
+            let replacing = replace(store, damaged);
             self.sim.spawn_on(self.client, replacing);
         }
         self.pass(100, 4000);
@@ -160,9 +160,9 @@ impl World {
         let node = &self.nodes[at];
         node.twins.kill();
         let known = self.ask(RECOVERY_LIMIT, async {
-            let client = Client::new(&SocketAddr::new(PD_IP, PD_PORT).to_string());
+            let client = Client::new(PD_ENDPOINTS);
             loop {
-                if let Ok(regions) = client.regions().await {
+                if let Ok(regions) = client.pd.regions().await {
                     return regions;
                 }
                 executor::sleep(Duration::from_millis(100)).await;
@@ -203,17 +203,17 @@ fn known_durable(blocks: &[Block], shard: u32) -> u64 {
 }
 
 /// Has each damaged peer removed, until none is a member.
-async fn replace(pd: SocketAddr, store: u64, damaged: Damaged) {
-    let client = Client::new(&pd.to_string());
+async fn replace(store: u64, damaged: Damaged) {
+    let client = Client::new(PD_ENDPOINTS);
     loop {
         executor::sleep(Duration::from_millis(500)).await;
-        let Ok(regions) = client.regions().await else { continue };
+        let Ok(regions) = client.pd.regions().await else { continue };
         let members = regions.iter().flat_map(|region| region.peers.iter().map(|peer| (region.id, peer.id)));
         let left: Vec<u64> = members.filter(|member| damaged.contains(member)).map(|(region, _)| region).collect();
         for region in &left {
             let order = format!(r#"{{"name":"remove-peer","region_id":{region},"store_id":{store}}}"#);
             // A refused or lost one is sent again.
-            drop(executor::timeout(Duration::from_secs(2), orders::post(pd, &order)).await);
+            drop(executor::timeout(Duration::from_secs(2), orders::post(&order)).await);
         }
         if left.is_empty() && !regions.is_empty() {
             return;

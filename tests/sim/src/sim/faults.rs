@@ -21,7 +21,7 @@ struct Chance {
 }
 
 /// What can befall a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// The power fails, or the process is killed.
     Kill,
@@ -31,7 +31,7 @@ pub enum Fault {
     Stop,
     /// The process stands still, or its whole machine with the monotonic clock, and goes on.
     Pause,
-    /// The placement driver crashes.
+    /// A member of the placement driver crashes.
     PlacementDriver,
     /// A clock jumps or begins to drift.
     Clock,
@@ -57,7 +57,7 @@ pub enum Fault {
     SlowRestart,
     /// Helpers of a node take long to begin what they are given: reads from the disk hang.
     SlowHelpers,
-    /// What may have granted a lease is restarted at once. See `scripts.rs` for this and all that follow.
+    /// What may have granted a lease is restarted at once. See `scripts.rs` for this and the next eight.
     RestartBehindCut,
     /// The leader is cut off until another one leads.
     CutUntilReplaced,
@@ -75,20 +75,33 @@ pub enum Fault {
     ThereAndBack,
     /// The leader hears nobody, and all others hear it.
     DeafLeader,
+    /// A PD member's disk hangs or is slow. See `partial.rs` for this and all that follow.
+    PdDiskStall,
+    /// A PD member is added, removed or replaced.
+    PdMembers,
+    /// One node loses one PD member or all, in one direction or both.
+    PdLinkCut,
+    /// PD's wall clock steps back or forward.
+    PdClockStep,
+    /// Links between nodes have little bandwidth.
+    NarrowLink,
+    /// All nodes but a leader's stand still.
+    FrozenFollowers,
 }
 
-/// Seeds below this replay old bugs by their exact draws: what came later is not drawn there.
-const OLD_SEEDS: u64 = 1_000_000;
+/// Seeds below this keep the sequences of faults that found old bugs: [`Fault::DeafLeader`] and later ones are not drawn there.
+pub const OLD_SEEDS: u64 = 1_000_000;
 
 /// How often a fault is drawn: for all, for [`Focus::Leaders`], [`Focus::Crashes`] and [`Focus::Members`].
 const fn chance(fault: Fault, [any, leaders, crashes, members]: [u64; 4]) -> Chance {
     let is_alone = matches!(fault, Fault::Kill | Fault::Stop | Fault::Pause | Fault::PlacementDriver | Fault::Clock)
         || matches!(fault, Fault::SlowDisk | Fault::FullDisk | Fault::FailingSyncs | Fault::Unreachable)
-        || matches!(fault, Fault::SlowRestart | Fault::SlowHelpers | Fault::EngineError);
+        || matches!(fault, Fault::SlowRestart | Fault::SlowHelpers | Fault::EngineError)
+        || matches!(fault, Fault::PdDiskStall | Fault::PdMembers | Fault::PdLinkCut | Fault::PdClockStep);
     Chance { fault, any, leaders, crashes, members, is_shared: !is_alone }
 }
 
-const CHANCES: [Chance; 26] = [
+const CHANCES: [Chance; 32] = [
     chance(Fault::Kill, [5, 1, 8, 4]),
     chance(Fault::KillMany, [2, 0, 8, 2]),
     chance(Fault::Stop, [1, 1, 1, 1]),
@@ -115,12 +128,18 @@ const CHANCES: [Chance; 26] = [
     chance(Fault::ThereAndBack, [1, 6, 0, 0]),
     chance(Fault::CutUntilReplaced, [1, 3, 0, 0]),
     chance(Fault::DeafLeader, [1, 3, 0, 0]),
+    chance(Fault::PdDiskStall, [2, 0, 2, 1]),
+    chance(Fault::PdMembers, [2, 0, 2, 2]),
+    chance(Fault::PdLinkCut, [2, 2, 0, 2]),
+    chance(Fault::PdClockStep, [2, 0, 2, 1]),
+    chance(Fault::NarrowLink, [2, 3, 0, 2]),
+    chance(Fault::FrozenFollowers, [1, 4, 0, 1]),
 ];
 
 fn draw(prng: &mut Prng, focus: Focus, nodes: usize, seed: u64) -> Fault {
     let weight = |chance: &Chance| match focus {
         _ if nodes == 1 && chance.is_shared => 0,
-        _ if seed < OLD_SEEDS && chance.fault == Fault::DeafLeader => 0,
+        _ if seed < OLD_SEEDS && chance.fault >= Fault::DeafLeader => 0,
         Focus::Any | Focus::Quiet => chance.any,
         Focus::Leaders => chance.leaders,
         Focus::Crashes => chance.crashes,
@@ -168,6 +187,7 @@ impl World {
             Fault::Pause => {
                 let long = if self.prng.one_in(4) { 20_000 } else { 5000 };
                 let pause = Duration::from_millis(self.prng.range(10, long));
+                self.paused_until = self.paused_until.max(self.sim.now() + pause);
                 if self.prng.one_in(2) { self.sim.pause(node, pause) } else { self.sim.suspend(node, pause) }
             }
             Fault::PlacementDriver => self.kill_pd(),
@@ -227,6 +247,12 @@ impl World {
             Fault::HandOverBehindSlowLink => self.hand_over_behind_slow_link(),
             Fault::ThereAndBack => self.lead_there_and_back(),
             Fault::DeafLeader => self.deafen_the_leader(),
+            Fault::PdDiskStall => self.stall_pd_disk(),
+            Fault::PdMembers => self.change_pd_members(),
+            Fault::PdLinkCut => self.cut_link_to_pd(at),
+            Fault::PdClockStep => self.step_pd_clock(),
+            Fault::NarrowLink => self.narrow_links(at),
+            Fault::FrozenFollowers => self.freeze_followers(),
         }
     }
 
@@ -281,26 +307,28 @@ impl World {
     }
 
     fn kill_pd(&mut self) {
+        let at = self.draw_pd_member();
+        let pd = self.pd[at].sim;
         match self.prng.below(3) {
-            0 => self.sim.kill(self.pd),
-            1 => self.sim.kill_process(self.pd),
+            0 => self.sim.kill(pd),
+            1 => self.sim.kill_process(pd),
             _ => {
-                self.sim.disk(self.pd).fail_syncs(true);
+                self.sim.disk(pd).fail_syncs(true);
                 self.pass(100, 3000);
-                self.sim.disk(self.pd).fail_syncs(false);
-                self.sim.kill(self.pd);
+                self.sim.disk(pd).fail_syncs(false);
+                self.sim.kill(pd);
             }
         }
         if self.prng.one_in(2) {
             let back = self.prng.range(0, 60_000_000_000) as i64;
-            self.sim.step_clock(self.pd, -back);
+            self.sim.step_clock(pd, -back);
         }
         self.pass(0, 2000);
         self.start_pd();
     }
 
     fn turn_clock(&mut self, node: SimNode) {
-        let node = if self.prng.one_in(2) { node } else { self.pd };
+        let node = if self.prng.one_in(2) { node } else { self.pd[self.pd_leader()].sim };
         if self.prng.one_in(2) {
             let nanos = self.prng.range(0, 20_000_000_000) as i64 - 10_000_000_000;
             self.sim.step_clock(node, nanos);
@@ -326,7 +354,7 @@ impl World {
         match self.prng.range(kinds.start, kinds.end) {
             0 => self.sim.partition(node, other),
             1 => self.sim.partition_one_way(node, other),
-            2 => self.sim.partition(node, self.pd),
+            2 => self.cut_from_pd(node),
             3 => {
                 let others = self.nodes.iter().map(|other| other.sim).filter(|other| *other != node);
                 others.for_each(|other| self.sim.partition_one_way(node, other));
@@ -334,7 +362,7 @@ impl World {
             _ => {
                 self.cut_from_all(at);
                 if self.prng.one_in(2) {
-                    self.sim.partition(node, self.pd);
+                    self.cut_from_pd(node);
                 }
             }
         }

@@ -1,7 +1,8 @@
 //! Keys that everybody writes and reads, and the history of all calls on them, which must be linearizable.
 //!
-//! Every call is one attempt, so that each is in the history once. Reads ask any peer of the region, too: one that takes
-//! itself for the leader answers, and must not be wrong.
+//! The history has what the client reports. An attempt that timed out or lost its connection is an operation of its own, whose
+//! outcome is unknown; one that got a region error is none. Single attempts ask any peer of the region, too: one that takes itself
+//! for the leader answers, and must not be wrong.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,8 +13,9 @@ use base::Prng;
 use bytes::Bytes;
 use checkers::linear::{self, Action, Call, Value, Verdict};
 
+use super::pd_group::PD_ENDPOINTS;
 use super::workload::{History, Hush, count};
-use crate::client::{Client, Fate};
+use crate::client::{Client, Fate, Outcome};
 
 /// They lie between the workers' keys.
 pub(super) const KEYS: [&str; 4] = ["key-00020-hot", "key-00060-hot", "key-00100-hot", "key-00140-hot"];
@@ -84,39 +86,47 @@ impl Hot {
     async fn write(&self, client: &Client, key: &Bytes, is_put: bool, peer: Option<usize>, history: &History) {
         let number = is_put.then(|| self.next_number());
         let start = now();
-        let fate = client.write_once(key, number.map(encode).as_ref(), peer).await;
-        self.wrote(key, start, Action::Write(number), fate, history);
+        let value = number.map(encode);
+        let outcome = match peer {
+            Some(peer) => client.write_once(key, value.as_ref(), peer).await,
+            None => client.write_atomically(key, value.as_ref()).await,
+        };
+        self.note_unknown(key, start, Action::Write(number), &outcome, history);
+        if outcome.fate == Fate::Done(()) {
+            count(&history.acknowledged);
+            self.note(key, start, Some(now()), Action::Write(number));
+        }
     }
 
-    fn wrote<T>(&self, key: &Bytes, start: u64, action: Action, fate: Fate<T>, history: &History) {
-        match fate {
-            Fate::Done(_) => {
-                count(&history.acknowledged);
-                self.note(key, start, Some(now()), action);
-            }
-            Fate::Unknown(_) => {
-                count(&history.unknown);
-                self.note(key, start, None, action);
-            }
-            Fate::Refused(_) => {}
+    /// Notes the attempts of a write whose outcome is unknown.
+    fn note_unknown<T>(&self, key: &Bytes, start: u64, action: Action, outcome: &Outcome<T>, history: &History) {
+        if outcome.unknown_attempts > 0 {
+            count(&history.unknown);
+        }
+        for _ in 0..outcome.unknown_attempts {
+            self.note(key, start, None, action);
         }
     }
 
     async fn swap(&self, client: &Client, key: &Bytes, expected: Value, history: &History) -> Value {
         let (number, start) = (self.next_number(), now());
         let action = Action::Swap { expected, value: Some(number) };
-        match client.swap(key, expected.map(encode), &encode(number)).await {
+        let outcome = client.swap(key, expected.map(encode), &encode(number)).await;
+        self.note_unknown(key, start, action, &outcome, history);
+        match outcome.fate {
             Fate::Done((false, found)) => {
                 let found = decode(&found);
                 assert_ne!(found, expected, "a swap was refused though it found what it expected");
                 self.note(key, start, Some(now()), Action::Read(found));
-                found
+                return found;
             }
-            fate => {
-                self.wrote(key, start, action, fate, history);
-                Some(number)
+            Fate::Done((true, _)) => {
+                count(&history.acknowledged);
+                self.note(key, start, Some(now()), action);
             }
+            Fate::Refused(_) | Fate::Unknown(_) => {}
         }
+        Some(number)
     }
 
     /// What the cluster holds in the end, read between `start` and now.
@@ -165,9 +175,10 @@ pub(super) enum Habit {
 }
 
 /// A client that does nothing but this.
-pub(super) async fn run(pd: String, seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, habit: Habit) {
-    let Habit::All(pause) = habit else { return probe(pd, seed, history, stop, habit).await };
-    let (client, mut prng, hot) = (Client::new(&pd), Prng::new(seed), &history.hot);
+pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, habit: Habit) {
+    let Habit::All(pause) = habit else { return probe(seed, history, stop, habit).await };
+    let (mut prng, hot) = (Prng::new(seed), &history.hot);
+    let client = Client::arbitrary(PD_ENDPOINTS, &mut prng);
     let mut seen: [Value; KEYS.len()] = Default::default();
     while !stop.get() {
         let at = prng.below(KEYS.len() as u64) as usize;
@@ -193,12 +204,13 @@ pub(super) async fn run(pd: String, seed: u64, history: Rc<History>, stop: Rc<Ce
     count(&history.workers_done);
 }
 
-async fn probe(pd: String, seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, habit: Habit) {
-    let (client, mut prng, hot) = (Client::new(&pd), Prng::new(seed), &history.hot);
-    client.patience.set(Duration::from_millis(100));
+async fn probe(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, habit: Habit) {
+    let (mut prng, hot) = (Prng::new(seed), &history.hot);
+    let client = Client::arbitrary(PD_ENDPOINTS, &mut prng);
+    client.timeout.set(Duration::from_millis(100));
     // A swap that hangs on its way is to go on once it can: the node gives up what is past its deadline.
-    let patient = Client::new(&pd);
-    patient.patience.set(Duration::from_secs(6));
+    let patient = Client::new(PD_ENDPOINTS);
+    patient.timeout.set(Duration::from_secs(9));
     while !stop.get() {
         let (key, peer) = (Bytes::from(KEYS[0]), Some(prng.below(60) as usize));
         match habit {

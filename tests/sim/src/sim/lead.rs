@@ -1,6 +1,5 @@
 //! Who leads the first hot key, and how a fault waits for that to change.
 
-use std::net::SocketAddr;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,8 +9,9 @@ use bytes::Bytes;
 use proto::metapb;
 
 use super::orders;
+use super::pd_group::PD_ENDPOINTS;
 use super::workload::Hush;
-use super::world::{PD_IP, PD_PORT, World};
+use super::world::World;
 use crate::client::{Client, Fate};
 
 /// How long the placement driver may take to have an order carried out, and the pause after which it is asked again.
@@ -35,7 +35,17 @@ pub(super) struct Lead {
 impl World {
     /// Who led the first hot key last.
     pub(super) fn hot_lead(&self) -> Option<Lead> {
-        let region = self.views().iter().find_map(|view| view.region_of(&self.hot_key()))?;
+        self.lead_of(&self.hot_key())
+    }
+
+    /// The node that led the region of `key` last.
+    pub(super) fn leader_of(&self, key: &[u8]) -> Option<usize> {
+        self.lead_of(key).map(|lead| lead.at)
+    }
+
+    /// Who led the region of a stored key last.
+    pub(super) fn lead_of(&self, key: &[u8]) -> Option<Lead> {
+        let region = self.views().iter().find_map(|view| view.region_of(key))?;
         let id = RegionId(region.id);
         let peer = self.leaders.lock().unwrap_or_else(PoisonError::into_inner).last(id)?;
         let store = region.peers.iter().find(|member| member.id == peer.0)?.store_id;
@@ -80,8 +90,8 @@ impl World {
         let key = Bytes::from(self.hot_key());
         let Some(peer) = self.find_peer(&key, at) else { return false };
         let read = async move {
-            let client = Client::new(&SocketAddr::new(PD_IP, PD_PORT).to_string());
-            client.patience.set(READ_PATIENCE);
+            let client = Client::new(PD_ENDPOINTS);
+            client.timeout.set(READ_PATIENCE);
             client.read_once(&key, Some(peer), false).await
         };
         matches!(self.sim.block_on(self.client, read, READ_PATIENCE), Some(Fate::Done(_)))
@@ -110,7 +120,7 @@ impl World {
             let order = order.to_owned();
             self.sim.spawn_on(self.client, async move {
                 // One that is lost is sent again.
-                drop(executor::timeout(ORDER_LIMIT, orders::post(SocketAddr::new(PD_IP, PD_PORT), &order)).await);
+                drop(executor::timeout(ORDER_LIMIT, orders::post(&order)).await);
             });
             if is_done(ORDER_PAUSE) {
                 return true;

@@ -1,4 +1,4 @@
-//! A whole cluster in the simulator: one placement driver, one node or several on the engine's twin, clients, and faults.
+//! A whole cluster in the simulator: a placement driver of one member or several, one node or several on the engine's twin, clients, and faults.
 //!
 //! A run is a function of its seed. It ends after at least [`Plan::operations`] operations and [`Plan::duration`] of
 //! virtual time, with a check of every key, of the histories of all hot keys, and of all replicas. Panics name what is wrong; the seed replays it.
@@ -10,7 +10,10 @@ mod faults;
 mod hot;
 mod lead;
 mod orders;
+mod partial;
+mod pd_group;
 pub mod planted;
+mod progress;
 mod scripts;
 mod spread;
 mod stories;
@@ -26,7 +29,7 @@ use std::time::Duration;
 use base::Prng;
 use shard::core::PlantedFault;
 
-pub use faults::Fault;
+pub use faults::{Fault, OLD_SEEDS};
 pub use stories::STORIES;
 pub use twins::start_calm_node;
 pub use world::World;
@@ -57,6 +60,8 @@ pub struct Plan {
     pub faults: u64,
     /// Nodes.
     pub nodes: usize,
+    /// PD members at the start.
+    pub pd_members: usize,
     /// The placement driver merges small regions.
     pub merges: bool,
     /// Clients run transactions, and nothing else.
@@ -76,6 +81,7 @@ impl Default for Plan {
             duration: Duration::from_secs(60),
             faults: 3,
             nodes: 1,
+            pd_members: 1,
             merges: false,
             txn: false,
             focus: Focus::Any,
@@ -86,14 +92,17 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// What `seed` draws: three nodes or five, how long the run is, what it is about, and whether small regions merge.
+    /// What `seed` draws: three nodes or five, one PD member or three, how long the run is, what it is about, and whether
+    /// small regions merge.
     pub fn drawn(seed: u64) -> Plan {
         let mut prng = Prng::new(base::hash::fold(seed, 0x91A2));
         let nodes = if prng.one_in(4) { 5 } else { 3 };
         let focus = [Focus::Any, Focus::Any, Focus::Leaders, Focus::Crashes, Focus::Members][prng.below(5) as usize];
         let seconds = [15, 15, 30, 60][prng.below(4) as usize];
         let (operations, duration) = (seconds * 30, Duration::from_secs(seconds));
-        Plan { nodes, focus, operations, duration, merges: prng.one_in(2), ..Plan::default() }
+        let merges = prng.one_in(2);
+        let pd_members = if seed >= OLD_SEEDS && prng.one_in(2) { 3 } else { 1 };
+        Plan { nodes, pd_members, focus, operations, duration, merges, ..Plan::default() }
     }
 
     /// The same with transactions, each of which takes as long as ten operations.
@@ -113,7 +122,7 @@ pub struct Report {
     pub operations: u64,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
-    /// Writes whose fate the client does not know.
+    /// Writes with an attempt whose outcome the client does not know.
     pub unknown: u64,
     /// Orders that the placement driver took.
     pub orders: u64,

@@ -2,15 +2,16 @@
 
 use std::cell::Cell;
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use base::Prng;
 use executor::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use executor::net::TcpStream;
 use proto::metapb;
 
 use super::Plan;
+use super::pd_group::{PD_ENDPOINTS, PD_MACHINES, pd_address};
 use super::workload::{History, Hush, count};
 use crate::client::Client;
 
@@ -18,23 +19,16 @@ use crate::client::Client;
 const LIMIT: Duration = Duration::from_secs(2);
 
 /// Orders something every now and then, up to `pause` apart.
-pub(super) async fn run(
-    pd: SocketAddr,
-    seed: u64,
-    history: Rc<History>,
-    stop: Rc<Cell<bool>>,
-    pause: Duration,
-    plan: Plan,
-) {
-    let (client, mut prng) = (Client::new(&pd.to_string()), Prng::new(seed));
+pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, pause: Duration, plan: Plan) {
+    let (client, mut prng) = (Client::new(PD_ENDPOINTS), Prng::new(seed));
     while !stop.get() {
         executor::sleep(Duration::from_nanos(prng.below(pause.as_nanos() as u64 + 1))).await;
-        let (Ok(regions), Ok(stores)) = (client.regions().await, client.store_ids().await) else { continue };
+        let (Ok(regions), Ok(stores)) = (client.pd.regions().await, client.pd.store_ids().await) else { continue };
         if regions.is_empty() || stores.is_empty() || history.hush.get() != Hush::Nothing {
             continue;
         }
         let order = order(&mut prng, &regions, &stores, plan);
-        if let Ok(Ok(true)) = executor::timeout(LIMIT, post(pd, &order)).await {
+        if let Ok(Ok(true)) = executor::timeout(LIMIT, post(&order)).await {
             count(&history.orders);
         }
     }
@@ -80,18 +74,33 @@ pub(super) fn split(region: u64, key: &[u8]) -> String {
 }
 
 /// Whether the placement driver takes it.
-pub(super) async fn post(pd: SocketAddr, body: &str) -> std::io::Result<bool> {
-    ask(pd, "POST /pd/api/v1/operators", body).await
+pub(super) async fn post(body: &str) -> std::io::Result<bool> {
+    ask("POST /pd/api/v1/operators", body).await
 }
 
 /// Takes back what was ordered and is not done yet. The placement driver may carry an order out minutes later.
-pub(super) async fn take_back(pd: SocketAddr) -> std::io::Result<bool> {
-    ask(pd, "DELETE /pd/api/v1/operators", "").await
+pub(super) async fn take_back() -> std::io::Result<bool> {
+    ask("DELETE /pd/api/v1/operators", "").await
+}
+
+/// Asks for the removal of the PD member with this name.
+pub(super) async fn remove_pd_member(name: &str) -> std::io::Result<bool> {
+    ask(&format!("DELETE /pd/api/v1/members/name/{name}"), "").await
+}
+
+/// Connects to the first PD member that runs. Any of them passes a request on to the leader.
+async fn connect() -> std::io::Result<TcpStream> {
+    for at in 0..PD_MACHINES - 1 {
+        if let Ok(stream) = TcpStream::connect(pd_address(at)).await {
+            return Ok(stream);
+        }
+    }
+    TcpStream::connect(pd_address(PD_MACHINES - 1)).await
 }
 
 /// Whether the answer is that all went well.
-async fn ask(pd: SocketAddr, what: &str, body: &str) -> std::io::Result<bool> {
-    let mut stream = executor::net::TcpStream::connect(pd).await?;
+async fn ask(what: &str, body: &str) -> std::io::Result<bool> {
+    let mut stream = connect().await?;
     let length = body.len();
     let request = format!("{what} HTTP/1.1\r\nHost: pd\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
     stream.write_all(request.as_bytes()).await?;

@@ -40,6 +40,7 @@ pub fn plan(fault: PlantedFault) -> Plan {
         | F::TransferKeepsLease
         | F::FollowerReads
         | F::ReplicaReadUnasked
+        | F::UndecidedWriteRetried
         | F::SwapAcrossTerms => (3, Focus::Leaders),
         F::EpochUnchecked
         | F::SnapshotHalfApplied
@@ -55,14 +56,25 @@ pub fn plan(fault: PlantedFault) -> Plan {
         _ => (1, Focus::Any),
     };
     let merges = fault == F::MergeWithoutCatchUp;
-    let plan = Plan { nodes, merges, focus, operations: 1000, duration: Duration::from_secs(40), ..Plan::default() };
+    let pd_members = if fault == F::PdLeadsWithStalledDisk { 3 } else { 1 };
+    let plan = Plan {
+        nodes,
+        pd_members,
+        merges,
+        focus,
+        operations: 1000,
+        duration: Duration::from_secs(40),
+        ..Plan::default()
+    };
     let plan = if is_of_transactions(fault) { plan.of_transactions() } else { plan };
     Plan { planted: Some(fault), only: scenario(fault), ..plan }
 }
 
 /// Whether a mistake shows with transactions only.
 pub fn is_of_transactions(fault: PlantedFault) -> bool {
-    fault >= PlantedFault::ReadsLeaveMaxTs
+    use PlantedFault as F;
+    (F::ReadsLeaveMaxTs..=F::SafeBeforeApplied).contains(&fault)
+        || matches!(fault, F::StaleReadRaisesMaxTs | F::MaxTsInvalidatedPerCore)
 }
 
 /// The fault of several steps that leads to what `fault` breaks, where chance alone takes too many seeds.
@@ -74,6 +86,7 @@ fn scenario(fault: PlantedFault) -> Option<Fault> {
         PlantedFault::SwapAcrossTerms => Some(Fault::ThereAndBack),
         PlantedFault::LeaseFromReceipt => Some(Fault::LateAnswers),
         PlantedFault::TransferKeepsLease => Some(Fault::HandOverBehindSlowLink),
+        PlantedFault::UndecidedWriteRetried => Some(Fault::FrozenFollowers),
         _ => None,
     }
 }

@@ -51,7 +51,7 @@ impl World {
         self.ask(RECOVERY_LIMIT, async move {
             for number in 0..KEYS {
                 let key = Bytes::from(format!("key-{number:05}"));
-                while writer.put(&key, &"value".into()).await != Fate::Done(()) {}
+                while writer.put(&key, &"value".into()).await.fate != Fate::Done(()) {}
             }
         });
         let even = self.sim.run_until(RECOVERY_LIMIT, || {

@@ -17,7 +17,7 @@ use super::{orders, watch};
 use crate::client::Fate;
 
 /// The mistakes that have a story.
-pub const STORIES: [PlantedFault; 16] = [
+pub const STORIES: [PlantedFault; 20] = [
     PlantedFault::LeaseByOneClock,
     PlantedFault::HardStateRecycled,
     PlantedFault::SplitBeforeRecord,
@@ -34,6 +34,10 @@ pub const STORIES: [PlantedFault; 16] = [
     PlantedFault::ReadBeforeWritten,
     PlantedFault::ReplacedLockRemembered,
     PlantedFault::SafeBeforeApplied,
+    PlantedFault::StaleReadRaisesMaxTs,
+    PlantedFault::PdLeadsWithStalledDisk,
+    PlantedFault::MaxTsInvalidatedPerCore,
+    PlantedFault::HeartbeatsBehindData,
 ];
 
 /// Events of one story that are cut short.
@@ -73,6 +77,8 @@ impl World {
             | PlantedFault::EndKeepsData
             | PlantedFault::ReplayPastEnd
             | PlantedFault::NoRedo => self.cut_events_short(),
+            PlantedFault::PdLeadsWithStalledDisk => self.stall_the_pd_leader(),
+            PlantedFault::HeartbeatsBehindData => self.write_over_narrow_links(),
             _ => self.tell_of_transactions(mistake),
         }
     }
@@ -144,7 +150,7 @@ impl World {
         (self.order_of_move(region.id, from, to), if self.prng.one_in(2) { from } else { to })
     }
 
-    fn region_of(&self, key: &[u8]) -> metapb::Region {
+    pub(super) fn region_of(&self, key: &[u8]) -> metapb::Region {
         self.views().iter().find_map(|view| view.region_of(key)).expect("each key has a region")
     }
 

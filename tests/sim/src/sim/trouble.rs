@@ -1,6 +1,5 @@
 //! Stories of one trouble each, without any other fault: what clients see of it, and that it ends.
 
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,8 +8,9 @@ use executor::sim::SimDisk;
 use shard::core::PlantedFault;
 use shard::node::DiskConfig;
 
+use super::pd_group::PD_ENDPOINTS;
 use super::watch;
-use super::world::{PD_IP, PD_PORT, RECOVERY_LIMIT, World};
+use super::world::{RECOVERY_LIMIT, World};
 use crate::client::{Client, Fate};
 
 /// Until a node has looked at its disk, told the others, and handed its leaders away.
@@ -25,7 +25,7 @@ impl World {
         self.calm_links();
         self.start_pd();
         (0..self.nodes.len()).for_each(|at| self.start_node(at));
-        let client = Rc::new(Client::new(&SocketAddr::new(PD_IP, PD_PORT).to_string()));
+        let client = Rc::new(Client::new(PD_ENDPOINTS));
         self.must_put(&client, "first", RECOVERY_LIMIT);
         let is_whole = || {
             let region = self.views().iter().find_map(|view| view.region_of(b"first"));
@@ -44,13 +44,13 @@ impl World {
 
     pub(super) fn must_put(&self, client: &Rc<Client>, key: impl Into<Bytes>, limit: Duration) {
         let (client, key) = (client.clone(), key.into());
-        self.ask(limit, async move { while client.put(&key, &"value".into()).await != Fate::Done(()) {} });
+        self.ask(limit, async move { while client.put(&key, &"value".into()).await.fate != Fate::Done(()) {} });
     }
 
     /// A put that the cluster must refuse because disks are full: as often as a client tries within its patience.
     fn must_not_put(&self, client: &Rc<Client>, key: &'static str) {
         let client = client.clone();
-        let fate = self.ask(RECOVERY_LIMIT, async move { client.put(&key.into(), &"value".into()).await });
+        let fate = self.ask(RECOVERY_LIMIT, async move { client.put(&key.into(), &"value".into()).await.fate });
         let is_refused = matches!(&fate, Fate::Refused(why) if why.contains("are full"));
         assert!(is_refused, "seed {}: {key}: {fate:?}", self.seed);
     }
@@ -63,7 +63,7 @@ impl World {
 
     fn must_delete(&self, client: &Rc<Client>, key: &'static str) {
         let client = client.clone();
-        let fate = self.ask(RECOVERY_LIMIT, async move { client.delete(&key.into()).await });
+        let fate = self.ask(RECOVERY_LIMIT, async move { client.delete(&key.into()).await.fate });
         assert_eq!(fate, Fate::Done(()), "seed {}: {key}", self.seed);
     }
 
@@ -88,10 +88,9 @@ impl World {
         self.sim.suspend(node, SUSPENDED);
         let wakes = self.sim.now() + SUSPENDED;
         let writer = client.clone();
-        self.ask(
-            SUSPENDED,
-            async move { while writer.put(&"first".into(), &"newer".into()).await != Fate::Done(()) {} },
-        );
+        self.ask(SUSPENDED, async move {
+            while writer.put(&"first".into(), &"newer".into()).await.fate != Fate::Done(()) {}
+        });
         assert!(self.sim.now() < wakes, "seed {}: the write took as long as the sleep", self.seed);
         self.sim.run_for(wakes.since(self.sim.now()));
         let fate = self.ask(RECOVERY_LIMIT, async move { client.read_once(&"first".into(), Some(peer), false).await });
@@ -121,7 +120,7 @@ impl World {
         const CUT: Duration = Duration::from_secs(60);
         self.begin_story();
         let nodes: Vec<_> = self.nodes.iter().map(|node| node.sim).collect();
-        nodes.iter().for_each(|node| self.sim.partition(self.pd, *node));
+        nodes.iter().for_each(|node| self.cut_from_pd(*node));
         let links =
             || nodes.iter().enumerate().flat_map(|(at, one)| nodes[..at].iter().map(move |other| (*one, *other)));
         links().for_each(|(one, other)| self.sim.partition(one, other));
@@ -155,7 +154,7 @@ impl World {
             self.must_put(&client, "first", RECOVERY_LIMIT);
         }
         // One that knows all peers by now.
-        let reader = Client::new(&SocketAddr::new(PD_IP, PD_PORT).to_string());
+        let reader = Client::new(PD_ENDPOINTS);
         let last = self.ask(RECOVERY_LIMIT, async move {
             let mut last = None;
             for _ in 0..200 {

@@ -11,15 +11,19 @@ use std::time::Duration;
 
 use base::Prng;
 use bytes::Bytes;
+use futures_util::future::join_all;
 
 use super::durable::Disks;
 use super::hot::Hot;
-use crate::client::{Client, Fate};
+use super::pd_group::PD_ENDPOINTS;
+use crate::client::{Client, Fate, Outcome};
 
 const KEYS_PER_WORKER: u64 = 150;
 const COUNTERS: u64 = 3;
 /// Keys of a worker that lie apart from those of the others.
 const APART: u64 = 60;
+/// Calls that a worker now and then makes at once, so that they share a message of the batch stream.
+const TOGETHER: usize = 4;
 
 /// What one key may hold.
 #[derive(Clone, Debug, Default)]
@@ -57,7 +61,7 @@ pub(super) struct History {
     pub(super) operations: Cell<u64>,
     /// Writes that were acknowledged.
     pub(super) acknowledged: Cell<u64>,
-    /// Writes in doubt.
+    /// Writes with an attempt whose outcome is unknown.
     pub(super) unknown: Cell<u64>,
     /// Orders that the placement driver took.
     pub(super) orders: Cell<u64>,
@@ -138,8 +142,8 @@ impl Worker {
         Worker { number, prng: Prng::new(seed), history, stop, written: 0 }
     }
 
-    pub(super) async fn run(mut self, pd: String) {
-        let client = Client::new(&pd);
+    pub(super) async fn run(mut self) {
+        let client = Client::arbitrary(PD_ENDPOINTS, &mut self.prng);
         while !self.stop.get() {
             if self.history.hush.get() != Hush::All {
                 self.operation(&client).await;
@@ -172,54 +176,67 @@ impl Worker {
 
     async fn operation(&mut self, client: &Client) {
         match self.prng.below(30) {
-            0..=20 | 22 if self.history.hush.get() != Hush::Nothing => self.read(client).await,
-            0..=14 => {
-                let (key, value) = (self.key(), self.value());
-                let fate = client.put(&key, &value).await;
-                self.wrote(key, Some(value), fate);
-            }
+            0..=20 | 22 if self.history.hush.get() != Hush::Nothing => self.read(client, 1).await,
+            0..=13 => self.put(client, 1).await,
+            14 => self.put(client, TOGETHER).await,
             15..=17 => {
                 let key = self.key();
-                let fate = client.delete(&key).await;
-                self.wrote(key, None, fate);
+                let outcome = client.delete(&key).await;
+                self.wrote(key, None, &outcome);
             }
             18..=20 => self.raise(client).await,
             21 => self.scan(client).await,
             22 if self.prng.one_in(4) => self.delete_range(client).await,
-            _ => self.read(client).await,
+            23 => self.read(client, TOGETHER).await,
+            _ => self.read(client, 1).await,
         }
     }
 
-    fn wrote(&mut self, key: Bytes, value: Option<Bytes>, fate: Fate<()>) {
+    /// Up to `count` different keys.
+    fn keys(&mut self, count: usize) -> BTreeSet<Bytes> {
+        (0..count).map(|_| self.key()).collect()
+    }
+
+    async fn put(&mut self, client: &Client, count: usize) {
+        let pairs: Vec<(Bytes, Bytes)> = self.keys(count).into_iter().map(|key| (key, self.value())).collect();
+        let worker = &*self;
+        join_all(pairs.into_iter().map(async |(key, value)| {
+            let outcome = client.put(&key, &value).await;
+            worker.wrote(key, Some(value), &outcome);
+        }))
+        .await;
+    }
+
+    fn wrote(&self, key: Bytes, value: Option<Bytes>, outcome: &Outcome<()>) {
         let mut keys = self.history.keys.borrow_mut();
         let expected = keys.entry(key.clone()).or_default();
-        match fate {
-            Fate::Done(()) => {
-                count(&self.history.acknowledged);
-                if let Some(value) = &value {
-                    self.history.disks.acknowledged(&key, value);
-                }
-                expected.sure = value;
+        if outcome.unknown_attempts > 0 {
+            count(&self.history.unknown);
+            expected.maybe.insert(value.clone());
+        }
+        if outcome.fate == Fate::Done(()) {
+            count(&self.history.acknowledged);
+            if let Some(value) = &value {
+                self.history.disks.acknowledged(&key, value);
             }
-            Fate::Unknown(_) => {
-                count(&self.history.unknown);
-                expected.maybe.insert(value);
-            }
-            Fate::Refused(_) => {}
+            expected.sure = value;
         }
     }
 
-    async fn read(&mut self, client: &Client) {
-        let key = self.key();
+    async fn read(&mut self, client: &Client, count: usize) {
+        let keys = self.keys(count);
         // What a worker wrote it must find at every peer.
-        let replica = self.prng.one_in(3).then(|| self.prng.next_u64());
-        if let Fate::Done(found) = client.get(&key, replica).await {
-            let expected = self.history.keys.borrow().get(&key).cloned().unwrap_or_default();
+        let replica = self.prng.one_in(3).then(|| self.prng.below(60) as usize);
+        let history = &self.history;
+        join_all(keys.into_iter().map(async |key| {
+            let Fate::Done(found) = client.get(&key, replica).await else { return };
+            let expected = history.keys.borrow().get(&key).cloned().unwrap_or_default();
             assert!(
                 expected.allows(&found),
                 "{key:?} reads as {found:?} (replica: {replica:?}), expected {expected:?}"
             );
-        }
+        }))
+        .await;
     }
 
     fn range(&mut self) -> (Bytes, Bytes) {
@@ -244,11 +261,11 @@ impl Worker {
 
     async fn delete_range(&mut self, client: &Client) {
         let (start, end) = self.range();
-        let fate = client.delete_range(&start, &end).await;
+        let outcome = client.delete_range(&start, &end).await;
         for number in 0..APART {
             let key: Bytes = format!("own-{}-{number:03}", self.number).into();
             if start <= key && key < end {
-                self.wrote(key, None, fate.clone());
+                self.wrote(key, None, &outcome);
             }
         }
     }
@@ -259,33 +276,30 @@ impl Worker {
         let mut expected = None;
         for _ in 0..20 {
             let next = expected.as_ref().map_or(0, number) + 1;
-            let fate = client.swap(&key, expected.clone(), &next.to_string().into()).await;
+            let outcome = client.swap(&key, expected.clone(), &next.to_string().into()).await;
             let mut counters = self.history.counters.borrow_mut();
             let counter = counters.entry(key.clone()).or_default();
-            match fate {
-                Fate::Done((true, _)) => {
-                    counter.0 += 1;
-                    count(&self.history.acknowledged);
-                    return;
-                }
-                Fate::Done((false, found)) => expected = found,
-                Fate::Unknown(_) => {
-                    counter.1 += 1;
-                    count(&self.history.unknown);
-                    return;
-                }
-                Fate::Refused(_) => return,
+            // A counter only rises, so at most one attempt of a swap is applied.
+            if let Fate::Done((true, _)) = outcome.fate {
+                counter.0 += 1;
+                return count(&self.history.acknowledged);
             }
+            if outcome.unknown_attempts > 0 {
+                counter.1 += 1;
+                count(&self.history.unknown);
+            }
+            let Fate::Done((_, found)) = outcome.fate else { return };
+            expected = found;
         }
     }
 }
 
 /// Takes timestamps, each of which must be above all that were given out before it was asked for.
-pub(super) async fn clock(pd: String, seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>) {
-    let (client, mut prng) = (Client::new(&pd), Prng::new(seed));
+pub(super) async fn clock(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>) {
+    let (client, mut prng) = (Client::new(PD_ENDPOINTS), Prng::new(seed));
     while !stop.get() {
         let before = history.highest_timestamp.get();
-        if let Ok(timestamp) = client.timestamp().await {
+        if let Ok(timestamp) = client.pd.timestamp().await {
             assert!(timestamp > before, "timestamp {timestamp} was given out after {before}");
             history.highest_timestamp.set(timestamp.max(history.highest_timestamp.get()));
             count(&history.timestamps);

@@ -9,15 +9,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use base::{Prng, RegionId, StoreId};
+use base::{Instant, Prng, RegionId, StoreId};
 use executor::sim::{Link, Sim, SimConfig, SimNode};
 use executor::{Io, IoKind};
 use shard::core::spread::SpreadConfig;
 use shard::core::{ApiMode, LineFaults, PlantedFault, ShardConfig, SnapshotConfig};
 use shard::node::{DiskConfig, MAILBOX_LETTERS, Node, NodeConfig, NodeReady, run_core};
+use shard::pd_client::PdOptions;
 
 use super::durable::{Disks, NodeDisks};
 use super::hot::{self, Habit};
+use super::pd_group::{PD_ENDPOINTS, PdMachine};
 use super::twins::TwinSource;
 use super::txn::{BEHIND, CLIENTS, RaisedBy, TxnRun, TxnSums};
 use super::watch::{self, Leaders, Lives, NodeView};
@@ -25,11 +27,9 @@ use super::workload::{self, History, Hush, Worker};
 use super::{Fault, Focus, Plan, Report, orders};
 use crate::client::{Client, Fate};
 
-pub(super) const PD_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
 /// The first node; the others follow at 10.0.1.1.
 const NODE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
-pub(super) const PD_PORT: u16 = 2379;
 const WORKERS: u64 = 4;
 const CLOCKS: u64 = 2;
 /// How long the cluster may take to serve again after all faults are over.
@@ -64,7 +64,7 @@ pub struct World {
     pub(super) plan: Plan,
     pub(super) prng: Prng,
     pub(super) sim: Sim,
-    pub(super) pd: SimNode,
+    pub(super) pd: Vec<PdMachine>,
     pub(super) client: SimNode,
     pub(super) nodes: Vec<Member>,
     pub(super) leaders: Arc<Mutex<Leaders>>,
@@ -74,6 +74,8 @@ pub struct World {
     pub(super) hush: Rc<Cell<Hush>>,
     pub(super) faults: u64,
     restarts: u64,
+    /// When the last node goes on that was paused.
+    pub(super) paused_until: Instant,
     /// A block was damaged, on one disk.
     pub(super) disks_are_damaged: Rc<Cell<bool>>,
     /// Replicas that wait to be replaced since their log was damaged: their regions and they.
@@ -94,7 +96,7 @@ impl World {
         let seed_of_sim = prng.next_u64();
         let sim = if is_quiet { SimConfig::default() } else { SimConfig::arbitrary(&mut prng) };
         let sim = Sim::new(seed_of_sim, sim);
-        let pd = sim.add_node("pd", PD_IP);
+        let pd = PdMachine::all(&sim, plan.pd_members);
         let node = sim.add_node("node", NODE_IP);
         let client = sim.add_node("client", CLIENT_IP);
         let leaders = Arc::default();
@@ -114,6 +116,7 @@ impl World {
             config.shard.copy_ahead_bytes = odd_moves(seed);
             config.shard.replay_batch_bytes = odd_replay(seed);
             config.mailbox_letters = odd_mail(seed);
+            config.pd_options = odd_pd_options(seed);
         }
         // A round raises `max_ts`, which would hide the mistakes that calm stories are about.
         config.shard.resolve_every = if is_quiet { Duration::ZERO } else { odd_rounds(seed, plan.txn) };
@@ -170,6 +173,7 @@ impl World {
             hush: Rc::default(),
             faults: 0,
             restarts: 0,
+            paused_until: Instant(0),
             disks_are_damaged: Rc::default(),
             closed: Vec::new(),
             unreplayed: None,
@@ -266,16 +270,15 @@ impl World {
     /// Starts those who use the cluster; answers with their number.
     fn start_clients(&mut self, history: &Rc<History>, stop: &Rc<Cell<bool>>) -> u64 {
         let (history, stop) = (|| history.clone(), || stop.clone());
-        let pd = SocketAddr::new(PD_IP, PD_PORT);
         if self.txns.is_some() {
-            return self.start_txn_clients(pd, &history(), &stop());
+            return self.start_txn_clients(&history(), &stop());
         }
         for number in 0..WORKERS {
             let worker = Worker::new(number, self.prng.next_u64(), history(), stop());
-            self.sim.spawn_on(self.client, worker.run(pd.to_string()));
+            self.sim.spawn_on(self.client, worker.run());
         }
         for _ in 0..CLOCKS {
-            let clock = workload::clock(pd.to_string(), self.prng.next_u64(), history(), stop());
+            let clock = workload::clock(self.prng.next_u64(), history(), stop());
             self.sim.spawn_on(self.client, clock);
         }
         let all = Habit::All(Duration::from_millis(self.prng.range(10, 300)));
@@ -295,22 +298,22 @@ impl World {
             _ => &[all, all],
         };
         for habit in habits {
-            self.sim.spawn_on(self.client, hot::run(pd.to_string(), self.prng.next_u64(), history(), stop(), *habit));
+            self.sim.spawn_on(self.client, hot::run(self.prng.next_u64(), history(), stop(), *habit));
         }
-        WORKERS + CLOCKS + habits.len() as u64 + self.start_orders(pd, history(), stop())
+        WORKERS + CLOCKS + habits.len() as u64 + self.start_orders(history(), stop())
     }
 
     /// Starts those who run transactions instead.
-    fn start_txn_clients(&mut self, pd: SocketAddr, history: &Rc<History>, stop: &Rc<Cell<bool>>) -> u64 {
+    fn start_txn_clients(&mut self, history: &Rc<History>, stop: &Rc<Cell<bool>>) -> u64 {
         let Some(txns) = &self.txns else { return 0 };
         for number in 0..CLIENTS {
-            let client = txns.client(number, &pd.to_string(), &mut self.prng, history, stop);
+            let client = txns.client(number, PD_ENDPOINTS, &mut self.prng, history, stop);
             self.sim.spawn_on(self.client, client);
         }
-        let clock = workload::clock(pd.to_string(), self.prng.next_u64(), history.clone(), stop.clone());
+        let clock = workload::clock(self.prng.next_u64(), history.clone(), stop.clone());
         self.sim.spawn_on(self.client, clock);
         let (collector, remover) =
-            (txns.collector(&pd.to_string(), history, stop), txns.remover(&pd.to_string(), history, stop));
+            (txns.collector(PD_ENDPOINTS, history, stop), txns.remover(PD_ENDPOINTS, history, stop));
         let others = u64::from(collector.is_some()) + u64::from(remover.is_some());
         if let Some(collector) = collector {
             self.sim.spawn_on(self.client, collector);
@@ -318,11 +321,11 @@ impl World {
         if let Some(remover) = remover {
             self.sim.spawn_on(self.client, remover);
         }
-        CLIENTS + 1 + others + self.start_orders(pd, history.clone(), stop.clone())
+        CLIENTS + 1 + others + self.start_orders(history.clone(), stop.clone())
     }
 
     /// Starts who orders things of the placement driver, in most runs.
-    fn start_orders(&mut self, pd: SocketAddr, history: Rc<History>, stop: Rc<Cell<bool>>) -> u64 {
+    fn start_orders(&mut self, history: Rc<History>, stop: Rc<Cell<bool>>) -> u64 {
         let pause = match self.plan.focus {
             Focus::Quiet => return 0,
             Focus::Any if self.prng.one_in(4) => return 0,
@@ -331,7 +334,7 @@ impl World {
             _ => self.prng.range(200, 10_000),
         };
         let pause = Duration::from_millis(pause);
-        let orders = orders::run(pd, self.prng.next_u64(), history, stop, pause, self.plan);
+        let orders = orders::run(self.prng.next_u64(), history, stop, pause, self.plan);
         self.sim.spawn_on(self.client, orders);
         1
     }
@@ -369,14 +372,6 @@ impl World {
         }
     }
 
-    /// The node that led the region of `key` last.
-    pub(super) fn leader_of(&self, key: &[u8]) -> Option<usize> {
-        let region = self.views().iter().find_map(|view| view.region_of(key))?;
-        let leader = self.leaders.lock().unwrap_or_else(PoisonError::into_inner).last(RegionId(region.id))?;
-        let store = region.peers.iter().find(|peer| peer.id == leader.0)?.store_id;
-        self.nodes.iter().position(|node| node.serves.load(Ordering::Relaxed) == store)
-    }
-
     /// The nodes that serve.
     pub(super) fn views(&self) -> Vec<NodeView> {
         let serving = self.nodes.iter().filter(|node| self.sim.running(node.sim));
@@ -397,7 +392,7 @@ impl World {
         self.calm_links();
         self.start_pd();
         self.start_node(0);
-        let client = Rc::new(Client::new(&format!("{PD_IP}:{PD_PORT}")));
+        let client = Rc::new(Client::new(PD_ENDPOINTS));
         let first = client.clone();
         let serving = async move { while !matches!(put(&first, 0).await, Fate::Done(())) {} };
         self.sim.block_on(self.client, serving, RECOVERY_LIMIT).expect("the cluster serves");
@@ -424,49 +419,13 @@ impl World {
         assert!(stopped, "seed {seed}: the node stops once all is answered");
     }
 
-    pub(super) fn start_pd(&self) {
-        let usual = pd::schedule::ScheduleConfig::default();
-        let balancing = if self.plan.focus == Focus::Quiet { 0 } else { usual.leader_schedule_limit };
-        let config = pd::PdConfig {
-            listen: SocketAddr::new(PD_IP, PD_PORT),
-            data_dir: PathBuf::from("/pd"),
-            max_replicas: self.replicas as u32,
-            faults: pd::raft::Faults {
-                bound_not_persisted: self.plan.planted == Some(PlantedFault::TimestampsFromClock),
-                ..Default::default()
-            },
-            schedule: pd::schedule::ScheduleConfig {
-                merge_schedule_limit: if self.plan.merges { 8 } else { 0 },
-                split_merge_interval: Duration::from_secs(5),
-                max_merge_region_keys: 60,
-                max_replicas: self.replicas,
-                leader_schedule_limit: balancing,
-                region_schedule_limit: balancing,
-                ..Default::default()
-            },
-            ..Default::default()
-        };
-        self.sim.start(self.pd, 1, move |_| {
-            let config = config.clone();
-            Box::pin(async move {
-                match pd::PdServer::start(config).await {
-                    Ok(server) => {
-                        executor::shutdown_signal().await;
-                        // A stop that fails is a crash, which is allowed at any time.
-                        drop(server.stop().await);
-                    }
-                    Err(error) => panic!("the placement driver does not start: {error}"),
-                }
-            })
-        });
-    }
-
     pub(super) fn start_node(&mut self, at: usize) {
         let mut config = self.nodes[at].config.clone();
         if self.plan.focus != Focus::Quiet {
             config.cores = self.prng.range(1, 5) as usize;
         }
         let cores = config.cores;
+        config.pd = self.pd_addresses();
         config.seed = self.prng.next_u64();
         let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };
         let serves = self.nodes[at].serves.clone();
@@ -502,8 +461,8 @@ impl World {
     }
 
     pub(super) fn calm_links(&self) {
-        let ends = [self.client, self.pd].into_iter().chain(self.nodes.iter().map(|node| node.sim));
-        let ends: Vec<SimNode> = ends.collect();
+        let ends = self.pd.iter().map(|machine| machine.sim).chain(self.nodes.iter().map(|node| node.sim));
+        let ends: Vec<SimNode> = ends.chain([self.client]).collect();
         for (at, a) in ends.iter().enumerate() {
             for b in &ends[at + 1..] {
                 self.sim.set_link(*a, *b, Link { reset_rate: 0.0, ..calm_link() });
@@ -596,7 +555,7 @@ impl World {
     /// Reads all keys.
     fn check_all(&self, history: &Rc<History>, when: &str, is_again: bool) {
         if let Some(txns) = &self.txns {
-            let settling = txns.settle(&format!("{PD_IP}:{PD_PORT}"), is_again);
+            let settling = txns.settle(PD_ENDPOINTS, is_again);
             return match self.sim.block_on(self.client, settling, SETTLE_LIMIT) {
                 Some(Ok(())) => {}
                 Some(Err(wrong)) => panic!("seed {}: {when}: {wrong}", self.seed),
@@ -605,7 +564,7 @@ impl World {
         }
         let history = history.clone();
         let read = async move {
-            let client = Client::new(&format!("{PD_IP}:{PD_PORT}"));
+            let client = Client::new(PD_ENDPOINTS);
             let mut tries = 0;
             loop {
                 let start = executor::now().0;
@@ -630,7 +589,7 @@ impl World {
 }
 
 async fn put(client: &Client, number: usize) -> Fate<()> {
-    client.put(&format!("stop-{number}").into(), &"value".into()).await
+    client.put(&format!("stop-{number}").into(), &"value".into()).await.fate
 }
 
 fn calm_link() -> Link {
@@ -645,7 +604,8 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         listen: SocketAddr::new(NODE_IP, 20160),
         advertise: String::new(),
         status_listen: SocketAddr::new(NODE_IP, 20180),
-        pd: vec![format!("{PD_IP}:{PD_PORT}")],
+        pd: Vec::new(),
+        pd_options: PdOptions::default(),
         joins: false,
         data_dir: PathBuf::from("/node"),
         // A reserve file takes memory here: the stories about full disks ask for it.
@@ -735,6 +695,12 @@ fn odd_rounds(seed: u64, txn: bool) -> Duration {
 /// Mailboxes that are often full, now and then, or never. Drawn apart, too.
 fn odd_mail(seed: u64) -> usize {
     [2, 20, MAILBOX_LETTERS][Prng::new(base::hash::fold(seed, 0x3A11)).below(3) as usize]
+}
+
+/// PD's members are refreshed often, so that an operator need not wait long between two changes. Drawn apart, too.
+fn odd_pd_options(seed: u64) -> PdOptions {
+    let mut prng = Prng::new(base::hash::fold(seed, 0x9D09));
+    PdOptions { update_interval: Duration::from_millis(prng.range(500, 2000)), enable_forwarding: prng.one_in(2) }
 }
 
 /// Regions that change their cores often.

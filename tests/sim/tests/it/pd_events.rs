@@ -63,7 +63,7 @@ impl Scene {
             let client = Client::new(&PD.to_string());
             for number in keys {
                 let value = Bytes::from(vec![b'x'; 100]);
-                assert_eq!(client.put(&key(number), &value).await, Fate::Done(()), "{number}");
+                assert_eq!(client.put(&key(number), &value).await.fate, Fate::Done(()), "{number}");
             }
         });
     }

@@ -166,6 +166,48 @@ fn faults_of_several_steps_lose_nothing() {
     assert!(looked_for > 0, "no acknowledged write was looked for on the disks");
 }
 
+/// One partial failure, again and again, with three PD members.
+#[test]
+fn partial_failures_lose_nothing() {
+    let faults = [
+        Fault::PdDiskStall,
+        Fault::PdMembers,
+        Fault::PdLinkCut,
+        Fault::PdClockStep,
+        Fault::NarrowLink,
+        Fault::FrozenFollowers,
+    ];
+    let plan = Plan { nodes: 3, pd_members: 3, operations: 600, duration: Duration::from_secs(20), ..Plan::default() };
+    for (seed, fault) in (1..).zip(faults) {
+        let plan = Plan { only: Some(fault), ..plan };
+        assert!(run(seed, plan).acknowledged > 0, "{fault:?}");
+        assert!(run(seed, plan.of_transactions()).committed > 0, "{fault:?}");
+    }
+}
+
+#[test]
+fn nodes_follow_when_all_pd_members_are_replaced() {
+    for (seed, pd_members) in [(1, 1), (2, 3)] {
+        World::new(seed, Plan { nodes: 3, pd_members, focus: Focus::Quiet, ..Plan::default() })
+            .replace_all_pd_members();
+    }
+}
+
+#[test]
+fn a_node_reaches_the_pd_leader_through_a_follower() {
+    for seed in 0..3 {
+        World::new(seed, Plan { nodes: 3, pd_members: 3, focus: Focus::Quiet, ..Plan::default() })
+            .cut_a_node_from_the_pd_leader();
+    }
+}
+
+#[test]
+fn timestamps_advance_while_the_wall_clock_is_behind() {
+    for (seed, pd_members) in [(1, 1), (2, 3)] {
+        World::new(seed, Plan { pd_members, focus: Focus::Quiet, ..Plan::default() }).set_pd_clocks_back();
+    }
+}
+
 /// A block of one node's log is damaged: the replicas that it was about are made anew, and nothing is lost.
 #[test]
 fn replicas_whose_log_is_damaged_are_replaced() {

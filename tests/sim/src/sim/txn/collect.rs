@@ -48,7 +48,7 @@ pub(super) async fn run(
 /// Nothing that begins from now on is collected until it is judged.
 async fn hold(requests: &Requests) -> Result<(), Lost> {
     let now = requests.timestamp().await?;
-    requests.client.hold_safe_point(now).await.map_err(|status| Lost::Refused(status.message))
+    requests.client.pd.hold_safe_point(now).await.map_err(|status| Lost::Refused(status.message))
 }
 
 async fn raise(by: RaisedBy, requests: &Requests, txns: &TxnHistory, stop: &Cell<bool>) -> Result<(), Lost> {
@@ -72,12 +72,12 @@ async fn raise(by: RaisedBy, requests: &Requests, txns: &TxnHistory, stop: &Cell
             txns.txns.borrow_mut()[at].is_collected = true;
         }
     }
-    let client = &requests.client;
+    let pd = &requests.client.pd;
     let has_risen = match by {
-        RaisedBy::Client => client.raise_safe_point(safe_point).await.is_ok(),
+        RaisedBy::Client => pd.raise_safe_point(safe_point).await.is_ok(),
         RaisedBy::Nodes => {
-            drop(client.hold_safe_point(safe_point).await);
-            let risen = client.safe_point().await.unwrap_or(0);
+            drop(pd.hold_safe_point(safe_point).await);
+            let risen = pd.safe_point().await.unwrap_or(0);
             txns.safe_point.replace(risen.max(txns.safe_point.get())) < risen
         }
     };

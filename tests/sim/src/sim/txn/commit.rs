@@ -1,8 +1,8 @@
 //! How a transaction commits: prewrites region by region, then, unless these commit it by themselves, its primary, and what
 //! is left of it afterwards.
 //!
-//! What its client is told is what it may be told: a transaction whose locks commit it has aborted only once its primary says
-//! so, since any prewrite that got no answer, or comes again later, may be the one that was missing.
+//! It reports a failure wherever client-go does: if a key's prewrite or the primary's commit ends with nothing but region errors
+//! and key errors. After a transport error, or with a copy on its way, the outcome is unknown until the primary tells it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction}
 use super::coordinator::{Change, Coordinator, End};
 use super::requests::Lost;
 use super::resolve::Settled;
+use crate::client::{Backoff, Call, Failure, Next, Route};
 
 /// How long the prewrites of a transaction, or the commit of its primary, may take.
 const LIMIT: Duration = Duration::from_secs(6);
@@ -41,6 +42,8 @@ struct Sent {
     picks_ts: bool,
     /// Prewrites of all its keys, none of which was refused for good: all locks may be there, or come to be.
     may_be_whole: bool,
+    /// A key is not prewritten, and no attempt on it has an unknown outcome.
+    lacks_a_key: bool,
 }
 
 impl Coordinator {
@@ -55,6 +58,7 @@ impl Coordinator {
             Ok(Prewritten::Committed(ts) | Prewritten::Promised(ts)) => Fate::Committed(ts),
             Ok(Prewritten::Ordinary) => self.commit_primary(sent).await,
             Err(End::Died) => Fate::Unknown,
+            Err(End::Gives(_)) if sent.lacks_a_key => self.fail(sent).await,
             Err(End::Gives(_)) => self.abandon(sent).await,
         };
         self.txn.end(fate, executor::now().0);
@@ -105,18 +109,18 @@ impl Coordinator {
 
     /// Prewrites all keys, or flushes them as this generation of theirs.
     async fn prewrite_generation(&mut self, sent: &mut Sent, generation: u64) -> Result<Prewritten, End> {
-        let started = executor::now();
+        let mut call = self.call();
         let mut left: BTreeSet<Bytes> = self.changes.keys().cloned().collect();
-        let mut asked = BTreeSet::new();
+        let (mut asked, mut in_doubt) = (BTreeSet::new(), BTreeSet::new());
         let bound = self.bound();
         if self.ways.uses_async_commit || self.ways.tries_one_pc {
             // Without it, who begins after this one's client was told could begin below its commit.
             self.least = self.requests.timestamp().await? + 1;
         }
-        let (mut promise, mut is_ordinary, mut attempts) = (0, !self.ways.uses_async_commit, 0);
+        let (mut promise, mut is_ordinary) = (0, !self.ways.uses_async_commit);
         while !left.is_empty() {
             self.step().await?;
-            if executor::now().since(started) > LIMIT {
+            if call.backoff.is_spent() {
                 return Err(End::Gives("prewrites take too long".into()));
             }
             let keys: Vec<Bytes> = left.iter().cloned().collect();
@@ -132,14 +136,21 @@ impl Coordinator {
             sent.picks_ts |= request.try_one_pc || request.use_async_commit;
             asked.extend(keys.iter().cloned());
             sent.may_be_whole = asked.len() == self.changes.len();
-            attempts += 1;
             let answer = match generation {
-                0 => self.requests.once(&keys[0], &request, None, attempts > 1).await,
-                _ => self.flush(request, generation).await,
+                0 => self.requests.send(&mut call, &keys[0], &request).await,
+                _ => self.flush(&mut call, request, generation).await,
             };
-            let Ok(answer) = answer else {
-                self.requests.pause(50).await;
-                continue;
+            if std::mem::take(&mut call.unknown_attempts) > 0 {
+                in_doubt.extend(keys.iter().cloned());
+            }
+            if answer.as_ref().is_ok_and(|answer| answer.errors.is_empty()) {
+                left.retain(|key| !keys.contains(key));
+            }
+            sent.lacks_a_key = !left.is_subset(&in_doubt);
+            let answer = match answer {
+                Ok(answer) => answer,
+                Err(Failure { why, next: Next::GiveUp }) => return Err(End::Gives(why)),
+                Err(_) => continue,
             };
             if answer.errors.is_empty() {
                 if answer.one_pc_commit_ts > 0 {
@@ -147,7 +158,6 @@ impl Coordinator {
                 }
                 is_ordinary |= answer.min_commit_ts == 0;
                 promise = promise.max(answer.min_commit_ts);
-                left.retain(|key| !keys.contains(key));
                 self.beat_heart();
                 continue;
             }
@@ -166,7 +176,17 @@ impl Coordinator {
         Ok(if is_ordinary { Prewritten::Ordinary } else { Prewritten::Promised(promise) })
     }
 
-    async fn flush(&self, request: kv::PrewriteRequest, generation: u64) -> Result<kv::PrewriteResponse, Lost> {
+    /// One phase of the commit.
+    fn call(&self) -> Call {
+        Call { backoff: Backoff::new(LIMIT), ..self.requests.client.write_call(Route::Leader) }
+    }
+
+    async fn flush(
+        &self,
+        call: &mut Call,
+        request: kv::PrewriteRequest,
+        generation: u64,
+    ) -> Result<kv::PrewriteResponse, Failure> {
         let mut flush = kv::FlushRequest {
             mutations: request.mutations,
             primary_key: request.primary_lock,
@@ -180,7 +200,7 @@ impl Coordinator {
             flush.mutations.iter_mut().for_each(|mutation| mutation.value = "for now".into());
         }
         let key = flush.mutations[0].key.clone();
-        let answer = self.requests.once(&key, &flush, None, false).await?;
+        let answer = self.requests.send(call, &key, &flush).await?;
         Ok(kv::PrewriteResponse { errors: answer.errors, ..Default::default() })
     }
 
@@ -227,27 +247,35 @@ impl Coordinator {
     }
 
     async fn commit_primary(&mut self, sent: Sent) -> Fate {
-        let started = executor::now();
-        let Ok(mut commit_ts) = self.requests.timestamp().await else { return self.abandon(sent).await };
+        let Ok(mut commit_ts) = self.requests.timestamp().await else { return self.fail(sent).await };
         let primary = self.primary.clone().unwrap_or_default();
         if self.step().await.is_err() {
             return Fate::Unknown;
         }
-        while executor::now().since(started) < LIMIT {
+        let mut call = self.call();
+        loop {
             let request = self.commit_request(std::slice::from_ref(&primary), commit_ts);
-            match self.requests.once(&primary, &request, None, false).await {
-                Err(_) => self.requests.pause(50).await,
+            match self.requests.send(&mut call, &primary, &request).await {
+                Err(failure) if failure.next != Next::GiveUp => {}
+                Err(_) if call.unknown_attempts > 0 => return Fate::Unknown,
+                Err(_) => return self.fail(sent).await,
                 Ok(kv::CommitResponse { error: None, .. }) => return Fate::Committed(commit_ts),
                 Ok(kv::CommitResponse { error: Some(error), .. }) if error.commit_ts_expired.is_some() => {
-                    // A reader has pushed it.
-                    let Ok(ts) = self.requests.timestamp().await else { return Fate::Unknown };
+                    // A reader has pushed it, beyond all attempts so far.
+                    call.unknown_attempts = 0;
+                    let Ok(ts) = self.requests.timestamp().await else { return self.fail(sent).await };
                     commit_ts = ts;
                 }
                 // It was rolled back; nobody else commits it.
                 Ok(_) => return Fate::Aborted,
             }
         }
-        Fate::Unknown
+    }
+
+    /// Reports a failure, whatever the clean-up finds. The run fails if the transaction turns out to be committed.
+    async fn fail(&mut self, sent: Sent) -> Fate {
+        self.abandon(Sent { may_be_whole: false, ..sent }).await;
+        Fate::Aborted
     }
 
     fn commit_request(&self, keys: &[Bytes], commit_version: u64) -> kv::CommitRequest {

@@ -14,7 +14,7 @@ use checkers::txn::{Fate, Read, Scan, Txn};
 use executor::Class;
 use proto::kvrpcpb as kv;
 
-use super::requests::{Lost, Requests, STALE_FROM, encode, part_end};
+use super::requests::{Lost, Requests, STALE_FROM, part_end};
 use super::resolve::Settled;
 
 /// How long a transaction tries one thing.
@@ -398,6 +398,10 @@ impl Requests {
             }
             let keys: Vec<Bytes> = left.iter().cloned().collect();
             let keys = self.by_region(&keys).await?.swap_remove(0);
+            if anywhere && ts != u64::MAX && self.one_in(10) {
+                // A client whose clock is ahead. Its read must not change what later commits and reads do.
+                self.read_ahead(&keys[0], ts + (self.below(30_000) << 18), self.below(STALE_FROM)).await;
+            }
             let replica = anywhere.then(|| self.below(2 * STALE_FROM));
             let locks = match self.read_once(&keys, ts, replica, &passes).await {
                 Err(_) => {
@@ -484,8 +488,7 @@ impl Requests {
             if executor::now().since(started) > LIMIT * 4 {
                 return Err(Lost::Refused("a scan takes too long".into()));
             }
-            let place = self.client.locate(&encode(&at)).await;
-            let place = place.map_err(|status| Lost::Refused(status.message))?;
+            let place = self.locate(&at).await?;
             let upper = part_end(&place, end)?;
             let request = kv::ScanRequest {
                 context: passes.context(),

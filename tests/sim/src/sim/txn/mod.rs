@@ -6,7 +6,7 @@
 //!              requests, resolve            to the leader of a region; what to do about others' locks
 //!  collect                              garbage, up to a safe point
 //!  ranges                               that are removed as a whole, past all transactions
-//!  stories                              a few requests each, that show a mistake
+//!  stories, max_ts                      a few requests each, that show a mistake
 //!  history ─▶ judge ─▶ `checkers`           pure
 //! ```
 //!
@@ -18,6 +18,7 @@ mod commit;
 mod coordinator;
 mod history;
 mod judge;
+mod max_ts;
 mod ranges;
 mod requests;
 mod resolve;

@@ -12,8 +12,9 @@ use std::slice;
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
-use super::requests::{Late, Lost, Mishaps, Requests, encode, part_end};
+use super::requests::{Late, Lost, Mishaps, Requests, part_end};
 use super::stories::at_once;
+use crate::client::Route;
 use crate::sim::workload::{History, Hush, count};
 
 /// Keys of a range.
@@ -70,15 +71,17 @@ impl Ranges {
         for _ in 0..TRIES {
             let Ok(start_ts) = requests.timestamp().await else { return };
             let request = kv::PrewriteRequest { lock_ttl: 100, ..at_once(slice::from_ref(&key), start_ts) };
-            match requests.once(&key, &request, None, false).await {
+            let mut call = requests.client.write_call(Route::Leader);
+            match requests.send(&mut call, &key, &request).await {
+                // An attempt may yet come, even after the range is removed.
+                _ if call.unknown_attempts > 0 => return,
                 Ok(answer) if answer.one_pc_commit_ts > 0 => {
                     self.maybe.borrow_mut().remove(&key);
                     self.there.borrow_mut().insert(key);
                     return;
                 }
-                Err(Lost::Refused(_)) => requests.pause(100).await,
-                // It may yet come.
-                Ok(_) | Err(Lost::Unknown(_)) => return,
+                Ok(_) => return,
+                Err(_) => requests.pause(100).await,
             }
         }
     }
@@ -130,7 +133,7 @@ impl Ranges {
 
 /// Removes what the region of `at` has of a range up to `end`; answers with the end of that.
 async fn remove_part(requests: &Requests, at: &Bytes, end: &Bytes) -> Result<Bytes, Lost> {
-    let place = requests.client.locate(&encode(at)).await.map_err(|status| Lost::Refused(status.message))?;
+    let place = requests.locate(at).await?;
     let upper = part_end(&place, end)?;
     let request = kv::DeleteRangeRequest { start_key: at.clone(), end_key: upper.clone(), ..Default::default() };
     match requests.once_in(place, at, &request).await? {

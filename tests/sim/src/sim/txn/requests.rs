@@ -1,4 +1,4 @@
-//! Commands of transactions on their way to the leader of their region: tried again where that is safe, now and then sent
+//! Commands of transactions on their way to the leader of their region: retried as client-go retries them, now and then sent
 //! twice, or sent once more long after their transaction has ended.
 //!
 //! Each command names its transaction, so that a server must bear it at any time and any number of times.
@@ -14,16 +14,11 @@ use bytes::Bytes;
 use executor::Class;
 use proto::command::RegionCommand;
 use proto::kvrpcpb as kv;
-use proto::rpc::Status;
 
-use crate::client::{self, CachedRegion, Client};
+use crate::client::{Backoff, CachedRegion, Call, Client, Failure, Next, Route, Wait};
 
-/// Budget of one command, all attempts together.
-const LIMIT: Duration = Duration::from_secs(5);
-/// Deadline of one attempt.
-const ATTEMPT: Duration = Duration::from_secs(2);
-/// The longest time between two attempts.
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// How long PD is asked for a timestamp or a region.
+const PD_LIMIT: Duration = Duration::from_secs(5);
 /// How often a late copy looks whether it is its time.
 const LATE_LOOK: Duration = Duration::from_millis(50);
 
@@ -94,8 +89,9 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(pd: &str, seed: u64, mishaps: Mishaps, late: &Rc<Late>) -> Rc<Requests> {
-        let client = Rc::new(Client::new(pd));
-        Rc::new(Requests { client, prng: RefCell::new(Prng::new(seed)), mishaps, late: late.clone() })
+        let mut prng = Prng::new(seed);
+        let client = Rc::new(Client::arbitrary(pd, &mut prng));
+        Rc::new(Requests { client, prng: RefCell::new(prng), mishaps, late: late.clone() })
     }
 
     pub(super) fn below(&self, bound: u64) -> u64 {
@@ -116,18 +112,27 @@ impl Requests {
     /// # Errors
     /// If the placement driver gives none for some seconds.
     pub(super) async fn timestamp(&self) -> Result<u64, Lost> {
-        let (started, before) = (executor::now(), self.late.newest_ts.get());
+        let (mut backoff, before) = (Backoff::new(PD_LIMIT), self.late.newest_ts.get());
         loop {
-            match self.client.timestamp().await {
+            match self.client.pd.timestamp().await {
                 Ok(ts) => {
                     assert!(ts > before, "timestamp {ts} was given out after {before}");
                     self.late.newest_ts.set(ts.max(self.late.newest_ts.get()));
                     return Ok(ts);
                 }
-                Err(status) if executor::now().since(started) >= LIMIT => return Err(Lost::Refused(status.message)),
-                Err(_) => executor::sleep(PAUSE_MAX).await,
+                Err(_) if backoff.wait(Wait::PdRpc).await => {}
+                Err(status) => return Err(Lost::Refused(status.message)),
             }
         }
+    }
+
+    /// The region of a key, as far as this client knows.
+    ///
+    /// # Errors
+    /// If the placement driver does not know.
+    pub(super) async fn locate(&self, key: &[u8]) -> Result<Rc<CachedRegion>, Lost> {
+        let place = self.client.locate(&encode(key), &mut Backoff::new(PD_LIMIT)).await;
+        place.map_err(|failure| Lost::Refused(failure.why))
     }
 
     /// Keys by the region that holds them, as far as this client knows.
@@ -137,13 +142,43 @@ impl Requests {
     pub(super) async fn by_region(&self, keys: &[Bytes]) -> Result<Vec<Vec<Bytes>>, Lost> {
         let mut groups: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
-            let place = self.client.locate(&encode(key)).await.map_err(|status| Lost::Refused(status.message))?;
+            let place = self.locate(key).await?;
             groups.entry(place.region.id).or_default().push(key.clone());
         }
         Ok(groups.into_values().collect())
     }
 
-    /// One attempt at the leader of `key`'s region or, with a `replica`, at another one of its peers.
+    /// Sends a command to the region of `key`, as part of `call`. Copies of it count as attempts of unknown outcome.
+    ///
+    /// # Errors
+    /// Unless that says to give up, the caller groups its keys again and retries: the wait for that is over.
+    pub(super) async fn send<C: RegionCommand>(
+        &self,
+        call: &mut Call,
+        key: &Bytes,
+        command: &C,
+    ) -> Result<C::Answer, Failure> {
+        let place = self.client.locate(&encode(key), &mut call.backoff).await?;
+        self.send_in(call, &place, key, command).await
+    }
+
+    async fn send_in<C: RegionCommand>(
+        &self,
+        call: &mut Call,
+        place: &Rc<CachedRegion>,
+        key: &Bytes,
+        command: &C,
+    ) -> Result<C::Answer, Failure> {
+        call.unknown_attempts += self.copy_sometimes(key, command);
+        match send(&self.client, call, place, command).await {
+            Err(failure) if failure.next == Next::Relocate && !call.backoff.wait(Wait::RegionMiss).await => {
+                Err(Failure { next: Next::GiveUp, ..failure })
+            }
+            result => result,
+        }
+    }
+
+    /// Sends a command to `key`'s region as it is known now: to its leader or, with a `replica`, first to that peer.
     ///
     /// # Errors
     /// [`Lost`].
@@ -154,27 +189,51 @@ impl Requests {
         replica: Option<u64>,
         is_retry: bool,
     ) -> Result<C::Answer, Lost> {
-        self.copy_sometimes(key, command);
-        let place = self.client.locate(&encode(key)).await.map_err(refused)?;
-        attempt(&self.client, place, key, command, replica, is_retry).await
+        let mut call = Call { is_retry, ..self.client.write_call(route(replica)) };
+        self.send(&mut call, key, command).await.map_err(|failure| lost(&call, failure))
     }
 
-    /// One attempt at the leader of a region that holds `key`. Who goes on where a region ends must ask this way: the next look
+    /// The same for the leader of a region that holds `key`. Who goes on where a region ends must ask this way: the next look
     /// may find another one.
     ///
     /// # Errors
     /// [`Lost`].
     pub(super) async fn once_in<C: RegionCommand>(
         &self,
-        place: CachedRegion,
+        place: Rc<CachedRegion>,
         key: &Bytes,
         command: &C,
     ) -> Result<C::Answer, Lost> {
-        self.copy_sometimes(key, command);
-        attempt(&self.client, place, key, command, None, false).await
+        let mut call = self.client.write_call(Route::Leader);
+        self.send_in(&mut call, &place, key, command).await.map_err(|failure| lost(&call, failure))
     }
 
-    fn copy_sometimes<C: RegionCommand>(&self, key: &Bytes, command: &C) {
+    /// A single attempt, which tells what one peer says.
+    ///
+    /// # Errors
+    /// [`Lost`].
+    pub(super) async fn probe<C: RegionCommand>(
+        &self,
+        key: &Bytes,
+        command: &C,
+        replica: Option<u64>,
+    ) -> Result<C::Answer, Lost> {
+        let mut call = self.client.call(route(replica)).once();
+        self.send(&mut call, key, command).await.map_err(|failure| lost(&call, failure))
+    }
+
+    /// Sends a read at `ts`, which PD has not given out yet, as a stale read to the peer with this number. Returns whether it
+    /// was served.
+    pub(super) async fn read_ahead(&self, key: &Bytes, ts: u64, peer: u64) -> bool {
+        let Ok(place) = self.locate(key).await else { return false };
+        // One attempt: client-go would retry it as an ordinary read at the leader, which raises `max_ts` in TiKV, too.
+        let mut call = self.client.call(Route::StaleRead(peer as usize)).once();
+        let request = kv::GetRequest { key: key.clone(), version: ts, ..Default::default() };
+        send(&self.client, &mut call, &place, &request).await.is_ok()
+    }
+
+    /// Returns the number of copies.
+    fn copy_sometimes<C: RegionCommand>(&self, key: &Bytes, command: &C) -> u32 {
         let twice = self.one_in(self.mishaps.twice_one_in);
         let late = self.one_in(self.mishaps.late_one_in);
         if twice {
@@ -187,28 +246,22 @@ impl Requests {
             let phase = 1 + self.below(2) as u8;
             self.copy(key, command, wait, phase);
         }
+        u32::from(twice) + u32::from(late)
     }
 
-    /// Tries until there is an answer or the budget is used up.
+    /// Tries until there is an answer or the budget is used up, whichever region has `key`.
     ///
     /// # Errors
     /// [`Lost::Unknown`] if any attempt may have been done.
     pub(super) async fn call<C: RegionCommand>(&self, key: &Bytes, command: &C) -> Result<C::Answer, Lost> {
-        let started = executor::now();
-        let (mut maybe, mut pause) = (None, Duration::from_millis(2));
-        for attempts in 0.. {
-            let last = match self.once(key, command, None, attempts > 0).await {
+        let mut call = self.client.write_call(Route::Leader);
+        loop {
+            match self.send(&mut call, key, command).await {
                 Ok(answer) => return Ok(answer),
-                Err(Lost::Refused(why)) => why,
-                Err(Lost::Unknown(why)) => maybe.insert(why).clone(),
-            };
-            if executor::now().since(started) >= LIMIT {
-                return Err(maybe.map_or(Lost::Refused(last), Lost::Unknown));
+                Err(failure) if failure.next == Next::GiveUp => return Err(lost(&call, failure)),
+                Err(_) => {}
             }
-            executor::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
         }
-        unreachable!("the loop has no end of its own")
     }
 
     /// Sends the command once more, after `wait` or once its phase has come.
@@ -223,8 +276,9 @@ impl Requests {
             }
             // What the cache knows may be old by now: a second attempt asks anew.
             for _ in 0..3 {
-                let Ok(place) = client.locate(&encode(&key)).await else { continue };
-                if !matches!(attempt(&client, place, &key, &command, None, false).await, Err(Lost::Refused(_))) {
+                let mut call = client.call(Route::Leader).once();
+                let Ok(place) = client.locate(&encode(&key), &mut call.backoff).await else { continue };
+                if send(&client, &mut call, &place, &command).await.is_ok() || call.unknown_attempts > 0 {
                     break;
                 }
             }
@@ -264,44 +318,35 @@ fn start_ts(command: &dyn Any) -> u64 {
     u64::MAX
 }
 
-fn refused(status: Status) -> Lost {
-    Lost::Refused(status.message)
+fn lost(call: &Call, failure: Failure) -> Lost {
+    if call.unknown_attempts > 0 { Lost::Unknown(failure.why) } else { Lost::Refused(failure.why) }
 }
 
 /// Replicas of this number or a higher one are asked for a stale read. Every count of peers divides it.
 pub(super) const STALE_FROM: u64 = 60;
 
-async fn attempt<C: RegionCommand>(
-    client: &Client,
-    place: CachedRegion,
-    key: &Bytes,
-    command: &C,
-    replica: Option<u64>,
-    is_retry: bool,
-) -> Result<C::Answer, Lost> {
-    let stored = encode(key);
-    let peers = &place.region.peers;
-    let peer = replica.map_or(place.leader, |replica| peers[(replica % peers.len() as u64) as usize]);
-    let to = client.store(peer.store_id).await.map_err(refused)?;
-    let mut command = command.clone();
-    let context = command.context().get_or_insert_default();
-    context.region_id = place.region.id;
-    context.region_epoch = place.region.region_epoch;
-    context.peer = Some(peer);
-    context.replica_read = replica.is_some_and(|replica| replica < STALE_FROM);
-    context.stale_read = replica.is_some_and(|replica| replica >= STALE_FROM);
-    context.is_retry_request = is_retry;
-    match command.send(&to, client::call(ATTEMPT)).await {
-        Err(status) => {
-            client.doubt(&stored);
-            Err(Lost::Unknown(status.message))
-        }
-        Ok(mut answer) => match C::region_error(&mut answer) {
-            None => Ok(answer),
-            Some(error) if client.learn(&stored, &place, &error) => Err(Lost::Unknown(error.message)),
-            Some(error) => Err(Lost::Refused(error.message)),
-        },
+fn route(replica: Option<u64>) -> Route {
+    match replica {
+        None => Route::Leader,
+        Some(number @ ..STALE_FROM) => Route::ReplicaRead(number as usize),
+        Some(number) => Route::StaleRead(number as usize),
     }
+}
+
+async fn send<C: RegionCommand>(
+    client: &Client,
+    call: &mut Call,
+    place: &Rc<CachedRegion>,
+    command: &C,
+) -> Result<C::Answer, Failure> {
+    let response = client.send(call, place, async |stub, context, cx| {
+        let mut command = command.clone();
+        let kv::Context { resolved_locks, committed_locks, .. } = command.context().take().unwrap_or_default();
+        *command.context() = Some(kv::Context { resolved_locks, committed_locks, ..context });
+        let mut answer = command.send(&stub, cx).await?;
+        Ok((C::region_error(&mut answer), answer))
+    });
+    response.await
 }
 
 /// Where the part that `place` has of a range up to `end` ends.

@@ -224,7 +224,7 @@ async fn some_locks(
     max_version: u64,
     at: &Bytes,
 ) -> Result<(Option<Bytes>, Vec<kv::LockInfo>), Lost> {
-    let place = requests.client.locate(&encode(at)).await.map_err(|status| Lost::Refused(status.message))?;
+    let place = requests.locate(at).await?;
     let request = kv::ScanLockRequest { max_version, start_key: at.clone(), limit: LOCKS, ..Default::default() };
     let end = base::codec::decode_memcomparable(&place.region.end_key).ok().map(|(end, _)| end.into());
     let answer = requests.once_in(place, at, &request).await?;

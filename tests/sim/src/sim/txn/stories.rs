@@ -13,7 +13,8 @@ use shard::core::PlantedFault;
 use shard::engine::twin::TwinFaults;
 
 use super::requests::{Lost, Mishaps, Requests, STALE_FROM};
-use crate::sim::world::{PD_IP, PD_PORT, RECOVERY_LIMIT, World};
+use crate::sim::pd_group::PD_ENDPOINTS;
+use crate::sim::world::{RECOVERY_LIMIT, World};
 
 /// How often a story is told that waits for the right moment.
 const TIMES: u64 = 12;
@@ -31,8 +32,7 @@ impl World {
     /// See [`World::tell`].
     pub(in crate::sim) fn tell_of_transactions(&mut self, mistake: PlantedFault) {
         self.begin_story();
-        let pd = format!("{PD_IP}:{PD_PORT}");
-        let requests = Requests::new(&pd, self.seed, Mishaps::default(), &Rc::default());
+        let requests = Requests::new(PD_ENDPOINTS, self.seed, Mishaps::default(), &Rc::default());
         match mistake {
             PlantedFault::GcDropsLive => self.read_at_the_safe_point(&requests),
             PlantedFault::MaxTsNotSynced => self.commit_behind_readers(&requests),
@@ -42,12 +42,14 @@ impl World {
             PlantedFault::ReadBeforeWritten => self.read_at_replicas(&requests),
             PlantedFault::ReplacedLockRemembered => self.lock_twice(&requests),
             PlantedFault::SafeBeforeApplied => self.read_the_past_behind_a_slow_disk(&requests),
+            PlantedFault::StaleReadRaisesMaxTs => self.read_ahead_of_pd(&requests),
+            PlantedFault::MaxTsInvalidatedPerCore => self.elect_a_node_without_pd(&requests),
             _ => panic!("{mistake:?} has no story"),
         }
     }
 
     /// Waits for what must be answered in the end.
-    fn told<T: 'static>(&self, story: impl Future<Output = Result<T, Lost>> + 'static) -> T {
+    pub(super) fn told<T: 'static>(&self, story: impl Future<Output = Result<T, Lost>> + 'static) -> T {
         self.ask(RECOVERY_LIMIT, story).unwrap_or_else(|lost| panic!("seed {}: {lost:?}", self.seed))
     }
 
@@ -61,14 +63,14 @@ impl World {
         let pending = Pending::default();
         let (requests, key, slot) = (requests.clone(), key.clone(), pending.clone());
         self.sim.spawn_on(self.client, async move {
-            let answer = requests.once(&key, &command, None, false).await;
+            let answer = requests.probe(&key, &command, None).await;
             *slot.borrow_mut() = Some(answer);
         });
         pending
     }
 
     /// Has another node lead; answers with the one that led.
-    fn change_leader(&mut self) -> usize {
+    pub(in crate::sim) fn change_leader(&mut self) -> usize {
         let lead = self.must_lead();
         let next = (lead.at + 1) % self.nodes.len();
         assert!(self.hand_over(&lead, next), "seed {}: node {next} does not lead", self.seed);
@@ -83,7 +85,7 @@ impl World {
             commit(&writer, &at_once(key, writer.timestamp().await?)).await?;
             let version = writer.timestamp().await?;
             commit(&writer, &at_once(key, writer.timestamp().await?)).await?;
-            let raised = writer.client.raise_safe_point(version).await;
+            let raised = writer.client.pd.raise_safe_point(version).await;
             raised.map_err(|status| Lost::Refused(status.message))?;
             Ok(kv::GetRequest { key: key[0].clone(), version, ..Default::default() })
         });
@@ -184,7 +186,7 @@ impl World {
                 let get = kv::GetRequest { key, version: requests.timestamp().await?, ..Default::default() };
                 let mut answers = Vec::new();
                 for replica in 0..3 {
-                    answers.extend(requests.once(&get.key, &get, Some(replica), false).await);
+                    answers.extend(requests.probe(&get.key, &get, Some(replica)).await);
                 }
                 Ok(answers)
             });
@@ -206,7 +208,7 @@ impl World {
                 executor::sleep(HANG / 4).await;
                 let mut answers = Vec::new();
                 for replica in STALE_FROM..STALE_FROM + 3 {
-                    answers.extend(requests.once(&get.key, &get, Some(replica), false).await);
+                    answers.extend(requests.probe(&get.key, &get, Some(replica)).await);
                 }
                 Ok(answers)
             });
@@ -286,7 +288,7 @@ pub(super) fn at_once(keys: &[Bytes], start_ts: u64) -> kv::PrewriteRequest {
 }
 
 /// Answers with the timestamp at which `request` has committed.
-async fn commit(requests: &Requests, request: &kv::PrewriteRequest) -> Result<u64, Lost> {
+pub(super) async fn commit(requests: &Requests, request: &kv::PrewriteRequest) -> Result<u64, Lost> {
     match requests.call(&request.primary_lock, request).await? {
         answer if answer.one_pc_commit_ts > 0 => Ok(answer.one_pc_commit_ts),
         answer => Err(Lost::Refused(format!("{:?}", answer.errors))),

@@ -1,0 +1,161 @@
+//! The client's calls to PD. They go to the leader, which is looked for again after any error.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proto::rpc::Status;
+use proto::{metapb, pdpb};
+
+use super::within;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long one member may take to name the leader.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Stub = pdpb::PdClient<net::Channel>;
+
+/// A client of a PD group. Each method makes one attempt, and returns PD's error or the transport's.
+pub(crate) struct Pd {
+    endpoints: Vec<String>,
+    /// The endpoint that is asked first for the leader: the last one that named it.
+    first: Cell<usize>,
+    channels: RefCell<BTreeMap<String, net::Channel>>,
+    leader: RefCell<Option<net::Channel>>,
+    cluster_id: Cell<u64>,
+}
+
+impl Pd {
+    /// `endpoints` are separated by commas.
+    pub(super) fn new(endpoints: &str) -> Pd {
+        Pd {
+            endpoints: endpoints.split(',').map(str::to_owned).collect(),
+            first: Cell::new(0),
+            channels: RefCell::default(),
+            leader: RefCell::default(),
+            cluster_id: Cell::new(0),
+        }
+    }
+
+    pub(super) fn cluster_id(&self) -> u64 {
+        self.cluster_id.get()
+    }
+
+    fn channel(&self, url: &str) -> net::Channel {
+        let address = url.trim_start_matches("http://");
+        let connect = || net::Channel::new(address.to_owned(), net::ChannelConfig::default());
+        self.channels.borrow_mut().entry(address.to_owned()).or_insert_with(connect).clone()
+    }
+
+    async fn find_leader(&self) -> Result<net::Channel, Status> {
+        let (first, count) = (self.first.get(), self.endpoints.len());
+        for at in (first..first + count).map(|at| at % count) {
+            let member = Stub::new(self.channel(&self.endpoints[at]));
+            let Ok(members) = member.get_members(within(DISCOVERY_TIMEOUT), &Default::default()).await else {
+                continue;
+            };
+            let cluster_id = members.header.map_or(0, |header| header.cluster_id);
+            if let Some(url) = members.leader.as_ref().and_then(|leader| leader.client_urls.first())
+                && cluster_id != 0
+            {
+                self.first.set(at);
+                self.cluster_id.set(cluster_id);
+                return Ok(self.leader.borrow_mut().insert(self.channel(url)).clone());
+            }
+        }
+        Err(Status::unavailable("no PD member knows a leader"))
+    }
+
+    async fn call<T>(
+        &self,
+        call: impl AsyncFnOnce(Stub, Option<pdpb::RequestHeader>) -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        let known = self.leader.borrow().clone();
+        let leader = match known {
+            Some(leader) => leader,
+            None => self.find_leader().await?,
+        };
+        let header = pdpb::RequestHeader { cluster_id: self.cluster_id(), ..Default::default() };
+        let result = call(Stub::new(leader), Some(header)).await;
+        if result.is_err() && self.leader.take().is_some() {
+            // The member that named this leader may be cut off with it.
+            self.first.set(self.first.get() + 1);
+        }
+        result
+    }
+
+    /// The members and their leader, as a leader that serves knows them.
+    pub(crate) async fn members(&self) -> Result<pdpb::GetMembersResponse, Status> {
+        self.timestamp().await?;
+        self.call(async |pd, header| pd.get_members(within(TIMEOUT), &pdpb::GetMembersRequest { header }).await).await
+    }
+
+    pub(crate) async fn regions(&self) -> Result<Vec<metapb::Region>, Status> {
+        let response = self.call(async |pd, header| {
+            pd.scan_regions(within(TIMEOUT), &pdpb::ScanRegionsRequest { header, ..Default::default() }).await
+        });
+        Ok(response.await?.regions.into_iter().filter_map(|region| region.region).collect())
+    }
+
+    /// The region of a stored key, and its leader's store or 0.
+    pub(super) async fn region(&self, key: &[u8]) -> Result<(metapb::Region, u64), Status> {
+        let response = self.call(async |pd, header| {
+            let request = pdpb::GetRegionRequest { header, region_key: key.to_vec().into(), ..Default::default() };
+            pd.get_region(within(TIMEOUT), &request).await
+        });
+        let response = response.await?;
+        let region = response.region.filter(|region| !region.peers.is_empty());
+        let region = region.ok_or_else(|| Status::unavailable("PD knows no region of the key"))?;
+        Ok((region, response.leader.map_or(0, |leader| leader.store_id)))
+    }
+
+    pub(crate) async fn store_ids(&self) -> Result<Vec<u64>, Status> {
+        let response = self.call(async |pd, header| {
+            pd.get_all_stores(within(TIMEOUT), &pdpb::GetAllStoresRequest { header, ..Default::default() }).await
+        });
+        Ok(response.await?.stores.iter().map(|store| store.id).collect())
+    }
+
+    pub(super) async fn store_address(&self, store_id: u64) -> Result<String, Status> {
+        let response = self
+            .call(async |pd, header| pd.get_store(within(TIMEOUT), &pdpb::GetStoreRequest { header, store_id }).await);
+        let address = response.await?.store.map(|store| store.address);
+        address.ok_or_else(|| Status::unavailable(format!("PD does not know store {store_id}")))
+    }
+
+    /// Milliseconds since the epoch, shifted by 18 bits, and a counter.
+    pub(crate) async fn timestamp(&self) -> Result<u64, Status> {
+        let response = self.call(async |pd, header| {
+            let (requests, mut responses) = pd.tso(within(TIMEOUT)).await?;
+            requests.send(&pdpb::TsoRequest { header, count: 1, ..Default::default() }).await?;
+            let timestamp = responses.next().await?.and_then(|response| response.timestamp);
+            timestamp.ok_or_else(|| Status::unavailable("no timestamp"))
+        });
+        let timestamp = response.await?;
+        Ok((timestamp.physical as u64) << 18 | timestamp.logical as u64)
+    }
+
+    /// Keeps others from raising the safe point above `safe_point`. Each call replaces the one before.
+    pub(crate) async fn hold_safe_point(&self, safe_point: u64) -> Result<(), Status> {
+        let response = self.call(async |pd, header| {
+            let service_id = "simulator".into();
+            let request = pdpb::UpdateServiceGcSafePointRequest { header, service_id, ttl: 1 << 20, safe_point };
+            pd.update_service_gc_safe_point(within(TIMEOUT), &request).await
+        });
+        response.await.map(drop)
+    }
+
+    pub(crate) async fn safe_point(&self) -> Result<u64, Status> {
+        let response = self.call(async |pd, header| {
+            pd.get_gc_safe_point(within(TIMEOUT), &pdpb::GetGcSafePointRequest { header }).await
+        });
+        Ok(response.await?.safe_point)
+    }
+
+    pub(crate) async fn raise_safe_point(&self, safe_point: u64) -> Result<(), Status> {
+        let response = self.call(async |pd, header| {
+            pd.update_gc_safe_point(within(TIMEOUT), &pdpb::UpdateGcSafePointRequest { header, safe_point }).await
+        });
+        response.await.map(drop)
+    }
+}
