@@ -11,6 +11,7 @@
 //!
 //! [`run_core`] is the main of each core, on every backend.
 
+mod addresses;
 mod balance;
 mod core_zero;
 mod damage;
@@ -50,6 +51,7 @@ use crate::core::{
 };
 use crate::engine::Engine;
 use crate::log::LogConfig;
+use crate::pd_client::PdOptions;
 
 use core_zero::CoreZero;
 pub use damage::examine_node;
@@ -71,6 +73,8 @@ pub struct NodeConfig {
     pub status_listen: SocketAddr,
     /// PD's addresses, `host:port`.
     pub pd: Vec<String>,
+    /// How the node follows PD's members.
+    pub pd_options: PdOptions,
     /// The cluster must be there already: the node does not make its first region.
     pub joins: bool,
     /// Everything that the node keeps.
@@ -381,6 +385,7 @@ async fn run_shards(
     let _ = node.up.send(FromCore::HandedOver(core)).await;
     drain(node, core, &mailroom, &mut begin).await;
     ticker.cancel();
+    mailroom.max_ts_sync.cancel();
     for shard in host.shards() {
         shard.close().await;
     }
@@ -397,12 +402,12 @@ async fn run_shards(
 /// The lines of `host`'s core to other stores.
 fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig) -> Lines {
     let (resolving, losing) = (Rc::downgrade(host), Rc::downgrade(host));
-    let resolve = move |store| -> LocalFuture<Option<String>> {
+    let resolve = move |store, lookup| -> LocalFuture<Option<String>> {
         let host = resolving.upgrade();
         Box::pin(async move {
             let (reply, answer) = reply();
-            host?.control(CoreId(0), Control::StoreAddress { store, reply });
-            answer.wait().await?.ok()
+            host?.control(CoreId(0), Control::StoreAddress { store, lookup, reply });
+            answer.wait().await?
         })
     };
     let on_lost = move |region, peer| {
