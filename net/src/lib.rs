@@ -40,6 +40,7 @@ pub use fetch::fetch;
 pub use forward::{Paths, onward, relay};
 pub use health::{Health, Serving};
 pub use http1::{HttpHandler, HttpRequest, HttpResponse};
+pub use memory::SMALL_WINDOW;
 pub use metrics::NetMetrics;
 pub use server::{Router, Server};
 pub use tls::{Reload, ReloadCounts, Tls, TlsConfig, TlsError};

@@ -27,6 +27,10 @@ use std::task::Waker;
 /// What a connection may always have waiting to be written, however full the core is.
 const OUTBOUND_ALWAYS_BYTES: u64 = 256 << 10;
 
+/// The metadata by which a client says that its connection carries little. The server then reserves only a small window for it.
+pub const SMALL_WINDOW: &str = "basalt-small-window";
+const SMALL_WINDOW_BYTES: u32 = 1 << 20;
+
 /// The budgets of one core.
 pub(crate) struct CoreMemory {
     inbound_max: u64,
@@ -100,7 +104,7 @@ pub(crate) struct ConnectionMemory {
     has_drained: Cell<bool>,
     is_closed: Cell<bool>,
     frames_sent: Cell<u64>,
-    window: u32,
+    window: Cell<u32>,
 }
 
 impl ConnectionMemory {
@@ -123,13 +127,21 @@ impl ConnectionMemory {
             has_drained: Cell::new(false),
             is_closed: Cell::new(false),
             frames_sent: Cell::new(0),
-            window: if is_granted { config.connection_window_bytes } else { 0 },
+            window: Cell::new(if is_granted { config.connection_window_bytes } else { 0 }),
         })
     }
 
     /// The window to announce, or 0 for HTTP/2's default.
     pub(crate) fn window_bytes(&self) -> u32 {
-        self.window
+        self.window.get()
+    }
+
+    /// Returns all but [`SMALL_WINDOW_BYTES`] of the window to the core. The new window, if it has shrunk.
+    pub(crate) fn shrink_window(&self) -> Option<u32> {
+        let spare = self.window.get().checked_sub(SMALL_WINDOW_BYTES).filter(|spare| *spare > 0)?;
+        self.core.window_left.set(self.core.window_left.get() + u64::from(spare));
+        self.window.set(SMALL_WINDOW_BYTES);
+        Some(SMALL_WINDOW_BYTES)
     }
 
     fn has_inbound_room(&self) -> bool {
@@ -195,7 +207,7 @@ impl ConnectionMemory {
 impl Drop for ConnectionMemory {
     fn drop(&mut self) {
         let left = &self.core.window_left;
-        left.set(left.get() + u64::from(self.window));
+        left.set(left.get() + u64::from(self.window.get()));
         sub(&self.core.metrics.inbound_bytes, self.inbound.get());
         sub(&self.core.metrics.outbound_bytes, self.outbound.get());
         self.core.wake_outbound();
@@ -230,6 +242,17 @@ mod tests {
         drop(connections);
         assert_eq!(ConnectionMemory::new(&core, &config).window_bytes(), 100);
         assert_eq!(core.window_left.get(), 250);
+    }
+
+    #[test]
+    fn a_window_that_shrinks_leaves_its_rest_to_other_connections() {
+        let config = ServerConfig { core_window_bytes: 17 << 20, ..ServerConfig::default() };
+        let core = core(&config);
+        let control = ConnectionMemory::new(&core, &config);
+        assert_eq!((control.shrink_window(), control.shrink_window()), (Some(1 << 20), None));
+        assert_eq!(ConnectionMemory::new(&core, &config).window_bytes(), 16 << 20);
+        drop(control);
+        assert_eq!(core.window_left.get(), 17 << 20);
     }
 
     #[test]

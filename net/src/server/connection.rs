@@ -226,7 +226,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 Came::End
             });
         }
-        h2.poll_accept(cx).map(|came| match came {
+        let came = h2.poll_accept(cx);
+        if let Poll::Ready(Some(Ok((request, _)))) = &came
+            && request.headers().contains_key(crate::SMALL_WINDOW)
+            && let Some(bytes) = self.shared.memory.shrink_window()
+        {
+            h2.set_target_window_size(bytes);
+        }
+        came.map(|came| match came {
             Some(Ok((request, respond))) => match Call::begin(request, respond, &self.shared) {
                 Some(call) => Came::Call(call),
                 None => Came::Refused,

@@ -282,6 +282,7 @@ impl Inner {
         if traffic == Traffic::Control {
             // Heartbeats that are later than that are of no use.
             config.keepalive_bytes_per_second = None;
+            config.metadata.push(net::SMALL_WINDOW, "1".to_owned());
         }
         let channel = net::Channel::new(address.clone(), config);
         slot.replace(Some((address, channel.clone())));
