@@ -5,7 +5,6 @@ from contextlib import contextmanager
 
 import grpc
 import pytest
-
 import test_three_nodes
 from client.batch import Stream
 from client.calls import commit, get, prewrite, put

@@ -49,7 +49,7 @@ pub(crate) fn seeds() -> Vec<Bytes> {
     };
     let change_peer = AdminRequest {
         cmd_type: AdminCmdType::ChangePeer.into(),
-        change_peer: Some(add_peer.clone()),
+        change_peer: Some(add_peer),
         ..AdminRequest::default()
     };
     let conf_change = raftstore::membership::to_conf_change(&[add_peer], encode_admin(&header, change_peer));
