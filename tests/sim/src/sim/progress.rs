@@ -128,11 +128,16 @@ impl World {
             self.views().iter().all(has_split) && self.lead_of(key).is_some() && self.lead_of(b"").is_some()
         });
         assert!(is_done, "seed {}: no split within {limit:?}", self.seed);
+        // A new peer may still need a snapshot, and PD hears of that with the next heartbeat.
+        self.run_for(2 * self.nodes[0].config.region_heartbeat);
     }
 
     /// Has node `at` lead the region of a stored key.
     pub(super) fn lead_at(&mut self, key: &[u8], at: usize) {
         let lead = self.lead_of(key).unwrap_or_else(|| panic!("seed {}: nobody leads", self.seed));
-        assert!(lead.at == at || self.hand_over(&lead, at), "seed {}: node {at} does not lead", self.seed);
+        if lead.at != at {
+            self.hand_over(&lead, at);
+        }
+        assert_eq!(self.leader_of(key), Some(at), "seed {}: the leader does not move", self.seed);
     }
 }
