@@ -40,7 +40,7 @@ pub(crate) fn inflated_len(message: &[u8], bytes_max: usize) -> Result<usize, In
 /// Inflates `message`, to at most `bytes_max`. Cost: CPU in proportion to the result.
 ///
 /// # Errors
-/// [`InflateError`] as [`inflated_len`], or if the message is no gzip or inflates to another length than it says.
+/// [`InflateError`] as `inflated_len`, or if the message is no gzip or inflates to another length than it says.
 pub fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, InflateError> {
     let len = inflated_len(message, bytes_max)?;
     let mut out = Vec::with_capacity(len);
