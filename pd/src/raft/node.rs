@@ -669,7 +669,8 @@ impl Node {
                 continue;
             }
             let bytes = conf_change.as_ref().map_or(&entry.context, |change| &change.context);
-            let change = MemberChange::decode(bytes).ok_or(NodeError::Members)?;
+            let change = MemberChange::decode(bytes).filter(|change| change.to_conf_change() == conf_change);
+            let change = change.ok_or(NodeError::Members)?;
             let outcome = self.change_members(&change, conf_change);
             self.outputs.extend(proposal.map(|number| Output::Changed(number & !CHANGE, outcome)));
         }

@@ -178,11 +178,11 @@ impl Lines {
     }
 
     /// Sends a message, or loses it.
-    pub(crate) fn send(&self, to: StoreId, letter: RaftMessage) {
+    pub(crate) fn send(&self, to: StoreId, message: RaftMessage) {
         let Some(inner) = &self.0 else { return };
         match inner.faults {
-            None => inner.queue(to, letter),
-            Some(faults) => inner.queue_faulty(to, letter, faults),
+            None => inner.queue(to, message),
+            Some(faults) => inner.queue_faulty(to, message, faults),
         }
     }
 
@@ -213,14 +213,14 @@ impl Lines {
 }
 
 impl Inner {
-    fn queue(self: &Rc<Self>, to: StoreId, letter: RaftMessage) {
-        let traffic = if self.is_all_data || is_append(&letter) { Traffic::Data } else { Traffic::Control };
+    fn queue(self: &Rc<Self>, to: StoreId, message: RaftMessage) {
+        let traffic = if self.is_all_data || is_append(&message) { Traffic::Data } else { Traffic::Control };
         let line = self.line(to);
         let connection = line.connection(traffic);
         if self.is_full(connection, traffic) {
-            return self.lost([&letter]);
+            return self.lost([&message]);
         }
-        connection.queue.borrow_mut().push(letter, executor::now());
+        connection.queue.borrow_mut().push(message, executor::now());
         connection.wake.notify();
         if !connection.is_running.replace(true) {
             executor::spawn_local(Class::Raft, run(Rc::downgrade(self), line.clone(), to, traffic));
@@ -238,13 +238,13 @@ impl Inner {
         }
     }
 
-    fn queue_faulty(self: &Rc<Self>, to: StoreId, letter: RaftMessage, faults: LineFaults) {
+    fn queue_faulty(self: &Rc<Self>, to: StoreId, message: RaftMessage, faults: LineFaults) {
         let happens = |one_in| one_in > 0 && executor::with_rng(|rng| rng.one_in(one_in));
         if happens(faults.lose_one_in) {
             return;
         }
         if happens(faults.duplicate_one_in) {
-            self.queue(to, letter.clone());
+            self.queue(to, message.clone());
         }
         if happens(faults.delay_one_in) {
             let nanos = executor::with_rng(|rng| rng.below(faults.delay_max.as_nanos() as u64 + 1));
@@ -252,12 +252,12 @@ impl Inner {
             executor::spawn_local(Class::Raft, async move {
                 executor::sleep(Duration::from_nanos(nanos)).await;
                 if let Some(inner) = inner.upgrade() {
-                    inner.queue(to, letter);
+                    inner.queue(to, message);
                 }
             });
             return;
         }
-        self.queue(to, letter);
+        self.queue(to, message);
     }
 
     fn line(&self, to: StoreId) -> Rc<Line> {
@@ -295,8 +295,8 @@ impl Inner {
         config
     }
 
-    fn lost<'a>(&self, letters: impl IntoIterator<Item = &'a RaftMessage>) {
-        for (region, peer) in letters.into_iter().map(recipient).collect::<BTreeSet<_>>() {
+    fn lost<'a>(&self, messages: impl IntoIterator<Item = &'a RaftMessage>) {
+        for (region, peer) in messages.into_iter().map(recipient).collect::<BTreeSet<_>>() {
             (self.on_lost)(RegionId(region), PeerId(peer));
         }
     }
@@ -336,8 +336,8 @@ async fn run(inner: Weak<Inner>, line: Rc<Line>, store: StoreId, traffic: Traffi
             line.data.abort.notify();
         }
         connection.channel.take();
-        let letters = connection.queue.borrow_mut().clear();
-        owner.lost(&letters);
+        let messages = connection.queue.borrow_mut().clear();
+        owner.lost(&messages);
         let resolve = owner.resolve.clone();
         drop(owner);
         executor::sleep(pause).await;

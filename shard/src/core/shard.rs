@@ -834,7 +834,7 @@ impl Shard {
         if self.stalled.get() {
             self.observe_stalled(&letter);
         }
-        // Appends leave room for heartbeats and votes.
+        // Heartbeats and votes are taken when appends are dropped already.
         let limit = if super::lines::is_append(&letter) { RAFT_INBOX_MAX } else { 2 * RAFT_INBOX_MAX };
         if self.inbox.borrow().len() >= limit {
             add(&self.metrics.raft_dropped_total, 1);

@@ -251,7 +251,7 @@ pub(super) fn put_change(reader: RawReader, key: &Bytes, value: &Bytes, expires:
     Modify::Put { cf, key: stored_key(mode, key, ts), value: mode.encode_value(value, expires) }
 }
 
-/// The context of a request that makes room in the end: it is taken though the disk is full.
+/// The context of a request that frees space in the end, and is therefore accepted on a full disk.
 pub(super) fn frees(context: Option<Context>) -> Context {
     let mut context = context.unwrap_or_default();
     context.set_disk_full_opt(kv::DiskFullOpt::AllowedOnAlreadyFull);

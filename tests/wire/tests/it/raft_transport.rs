@@ -124,7 +124,7 @@ fn a_large_put_over_slow_links_unseats_neither_its_leader_nor_that_of_an_idle_re
 
 #[test]
 fn followers_that_never_sent_to_each_other_elect_while_the_placement_driver_is_down() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let mut pd = Members::new(dir.path(), 1);
     let flags: Vec<String> = shared().into_iter().flat_map(Certificates::flags).collect();
     pd.begin(0, &flags.iter().map(String::as_str).collect::<Vec<_>>());
