@@ -82,7 +82,7 @@ pub struct PeerView {
     pub leader: Option<metapb::Peer>,
     /// The region that it is to merge into, as it was then.
     pub merges_into: Option<metapb::Region>,
-    /// Its log is damaged, or its data differ from its leader's: it applies nothing more.
+    /// Its log is damaged, or its data is corrupt or differs from its leader's: no merge can take it over.
     pub is_broken: bool,
 }
 

@@ -870,7 +870,10 @@ impl Shard {
     /// What the peer of `region` here knows of it.
     pub fn peer_of(&self, region: RegionId) -> Option<PeerView> {
         let peers = self.peers.borrow();
-        Some(peers.get(&region)?.view())
+        let peer = peers.get(&region)?;
+        let mut view = peer.view();
+        view.is_broken |= self.repairs.needs_snapshot(peer);
+        Some(view)
     }
 
     /// Reports of those that lead among the `limit` regions from `from` on, whose traffic counts start again; and the
