@@ -346,7 +346,7 @@ async fn send<C: RegionCommand>(
         let mut answer = command.send(&stub, cx).await?;
         Ok((C::region_error(&mut answer), answer))
     });
-    response.await
+    Box::pin(response).await
 }
 
 /// Where the part that `place` has of a range up to `end` ends.
