@@ -108,7 +108,7 @@ impl Client {
             Kind::Look => self.look(&mut txn).await,
         };
         let txn = match done {
-            Ok(()) => txn.commit().await,
+            Ok(()) => Box::pin(txn.commit()).await,
             Err(end) => txn.give_up(end).await,
         };
         match txn.told {
