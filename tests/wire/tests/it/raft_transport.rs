@@ -66,6 +66,13 @@ async fn proxied_fleet(throttle: &Arc<Throttle>) -> Fleet {
         fleet.launch(number);
         fleet.members[number].address = address;
     }
+    // A node that started before another had its proxy still reaches that one directly.
+    for number in 0..fleet.members.len() - 1 {
+        let address = fleet.members[number].address.clone();
+        fleet.stop(number);
+        fleet.launch(number);
+        fleet.members[number].address = address;
+    }
     fleet.replicate(3);
     fleet
 }

@@ -357,6 +357,8 @@ fn a_store_takes_over_what_a_leader_says_to_be_past() {
         let peer = place.followers().next().expect("a follower");
         let context = Context { replica_read: false, stale_read: true, ..place.context(peer) };
         let read = async |ts| client.get(peer, context.clone(), &key, ts).await;
+        // The requests below name a low applied index, so a replica read makes sure that the follower has the commit.
+        client.clients.get(&place.context(peer), &key).await;
         let safe_ts = client.clients.timestamp().await;
         // One of these terms is the region's.
         let check_at = async |safe_ts, peer_id, region_epoch| {
