@@ -7,9 +7,8 @@ from client.answers import committed, only, region_error, stored
 from client.calls import MAX, get, prewrite, put, scan_lock
 from client.codec import compose
 from client.every import READS_AT, requests
-from client.patience import wait_for
 from client.process import stopped
-from client.protos import errorpb, kv
+from client.protos import kv
 
 HOUR_MS = 3_600_000
 
@@ -51,19 +50,16 @@ def test_the_newest_of_all_raises_nothing(cluster, client, key):
 
 
 @pytest.mark.parametrize("how", ["use_async_commit", "try_one_pc"])
-def test_who_picks_a_commit_timestamp_needs_one_of_the_placement_driver(start, key, how):
+def test_a_leader_that_stays_picks_commit_timestamps_without_the_placement_driver(start, key, how):
     with start(f"silent-{how}") as cluster:
         client = cluster.client(key)
-        assert client.ask(get(key, 10)) == kv.GetResponse(not_found=True)
+        # The first one waits until the new leader has synced max_ts.
+        assert only(client.ask(prewrite(10, put(key + b"first"), use_async_commit=True)), "min_commit_ts")
+        read_at = cluster.timestamps(1)
+        assert client.ask(get(key, read_at)) == kv.GetResponse(not_found=True)
         with stopped(cluster.pd_pid):
-            error = region_error(client.ask(prewrite(10, put(key), **{how: True})), "max_timestamp_not_synced")
-            assert error.max_timestamp_not_synced == errorpb.MaxTimestampNotSynced()
-            assert stored(client, key) == kv.MvccInfo()
-            # A plain commit picks nothing.
-            committed(client, 10, 15, {key: b"v"})
-            assert client.ask(get(key, 20)) == kv.GetResponse(value=b"v")
-        later = prewrite(cluster.timestamps(1), put(key), **{how: True})
-        wait_for("the placement driver", lambda: not client.ask(later).HasField("region_error"), 20)
+            answer = client.ask(prewrite(11, put(key), **{how: True}))
+            assert only(answer, "one_pc_commit_ts" if how == "try_one_pc" else "min_commit_ts") > read_at
 
 
 def test_plain_commits_of_a_node_that_has_just_started_need_no_placement_driver(start, key):
