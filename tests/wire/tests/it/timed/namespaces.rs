@@ -21,6 +21,8 @@ const READS_MIN: u64 = 10;
 /// How long clients wait for an answer that a machine which has vanished owes them: once for a node's, and once for the placement
 /// driver's.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
+/// client-rust's default. A put in the log of a leader that is cut off waits until shortly before this deadline.
+const PUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn fleet(networks: &Networks, under: Option<String>) -> Fleet {
     let plan = Plan { nodes: 0, config: CONFIG.into(), host: networks.host(), under, ..Plan::default() };
@@ -61,7 +63,7 @@ fn links_that_are_cut_flap_or_are_slow_cost_no_write_and_no_read_is_stale() {
     let fleet = fleet(&networks, None);
     on_a_runtime(async {
         fill(&fleet).await;
-        let probes = Probes::start(&fleet.pd, probed()).await;
+        let probes = Probes::start_apart(&fleet.pd, PUT_TIMEOUT, probed()).await;
         let leader = || tokio::task::block_in_place(|| fleet.with_most_leaders());
         let settle = async || {
             tokio::task::block_in_place(|| fleet.wait_for_replicas(3));
