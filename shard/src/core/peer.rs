@@ -107,6 +107,8 @@ pub(crate) struct PeerState {
     pub(crate) waiting: BTreeMap<u64, Waiter>,
     /// When it ceased to lead, while writes from then wait.
     pub(crate) deposed: Option<Instant>,
+    /// A write has reached its deadline since this peer last knew a leader. Requests are not held for an election here.
+    pub(crate) is_cut_off: bool,
     /// The proposals that waited when it gave up its leadership outside of the turn.
     pub(crate) stalled_proposals: Option<Box<StalledProposals>>,
     /// Term and last index of the log when those who waited were told that their results are not known. They hold no
@@ -195,6 +197,7 @@ impl PeerState {
             hashed: None,
             hashing: None,
             deposed: None,
+            is_cut_off: false,
             stalled_proposals: None,
             unsettled: None,
             lease: Lease::default(),
@@ -255,7 +258,7 @@ impl PeerState {
     pub(crate) fn not_leader(&self) -> RegionError {
         let region = self.meta.region_id();
         let elects = || {
-            let is_member = self.phase == Phase::Serving && !self.leaving;
+            let is_member = self.phase == Phase::Serving && !self.leaving && !self.is_cut_off;
             self.leader.is_none() && is_member && executor::now().since(self.led_at) < ELECTION_LASTS
         };
         // One that leads has just been elected, or applies what it had given up: it serves in a moment.

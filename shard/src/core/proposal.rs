@@ -94,6 +94,12 @@ impl Replies {
         std::iter::once(&self.first).chain(&self.joined).any(|reply| reply.retry != Retry::Safe)
     }
 
+    /// Whether one of the requests that cannot be retried has waited until its deadline.
+    pub(crate) fn has_expired(&self, now: Instant) -> bool {
+        let is_expired = |reply: &Reply| matches!(reply.retry, Retry::Unsafe { until } if now >= until);
+        std::iter::once(&self.first).chain(&self.joined).any(is_expired)
+    }
+
     /// Fails the requests that are `due` with [`RegionError::Undetermined`], and returns the others.
     pub(crate) fn abandon(self, due: impl Fn(Retry) -> bool) -> Option<Replies> {
         let (abandoned, mut joined): (Vec<_>, Vec<_>) =

@@ -563,6 +563,7 @@ impl Shard {
                 }
                 peer.term = role.term;
                 peer.leader = leader;
+                peer.is_cut_off &= leader.is_none();
                 peer.readable &= !changed;
                 if changed && peer.leads() {
                     self.outlet.leads(region, peer.meta.peer_id(), role.term);

@@ -156,6 +156,8 @@ impl Shard {
     pub(crate) fn tick_undecided(&self, peer: &mut PeerState) {
         let Some(since) = peer.deposed else { return };
         let now = executor::now();
+        // The error for an expired write does not make its client look for another leader, so the next response has to.
+        peer.is_cut_off |= peer.leader.is_none() && peer.waiting.values().any(|waiter| waiter.replies.has_expired(now));
         peer.abandon_writes(now, now.since(since) > self.election_timeout());
         if peer.waiting.is_empty() {
             peer.deposed = None;
