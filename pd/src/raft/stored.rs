@@ -227,7 +227,7 @@ fn is_configuration(roster: &Roster) -> bool {
     roster.voters().next().is_some() && [0].into_iter().chain(ids).is_sorted_by(|a, b| a < b)
 }
 
-/// Whether an entry changes Raft's configuration as it changes the roster. A change that cannot be decoded passes: it may be
+/// Whether an entry changes Raft's configuration as it changes the members. A change that cannot be decoded passes: it may be
 /// of a later version, and is refused when it is applied.
 fn is_consistent(entry: &Entry) -> bool {
     let conf_change = match entry.entry_type() {
