@@ -16,12 +16,17 @@ ALLOWED = {
     "net": {"base", "proto", "executor"},
     "raftstore": {"base", "proto"},
     "mvcc": {"base", "proto"},
-    "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc"},
+    "engine": {"base", "executor", "mvcc"},
+    "raftlog": {"base", "executor"},
+    "pd-client": {"base", "proto", "executor", "net"},
+    "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
+    "service": {"base", "proto", "executor", "net", "mvcc", "engine", "shard"},
+    "server": {"base", "proto", "executor", "net", "mvcc", "engine", "raftlog", "pd-client", "shard", "service"},
     "pd": {"base", "proto", "executor", "net", "raftstore"},
 }
 # Third-party crates that only these crates may name (dev-dependencies are free).
 OWNERS = {
-    "rocksdb": {"shard"},
+    "rocksdb": {"engine"},
     "h2": {"net", "perf"},
     "rustls": {"net"},
     "x509-cert": {"net"},

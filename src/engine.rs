@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::ShardId;
-use shard::core::ApiMode;
-use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use shard::engine::{Engine, RawFormat, TtlFilter};
-use shard::node::EngineSource;
+use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
+use engine::{Engine, RawFormat, TtlFilter};
+use server::EngineSource;
+use shard::ApiMode;
 
 use crate::config::{Config, Sizing};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use basalt::config::{Config, Error, FAULT_LABEL, Machine, NodeLine, Sizing};
 use basalt::engine::RocksSource;
-use shard::node::{MAILBOX_LETTERS, Node, NodeConfig, NodeIdent, NodeReady, run_core};
+use server::{MAILBOX_LETTERS, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
 #[derive(clap::Args)]
 pub(crate) struct ServeArgs {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shard::log::LogConfig;
+use raftlog::LogConfig;
 
 use super::values::show;
 use super::{Config, FAULT_LABEL};

@@ -15,10 +15,10 @@ mod values;
 use std::path::Path;
 use std::time::Duration;
 
+use engine::rocks::{Compression, RocksOptions};
+use pd_client::PdOptions;
 use serde::{Deserialize, Serialize};
-use shard::core::{ApiMode, GcConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
-use shard::engine::rocks::{Compression, RocksOptions};
-use shard::pd_client::PdOptions;
+use shard::{ApiMode, GcConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
 use toml::Value;
 
 pub use machine::Machine;
@@ -101,7 +101,7 @@ pub struct Config {
     /// `gc.enable-compaction-filter`.
     pub gc_in_compactions: bool,
     /// `raftstore.capacity` and `storage.reserve-space`.
-    pub disk: shard::node::DiskConfig,
+    pub disk: server::DiskConfig,
     /// `server.labels`.
     pub labels: Vec<(String, String)>,
     /// `security.ca-path`, `cert-path`, `key-path`, `cert-allowed-cn`.
@@ -143,7 +143,7 @@ impl Default for Config {
             pessimistic: PessimisticConfig::default(),
             resolve_every: shard.resolve_every,
             gc_in_compactions: true,
-            disk: shard::node::DiskConfig::default(),
+            disk: server::DiskConfig::default(),
             labels: Vec::new(),
             security: net::TlsConfig::default(),
         }

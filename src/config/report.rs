@@ -1,6 +1,6 @@
 //! The settings in effect, as `/config` shows them.
 
-use shard::engine::rocks::Compression;
+use engine::rocks::Compression;
 
 use super::values::show;
 use super::{Config, FAULT_LABEL, Sizing};

@@ -4,9 +4,9 @@
 //! shards (up to three fifths) and the traffic of the cores. Where it is too little for their defaults, all limits of a group shrink
 //! in proportion.
 
-use shard::core::{ApiMode, MaintenanceConfig, ShardConfig};
-use shard::log::{ENTRY_BYTES_MAX, LogConfig};
-use shard::node::MemoryBudget;
+use raftlog::{ENTRY_BYTES_MAX, LogConfig};
+use server::MemoryBudget;
+use shard::{ApiMode, MaintenanceConfig, ShardConfig};
 
 use super::machine::IDLE_CORE_BYTES;
 use super::values::show;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shard::engine::rocks::Compression;
+use engine::rocks::Compression;
 use toml::Value;
 
 /// Longer times are cut to this, a century, so that they can be added to a clock.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use proto::metapb;
-use shard::node::NodeIdent;
+use server::NodeIdent;
 
 use super::cluster::Cluster;
 use crate::config::{Config, Error};
@@ -48,7 +48,7 @@ pub(super) async fn damage(
             Some(known.map_err(|error| format!("which regions have other replicas? {error}. If none has: --alone"))?)
         }
     };
-    let reports = shard::node::examine_node(&args.data_dir, source, &sizing.log, known.as_deref()).await?;
+    let reports = server::examine_node(&args.data_dir, source, &sizing.log, known.as_deref()).await?;
     for (shard, report) in reports {
         let state = if report.is_whole() { "whole" } else { "damaged" };
         println!("shard {shard}: {state}");

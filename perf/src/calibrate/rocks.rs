@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::{Prng, keys};
+use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
+use engine::{Engine, Tier, WriteMode};
 use executor::Class;
 use mvcc::Cf;
-use shard::core::ShardConfig;
-use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use shard::engine::{Engine, Tier, WriteMode};
+use shard::ShardConfig;
 
 use crate::client::http2::BATCH;
 use crate::load::latency::{Latency, LatencySummary};

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::lock::Mutex;
+use pd_client::PdClient;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::shallow::{self, tag};
 use proto::{errorpb, rpc};
-use shard::pd_client::PdClient;
 
 use crate::client::http2::{self, GrpcConnection, Http2};
 

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
+use engine::{Engine, ScrubCursor, SstFile, Tier, WriteMode};
 use mvcc::Cf;
-use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use shard::engine::{Engine, ScrubCursor, SstFile, Tier, WriteMode};
 
 const KEYS: u32 = 2000;
 
@@ -71,7 +71,7 @@ fn a_corrupt_file_is_dropped_after_its_range_is_replaced() {
 
         let check = |engine: &Engine| {
             assert!(engine.sst_files().expect("listed").iter().all(|live| live.number != file.number));
-            let found = shard::core::stored_data(engine, b"z", b"{").expect("readable");
+            let found = shard::stored_data(engine, b"z", b"{").expect("readable");
             assert!(found.len() == KEYS as usize / 2 && found.iter().all(|(.., value)| value == "new"));
         };
         check(&engine);

@@ -16,8 +16,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::{CoreId, Instant, RegionId, ShardId};
-use shard::core::RegionWork;
-use shard::core::spread::{Spread, SpreadConfig};
+use shard::RegionWork;
+use shard::spread::{Spread, SpreadConfig};
 
 struct Scene {
     spread: Spread,

@@ -2,7 +2,7 @@
 
 use base::Instant;
 use executor::{AlignedBuf, Haste};
-use shard::log::{Disk, DiskFile};
+use raftlog::{Disk, DiskFile};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;

@@ -11,7 +11,7 @@ use crate::raft_command;
 use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
 use futures_util::FutureExt;
-use shard::log::{
+use raftlog::{
     EngineState, HardState, Lifecycle, LifecycleKind, LogConfig, LogEffect, LogEntry, OpenError, Position, RaftLog,
     Record, Recovered, Scope,
 };

@@ -1,11 +1,11 @@
 //! How the node's client finds and follows the leader. The members are mocks that behave as the stock PD: they answer
 //! GetMembers at once with the leader that they know, and the client may not ping them often.
 
-use super::pd_client::{PdClient, PdClientError, PdOptions};
 use executor::Class;
 use executor::net::TcpListener;
 use executor::sim::{Sim, SimConfig, SimNode};
 use net::{ChannelConfig, ServerConfig};
+use pd_client::{PdClient, PdClientError, PdOptions};
 use proto::pdpb::{self, Pd, PdService};
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::cell::{Cell, RefCell};

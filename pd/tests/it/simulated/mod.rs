@@ -1,11 +1,5 @@
 //! Members in the simulator, one or a group, with clients that know only their URLs: power failures, clocks that step,
 //! networks that part.
-//!
-//! The client's module is compiled here from `shard`'s folder, so that this needs no storage engine.
-
-#[path = "../../../../shard/src/pd_client/mod.rs"]
-#[allow(dead_code, unreachable_pub, reason = "a module of another crate, of which this uses a part")]
-mod pd_client;
 
 mod calls;
 mod discovery;

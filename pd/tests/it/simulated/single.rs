@@ -1,12 +1,12 @@
 //! A member that is alone, and the node's client for it.
 
 use super::calls::Kv;
-use super::pd_client::{PdClient, PdEvent};
 use super::{empty_world, first_region};
 use base::Prng;
 use executor::sim::{Sim, SimNode};
 use net::ChannelConfig;
 use pd::PdConfig;
+use pd_client::{PdClient, PdEvent};
 use proto::{metapb, pdpb};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use base::{Prng, RegionId, ShardId, StoreId};
 use bytes::Bytes;
+use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::{Engine, RegionView, Tier};
 use executor::sim::{Sim, SimConfig, SimNode};
 use mvcc::txn::{ReadOptions, Reader, TimeStamp, WriteKind, WriteRecord, get, key};
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
-use shard::core::directory::Tombstone;
-use shard::core::{GcConfig, Outlet, PlantedFault, RegionReport, Shard, ShardConfig, living_data, open, stored_data};
-use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
-use shard::engine::{Engine, RegionView, Tier};
-use shard::log::LogConfig;
+use raftlog::LogConfig;
+use shard::directory::Tombstone;
+use shard::{GcConfig, Outlet, PlantedFault, RegionReport, Shard, ShardConfig, living_data, open, stored_data};
 
 const STORE: StoreId = StoreId(1);
 const REGION: RegionId = RegionId(2);

@@ -9,7 +9,7 @@ use base::{CoreId, Prng, RegionId, ShardId, StoreId};
 use executor::sim::{Sim, SimConfig};
 use executor::{Class, mailbox};
 use proto::raft_serverpb::RaftMessage;
-use shard::core::{Answered, Control, CoreHost, CoreMail};
+use shard::{Answered, Control, CoreHost, CoreMail};
 
 const LETTERS: u64 = 300;
 const OTHER: CoreId = CoreId(1);

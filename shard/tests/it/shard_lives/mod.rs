@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use base::{ClusterId, StoreId, TokenBucket};
 use executor::MailSender;
-use shard::core::{ApiMode, CoreMail, NodeShared};
+use shard::{ApiMode, CoreMail, NodeShared};
 
 /// What the cores of a node know that have these mailboxes.
 fn node(store: StoreId, mail: Vec<MailSender<CoreMail>>) -> Arc<NodeShared> {

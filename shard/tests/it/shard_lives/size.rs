@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use base::{CoreId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
+use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
 use executor::LogSync;
 use executor::sim::{Sim, SimConfig, SimDisk, SimNode};
 use futures_util::future::join_all;
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb, raft_cmdpb};
-use shard::core::{Opened, Outlet, RegionReport, Shard, ShardConfig, open};
-use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
-use shard::log::{HardState, LogConfig};
+use raftlog::{HardState, LogConfig};
+use shard::{Opened, Outlet, RegionReport, Shard, ShardConfig, open};
 
 const REGIONS: u64 = 10_000;
 const CAP: u64 = 4 << 20;
@@ -227,7 +227,7 @@ fn ten_thousand_sleeping_regions_and_a_hot_one_leave_the_log_small_and_every_pro
         let snapshot = shard.engine.clone();
         for region in regions(&shard) {
             let key = base::keys::data_key(&[region.start_key.as_ref(), b"\0k"].concat());
-            let value = snapshot.get(Cf::Default, &key, shard::engine::Tier::Disk);
+            let value = snapshot.get(Cf::Default, &key, engine::Tier::Disk);
             assert_eq!(value, Ok(Some(Bytes::from(vec![7; 20]))), "region {}", region.id);
         }
     });

@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::{EncodedBatch, Engine, EngineError, EngineHook, SafePoints, WriteError, WriteMode};
 use executor::Class;
 use executor::sim::{Sim, SimConfig};
 use mvcc::raw::RawMode;
 use mvcc::txn::key;
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
-use shard::core::records::{ApplyingRecord, HomeRecord};
-use shard::core::{Shard, ShardConfig, stored_data};
-use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
-use shard::engine::{EncodedBatch, Engine, EngineError, EngineHook, SafePoints, WriteError, WriteMode};
+use shard::records::{ApplyingRecord, HomeRecord};
+use shard::{Shard, ShardConfig, stored_data};
 
 use super::collector::{context, region, start};
 

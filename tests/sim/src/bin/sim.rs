@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use basalt_tests::sim::{Fault, Focus, OLD_SEEDS, Plan, Report, STORIES, World, planted};
 use clap::Parser;
-use shard::core::PlantedFault;
+use shard::PlantedFault;
 use tracing_subscriber::filter::LevelFilter;
 
 /// As the nodes have it.

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::Engine;
 use mvcc::Cf;
-use shard::engine::Engine;
 
 use super::watch;
 use super::world::{RECOVERY_LIMIT, World};

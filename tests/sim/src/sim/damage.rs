@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base::StoreId;
 use proto::metapb::{Peer, PeerRole, Region};
-use shard::node::examine_node;
+use server::examine_node;
 
 use super::orders;
 use super::pd_group::PD_ENDPOINTS;

@@ -27,7 +27,7 @@ mod world;
 use std::time::Duration;
 
 use base::Prng;
-use shard::core::PlantedFault;
+use shard::PlantedFault;
 
 pub use faults::{Fault, OLD_SEEDS};
 pub use stories::STORIES;

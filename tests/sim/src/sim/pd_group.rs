@@ -9,7 +9,7 @@ use executor::sim::{Sim, SimNode};
 use futures_util::FutureExt as _;
 use pd::{PdConfig, PdError, PdServer};
 use proto::etcdserverpb;
-use shard::core::PlantedFault;
+use shard::PlantedFault;
 
 use super::world::{RECOVERY_LIMIT, World};
 use super::{Focus, orders};

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use shard::core::PlantedFault;
+use shard::PlantedFault;
 
 use super::{Fault, Focus, Plan, STORIES, World};
 

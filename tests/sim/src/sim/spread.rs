@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
-use shard::core::spread::SpreadConfig;
-use shard::core::stored_peers;
+use shard::spread::SpreadConfig;
+use shard::stored_peers;
 
 use super::workload::count;
 use super::world::{RECOVERY_LIMIT, World};

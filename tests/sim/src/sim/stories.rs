@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::twin::TwinFaults;
 use proto::metapb;
-use shard::core::PlantedFault;
-use shard::engine::twin::TwinFaults;
+use shard::PlantedFault;
 
 use super::lead::Lead;
 use super::world::{RECOVERY_LIMIT, World};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use executor::sim::SimDisk;
-use shard::core::PlantedFault;
-use shard::node::DiskConfig;
+use server::DiskConfig;
+use shard::PlantedFault;
 
 use super::pd_group::PD_ENDPOINTS;
 use super::watch;

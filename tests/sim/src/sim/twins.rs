@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{PeerId, Prng, RegionId, ShardId};
+use engine::Engine;
+use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
 use executor::sim::{Sim, SimNode};
 use executor::{Io, IoKind};
-use shard::engine::Engine;
-use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
-use shard::node::{EngineSource, Node, NodeConfig, run_core};
+use server::{EngineSource, Node, NodeConfig, run_core};
 
 use super::watch::Leaders;
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use base::{PeerId, RegionId, StoreId};
+use engine::{Engine, data_range};
 use proto::metapb;
-use shard::core::{StoredPair, StoredPeer, living_data, stored_peers};
-use shard::engine::{Engine, data_range};
+use shard::{StoredPair, StoredPeer, living_data, stored_peers};
 
 use super::world::Member;
 

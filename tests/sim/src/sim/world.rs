@@ -12,10 +12,10 @@ use std::time::Duration;
 use base::{Instant, Prng, RegionId, StoreId};
 use executor::sim::{Link, Sim, SimConfig, SimNode};
 use executor::{Io, IoKind};
-use shard::core::spread::SpreadConfig;
-use shard::core::{ApiMode, LineFaults, PlantedFault, ShardConfig, SnapshotConfig};
-use shard::node::{DiskConfig, MAILBOX_LETTERS, Node, NodeConfig, NodeReady, run_core};
-use shard::pd_client::PdOptions;
+use pd_client::PdOptions;
+use server::{DiskConfig, MAILBOX_LETTERS, Node, NodeConfig, NodeReady, run_core};
+use shard::spread::SpreadConfig;
+use shard::{ApiMode, LineFaults, PlantedFault, ShardConfig, SnapshotConfig};
 
 use super::durable::{Disks, NodeDisks};
 use super::hot::{self, Habit};
@@ -632,7 +632,7 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
             ..Default::default()
         },
         snapshots: SnapshotConfig::default(),
-        log: shard::log::LogConfig {
+        log: raftlog::LogConfig {
             segment_bytes: 64 << 10,
             sync: Some(executor::LogSync::Fdatasync),
             replay_cap_bytes: replay_cap,

@@ -13,8 +13,8 @@ use executor::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use executor::sim::{Sim, SimConfig, SimNode};
 use proto::pdpb;
 use proto::rpc::CallContext;
-use shard::core::{ApiMode, ShardConfig};
-use shard::node::{MAILBOX_LETTERS, NodeConfig};
+use server::{MAILBOX_LETTERS, NodeConfig};
+use shard::{ApiMode, ShardConfig};
 
 const PD: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 2379);
 const NODE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), 20160);
@@ -162,7 +162,7 @@ fn config(cores: usize) -> NodeConfig {
         labels: Vec::new(),
         shard: ShardConfig::default(),
         snapshots: Default::default(),
-        log: shard::log::LogConfig {
+        log: raftlog::LogConfig {
             segment_bytes: 64 << 10,
             sync: Some(executor::LogSync::Fdatasync),
             ..Default::default()

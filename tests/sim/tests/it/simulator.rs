@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use basalt_tests::sim::{Fault, Focus, Plan, Report, STORIES, World, planted, run};
-use shard::core::PlantedFault;
+use shard::PlantedFault;
 
 /// Seeds that found a bug once; each line says which.
 const REGRESSIONS: [u64; 3] = [

@@ -3,7 +3,7 @@
 use super::world::{PLACES, address, addresses};
 use crate::simulated::calls::{Kv, ask};
 use crate::simulated::first_region;
-use crate::simulated::pd_client::PdClient;
+use pd_client::PdClient;
 use proto::metapb;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,12 +7,12 @@ mod stores;
 
 use super::calls::ask;
 use super::first_region;
-use super::pd_client::PdClient;
 use base::Instant;
 use executor::sim::{Sim, SimConfig, SimNode};
 use net::{Channel, ChannelConfig};
 use pd::raft::Faults;
 use pd::{PdConfig, PdServer};
+use pd_client::PdClient;
 use proto::rpc::CallContext;
 use proto::{metapb, pdpb};
 use serde_json::Value;

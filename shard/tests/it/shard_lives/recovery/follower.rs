@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
+use engine::Tier;
 use executor::{Class, Task};
 use mvcc::Cf;
 use prost::Message as _;
 use proto::{metapb, raft_serverpb};
 use raftstore::command::{CfName, Header, WriteOp, encode_write};
 use raftstore::eraftpb::{Entry, Message, MessageType};
-use shard::core::directory::MoveTicket;
-use shard::core::records::{ApplyingRecord, HomeRecord};
-use shard::core::{AbsentVote, MoveError, moves, note_vote, reply};
-use shard::engine::Tier;
+use shard::directory::MoveTicket;
+use shard::records::{ApplyingRecord, HomeRecord};
+use shard::{AbsentVote, MoveError, moves, note_vote, reply};
 
 use super::world::{Life, STORE, Store};
 

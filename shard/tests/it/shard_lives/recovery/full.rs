@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::Tier;
 use executor::Class;
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
-use shard::core::{DiskUsage, RegionError};
-use shard::engine::Tier;
+use shard::{DiskUsage, RegionError};
 
 use super::world::{Life, STORE, Twins, context};
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use base::Prng;
-use shard::engine::{EncodedBatch, Engine, EngineError, EngineHook, WriteError, WriteMode};
+use engine::{EncodedBatch, Engine, EngineError, EngineHook, WriteError, WriteMode};
 
 /// Counts the steps of one life: engine writes, flushes, ingests, table files, writes and syncs of the log. The life
 /// is over before the step with the number it was given.

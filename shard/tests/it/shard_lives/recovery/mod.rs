@@ -21,7 +21,7 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use base::hash::fold;
-use shard::core::PlantedFault;
+use shard::PlantedFault;
 use world::{Plan, Rocks, Store, Twins, World};
 
 type Marks = BTreeMap<&'static str, u64>;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mvcc::Modify;
 use proto::metapb;
-use shard::log::HardState;
+use raftlog::HardState;
 
 /// A region's data by family.
 pub(crate) type Data = [BTreeMap<Vec<u8>, Vec<u8>>; 3];

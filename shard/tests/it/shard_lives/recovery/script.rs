@@ -12,10 +12,10 @@ use futures_util::future::join_all;
 use mvcc::{Cf, Modify};
 use proto::raft_serverpb::KeyValue;
 use proto::{metapb, raft_cmdpb};
-use shard::core::directory::MoveTicket;
-use shard::core::moves;
-use shard::core::records::{ApplyingRecord, HomeRecord};
-use shard::core::{Done, RegionError};
+use shard::directory::MoveTicket;
+use shard::moves;
+use shard::records::{ApplyingRecord, HomeRecord};
+use shard::{Done, RegionError};
 
 use super::killable::Steps;
 use super::model::{Data, Region};

@@ -9,19 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{CoreId, Prng, RegionId, ShardId, StoreId};
+use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
+use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::{Engine, Tier};
 use executor::LogSync;
 use executor::sim::{Sim, SimConfig, SimNode};
 use mvcc::Cf;
 use proto::kvrpcpb;
-use shard::core::directory::{Claim, Directory, bury};
-use shard::core::{
+use raftlog::LogConfig;
+use shard::directory::{Claim, Directory, bury};
+use shard::{
     Acceptance, Control, CoreHost, CoreMail, CoreOutlet, Lines, Opened, PlantedFault, Shard, ShardConfig, examine,
     moves, open,
 };
-use shard::engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use shard::engine::twin::{TwinDisk, TwinEngine, TwinFaults};
-use shard::engine::{Engine, Tier};
-use shard::log::LogConfig;
 
 use super::killable::{Killable, Steps};
 use super::model::{Model, Region};

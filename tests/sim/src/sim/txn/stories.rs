@@ -6,11 +6,11 @@ use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::twin::TwinFaults;
 use proto::command::RegionCommand;
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::PessimisticAction;
-use shard::core::PlantedFault;
-use shard::engine::twin::TwinFaults;
+use shard::PlantedFault;
 
 use super::requests::{Lost, Mishaps, Requests, STALE_FROM};
 use crate::sim::pd_group::PD_ENDPOINTS;

@@ -1,0 +1,145 @@
+//! Finds corrupt SSTs, works around them, and drops them.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+
+use mvcc::Cf;
+use rocksdb::{DB, IngestExternalFileOptions};
+
+use super::{RocksEngine, engine_error, ffi, io_error, manifest, open, options};
+use crate::sst::file_number;
+use crate::{EncodedBatch, EngineError, ScrubCursor, SstFile, Tier, WriteMode};
+
+/// Data in one batch of [`RocksEngine::copy_in`]. Writes of the core wait behind it.
+const COPY_BATCH_BYTES: usize = 256 << 10;
+
+fn cf_named(name: &str) -> Option<Cf> {
+    Cf::ALL.into_iter().find(|cf| cf.name() == name)
+}
+
+/// The backend of [`Engine`](crate::Engine), which documents these methods.
+impl RocksEngine {
+    pub(crate) fn sst_files(&self) -> Result<Vec<SstFile>, EngineError> {
+        let _shared = self.share_instance();
+        let handle = self.handle();
+        let files = handle.db().live_files().map_err(engine_error)?;
+        let checksums = ffi::file_checksums(handle.db())?;
+        let describe = |file: rocksdb::LiveFile| {
+            let number = file_number(&file.name)?;
+            Some(SstFile {
+                number,
+                cf: cf_named(&file.column_family_name)?,
+                first: file.start_key?,
+                last: file.end_key?,
+                bytes: file.size as u64,
+                checksum: checksums.get(&number).copied(),
+            })
+        };
+        Ok(files.into_iter().filter_map(describe).collect())
+    }
+
+    pub(crate) fn scrub(&self, file: &SstFile, cursor: &mut ScrubCursor, bytes: u64) -> bool {
+        let Some(expected) = file.checksum else { return self.scrub_by_scan(file, cursor, bytes) };
+        let path = self.shared.path.join(format!("{:06}.sst", file.number));
+        let mut buffer = vec![0; bytes.min(file.bytes - cursor.bytes) as usize];
+        let opened = match fs::File::open(path) {
+            Ok(opened) => opened,
+            Err(error) => {
+                // Most often a compaction has replaced it. The repair ignores reports of files that are not live.
+                if error.kind() == ErrorKind::NotFound {
+                    self.shared.corruption.report(file.number);
+                } else {
+                    tracing::warn!(file = file.number, %error, "the scrub cannot open an SST and skips it in this pass");
+                }
+                return true;
+            }
+        };
+        let is_readable = opened.read_exact_at(&mut buffer, cursor.bytes).is_ok();
+        cursor.checksum = crc32c::crc32c_append(cursor.checksum, &buffer);
+        cursor.bytes += buffer.len() as u64;
+        let is_done = !is_readable || cursor.bytes == file.bytes;
+        if !is_readable || (is_done && cursor.checksum != expected) {
+            self.shared.corruption.report(file.number);
+        }
+        is_done
+    }
+
+    pub(crate) fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
+        let shared = &*self.shared;
+        let _exclusive = shared.instance_use.write().unwrap_or_else(PoisonError::into_inner);
+        self.flush_memtables()?;
+        // Open snapshots go on reading the old instance through its descriptors.
+        let old = self.handle();
+        old.db().disable_file_deletions().map_err(engine_error)?;
+        old.db().cancel_all_background_work(true);
+        let locate = |file: rocksdb::LiveFile| {
+            let number = file_number(&file.name).filter(|number| numbers.contains(number))?;
+            Some((cf_named(&file.column_family_name)?, u64::try_from(file.level).ok()?, number))
+        };
+        // From here on the old instance takes no writes, so no error may look temporary.
+        let fatal = |error: EngineError| EngineError::Failed(format!("failed to drop corrupt SSTs: {error}"));
+        let live = old.db().live_files().map_err(|error| fatal(engine_error(error)))?;
+        let files: Vec<_> = live.into_iter().filter_map(locate).collect();
+        let instance = shared.reopened.fetch_add(1, Ordering::Relaxed);
+        fs::remove_dir(open::instance_dir(&shared.path, instance))
+            .and_then(|()| manifest::remove_files(&shared.path, &files))
+            .map_err(|error| fatal(io_error(&shared.path, &error)))?;
+        let new = shared.opener.open(&shared.path, instance + 1).map_err(fatal)?;
+        *shared.handle.write().unwrap_or_else(PoisonError::into_inner) = new;
+        Ok(())
+    }
+}
+
+impl RocksEngine {
+    /// Scans the key range of a file that has no checksum. A bad block reports itself.
+    fn scrub_by_scan(&self, file: &SstFile, cursor: &mut ScrubCursor, bytes: u64) -> bool {
+        let lower = cursor.key.take().unwrap_or_else(|| file.first.clone());
+        let mut iter = self.snapshot().iter(file.cf, &lower, &[&file.last[..], &[0]].concat(), Tier::Disk, false);
+        let enough = cursor.bytes + bytes;
+        let mut entry = iter.first();
+        while let Ok(Some((key, value))) = entry {
+            if cursor.bytes >= enough {
+                cursor.key = Some(key.to_vec());
+                return false;
+            }
+            cursor.bytes += (key.len() + value.len()) as u64;
+            entry = iter.next();
+        }
+        true
+    }
+
+    /// Writes the entries of `file` through the memtable. An ingest reads the SSTs that the file overlaps, so it fails where one
+    /// of them is corrupt. The binding has no SST reader, so a scratch database reads the file.
+    pub(super) fn copy_in(&self, cf: Cf, file: &Path) -> Result<(), EngineError> {
+        let dir = self.shared.path.join("scratch");
+        remove_scratch(&dir)?;
+        let mut options = options::portable_table();
+        options.create_if_missing(true);
+        let scratch = DB::open(&options, &dir).map_err(engine_error)?;
+        let files: Vec<PathBuf> = vec![file.to_owned()];
+        scratch.ingest_external_file_opts(&IngestExternalFileOptions::default(), files).map_err(engine_error)?;
+        let mut batch = EncodedBatch::new();
+        for entry in scratch.iterator(rocksdb::IteratorMode::Start) {
+            let (key, value) = entry.map_err(engine_error)?;
+            batch.put(cf, &key, &value);
+            if batch.data_bytes() >= COPY_BATCH_BYTES {
+                self.write(std::mem::take(&mut batch), WriteMode::Helper)?;
+            }
+        }
+        self.write(batch, WriteMode::Helper)?;
+        drop(scratch);
+        remove_scratch(&dir)?;
+        self.flush()
+    }
+}
+
+fn remove_scratch(dir: &Path) -> Result<(), EngineError> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(dir, &error)),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,85 @@
+//! Corrupt SSTs of the simulated engine. It has no files otherwise, so only these are listed.
+
+use std::collections::BTreeSet;
+use std::ops::{Bound, RangeBounds};
+
+use base::Prng;
+use bytes::Bytes;
+use mvcc::Cf;
+
+use super::TwinEngine;
+use crate::{EngineError, ScrubCursor, SstFile};
+
+/// An SST with one corrupt block.
+#[derive(Clone, Debug)]
+pub(super) struct CorruptFile {
+    pub(super) file: SstFile,
+    /// The key in the corrupt block. Reads that pass it fail until the file is dropped, even if it has a newer value.
+    block: Bytes,
+    /// The keys whose newest durable value is in the file. They are lost when it is dropped.
+    live: BTreeSet<Bytes>,
+}
+
+impl CorruptFile {
+    pub(super) fn fails(&self, cf: Cf, passed: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
+        self.file.cf == cf && RangeBounds::<[u8]>::contains(&passed, &self.block[..])
+    }
+
+    pub(super) fn supersede(&mut self, cf: Cf, key: &[u8]) {
+        if self.file.cf == cf {
+            self.live.remove(key);
+        }
+    }
+}
+
+impl TwinEngine {
+    /// Corrupts a block of an SST that holds a random run of the durable keys of `cf`. False if `cf` has none.
+    pub fn corrupt(&self, cf: Cf, prng: &mut Prng) -> bool {
+        let mut store = self.shared.lock();
+        let mut disk = self.shared.disk.lock();
+        let keys: Vec<Bytes> = disk.families[cf.index()].keys().cloned().collect();
+        if keys.is_empty() || !store.alive {
+            return false;
+        }
+        let mut places = [(); 3].map(|()| prng.below(keys.len() as u64) as usize);
+        places.sort_unstable();
+        let [first, block, last] = places;
+        disk.corruptions += 1;
+        let (number, bytes) = (disk.corruptions, (last - first + 1) as u64);
+        let file =
+            SstFile { number, cf, first: keys[first].to_vec(), last: keys[last].to_vec(), bytes, checksum: None };
+        let live = keys[first..=last].iter().cloned().collect();
+        disk.corrupt.push(CorruptFile { file, block: keys[block].clone(), live });
+        store.corrupt.clone_from(&disk.corrupt);
+        true
+    }
+}
+
+/// The backend of [`Engine`](crate::Engine), which documents these methods.
+impl TwinEngine {
+    pub(crate) fn sst_files(&self) -> Result<Vec<SstFile>, EngineError> {
+        let store = self.shared.lock();
+        store.check_alive()?;
+        Ok(store.corrupt.iter().map(|corrupt| corrupt.file.clone()).collect())
+    }
+
+    pub(crate) fn scrub(&self, file: &SstFile, cursor: &mut ScrubCursor, _bytes: u64) -> bool {
+        cursor.bytes = file.bytes;
+        self.shared.lock().corruption.report(file.number);
+        true
+    }
+
+    pub(crate) fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
+        self.flush()?;
+        let mut store = self.shared.lock();
+        let mut disk = self.shared.disk.lock();
+        let dropped: Vec<_> = disk.corrupt.extract_if(.., |corrupt| numbers.contains(&corrupt.file.number)).collect();
+        store.corrupt.clone_from(&disk.corrupt);
+        for CorruptFile { file, live, .. } in dropped {
+            store.sequence += 1;
+            live.into_iter().for_each(|key| store.set(file.cf, key, None));
+        }
+        store.make_durable(&mut disk);
+        Ok(())
+    }
+}

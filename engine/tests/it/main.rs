@@ -1,0 +1,5 @@
+//! The integration tests of `engine`, in one binary so that they are compiled and linked once.
+
+mod differential;
+mod rocks;
+mod twin;

@@ -1,0 +1,9 @@
+//! The integration tests of `raftlog`, in one binary so that they are compiled and linked once.
+
+mod crash;
+mod damage;
+mod files;
+mod malformed;
+mod model;
+mod size;
+mod support;

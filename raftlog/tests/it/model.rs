@@ -1,0 +1,83 @@
+//! The log against a naive twin: random records, flushes, maintenance, kills and power losses at any operation.
+
+use raftlog::LogConfig;
+
+use crate::support::block_on;
+use crate::support::disk::Survival;
+use crate::support::driver::{Driver, Reached, small_config};
+
+/// One step of random work. False if power was lost in it.
+fn step(driver: &mut Driver) -> bool {
+    match driver.prng.below(20) {
+        0..13 => {
+            let record = driver.random_record();
+            driver.append(record);
+            true
+        }
+        13..16 => {
+            let maintain = driver.prng.one_in(3);
+            driver.commit(maintain)
+        }
+        16 => {
+            driver.flush();
+            true
+        }
+        17 => driver.maintain(),
+        18 => {
+            driver.idle();
+            if driver.log.next_seal().is_none() {
+                return true;
+            }
+            let done = block_on(driver.log.seal()).map(drop);
+            driver.settle(done)
+        }
+        _ => {
+            driver.newest().check_reads(&driver.log);
+            true
+        }
+    }
+}
+
+fn run(seed: u64, steps: u64, config: LogConfig) -> Reached {
+    let mut driver = Driver::with(seed, config);
+    for _ in 0..steps {
+        if driver.prng.one_in(20) {
+            let after = driver.prng.range(1, 12);
+            driver.disk.crash_after(after);
+        }
+        let alive = step(&mut driver);
+        if !alive || driver.prng.one_in(60) {
+            let survival = match driver.prng.below(5) {
+                0 => Some(Survival::None),
+                1 => Some(Survival::All),
+                2 => Some(Survival::Random),
+                3 => Some(Survival::RandomUnits),
+                _ => None,
+            };
+            driver.restart(survival);
+        }
+    }
+    assert!(driver.commit(true) || driver.disk.crashed());
+    driver.reached
+}
+
+#[test]
+fn random_work_with_crashes_agrees_with_the_twin() {
+    let mut all = Reached::default();
+    for seed in 0..120 {
+        all.add(run(seed, 400, small_config()));
+    }
+    println!("{all:?}");
+    assert!(all.restarts > 1000);
+    assert!(all.segments_freed > 500 && all.segments_copied > 10);
+    assert!(all.blocks_cut > 20 && all.unacknowledged_lost > 500 && all.unacknowledged_kept > 500);
+}
+
+#[test]
+fn a_vote_that_stays_behind_in_a_recycled_segment_is_missed() {
+    let planted = LogConfig { planted_forget_states: true, ..small_config() };
+    let is_found = |seed| std::panic::catch_unwind(|| run(seed, 400, planted.clone())).is_err();
+    let found = (0..30).filter(|seed| is_found(*seed)).count();
+    println!("{found} of 30 seeds find it");
+    assert!(found > 0);
+}

@@ -1,0 +1,123 @@
+//! The addresses of other stores, which core 0 keeps for all cores so that elections go on while PD is down.
+//!
+//! An address is fetched when a local region gets a peer on its store, and again after a connection to it has failed. The whole
+//! list is fetched periodically, since a follower does not notice that another follower has moved. Only a newer address replaces one.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::StoreId;
+use executor::Class;
+use proto::metapb;
+
+use super::core_zero::CoreZero;
+use shard::{Lookup, Reply};
+
+/// How long a refresh is waited for when an address is known. A later answer is kept for the next look-up.
+const REFRESH_WAIT: Duration = Duration::from_millis(300);
+
+/// The last known address of each store.
+#[derive(Default)]
+pub(super) struct StoreAddresses(RefCell<BTreeMap<StoreId, String>>);
+
+impl StoreAddresses {
+    fn cached(&self, store: StoreId) -> Option<String> {
+        self.0.borrow().get(&store).cloned()
+    }
+
+    fn update(&self, store: metapb::Store) {
+        if store.state() == metapb::StoreState::Tombstone {
+            self.0.borrow_mut().remove(&StoreId(store.id));
+        } else if !store.address.is_empty() {
+            self.0.borrow_mut().insert(StoreId(store.id), store.address);
+        }
+    }
+
+    /// The address of `store`. `fetch` asks PD, and is polled only if that is needed.
+    async fn find(
+        self: Rc<Self>,
+        store: StoreId,
+        lookup: Lookup,
+        fetch: impl Future<Output = Option<metapb::Store>> + 'static,
+    ) -> Option<String> {
+        let cached = self.cached(store);
+        if cached.is_some() && lookup == Lookup::Cached {
+            return cached;
+        }
+        let addresses = self.clone();
+        let fetching = executor::spawn_local(Class::Raft, async move {
+            if let Some(found) = fetch.await {
+                addresses.update(found);
+            }
+        });
+        match cached {
+            Some(_) => executor::timeout(REFRESH_WAIT, fetching).await.unwrap_or_default(),
+            None => fetching.await,
+        }
+        self.cached(store)
+    }
+}
+
+impl CoreZero {
+    /// Answers a core that asks for a store's address.
+    pub(super) fn store_address(&self, store: StoreId, lookup: Lookup, reply: Reply<Option<String>>) {
+        let pd = self.pd();
+        let fetch = async move { pd.ok()?.store(store.0).await.ok() };
+        let found = self.addresses.clone().find(store, lookup, fetch);
+        executor::spawn_local(Class::Raft, async move { reply.send(found.await) });
+    }
+}
+
+/// Fetches the addresses of all stores, now and once per `period`.
+pub(super) async fn refresh(zero: Rc<CoreZero>, period: Duration) {
+    let Ok(pd) = zero.pd() else { return };
+    loop {
+        match pd.stores().await {
+            Ok(stores) => stores.into_iter().for_each(|store| zero.addresses.update(store)),
+            Err(error) => tracing::debug!(%error, "store addresses were not refreshed; the last ones stay in use"),
+        }
+        executor::sleep(period).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use executor::sim::{Sim, SimConfig};
+
+    use super::*;
+
+    const STORE: StoreId = StoreId(4);
+
+    async fn at(address: &'static str) -> Option<metapb::Store> {
+        Some(metapb::Store { id: STORE.0, address: address.into(), ..Default::default() })
+    }
+
+    #[test]
+    fn the_last_address_outlives_failed_and_slow_refreshes() {
+        let sim = Sim::new(1, SimConfig::default());
+        let node = sim.add_node("node", "10.0.0.1".parse().expect("an address"));
+        let test = async {
+            let addresses = Rc::new(StoreAddresses::default());
+            let all = || addresses.clone();
+            assert_eq!(all().find(STORE, Lookup::Cached, ready(None)).await, None);
+            assert_eq!(all().find(STORE, Lookup::Cached, at("a:1")).await.as_deref(), Some("a:1"));
+            assert_eq!(all().find(STORE, Lookup::Cached, at("b:1")).await.as_deref(), Some("a:1"), "PD is not asked");
+            assert_eq!(all().find(STORE, Lookup::Fresh, ready(None)).await.as_deref(), Some("a:1"));
+            assert_eq!(all().find(STORE, Lookup::Fresh, pending()).await.as_deref(), Some("a:1"));
+            assert_eq!(all().find(STORE, Lookup::Fresh, at("")).await.as_deref(), Some("a:1"));
+            assert_eq!(all().find(STORE, Lookup::Fresh, at("b:1")).await.as_deref(), Some("b:1"));
+            let late = async {
+                executor::sleep(2 * REFRESH_WAIT).await;
+                at("c:1").await
+            };
+            assert_eq!(all().find(STORE, Lookup::Fresh, late).await.as_deref(), Some("b:1"));
+            executor::sleep(2 * REFRESH_WAIT).await;
+            assert_eq!(addresses.cached(STORE).as_deref(), Some("c:1"), "a late answer is kept");
+        };
+        sim.block_on(node, test, Duration::from_secs(60)).expect("no look-up waits for a silent PD");
+    }
+}

@@ -1,0 +1,35 @@
+//! Has PD split an API V2 cluster at the bounds of the default keyspace. Basalt's PD then adds those of the others.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use executor::Class;
+
+use super::core_zero::CoreZero;
+use shard::ApiMode;
+
+/// How long the start waits for the splits. The regions may have no quorum until other nodes have started.
+const START_WAIT: Duration = Duration::from_secs(2);
+/// Pause after a failed attempt.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Returns when the bounds exist, or after [`START_WAIT`]; the attempts then continue in the background.
+pub(super) async fn ensure(zero: &Rc<CoreZero>, api: ApiMode) {
+    if api != ApiMode::V2 || executor::timeout(START_WAIT, split(zero.clone())).await.is_ok() {
+        return;
+    }
+    executor::spawn_local(Class::Background, split(zero.clone()));
+}
+
+async fn split(zero: Rc<CoreZero>) {
+    let keys: Vec<Bytes> = base::keyspace::bounds(0).into_iter().map(Bytes::from).collect();
+    while !zero.is_leaving.get() {
+        let Ok(pd) = zero.pd() else { return };
+        match pd.split_regions(keys.clone()).await {
+            Ok(100) => return,
+            result => tracing::debug!(?result, "the default keyspace is not split off yet"),
+        }
+        executor::sleep(RETRY_PAUSE).await;
+    }
+}

@@ -1,0 +1,71 @@
+//! Pipelined transactions, which write their locks while they go on (`mvcc::txn::command::flush`), and what their coordinators
+//! tell all stores of them.
+
+use std::sync::Arc;
+
+use base::CoreId;
+use bytes::Bytes;
+use mvcc::txn::{TimeStamp, command};
+use proto::kvrpcpb as kv;
+
+use super::write::Job;
+use super::{encode_all, reader};
+use crate::raw::{Outcome, Request, check_answer};
+use engine::RegionView;
+use shard::Control;
+
+impl Request {
+    pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
+        let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
+        let job = Job::new(message.context.clone(), keys)
+            .reading_at(command::flush_reads_at(&message))
+            .locking_for(message.start_ts);
+        self.command(job, move |reader| command::flush(reader, &message)).await
+    }
+
+    /// What a transaction has flushed. It reads its own locks, so nobody else's reads or locks matter.
+    pub(super) async fn kv_buffer_batch_get(
+        &mut self,
+        message: kv::BufferBatchGetRequest,
+    ) -> Outcome<kv::BufferBatchGetResponse> {
+        let context = message.context.unwrap_or_default();
+        let (keys, start_ts) = (message.keys, TimeStamp(message.version));
+        self.check_txn(&context, &keys)?;
+        let read = self.view_of_leader(&context).await?.1;
+        self.check_inside(&read, &encode_all(&keys))?;
+        let work = move |view: &RegionView| {
+            let reader = reader(view);
+            let (mut found, mut bytes) = (Vec::new(), 0);
+            for key in &keys {
+                if let Some(value) = command::buffered(&reader, key, start_ts)? {
+                    bytes += key.len() + value.len();
+                    check_answer(bytes)?;
+                    found.push((key.clone(), value));
+                }
+            }
+            Ok(found)
+        };
+        let bytes =
+            |found: &Vec<(Bytes, Bytes)>| found.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+        let found = self.look(&read, usize::MAX, bytes, work).await?;
+        let pairs: Vec<kv::KvPair> =
+            found.into_iter().map(|(key, value)| kv::KvPair { key, value, ..Default::default() }).collect();
+        let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
+        self.note_found(&context, pairs.len() as u64, bytes as u64);
+        Ok(kv::BufferBatchGetResponse { pairs, ..Default::default() })
+    }
+
+    /// Every core reads, so every core is told, unless it has no room: who is not told asks the transaction's primary.
+    pub(super) async fn broadcast_txn_status(
+        &mut self,
+        message: kv::BroadcastTxnStatusRequest,
+    ) -> Outcome<kv::BroadcastTxnStatusResponse> {
+        let (service, told) = (&self.service, Arc::new(message.txn_status));
+        service.note_fates(&told);
+        let cores = (0..service.host.node.mail.len()).map(|core| CoreId(core as u16));
+        for other in cores.filter(|core| *core != service.host.core) {
+            service.host.hint(other, Control::TxnStatus(told.clone()));
+        }
+        Ok(kv::BroadcastTxnStatusResponse::default())
+    }
+}

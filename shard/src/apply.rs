@@ -1,0 +1,294 @@
+//! Applying committed entries: each one becomes changes in a batch, or an error that every replica would meet too.
+
+use base::{RegionId, StoreId};
+use mvcc::Cf;
+use proto::metapb;
+use proto::raft_cmdpb::{AdminCmdType, AdminRequest};
+use proto::raft_serverpb::MergeState;
+use raftstore::command::{Admin, CfName, Command, Header, WriteOp};
+use raftstore::epoch::{CommandKind, check_epoch};
+use raftstore::eraftpb::{ConfChangeV2, Entry};
+use raftstore::flashback;
+
+use super::chain::Effects;
+use super::error::RegionError;
+use super::flashback::refusal;
+use super::membership::changes_of;
+use super::meta::PeerMeta;
+use super::stats::Written;
+use engine::{EncodedBatch, data_range};
+
+/// What an entry did.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Outcome {
+    /// Its changes are in the batch, or there was nothing to change.
+    Done,
+    /// It changed nothing, on every replica alike.
+    Refused(RegionError),
+    /// It prepared the region to merge, or took that back.
+    Merging {
+        /// The region with its new epoch.
+        region: metapb::Region,
+        /// What it merges into; `None` if it does not any more.
+        merge: Option<MergeState>,
+    },
+    /// It began a flashback of the region, or ended it.
+    Flashback(metapb::Region),
+    /// It split the region; all resulting regions in key order, the applying one with its new range among them.
+    Split(Vec<metapb::Region>),
+    /// All replicas hash the data as they are now.
+    Hash {
+        /// What is garbage at this safe point is left out.
+        safe_point: u64,
+        /// Raw values that expire before this Unix second are left out.
+        expiry: u64,
+    },
+    /// It changed the members.
+    Members {
+        /// What raft does.
+        change: ConfChangeV2,
+        /// The region with its new members.
+        region: metapb::Region,
+    },
+}
+
+/// The effect of one entry: its outcome, and what it wrote.
+#[derive(Clone, Debug)]
+pub(crate) struct Applied {
+    pub(crate) outcome: Outcome,
+    pub(crate) bytes: u64,
+    pub(crate) keys: u64,
+    /// Those of `bytes` that are locks and write records.
+    pub(crate) txn_bytes: u64,
+    /// Hash of what it wrote, for the chain.
+    sum: u64,
+}
+
+impl Applied {
+    fn nothing(outcome: Outcome) -> Applied {
+        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, sum: 0 }
+    }
+}
+
+/// Applies `entry` to `meta`, changes going into `batch`.
+///
+/// The caller writes the batch, and makes the peers of the children of a split.
+///
+/// # Panics
+/// If the entry is not the one after `meta.applied_index`, or is no command: then the log is not what was proposed,
+/// and to go on would make replicas differ.
+pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut EncodedBatch) -> Applied {
+    assert_eq!(entry.index, meta.applied_index + 1, "entries of {:?} are applied in order", meta.region_id());
+    let command = Command::decode(entry).expect("a committed entry is a command that a peer proposed");
+    meta.applied_index = entry.index;
+    meta.applied_term = entry.term;
+    let applied = match command {
+        Command::Empty => Applied::nothing(Outcome::Done),
+        Command::Write(write) => match check_changes(meta, &write.header, &write.ops) {
+            Err(refused) => Applied::nothing(Outcome::Refused(refused)),
+            Ok(()) => write_ops(&write.ops, batch, meta),
+        },
+        Command::Admin(admin) => apply_admin(meta, *admin),
+    };
+    meta.chain.link(entry.index, &applied.outcome, applied.sum);
+    applied
+}
+
+/// As [`apply_entry`], and a planted fault: nobody asks whether a write is still for this region.
+pub(crate) fn apply_unchecked(meta: &mut PeerMeta, entry: &Entry, batch: &mut EncodedBatch) -> Applied {
+    match Command::decode(entry) {
+        Ok(Command::Write(write)) => {
+            meta.applied_index = entry.index;
+            meta.applied_term = entry.term;
+            write_ops(&write.ops, batch, meta)
+        }
+        _ => apply_entry(meta, entry, batch),
+    }
+}
+
+/// Whether `entry` splits its region or merges a neighbour into it.
+///
+/// # Panics
+/// As [`apply_entry`].
+pub(crate) fn is_split_or_merge(entry: &Entry) -> bool {
+    let kind = Command::admin_type(entry).expect("a committed entry is a command that a peer proposed");
+    matches!(kind, Some(AdminCmdType::BatchSplit | AdminCmdType::CommitMerge))
+}
+
+/// Whether a command is for the region as `meta` has it: for its epoch, and for the flashback that it is in, or for none.
+///
+/// # Errors
+/// What every replica answers that meets its entry.
+pub(crate) fn check_header(meta: &PeerMeta, header: &Header, kind: CommandKind) -> Result<(), RegionError> {
+    if check_epoch(&header.epoch, &meta.region, kind).is_err() {
+        return Err(epoch_not_match(meta, vec![(*meta.region).clone()]));
+    }
+    if !flashback::takes(&meta.region, kind, header.flags) {
+        return Err(refusal(&meta.region));
+    }
+    Ok(())
+}
+
+/// Whether a write is for the region as `meta` has it.
+///
+/// # Errors
+/// What every replica answers that meets its entry.
+pub(crate) fn check_changes(
+    meta: &PeerMeta,
+    header: &Header,
+    ops: &[WriteOp<impl AsRef<[u8]>>],
+) -> Result<(), RegionError> {
+    if meta.merge.is_some() {
+        return Err(RegionError::Merging(meta.region_id()));
+    }
+    check_header(meta, header, CommandKind::Data)?;
+    for op in ops {
+        let (first, last) = match op.borrowed() {
+            WriteOp::Put { key, .. } | WriteOp::Delete { key, .. } => (key, None),
+            WriteOp::DeleteRange { start, end, .. } => (start, Some(end)),
+        };
+        let region = &meta.region;
+        let begins_inside = base::keys::contains(&region.start_key, &region.end_key, first);
+        let is_past = |end: &&[u8]| !region.end_key.is_empty() && (end.is_empty() || **end > *region.end_key);
+        let outside = if begins_inside { last.filter(is_past) } else { Some(first) };
+        if let Some(key) = outside {
+            return Err(RegionError::KeyNotInRegion { key: key.to_vec(), region: Box::new((**region).clone()) });
+        }
+    }
+    Ok(())
+}
+
+fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &mut PeerMeta) -> Applied {
+    let (mut applied, mut written) = (Applied::nothing(Outcome::Done), Written::default());
+    let mut batch = Effects::new(batch);
+    for op in ops {
+        match op {
+            WriteOp::Put { cf, key, value } => {
+                batch.put_data(family(*cf), key, value);
+                let bytes = (key.len() + value.len()) as u64;
+                applied.bytes += bytes;
+                applied.txn_bytes += if *cf == CfName::Default { 0 } else { bytes };
+                applied.keys += 1;
+                written.put(family(*cf), key, bytes);
+            }
+            WriteOp::Delete { cf, key } => {
+                batch.delete_data(family(*cf), key);
+                written.delete(family(*cf));
+                applied.keys += 1;
+            }
+            WriteOp::DeleteRange { notify_only: true, .. } => {}
+            WriteOp::DeleteRange { cf, start, end, .. } => {
+                let end = if end.is_empty() { &meta.region.end_key[..] } else { end };
+                let (start, end) = data_range(start, end);
+                batch.delete_range(family(*cf), &start, &end);
+                if start < end {
+                    written.delete_range(start, end);
+                }
+            }
+        }
+    }
+    meta.note_written(written);
+    Applied { sum: batch.sum, ..applied }
+}
+
+fn family(name: CfName) -> Cf {
+    match name {
+        CfName::Default => Cf::Default,
+        CfName::Lock => Cf::Lock,
+        CfName::Write => Cf::Write,
+    }
+}
+
+fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
+    let kind = CommandKind::Admin(admin.request.cmd_type());
+    if let Err(refused) = check_header(meta, &admin.header, kind) {
+        return Applied::nothing(Outcome::Refused(refused));
+    }
+    if let Some(outcome) = merge_step(meta, &admin.request) {
+        return Applied::nothing(outcome);
+    }
+    if let Some(prepare) = admin.request.prepare_flashback {
+        return Applied::nothing(Outcome::Flashback(flashback::prepare(&meta.region, prepare.start_ts)));
+    }
+    if admin.request.finish_flashback.is_some() {
+        return Applied::nothing(Outcome::Flashback(flashback::finish(&meta.region)));
+    }
+    if admin.request.cmd_type() == proto::raft_cmdpb::AdminCmdType::ComputeHash {
+        let asked = admin.request.compute_hash.unwrap_or_default();
+        let safe_point = asked.context.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        let expiry = asked.context.get(8..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        return Applied::nothing(Outcome::Hash { safe_point, expiry });
+    }
+    if let (Some(changes), Some(change)) = (changes_of(&admin.request), admin.conf_change) {
+        let next = raftstore::membership::change_peers(&meta.region, &changes);
+        return Applied::nothing(match next {
+            Ok(region) => Outcome::Members { change, region },
+            Err(_) => Outcome::Refused(RegionError::StaleCommand),
+        });
+    }
+    let split = admin.request.splits.as_ref().map(|splits| raftstore::split::split_region(&meta.region, splits));
+    match split {
+        Some(Ok(regions)) => Applied::nothing(Outcome::Split(regions)),
+        // Every replica meets the same error.
+        _ => Applied::nothing(Outcome::Refused(RegionError::StaleCommand)),
+    }
+}
+
+/// The outcome of a command that prepares a merge or takes one back; a region that is to merge takes no other one.
+fn merge_step(meta: &PeerMeta, request: &AdminRequest) -> Option<Outcome> {
+    let refused = Some(Outcome::Refused(RegionError::StaleCommand));
+    match (&meta.merge, request.cmd_type()) {
+        (None, AdminCmdType::PrepareMerge) => {
+            let prepare = request.prepare_merge.clone().unwrap_or_default();
+            if prepare.min_index != meta.applied_index {
+                // All members have the log before `min_index`, and nothing may come between that and this entry.
+                return refused;
+            }
+            let merge = MergeState { min_index: prepare.min_index, target: prepare.target, commit: meta.applied_index };
+            Some(Outcome::Merging { region: raftstore::merge::prepare(&meta.region), merge: Some(merge) })
+        }
+        (Some(merge), AdminCmdType::RollbackMerge) => {
+            let commit = request.rollback_merge.as_ref().map_or(0, |rollback| rollback.commit);
+            if commit != merge.commit {
+                return refused;
+            }
+            Some(Outcome::Merging { region: raftstore::merge::rollback(&meta.region), merge: None })
+        }
+        (Some(_), _) | (None, AdminCmdType::RollbackMerge) => refused,
+        (None, _) => None,
+    }
+}
+
+/// The error for a request with another epoch than `meta`'s; `current` are the regions to tell the client of.
+pub(crate) fn epoch_not_match(meta: &PeerMeta, current: Vec<metapb::Region>) -> RegionError {
+    RegionError::EpochNotMatch { region: meta.region_id(), version: meta.version(), conf_ver: meta.conf_ver(), current }
+}
+
+/// Puts the results of a split into `batch`: `meta` takes its new range, and the children's first states follow.
+/// Returns the children that have a peer on `store`.
+pub(crate) fn apply_split(
+    meta: &mut PeerMeta,
+    regions: Vec<metapb::Region>,
+    store: StoreId,
+    batch: &mut EncodedBatch,
+) -> Vec<PeerMeta> {
+    let pieces = regions.len().max(1) as u64;
+    let (bytes, keys) = (meta.approximate_bytes / pieces, meta.approximate_keys / pieces);
+    let mut children = Vec::new();
+    meta.stats = meta.stats.split(pieces);
+    for region in regions {
+        if RegionId(region.id) == meta.region_id() {
+            meta.region = std::sync::Arc::new(region);
+            meta.approximate_bytes = bytes;
+            meta.approximate_keys = keys;
+            meta.put_all(batch);
+        } else if let Some(mut child) = PeerMeta::first(region, store) {
+            child.approximate_bytes = bytes;
+            child.approximate_keys = keys;
+            child.stats = meta.stats.clone();
+            child.put_all(batch);
+            children.push(child);
+        }
+    }
+    children
+}

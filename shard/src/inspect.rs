@@ -1,0 +1,79 @@
+//! What an engine holds, for those who compare replicas: read only, and blocking as an engine is. Helpers and tests only.
+
+use std::collections::BTreeSet;
+
+use base::{StoreId, keys};
+use bytes::Bytes;
+use mvcc::raw::Step;
+use mvcc::txn::{Sweep, TimeStamp};
+use mvcc::{Cf, Modify};
+use proto::metapb;
+
+use super::recovery::load;
+use engine::{Engine, RegionView, Tier};
+
+/// A peer as its engine holds it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StoredPeer {
+    /// Its region.
+    pub region: metapb::Region,
+    /// Index of the last entry whose effects are in the engine.
+    pub applied_index: u64,
+    /// Number of its last move between shards.
+    pub move_number: u64,
+}
+
+/// A key with its value, both as the engine has them, and the family's number.
+pub type StoredPair = (usize, Bytes, Bytes);
+
+/// The peers of `store` in this engine, by region.
+///
+/// # Errors
+/// What the engine says.
+pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, String> {
+    let metas = load(engine, store)?.metas.into_iter();
+    let stored = metas.map(|meta| StoredPeer {
+        region: (*meta.region).clone(),
+        applied_index: meta.applied_index,
+        move_number: meta.move_number,
+    });
+    Ok(stored.collect())
+}
+
+/// All pairs of the data families in this engine from `start` to below `end`, family by family in key order.
+///
+/// # Errors
+/// What the engine says.
+pub fn stored_data(engine: &Engine, start: &[u8], end: &[u8]) -> Result<Vec<StoredPair>, String> {
+    let snapshot = engine.snapshot();
+    let mut pairs = Vec::new();
+    for cf in Cf::DATA {
+        let mut iter = snapshot.iter(cf, start, end, Tier::Disk, false);
+        let mut at = iter.first().map_err(|error| error.to_string())?;
+        while let Some((key, value)) = at {
+            pairs.push((cf.index(), Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            at = iter.next().map_err(|error| error.to_string())?;
+        }
+    }
+    Ok(pairs)
+}
+
+/// As [`stored_data`], without what garbage collection at `safe_point` removes.
+///
+/// # Errors
+/// What the engine says.
+pub fn living_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
+    let bound = |key: &[u8]| Bytes::copy_from_slice(keys::origin_key(key).unwrap_or_default());
+    let (lower, upper) = (bound(start), bound(end));
+    let mut sweep = Sweep::new(TimeStamp(safe_point), &lower, &upper);
+    let view = RegionView::new(engine.snapshot(), Tier::Disk, lower, upper);
+    while sweep.step(&view, u64::MAX).map_err(|error| error.to_string())? == Step::More {}
+    let garbage = sweep.drain().into_iter().filter_map(|change| match change {
+        Modify::Delete { cf, key } => Some((cf.index(), Bytes::from(keys::data_key(&key)))),
+        Modify::Put { .. } | Modify::DeleteRange { .. } => None,
+    });
+    let garbage: BTreeSet<(usize, Bytes)> = garbage.collect();
+    let mut pairs = stored_data(engine, start, end)?;
+    pairs.retain(|(cf, key, _)| !garbage.contains(&(*cf, key.clone())));
+    Ok(pairs)
+}

@@ -1,0 +1,338 @@
+//! Keeps region sizes true and gives the space of dead data back, on leaders and followers, busy or idle.
+//!
+//! RocksDB compacts by the size of its levels, so it leaves dead data alone once writes stop. Each check therefore scans the regions
+//! whose size may have drifted, and then compacts the ranges whose SSTs are much larger than their live data. Such a range may be
+//! a gap between regions, where a peer has left.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{Instant, RegionId, keys};
+use executor::Class;
+use futures_util::FutureExt as _;
+use mvcc::Cf;
+
+use super::config::MaintenanceConfig;
+use super::disk::DiskUsage;
+use super::peer::{PeerState, Phase};
+use super::shard::{Shard, add};
+use super::split::Measured;
+use engine::data_range;
+
+/// A region is scanned again when its size may be off by this fraction: while it is written to, and once it is idle.
+const BUSY_DRIFT: u64 = 2;
+const IDLE_DRIFT: u64 = 16;
+/// Up to this size a region is scanned after any range delete, without an estimate of what that removed.
+const SMALL_REGION_BYTES: u64 = 16 << 20;
+/// Less dead data than this is not worth a compaction.
+const DEAD_BYTES_MIN: u64 = 1 << 20;
+/// What an uncompressed SST stores for an entry besides its key and value.
+const ENTRY_OVERHEAD_BYTES: u64 = 16;
+/// Checks after the last change of the engine that still look at its SSTs.
+const CHECKS_AFTER_CHANGE: u32 = 3;
+
+/// The pause before a range that stays too large is compacted again doubles so many times.
+const RETRY_DOUBLINGS_MAX: u32 = 10;
+/// What a compaction on an exhausted store needs of the file system, beside twice its live data.
+const COMPACTION_SPARE_BYTES: u64 = 16 << 20;
+
+/// A range of engine keys.
+pub(crate) type EngineRange = (Vec<u8>, Vec<u8>);
+
+/// The state of a shard's maintenance task.
+#[derive(Default)]
+pub(crate) struct Maintenance {
+    wake: executor::Notify,
+    /// The ranges that a compaction has left too large, by first key: how often, and when the next one may begin.
+    retries: RefCell<BTreeMap<Vec<u8>, (u32, Instant)>>,
+}
+
+impl Maintenance {
+    /// Has unmeasured regions scanned now, or ends the task of a finished shard.
+    pub(crate) fn wake(&self) {
+        self.wake.notify();
+    }
+}
+
+/// What the checks remember of a peer.
+#[derive(Debug, Default)]
+pub(crate) struct PeerChecks {
+    /// The applied index at the last check, and whether it had not changed since the one before.
+    applied_index: u64,
+    is_idle: bool,
+    /// The last scan found half of the data gone. Compressed SSTs may be smaller than the live data even so.
+    has_shrunk: bool,
+    has_expired: bool,
+    /// The pause after a failed scan ends then.
+    pub(crate) retry_at: Instant,
+    next_expiry_scan: Instant,
+}
+
+impl PeerChecks {
+    pub(crate) fn note_measured(&mut self, before: Option<u64>, measured: &Measured) {
+        self.has_shrunk |= before.is_some_and(|before| before >= DEAD_BYTES_MIN && measured.bytes <= before / 2);
+        self.has_shrunk |= measured.expired_bytes >= DEAD_BYTES_MIN.max(measured.bytes / 2);
+        self.has_expired |= measured.expired_bytes > 0;
+    }
+}
+
+/// A range that may need a compaction.
+struct Candidate {
+    region: Option<RegionId>,
+    range: EngineRange,
+    live_bytes: u64,
+    /// It does from this many bytes of SSTs on.
+    threshold_bytes: u64,
+}
+
+impl MaintenanceConfig {
+    /// Time between two checks. Sizes are checked even if compactions are off.
+    pub(crate) fn period(&self) -> Duration {
+        if self.check_interval.is_zero() { MaintenanceConfig::default().check_interval } else { self.check_interval }
+    }
+}
+
+impl Shard {
+    pub(crate) fn is_running(&self) -> bool {
+        !self.closing.get() && !self.finished.get()
+    }
+
+    /// Runs until the shard closes.
+    pub(crate) async fn run_maintenance(self: Rc<Self>) {
+        let config = self.config.maintenance;
+        let (mut next_check, mut sequence, mut checks_left) =
+            (executor::now() + config.period(), 0, CHECKS_AFTER_CHANGE);
+        while self.is_running() {
+            self.measure_new_regions().await;
+            if executor::now() >= next_check {
+                self.measure_drifted_regions().await;
+                if std::mem::replace(&mut sequence, self.engine.last_sequence()) != sequence {
+                    checks_left = CHECKS_AFTER_CHANGE;
+                }
+                if checks_left > 0 && !config.check_interval.is_zero() && self.reclaim_space().await {
+                    checks_left = checks_left.saturating_sub(1);
+                }
+                // A flush may come long after the last write.
+                checks_left = checks_left.max(u32::from(self.engine.memtable_bytes() >= DEAD_BYTES_MIN));
+                next_check = executor::now() + config.period();
+            }
+            futures_util::select_biased! {
+                () = self.maintenance.wake.notified().fuse() => {}
+                () = executor::sleep_until(next_check).fuse() => {}
+            }
+        }
+    }
+
+    fn serving_regions(&self, is_wanted: impl Fn(&mut PeerState) -> bool) -> Vec<RegionId> {
+        let mut peers = self.peers.borrow_mut();
+        let serving = peers.iter_mut().filter(|(_, peer)| peer.phase == Phase::Serving);
+        serving.filter_map(|(region, peer)| is_wanted(peer).then_some(*region)).collect()
+    }
+
+    /// Scans the regions of unknown size for up to one period, small ones first. The SSTs give a lower bound meanwhile.
+    async fn measure_new_regions(self: &Rc<Self>) {
+        let regions = self.serving_regions(|peer| peer.meta.stats.measured_bytes.is_none() && !peer.measuring);
+        if regions.is_empty() {
+            return;
+        }
+        let ranges = regions.iter().map(|region| self.range_of(*region)).collect();
+        let mut regions: Vec<(u64, RegionId)> = self.sst_bytes(ranges).await.into_iter().zip(regions).collect();
+        regions.sort_unstable();
+        for (bytes, region) in &regions {
+            if let Some(peer) = self.peers.borrow_mut().get_mut(region).filter(|peer| !peer.measuring) {
+                peer.meta.approximate_bytes = peer.meta.approximate_bytes.max(*bytes);
+            }
+        }
+        let until = executor::now() + self.config.maintenance.period();
+        for (_, region) in regions {
+            if executor::now() >= until {
+                return self.maintenance.wake();
+            }
+            self.measure_paced(region).await;
+        }
+    }
+
+    async fn measure_drifted_regions(self: &Rc<Self>) {
+        let (now, unix_seconds) = (executor::now(), self.engine.ttl().map_or(0, |ttl| ttl.now()));
+        let regions = self.serving_regions(|peer| {
+            let (checks, stats) = (&mut peer.checks, &peer.meta.stats);
+            checks.is_idle =
+                std::mem::replace(&mut checks.applied_index, peer.meta.applied_index) == checks.applied_index;
+            stats.drift_bytes > 0 || !stats.deleted_ranges.is_empty() || stats.expires_at.is_some()
+        });
+        for region in regions {
+            let deleted_bytes = self.estimate_deleted_bytes(region).await;
+            let is_due = self.peers.borrow_mut().get_mut(&region).is_some_and(|peer| {
+                let (checks, stats) = (&mut peer.checks, &mut peer.meta.stats);
+                if stats.expires_at.is_some_and(|at| at <= unix_seconds) && now >= checks.next_expiry_scan {
+                    checks.next_expiry_scan = now + self.config.maintenance.ttl_interval;
+                    return true;
+                }
+                let drift_bytes = stats.drift_bytes.saturating_add(deleted_bytes);
+                if checks.is_idle && checks.applied_index == peer.meta.applied_index {
+                    stats.drift_bytes = drift_bytes;
+                    stats.deleted_ranges.clear();
+                }
+                let fraction = if checks.is_idle { IDLE_DRIFT } else { BUSY_DRIFT };
+                stats.measured_bytes.is_some_and(|measured| drift_bytes > measured / fraction)
+            });
+            if is_due {
+                self.measure_paced(region).await;
+            }
+        }
+    }
+
+    /// An estimate of what range deletes have removed from a region since its last scan.
+    async fn estimate_deleted_bytes(&self, region: RegionId) -> u64 {
+        let (mut ranges, bytes, is_idle) = match self.peers.borrow().get(&region) {
+            Some(peer) if !peer.meta.stats.deleted_ranges.is_empty() => {
+                (peer.meta.stats.deleted_ranges.clone(), peer.meta.approximate_bytes, peer.checks.is_idle)
+            }
+            _ => return 0,
+        };
+        if bytes <= SMALL_REGION_BYTES {
+            return bytes;
+        }
+        ranges.push(self.range_of(region));
+        let mut covered = self.sst_bytes(ranges).await;
+        let total = covered.pop().unwrap_or(0).max(1);
+        let in_ssts = u128::from(bytes) * u128::from(covered.iter().sum::<u64>().min(total)) / u128::from(total);
+        // Any part of the memtables may be among it. That is assumed once, when the writes have stopped.
+        in_ssts as u64 + if is_idle { self.engine.memtable_bytes().min(bytes) } else { 0 }
+    }
+
+    /// Scans a region, and charges that to the node's GC bandwidth.
+    async fn measure_paced(self: &Rc<Self>, region: RegionId) {
+        let scan = match self.peers.borrow_mut().get_mut(&region) {
+            Some(peer)
+                if peer.phase == Phase::Serving && self.is_running() && executor::now() >= peer.checks.retry_at =>
+            {
+                self.measure(peer)
+            }
+            _ => return,
+        };
+        let bytes = scan.await.unwrap_or(0);
+        let wait = self.outlet.gc_io().take(executor::now(), bytes);
+        if !wait.is_zero() {
+            executor::sleep(wait).await;
+        }
+    }
+
+    /// Compacts the ranges with much dead data. True if there were none.
+    async fn reclaim_space(self: &Rc<Self>) -> bool {
+        let candidates = self.compaction_candidates();
+        let sizes = self.sst_bytes(candidates.iter().map(|candidate| candidate.range.clone()).collect()).await;
+        let large = candidates.into_iter().zip(sizes).filter(|(candidate, bytes)| *bytes >= candidate.threshold_bytes);
+        let large: BTreeMap<Vec<u8>, Candidate> =
+            large.map(|(candidate, _)| (candidate.range.0.clone(), candidate)).collect();
+        self.maintenance.retries.borrow_mut().retain(|start, _| large.contains_key(start));
+        let (is_done, period) = (large.is_empty(), self.config.maintenance.period());
+        let (storage, until) = (self.outlet.storage(), executor::now() + period);
+        for (start, candidate) in large {
+            let (attempts, next) = self.maintenance.retries.borrow().get(&start).copied().unwrap_or_default();
+            if executor::now() < next || !self.has_space_to_compact(&candidate).await {
+                continue;
+            }
+            let Some(_permit) = storage.begin_compaction().filter(|_| self.is_running()) else { break };
+            // An open engine snapshot keeps dead data, so one compaction may not be enough.
+            if !self.compact(candidate).await {
+                let pause = period.saturating_mul(1 << attempts.min(RETRY_DOUBLINGS_MAX));
+                self.maintenance.retries.borrow_mut().insert(start, (attempts + 1, executor::now() + pause));
+            }
+            if executor::now() >= until {
+                break;
+            }
+        }
+        is_done
+    }
+
+    /// A store may have exhausted `raftstore.capacity` and not its file system, and only compactions get it out of that.
+    async fn has_space_to_compact(&self, candidate: &Candidate) -> bool {
+        let needed = 2 * candidate.live_bytes + COMPACTION_SPARE_BYTES;
+        self.outlet.disk() < DiskUsage::Exhausted
+            || executor::fs::disk_space(&self.snap_dir).await.is_ok_and(|(_, free)| free >= needed)
+    }
+
+    fn compaction_candidates(&self) -> Vec<Candidate> {
+        let peers = self.peers.borrow();
+        let serving =
+            peers.iter().filter(|(_, peer)| peer.phase == Phase::Serving && peer.meta.stats.measured_bytes.is_some());
+        let regions = serving.map(|(region, peer)| {
+            let live_bytes = peer.meta.approximate_bytes + peer.meta.stats.entries * ENTRY_OVERHEAD_BYTES;
+            let expected_bytes = match &peer.checks {
+                PeerChecks { has_shrunk: true, .. } => 0,
+                PeerChecks { is_idle: true, .. } => live_bytes + live_bytes / 2,
+                // RocksDB's own compactions are at work.
+                _ => 3 * live_bytes,
+            };
+            let threshold_bytes = expected_bytes + DEAD_BYTES_MIN;
+            let range = data_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
+            Candidate { region: Some(*region), range, live_bytes, threshold_bytes }
+        });
+        let gap = |range| Candidate { region: None, range, live_bytes: 0, threshold_bytes: DEAD_BYTES_MIN };
+        let gaps = self.gaps().into_iter().map(gap);
+        gaps.chain(regions).filter(|candidate| !self.repairs.overlaps(&candidate.range)).collect()
+    }
+
+    /// False if the range is still too large afterwards.
+    async fn compact(self: &Rc<Self>, Candidate { region, range, live_bytes, threshold_bytes }: Candidate) -> bool {
+        // An earlier compaction may have covered this range too.
+        if self.sst_bytes(vec![range.clone()]).await[0] < threshold_bytes {
+            return true;
+        }
+        self.release_snapshot();
+        let (engine, (start, end)) = (self.engine.clone(), range.clone());
+        let work = move || Cf::DATA.into_iter().try_for_each(|cf| engine.compact(cf, &start, &end));
+        if let Err(error) = executor::blocking(Class::Background, work).await {
+            tracing::warn!(shard = self.id.0, %error, "failed to compact a range with dead data");
+        }
+        add(&self.metrics.compactions_total, 1);
+        if let Some(region) = region
+            && let Some(peer) = self.peers.borrow_mut().get_mut(&region)
+        {
+            peer.checks.has_shrunk = false;
+            // Under API V2 an expired value has become a deletion mark.
+            if std::mem::take(&mut peer.checks.has_expired) && self.config.versioned_raw_keys {
+                peer.meta.stats.garbage = None;
+            }
+        }
+        self.sst_bytes(vec![range]).await[0] < threshold_bytes.max(live_bytes + DEAD_BYTES_MIN)
+    }
+
+    /// The ranges that neither a peer nor an arriving one has, ascending.
+    pub(crate) fn gaps(&self) -> Vec<EngineRange> {
+        let (peers, arrivals) = (self.peers.borrow(), self.arrivals.borrow());
+        let regions = peers.values().map(|peer| data_range(&peer.meta.region.start_key, &peer.meta.region.end_key));
+        let mut taken: Vec<EngineRange> =
+            regions.chain(arrivals.values().map(|(start, end)| data_range(start, end))).collect();
+        taken.sort();
+        taken.push((keys::DATA_MAX.to_vec(), Vec::new()));
+        let (mut gaps, mut at) = (Vec::new(), keys::DATA_MIN.to_vec());
+        for (start, end) in taken {
+            if at < start {
+                gaps.push((at.clone(), start));
+            }
+            at = at.max(end);
+        }
+        gaps
+    }
+
+    /// The range of a region; an empty one if it has left.
+    fn range_of(&self, region: RegionId) -> EngineRange {
+        let none = || (keys::DATA_MAX.to_vec(), keys::DATA_MAX.to_vec());
+        self.region_by_id(region).map_or_else(none, |region| data_range(&region.start_key, &region.end_key))
+    }
+
+    /// SST bytes of each range, over all data CFs.
+    async fn sst_bytes(&self, ranges: Vec<EngineRange>) -> Vec<u64> {
+        let engine = self.engine.clone();
+        executor::blocking(Class::Background, move || {
+            let ranges: Vec<(&[u8], &[u8])> = ranges.iter().map(|(start, end)| (&start[..], &end[..])).collect();
+            let by_cf = Cf::DATA.map(|cf| engine.approximate_bytes(cf, &ranges));
+            (0..ranges.len()).map(|at| by_cf.iter().map(|bytes| bytes[at]).sum()).collect()
+        })
+        .await
+    }
+}

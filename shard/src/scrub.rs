@@ -1,0 +1,71 @@
+//! Verifies all SSTs in the background, at a bounded rate, so that corruption is found while the other replicas are still good.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::TokenBucket;
+use executor::Class;
+use mvcc::Cf;
+
+use super::shard::{Shard, add};
+use engine::{ScrubCursor, SstFile};
+
+const SLICE_BYTES: u64 = 256 << 10;
+const POLL: Duration = Duration::from_secs(1);
+/// The first pass begins this long after a start at the latest, so that a node that restarts often is scrubbed too.
+const FIRST_PASS: Duration = Duration::from_secs(600);
+/// Least time between two passes that errors have asked for.
+const REQUESTED_PAUSE: Duration = Duration::from_secs(5);
+
+impl Shard {
+    /// Runs until the shard closes. With the scrub off it makes only the passes that errors ask for.
+    pub(crate) async fn run_scrub(self: Rc<Self>) {
+        let (config, reports) = (self.config.maintenance, self.engine.corruption());
+        let is_on = config.scrub_bytes_per_second > 0;
+        let rate = if is_on {
+            config.scrub_bytes_per_second
+        } else {
+            super::MaintenanceConfig::default().scrub_bytes_per_second
+        };
+        let bandwidth = TokenBucket::new(rate, rate / 10);
+        let (mut next_pass, mut next_requested) =
+            (executor::now() + config.scrub_interval.min(FIRST_PASS), executor::now());
+        while self.is_running() {
+            let now = executor::now();
+            if (is_on && now >= next_pass) || (now >= next_requested && reports.take_scrub_request()) {
+                next_pass = now + config.scrub_interval;
+                self.scrub_all(&bandwidth).await;
+                next_requested = executor::now() + REQUESTED_PAUSE;
+            }
+            let _ = executor::timeout(POLL, self.scrub_wake.notified()).await;
+        }
+    }
+
+    async fn scrub_all(&self, bandwidth: &TokenBucket) {
+        let engine = self.engine.clone();
+        let Ok(mut files) = executor::blocking(Class::Background, move || engine.sst_files()).await else { return };
+        // A pass starts at a random file, so restarts do not favour any. The Raft CF goes first: a start needs all of it.
+        files.sort_by_key(|file| file.number);
+        let first = executor::with_rng(|rng| rng.below(files.len().max(1) as u64));
+        files.rotate_left(first as usize);
+        files.sort_by_key(|file| file.cf != Cf::Raft);
+        for file in files {
+            self.scrub_file(file, bandwidth).await;
+        }
+        add(&self.metrics.scrub_passes_total, 1);
+    }
+
+    async fn scrub_file(&self, mut file: SstFile, bandwidth: &TokenBucket) {
+        let (mut cursor, mut is_done) = (ScrubCursor::default(), false);
+        while !is_done && self.is_running() {
+            let (engine, before) = (self.engine.clone(), cursor.bytes);
+            let work = move || (engine.scrub(&file, &mut cursor, SLICE_BYTES), file, cursor);
+            (is_done, file, cursor) = executor::blocking(Class::Background, work).await;
+            add(&self.metrics.scrubbed_bytes_total, cursor.bytes - before);
+            let wait = bandwidth.take(executor::now(), cursor.bytes - before);
+            if !wait.is_zero() {
+                let _ = executor::timeout(wait, self.scrub_wake.notified()).await;
+            }
+        }
+    }
+}

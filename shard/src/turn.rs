@@ -1,0 +1,964 @@
+//! The turn: one iteration of a shard's raft loop. See `shard` for the drawing.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+
+use base::{Instant, PeerId, RegionId, StoreId};
+use executor::{Class, Task};
+use futures_channel::oneshot;
+use futures_util::FutureExt as _;
+use mvcc::txn::TimeStamp;
+use proto::raft_serverpb::RaftMessage;
+use raftstore::eraftpb::Entry;
+use raftstore::{Committed, Effect, Input as RaftInput, RejectReason};
+
+use super::apply::{Outcome, apply_entry, apply_split, apply_unchecked, is_split_or_merge};
+use super::error::RegionError;
+use super::flashback::apply_flashback;
+use super::flush::{AfterFlush, LOG_REST, free_log};
+use super::ingest::Ingesting;
+use super::lifecycle::{Departure, first_state, lifecycle, promised, put_event, region_of, start_effect};
+use super::membership::{apply_members, removes_own};
+use super::merge::{apply_state_of_merge, committed_merge};
+use super::meta::PeerMeta;
+use super::peer::{Done, PeerState, Phase, Waiter};
+use super::planted::PlantedFault;
+use super::proposal::{Body, Replies};
+use super::records::SplitRecord;
+use super::replication::Fetch;
+use super::shard::{Input, Shard, add};
+use engine::{EncodedBatch, WriteError, WriteMode};
+use raftlog::{HardState, LifecycleKind, LogEntry, LogError, RaftLog, Record};
+
+/// Inputs taken into one turn at most, so that the first of them does not wait for the last.
+const INPUTS_PER_TURN: usize = 4096;
+
+/// Bytes of entries that a peer takes along unapplied when it moves, or keeps behind a snapshot; with more it stays as it is,
+/// and applies them first. With their frames they fit into one record ([`RECORD_BYTES_MAX`](raftlog::RECORD_BYTES_MAX)).
+pub(crate) const TAIL_BYTES_MAX: usize = 8 << 20;
+
+/// What stops a shard for good.
+#[derive(Debug, thiserror::Error)]
+pub enum ShardFailure {
+    /// The raft log could not be written.
+    #[error("raft log: {0}")]
+    Log(String),
+    /// The engine could not be written or flushed.
+    #[error("engine: {0}")]
+    Engine(String),
+}
+
+/// A peer that hands its region over once all its proposals are applied.
+struct Freezing {
+    region: RegionId,
+    reply: oneshot::Sender<Result<Departure, RegionError>>,
+}
+
+/// The turn's own state: it outlives one iteration, and nobody else sees it.
+#[derive(Default)]
+pub(crate) struct Turn {
+    pub(crate) dirty: BTreeSet<RegionId>,
+    persisted: Vec<(RegionId, u64)>,
+    pub(crate) committed: Vec<(RegionId, Vec<Committed>)>,
+    freezing: Vec<Freezing>,
+    /// Who asks whether raft has taken what was proposed.
+    asked_for_taken: Vec<oneshot::Sender<()>>,
+    /// What waits for the next flush, and what for the one that runs: a flush covers what came before its start.
+    pub(crate) after_flush: Vec<AfterFlush>,
+    pub(super) after_running_flush: Vec<AfterFlush>,
+    /// What a flush has covered, and what waits for the files that the engine takes in.
+    pub(super) flushed: VecDeque<AfterFlush>,
+    /// Those files. Until they are in, no peer begins or ends; all else goes on.
+    pub(super) ingesting: Option<Box<Ingesting>>,
+    /// The corrupt SSTs that the engine drops. Until then no peer begins or ends, and nothing is applied.
+    pub(super) dropping: Option<Vec<u64>>,
+    /// Committed entries that wait for one of these two.
+    pub(super) deferred: Vec<(RegionId, Vec<Committed>)>,
+    /// Beginnings and ends of peers that wait for them.
+    pub(super) held_back: Vec<Input>,
+    close_waiters: Vec<oneshot::Sender<()>>,
+    pub(super) flushing: bool,
+    /// What the engine had in files after the last flush; 0 before the first.
+    pub(super) file_bytes: u64,
+    /// Bytes of locks and write records that were applied since the last flush began.
+    pub(super) txn_bytes: u64,
+    /// Names proposals and reads. See [`Shard::first_name`].
+    pub(crate) next_proposal: u64,
+    pub(super) oldest_unflushed: Option<Instant>,
+    /// The disk had no room for the last flush: when the next one may begin.
+    pub(super) next_flush: Option<Instant>,
+    pub(super) short_of_space_until: Instant,
+    /// Records for the next log write.
+    pub(crate) records: Vec<Record>,
+    /// Regions whose members changed, with those that were removed, until the log has it.
+    pub(crate) members_changed: Vec<(RegionId, Vec<proto::metapb::Peer>)>,
+    /// Messages that promise what the next log write makes durable.
+    pub(crate) after_log: Vec<(StoreId, RaftMessage)>,
+    /// Targets whose sources are to be looked for now, and those with the next tick.
+    pub(crate) merging: BTreeSet<RegionId>,
+    pub(crate) merging_later: BTreeSet<RegionId>,
+    /// Who waits for a vote to be durable that is in the log's next write.
+    pub(crate) votes: Vec<oneshot::Sender<bool>>,
+    /// What followers need from the log.
+    pub(crate) fetches: Vec<Fetch>,
+    /// Followers that need a snapshot.
+    pub(crate) snapshots: Vec<(RegionId, PeerId)>,
+    log_written: Instant,
+    /// When the log was maintained last, and the work that this is.
+    pub(super) log_maintained: Instant,
+    pub(super) log_maintenance: Option<Task<()>>,
+}
+
+impl Turn {
+    /// Whether lifecycle events have to wait. They take effect in their order, and the engine's work is not done.
+    pub(super) fn holds_events(&self) -> bool {
+        self.ingesting.is_some() || self.dropping.is_some()
+    }
+
+    fn defers(&self, region: RegionId, entries: &[Committed]) -> bool {
+        let has_event = || {
+            self.deferred.iter().any(|(other, _)| *other == region)
+                || entries.iter().any(|committed| is_split_or_merge(&committed.entry))
+        };
+        self.dropping.is_some() || (self.ingesting.is_some() && has_event())
+    }
+
+    /// All that waits for a flush.
+    pub(crate) fn waiting_for_flush(&self) -> impl Iterator<Item = &AfterFlush> {
+        self.after_running_flush.iter().chain(&self.after_flush)
+    }
+}
+
+impl Shard {
+    /// Runs the shard until it is closed or fails. The log comes from recovery, as do the peers.
+    pub(crate) async fn run(self: Rc<Self>, log: RaftLog) {
+        let log = Rc::new(log);
+        let mut turn = Turn {
+            // What recovery replayed is in memory only.
+            oldest_unflushed: (log.unflushed_bytes() > 0).then(executor::now),
+            next_proposal: self.first_name(),
+            ..Turn::default()
+        };
+        let result = if self.is_damaged { self.refuse_all().await } else { self.run_turns(&mut turn, &log).await };
+        match result {
+            Ok(()) => {}
+            Err(failure) => {
+                self.closing.set(true);
+                tracing::error!(shard = self.id.0, %failure, "shard stops");
+                self.give_leaders_up(executor::now());
+                self.outlet.failed(self.id, failure.to_string());
+            }
+        }
+        self.finished.set(true);
+        // Whoever waits for that is to see that it is over.
+        self.takes_files.set(false);
+        self.tell_bystanders();
+        self.end_collector();
+        self.maintenance.wake();
+        self.flow.wake();
+        self.scrub_wake.notify();
+        self.release_snapshot();
+        for peer in self.peers.borrow_mut().values_mut() {
+            peer.fail_waiters(&RegionError::Undetermined);
+        }
+        for input in self.inbox.take() {
+            if let Input::Propose { replies, .. } = input {
+                replies.answer(Err(RegionError::Closing));
+            }
+        }
+        for waiter in turn.close_waiters.drain(..) {
+            // Whoever closes us may have given up.
+            let _ = waiter.send(());
+        }
+    }
+
+    async fn run_turns(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) -> Result<(), ShardFailure> {
+        loop {
+            self.wait(log).await?;
+            let inputs: Vec<Input> = {
+                let mut inbox = self.inbox.borrow_mut();
+                // What was held back for files returns to the inbox, and nothing behind them may overtake it.
+                let files = inbox.iter().take(INPUTS_PER_TURN).position(|input| matches!(input, Input::FilesTaken(_)));
+                let count = files.map_or(inbox.len().min(INPUTS_PER_TURN), |at| at + 1);
+                inbox.drain(..count).collect()
+            };
+            if !inputs.is_empty() {
+                add(&self.metrics.turns_total, 1);
+            }
+            for input in inputs {
+                self.step(input, turn, log).await?;
+            }
+            self.settle(turn, log).await?;
+            self.absorb(turn);
+            self.fetch(turn, log);
+            self.begin_snapshots(turn);
+            self.hand_over(turn, log);
+            self.maintain(turn, log).await?;
+            self.tell_bystanders();
+            if self.closing.get() && !turn.close_waiters.is_empty() && self.inbox.borrow().is_empty() {
+                if let Some(maintenance) = turn.log_maintenance.take() {
+                    maintenance.await;
+                }
+                return self.finish(turn, log).await;
+            }
+        }
+    }
+
+    /// The turns of a shard whose log takes no records: whoever asks for something is told.
+    async fn refuse_all(&self) -> Result<(), ShardFailure> {
+        loop {
+            while let Some(input) = { self.inbox.borrow_mut().pop_front() } {
+                // Whoever asked may have gone.
+                let _ = match input {
+                    Input::Propose { region, replies, .. } => {
+                        replies.answer(Err(RegionError::Damaged(region)));
+                        true
+                    }
+                    Input::Freeze { region, reply } => reply.send(Err(RegionError::Damaged(region))).is_ok(),
+                    Input::Create { region, reply } => {
+                        reply.send(Err(RegionError::Damaged(RegionId(region.id)))).is_ok()
+                    }
+                    Input::Install { home, reply, .. } => {
+                        reply.send(Err(RegionError::Damaged(region_of(&home)))).is_ok()
+                    }
+                    Input::Ingest { record, reply } => {
+                        let region = record.home.as_ref().map_or(RegionId(0), region_of);
+                        reply.send(Err(RegionError::Damaged(region))).is_ok()
+                    }
+                    Input::End { region, reply } | Input::Destroy { region, reply, .. } => {
+                        reply.send(Err(RegionError::Damaged(region))).is_ok()
+                    }
+                    Input::Close { reply } => {
+                        let _ = reply.send(());
+                        return Ok(());
+                    }
+                    Input::Flush { reply } | Input::Taken { reply } => reply.send(()).is_ok(),
+                    Input::Read { region, reply } => reply.send(Err(RegionError::Damaged(region))).is_ok(),
+                    Input::NoteVote { reply, .. } => reply.send(false).is_ok(),
+                    Input::Tick
+                    | Input::Lead(_)
+                    | Input::Raft(_)
+                    | Input::Fetched { .. }
+                    | Input::SnapshotSent { .. }
+                    | Input::Transfer { .. }
+                    | Input::Unreachable { .. }
+                    | Input::Leave { .. }
+                    | Input::Campaign(_)
+                    | Input::Unfreeze(_)
+                    | Input::Reclaim(_)
+                    | Input::CopyAhead { .. }
+                    | Input::LookAtMerge(_)
+                    | Input::MergeTried(_)
+                    | Input::Measured { .. }
+                    | Input::SaveStats(_)
+                    | Input::LogFailed(_)
+                    | Input::Flushed(_)
+                    | Input::FilesTaken(_) => true,
+                };
+            }
+            self.wake.notified().await;
+        }
+    }
+
+    /// Waits for inputs; seals the log if none come.
+    async fn wait(&self, log: &RaftLog) -> Result<(), ShardFailure> {
+        loop {
+            if !self.inbox.borrow().is_empty() {
+                return Ok(());
+            }
+            let Some(due) = log.next_seal() else {
+                self.wake.notified().await;
+                continue;
+            };
+            futures_util::select_biased! {
+                () = self.wake.notified().fuse() => {}
+                () = executor::sleep_until(due).fuse() => match self.on_log(log.seal()).await {
+                    Err(LogError::DiskFull(_)) => executor::sleep(LOG_REST).await,
+                    sealed => drop(sealed.map_err(log_failed)?),
+                },
+            }
+        }
+    }
+
+    pub(crate) async fn step(
+        self: &Rc<Self>,
+        input: Input,
+        turn: &mut Turn,
+        log: &Rc<RaftLog>,
+    ) -> Result<(), ShardFailure> {
+        if turn.holds_events() && input.is_event() {
+            turn.held_back.push(input);
+            return Ok(());
+        }
+        match input {
+            Input::Propose { region, body, replies } => self.step_propose(region, body, replies, turn),
+            Input::Taken { reply } => turn.asked_for_taken.push(reply),
+            Input::Tick => {
+                self.tick_waits.set(false);
+                self.release_snapshot();
+                self.step_tick(turn);
+                self.tick_repairs(turn);
+            }
+            Input::Campaign(region) => self.step_campaign(region, false, turn),
+            Input::Lead(region) => self.step_campaign(region, true, turn),
+            Input::Raft(letter) => self.step_raft(&letter, turn),
+            Input::NoteVote { vote, reply } => self.step_vote(&vote, reply, turn, log)?,
+            Input::Fetched { region, low, entries } => self.step_fetched(region, low, entries, turn),
+            Input::SnapshotSent { region, to } => self.step_snapshot_sent(region, to),
+            Input::Read { region, reply } => self.step_read(region, reply, turn),
+            Input::Transfer { region, to } => self.step_transfer(region, to, turn),
+            Input::Unreachable { region, peer } => {
+                if let Some(held) = self.peers.borrow_mut().get_mut(&region) {
+                    held.raft.handle(RaftInput::Unreachable { peer });
+                }
+            }
+            Input::Leave { region, peer } => {
+                self.step_destroy(region, peer, oneshot::channel().0, turn, log).await?;
+            }
+            Input::Freeze { region, reply } => self.step_freeze(region, reply, turn),
+            Input::Unfreeze(region) => {
+                if let Some(peer) = self.peers.borrow_mut().get_mut(&region)
+                    && matches!(peer.phase, Phase::Serving | Phase::Frozen)
+                {
+                    peer.phase = Phase::Serving;
+                    self.come_back(peer);
+                }
+            }
+            Input::CopyAhead { region, reply } => self.step_copy_ahead(region, reply),
+            Input::LookAtMerge(region) => self.look_at_merge(region, turn),
+            Input::MergeTried(region) => self.merge_tried(region),
+            Input::Reclaim(region) => self.step_reclaim(region),
+            Input::Create { region, reply } => {
+                let result = self.step_create(*region, log).await?;
+                let _ = reply.send(result);
+            }
+            Input::Install { home, tail, led_at, reply } => {
+                let result = self.install(*home, tail, led_at, log).await?;
+                let _ = reply.send(result);
+            }
+            Input::End { region, reply } => {
+                let result = self.end(region, log).await?;
+                let _ = reply.send(result);
+            }
+            Input::Measured { before, result, reply } => self.step_measured(&before, result, reply),
+            Input::SaveStats(region) => self.save_stats(region),
+            Input::Flushed(result) => self.step_flushed(result, turn, log).await?,
+            Input::FilesTaken(taken) => self.step_files_taken(taken, turn, log).await?,
+            Input::Destroy { region, peer, reply } => self.step_destroy(region, peer, reply, turn, log).await?,
+            Input::Ingest { record, reply } => self.step_ingest(record, reply, turn, log).await?,
+            Input::LogFailed(why) => return Err(ShardFailure::Log(why)),
+            Input::Flush { reply } => turn.after_flush.push(AfterFlush::Answer(reply)),
+            Input::Close { reply } => turn.close_waiters.push(reply),
+        }
+        Ok(())
+    }
+
+    fn step_propose(&self, region: RegionId, body: Body, replies: Replies, turn: &mut Turn) {
+        self.inbox_bytes.set(self.inbox_bytes.get().saturating_sub(body.len()));
+        let mut peers = self.peers.borrow_mut();
+        let refusal = match peers.get_mut(&region) {
+            None => Some(RegionError::RegionNotFound(region)),
+            Some(peer) if peer.phase != Phase::Serving => Some(RegionError::Moving(region)),
+            Some(peer) => {
+                let now = executor::now();
+                turn.next_proposal += 1;
+                let is_admin = matches!(body, Body::Admin(_));
+                let (id, index) = (turn.next_proposal, peer.raft.last_index() + 1);
+                peer.raft.handle(match body {
+                    Body::Write { data, .. } => {
+                        RaftInput::Propose { id, data: data.into(), context: Default::default() }
+                    }
+                    Body::Admin(data) => RaftInput::Propose { id, data, context: Default::default() },
+                    Body::ConfChange(change) => {
+                        RaftInput::ProposeConfChange { id, change, context: Default::default() }
+                    }
+                });
+                let term = (peer.raft.last_index() == index).then(|| peer.raft.hard_state().term);
+                peer.waiting.insert(id, Waiter { proposed: now, index, term, is_admin, replies });
+                turn.dirty.insert(region);
+                add(&self.metrics.proposals_total, 1);
+                return;
+            }
+        };
+        if let Some(error) = refusal {
+            replies.answer(Err(error));
+        }
+    }
+
+    fn step_tick(&self, turn: &mut Turn) {
+        turn.merging.append(&mut turn.merging_later);
+        for (region, peer) in self.peers.borrow_mut().iter_mut() {
+            self.tick_merge(*region, peer);
+            self.miss_leader(peer);
+            if peer.phase == Phase::Serving && peer.meta.region.peers.len() > 1 {
+                peer.raft.handle(RaftInput::Tick);
+                turn.dirty.insert(*region);
+                if peer.reclaims_in > 0 {
+                    self.reclaim(peer);
+                }
+                if peer.leaving {
+                    self.ask_to_leave(peer);
+                }
+                self.ask_again(*region, peer, turn);
+                self.tick_undecided(peer);
+                peer.begin_chain();
+                // PD waits for those who catch up, also beside one that never will.
+                if peer.reported_pending > 0 && peer.leads() && peer.pending_peers().len() < peer.reported_pending {
+                    self.report(peer);
+                }
+            }
+        }
+    }
+
+    /// The shortest time without a leader after which raft's peers ask for an election.
+    pub fn election_timeout(&self) -> std::time::Duration {
+        self.config.tick * self.config.raft.election_ticks
+    }
+
+    fn step_campaign(&self, region: RegionId, leads: bool, turn: &mut Turn) {
+        if let Some(peer) = self.peers.borrow_mut().get_mut(&region)
+            && matches!(peer.phase, Phase::Serving | Phase::Asleep)
+        {
+            peer.phase = Phase::Serving;
+            self.come_back(peer);
+            if peer.meta.stats.measured_bytes.is_none() {
+                self.maintenance.wake();
+            }
+            // It may be a source that was waited for, or have come to its target.
+            turn.merging.append(&mut turn.merging_later);
+            if peer.meta.merge.is_some() {
+                self.push(Input::LookAtMerge(region));
+            }
+            if leads || peer.raft.is_sole_voter() {
+                peer.raft.handle(RaftInput::Campaign);
+            }
+            turn.dirty.insert(region);
+        }
+    }
+
+    fn step_freeze(&self, region: RegionId, reply: oneshot::Sender<Result<Departure, RegionError>>, turn: &mut Turn) {
+        let mut peers = self.peers.borrow_mut();
+        let refusal = match peers.get_mut(&region) {
+            None => RegionError::RegionNotFound(region),
+            // A leader that others count on hands over first: what they send is lost meanwhile.
+            Some(peer)
+                if peer.phase != Phase::Serving
+                    || peer.leads() != peer.raft.is_sole_voter()
+                    || (!peer.leads() && peer.has_undecided_writes())
+                    || peer.merging.absorbing =>
+            {
+                RegionError::NotLeader { region, leader: None }
+            }
+            Some(peer) => {
+                if self.config.is_planted(PlantedFault::MoveUnfrozen) {
+                    let _ = reply.send(Ok(Departure::of(peer)));
+                    return;
+                }
+                peer.phase = Phase::Frozen;
+                turn.freezing.push(Freezing { region, reply });
+                return;
+            }
+        };
+        let _ = reply.send(Err(refusal));
+    }
+
+    /// Carries all peers' effects out until none is left: one log write, then one pass of applying, and again.
+    async fn settle(self: &Rc<Self>, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
+        loop {
+            self.collect_effects(turn);
+            for asker in turn.asked_for_taken.drain(..) {
+                // Whoever asked may have heard of a refusal.
+                let _ = asker.send(());
+            }
+            if self.config.is_planted(PlantedFault::AnswerBeforeLog) {
+                self.persisted(turn);
+                let unlogged = std::mem::take(&mut turn.records);
+                self.collect_effects(turn);
+                self.apply(turn, log).await?;
+                turn.records.splice(..0, unlogged);
+            }
+            self.write_log(turn, log).await?;
+            self.post_promises(turn);
+            self.members_logged(turn);
+            self.persisted(turn);
+            if turn.dirty.is_empty() && turn.committed.is_empty() {
+                return Ok(());
+            }
+            self.collect_effects(turn);
+            self.apply(turn, log).await?;
+        }
+    }
+
+    /// Tells the peers whose records were written.
+    fn persisted(&self, turn: &mut Turn) {
+        for (region, number) in std::mem::take(&mut turn.persisted) {
+            if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
+                if self.config.is_planted(PlantedFault::AnswerBeforeCommit) {
+                    std::mem::take(&mut peer.waiting)
+                        .into_values()
+                        .for_each(|waiter| waiter.answer(Ok(Done::default())));
+                }
+                peer.raft.handle(RaftInput::Persisted { number });
+                turn.dirty.insert(region);
+            }
+        }
+    }
+
+    /// Makes the turn's records durable.
+    async fn write_log(&self, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
+        for record in turn.records.drain(..) {
+            log.append(record).map_err(log_failed)?;
+        }
+        if log.pending_bytes() > 0 {
+            self.commit(log).await?;
+            turn.log_written = executor::now();
+            turn.oldest_unflushed.get_or_insert(turn.log_written);
+        }
+        Ok(())
+    }
+
+    fn collect_effects(&self, turn: &mut Turn) {
+        let mut peers = self.peers.borrow_mut();
+        for region in std::mem::take(&mut turn.dirty) {
+            let Some(peer) = peers.get_mut(&region) else { continue };
+            while let Some(effect) = peer.raft.poll_effect() {
+                self.carry_out(region, peer, effect, turn);
+            }
+        }
+    }
+
+    fn carry_out(&self, region: RegionId, peer: &mut PeerState, effect: Effect, turn: &mut Turn) {
+        match effect {
+            Effect::Persist { number, hard_state, entries } => {
+                let (region_peer, records) = (peer.meta.peer_id(), &mut turn.records);
+                if let Some(state) = hard_state.filter(|_| !self.config.is_planted(PlantedFault::HardStateLost)) {
+                    let state = HardState { term: state.term, vote: state.vote, commit: state.commit };
+                    records.push(Record::HardState { region, peer: region_peer, state });
+                }
+                if let Some(first) = entries.first() {
+                    let first_index = first.index;
+                    let entries = entries.iter().map(log_entry).collect();
+                    records.push(Record::Entries { region, peer: region_peer, first_index, entries });
+                }
+                turn.persisted.push((region, number));
+            }
+            Effect::Apply(entries) => turn.committed.push((region, entries)),
+            Effect::Rejected { id, reason } => {
+                let why = rejection(peer, reason);
+                if !self.read_rejected(peer, id, &why)
+                    && let Some(waiter) = peer.waiting.remove(&id)
+                {
+                    waiter.answer(Err(why));
+                }
+            }
+            Effect::Role(role) => {
+                let leader = role.leader.map(|leader| leader.0);
+                let changed = peer.term != role.term || peer.leader != leader;
+                let (led, leads) = (peer.leads(), leader == Some(peer.meta.peer.id));
+                if led != leads {
+                    peer.deposed = led.then(executor::now);
+                    if led {
+                        tracing::debug!(%region, term = role.term, next = leader, "leads no more");
+                    }
+                }
+                peer.term = role.term;
+                peer.leader = leader;
+                peer.is_cut_off &= leader.is_none();
+                peer.readable &= !changed;
+                if changed && peer.leads() {
+                    self.outlet.leads(region, peer.meta.peer_id(), role.term);
+                }
+                if changed {
+                    peer.held.lose();
+                    peer.lease.begin_term(&peer.not_leader());
+                    peer.contacts.forget();
+                    peer.forget_claims();
+                    peer.snapshots.clear();
+                    self.tell_back(peer);
+                }
+                peer.readable |= self.config.is_planted(PlantedFault::ReadTooEarly);
+            }
+            Effect::Send { messages, after_persist } => self.post(peer, &messages, after_persist.is_some(), turn),
+            Effect::FetchEntries { low, high, max_bytes } => {
+                turn.fetches.push(Fetch { region, low, high, max_bytes });
+            }
+            Effect::SnapshotWanted { to } => turn.snapshots.push((region, to)),
+            Effect::ReadReady { id, index } => self.read_ready(region, peer, id, index, turn),
+        }
+    }
+
+    /// Applies what was committed: batches of at most `entry_cut_bytes`, each with the apply states of its peers. Raft takes
+    /// no more entries of a peer whose apply is deferred than [`raftstore::RaftConfig::applying_bytes_max`].
+    pub(super) async fn apply(self: &Rc<Self>, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
+        let mut pass = Pass::new(self.engine.batch(), turn.log_written);
+        for (region, entries) in std::mem::take(&mut turn.committed) {
+            if turn.defers(region, &entries) {
+                turn.deferred.push((region, entries));
+                continue;
+            }
+            let mut entries = entries.into_iter().peekable();
+            while entries.peek().is_some() {
+                self.apply_some(region, &mut entries, &mut pass, turn);
+                if pass.batch.data_bytes() >= self.config.entry_cut_bytes || !pass.hashes.is_empty() {
+                    self.write_pass(&mut pass, turn, log).await?;
+                }
+            }
+        }
+        self.write_pass(&mut pass, turn, log).await
+    }
+
+    /// Applies entries of one region until the batch is full or they end.
+    fn apply_some(
+        &self,
+        region: RegionId,
+        entries: &mut std::iter::Peekable<std::vec::IntoIter<Committed>>,
+        pass: &mut Pass,
+        turn: &mut Turn,
+    ) {
+        let mut peers = self.peers.borrow_mut();
+        // A stopped peer applies nothing more: the flush that its end waits for would not contain it.
+        let Some(peer) = peers.get_mut(&region).filter(|peer| peer.phase != Phase::Stopped && !peer.leaving) else {
+            entries.by_ref().for_each(drop);
+            return;
+        };
+        if !peer.merging.parked.is_empty() {
+            peer.merging.parked.extend(entries);
+            return;
+        }
+        pass.touched.insert(region);
+        // A hash is over what the engine holds, so its entry is the last one of a batch.
+        while pass.batch.data_bytes() < self.config.entry_cut_bytes && pass.hashes.is_empty() {
+            let Some(Committed { entry, proposal }) = entries.next() else { return };
+            if removes_own(&peer.meta, &entry) {
+                self.begin_to_leave(region, peer);
+                entries.by_ref().for_each(drop);
+                return;
+            }
+            if committed_merge(&peer.meta, &entry).is_some() {
+                peer.merging.is_stranded = false;
+                peer.merging.parked.push(Committed { entry, proposal });
+                peer.merging.parked.extend(entries);
+                turn.merging.insert(region);
+                return;
+            }
+            add(&self.metrics.applied_total, 1);
+            let entry = self.maybe_tampered(peer, entry);
+            let effect = match self.config.is_planted(PlantedFault::EpochUnchecked) {
+                true => apply_unchecked(&mut peer.meta, &entry, &mut pass.batch),
+                false => apply_entry(&mut peer.meta, &entry, &mut pass.batch),
+            };
+            peer.marks.note(&peer.meta);
+            turn.txn_bytes += effect.txn_bytes;
+            peer.unmeasured.0 += effect.bytes;
+            peer.unmeasured.1 += effect.keys;
+            peer.traffic.bytes_written += effect.bytes;
+            peer.traffic.keys_written += effect.keys;
+            peer.work.begin();
+            peer.work.carry(effect.keys, effect.bytes);
+            let mut done = Done { index: entry.index, ..Default::default() };
+            let mut result = Ok(());
+            match effect.outcome {
+                Outcome::Done => {}
+                Outcome::Refused(error) => result = Err(error),
+                Outcome::Hash { safe_point, expiry } => pass.hashes.push((region, entry.index, safe_point, expiry)),
+                Outcome::Members { change, region: next } => {
+                    let before = peer.meta.region.clone();
+                    apply_members(&mut peer.meta, next.clone(), &mut pass.batch);
+                    peer.lease.revoke();
+                    if peer.leads() || !self.config.is_planted(PlantedFault::MembersForgotten) {
+                        peer.raft.handle(RaftInput::ConfChanged { change, region: next });
+                    }
+                    self.log_members(region, peer, &before, entry.index, turn);
+                    pass.members_changed.push(region);
+                }
+                Outcome::Merging { region: next, merge } => {
+                    add(&self.metrics.merge_rollbacks_total, u64::from(merge.is_none()));
+                    let frozen = merge.is_some();
+                    apply_state_of_merge(&mut peer.meta, next, merge, &mut pass.batch);
+                    peer.raft.set_region((*peer.meta.region).clone());
+                    peer.lease.revoke();
+                    pass.members_changed.push(region);
+                    // The heartbeats of a version that the node does not know are held back.
+                    self.outlet.reranged(self.id, (*peer.meta.region).clone(), peer.meta.approximate_bytes);
+                    if frozen {
+                        tracing::info!(%region, leads = peer.leads(), "frozen until it is merged");
+                        // The followers are to know at once that it is committed, not with the next heartbeat.
+                        peer.raft.handle(RaftInput::Ping);
+                        self.push(Input::LookAtMerge(region));
+                    }
+                }
+                Outcome::Flashback(next) => {
+                    tracing::info!(%region, start_ts = next.flashback_start_ts, begins = next.is_in_flashback, "flashback");
+                    if !next.is_in_flashback {
+                        peer.flashed_back = peer.flashed_back.max(peer.meta.region.flashback_start_ts);
+                    }
+                    apply_flashback(&mut peer.meta, next, &mut pass.batch);
+                    peer.raft.set_region((*peer.meta.region).clone());
+                    peer.held.lose();
+                    pass.members_changed.push(region);
+                }
+                Outcome::Split(regions) => {
+                    done.regions = regions.clone();
+                    self.apply_split(peer, entry.index, regions, pass, turn);
+                }
+            }
+            if let Some(waiter) = proposal.and_then(|id| peer.waiting.remove(&id)) {
+                pass.answers.push((waiter, result.map(|()| done)));
+            }
+        }
+    }
+
+    fn apply_split(
+        &self,
+        peer: &mut PeerState,
+        index: u64,
+        regions: Vec<proto::metapb::Region>,
+        pass: &mut Pass,
+        turn: &mut Turn,
+    ) {
+        let event = self.next_event();
+        let record = SplitRecord { index, regions: regions.clone() };
+        let resolved_ts = peer.resolved_ts();
+        let children = apply_split(&mut peer.meta, regions.clone(), self.store, &mut pass.batch);
+        peer.inherit(resolved_ts);
+        let starts = children.iter().map(|child| start_effect(child, first_state())).collect();
+        turn.records.push(lifecycle(event, LifecycleKind::Split, &peer.meta, starts, &record));
+        peer.raft.set_region((*peer.meta.region).clone());
+        peer.note_split(&regions);
+        peer.held.keep_inside(&peer.meta.region);
+        // The sooner the followers have the children, the sooner those have leaders.
+        peer.raft.handle(RaftInput::Ping);
+        put_event(&mut pass.batch, event);
+        add(&self.metrics.splits_total, 1);
+        pass.splits.push((peer.leads(), regions, peer.meta.approximate_bytes));
+        let (leads, rewritten) = (peer.leads(), peer.repair.rewritten);
+        pass.children.extend(children.into_iter().map(|child| (child, leads, resolved_ts, rewritten)));
+        self.maintenance.wake();
+    }
+
+    /// Writes the pass's batch, answers those who waited for it, and wakes the children of its splits.
+    ///
+    /// The engine may flush at any write. So the records of splits are durable before the batch that has their
+    /// children: an engine that knows a peer of which the log knows nothing is a log that has lost something.
+    async fn write_pass(self: &Rc<Self>, pass: &mut Pass, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
+        let planted = [PlantedFault::SplitBeforeRecord, PlantedFault::EngineBeforeRecord];
+        if !pass.splits.is_empty() && !planted.into_iter().any(|fault| self.config.is_planted(fault)) {
+            self.write_log(turn, log).await?;
+        }
+        for region in &pass.touched {
+            if let Some(peer) = self.peers.borrow_mut().get_mut(region) {
+                peer.note(&pass.batch);
+                peer.meta.put_applied(&mut pass.batch);
+            }
+        }
+        let batch = std::mem::replace(&mut pass.batch, self.engine.batch());
+        if batch.count() > 0 {
+            self.write_engine(batch).await?;
+        }
+        let now = executor::now();
+        let mut peers = self.peers.borrow_mut();
+        for region in std::mem::take(&mut pass.touched) {
+            let Some(peer) = peers.get_mut(&region) else { continue };
+            peer.raft.handle(RaftInput::Applied { index: peer.meta.applied_index });
+            turn.dirty.insert(region);
+            if peer.leads() && !peer.readable && peer.meta.applied_term == peer.term {
+                peer.readable = true;
+                tracing::debug!(%region, term = peer.term, "leads");
+                self.outlet.begins_to_lead(region);
+                self.report(peer);
+            }
+            self.finish_reads(region, peer, turn);
+            self.measure_if_due(peer);
+        }
+        for (region, index, safe_point, expiry) in pass.hashes.drain(..) {
+            if let Some(peer) = peers.get_mut(&region) {
+                self.begin_hash(peer, index, safe_point, expiry);
+            }
+        }
+        for region in pass.members_changed.drain(..) {
+            if let Some(peer) = peers.get_mut(&region).filter(|peer| peer.leads()) {
+                self.report(peer);
+            }
+        }
+        for (child, leads, resolved_ts, rewritten) in pass.children.drain(..) {
+            let region = child.region_id();
+            let mut child = self.fresh_peer(child, log);
+            child.inherit(resolved_ts);
+            child.repair.rewritten = rewritten;
+            tracing::debug!(%region, leads, "born of a split");
+            if leads && !child.raft.is_sole_voter() {
+                self.campaign_again(&child);
+            }
+            peers.insert(region, child);
+            let next = if leads { Input::Lead(region) } else { Input::Campaign(region) };
+            self.inbox.borrow_mut().push_back(next);
+        }
+        drop(peers);
+        for (leads, regions, bytes) in pass.splits.drain(..) {
+            self.outlet.split(self.id, leads, regions, bytes);
+        }
+        for (waiter, result) in pass.answers.drain(..) {
+            let (proposed, persisted) = (waiter.proposed, pass.persisted);
+            waiter.answer(result.map(|done| Done { proposed, persisted, applied: now, ..done }));
+        }
+        Ok(())
+    }
+
+    /// Writes `batch` without waiting inside the engine; if that has no room, waits here and tries again.
+    pub(crate) async fn write_engine(&self, mut batch: EncodedBatch) -> Result<(), ShardFailure> {
+        let is_large = batch.data_bytes() > self.config.entry_cut_bytes * 2;
+        let mut pause = std::time::Duration::from_micros(200);
+        loop {
+            let written = if is_large {
+                // One large entry: it would hold the core, so a helper writes it.
+                let engine = self.engine.clone();
+                executor::blocking(Class::Foreground, move || engine.write(batch, WriteMode::Helper)).await
+            } else {
+                self.write_now(batch)
+            };
+            match written {
+                Ok(()) => return Ok(()),
+                Err(WriteError::Incomplete(back)) => {
+                    batch = back;
+                    add(&self.metrics.engine_refusals_total, 1);
+                    executor::sleep(pause).await;
+                    // An ingest pauses briefly between its files.
+                    let longest = if self.takes_files.get() { 1 } else { 20 };
+                    pause = (pause * 2).min(std::time::Duration::from_millis(longest));
+                }
+                Err(error) => return Err(ShardFailure::Engine(error.to_string())),
+            }
+        }
+    }
+
+    /// The first peer of a region, with what was promised in its name.
+    pub(crate) fn fresh_peer(&self, meta: PeerMeta, log: &RaftLog) -> PeerState {
+        let state = promised(log, meta.region_id(), first_state());
+        let mut init = raftstore::PeerInit::first((*meta.region).clone(), meta.peer);
+        init.seed = self.seed;
+        (init.hard_state.term, init.hard_state.vote) = (state.term, state.vote);
+        let raft = raftstore::Peer::new(init, &self.config.raft).expect("the first state of a peer is sound");
+        PeerState::new(meta, raft, Phase::Serving)
+    }
+
+    /// Makes durable what was appended to the log. Where the disk has no room for it the turn stands still, as it does when
+    /// the disk does not answer, until the log has freed some or others have.
+    pub(crate) async fn commit(&self, log: &RaftLog) -> Result<(), ShardFailure> {
+        let committed = self.on_log(async {
+            loop {
+                match log.commit().await {
+                    Err(LogError::DiskFull(_)) if !self.closing.get() => free_log(log).await?,
+                    committed => return committed,
+                }
+                executor::sleep(LOG_REST).await;
+            }
+        });
+        committed.await.map_err(log_failed)?;
+        add(&self.metrics.log_commits_total, 1);
+        Ok(())
+    }
+
+    /// Answers those frozen peers' movers whose proposals are all applied. A follower has none: what it has not applied
+    /// goes with it.
+    fn hand_over(&self, turn: &mut Turn, log: &Rc<RaftLog>) {
+        if turn.holds_events() {
+            return;
+        }
+        let mut peers = self.peers.borrow_mut();
+        let mut waiting = Vec::new();
+        for freezing in turn.freezing.drain(..) {
+            match peers.get_mut(&freezing.region) {
+                Some(peer) if peer.phase == Phase::Frozen => {
+                    let (applied, last) = (peer.meta.applied_index, peer.raft.last_index());
+                    let is_drained = last == applied || !peer.merging.parked.is_empty();
+                    if !peer.merging.parked.is_empty() {
+                        peer.refuse_writes(&RegionError::Moving(freezing.region));
+                    }
+                    if !peer.raft.is_sole_voter() || !peer.merging.parked.is_empty() {
+                        // What it proposed while it led is in other hands; a merge, and what is behind it, goes along.
+                        peer.give_waiters_up();
+                    }
+                    if (is_drained || !peer.raft.is_sole_voter()) && peer.waiting.is_empty() {
+                        let is_left = self.config.is_planted(PlantedFault::MoveWithoutTail);
+                        depart(log.clone(), freezing, Departure::of(peer), if is_left { 0 } else { last - applied });
+                    } else {
+                        waiting.push(freezing);
+                    }
+                }
+                _ => {
+                    let _ = freezing.reply.send(Err(RegionError::StaleCommand));
+                }
+            }
+        }
+        turn.freezing = waiting;
+    }
+}
+
+/// One pass of applying: a batch and what follows when it is written.
+struct Pass {
+    batch: EncodedBatch,
+    persisted: Instant,
+    touched: BTreeSet<RegionId>,
+    answers: Vec<(Waiter, Result<Done, RegionError>)>,
+    /// With whether the parent leads, up to when it was resolved, and the generation at which it was rewritten.
+    children: Vec<(PeerMeta, bool, Option<TimeStamp>, u64)>,
+    members_changed: Vec<RegionId>,
+    /// With the index of the entry that asks for it, its safe point and its expiry.
+    hashes: Vec<(RegionId, u64, u64, u64)>,
+    /// With whether the parent leads.
+    splits: Vec<(bool, Vec<proto::metapb::Region>, u64)>,
+}
+
+impl Pass {
+    fn new(batch: EncodedBatch, persisted: Instant) -> Pass {
+        Pass {
+            batch,
+            persisted,
+            touched: BTreeSet::new(),
+            answers: Vec::new(),
+            children: Vec::new(),
+            members_changed: Vec::new(),
+            hashes: Vec::new(),
+            splits: Vec::new(),
+        }
+    }
+}
+
+pub(crate) fn log_failed(error: raftlog::LogError) -> ShardFailure {
+    ShardFailure::Log(error.to_string())
+}
+
+/// Reads the `count` entries that a frozen peer has not applied, and lets it go.
+fn depart(log: Rc<RaftLog>, freezing: Freezing, departure: Departure, count: u64) {
+    let Freezing { region, reply } = freezing;
+    if count == 0 {
+        // The mover may be gone.
+        drop(reply.send(Ok(departure)));
+        return;
+    }
+    executor::spawn_local(Class::Raft, async move {
+        let low = departure.home.applied_index + 1;
+        let tail = log.entries(region, low, low + count, TAIL_BYTES_MAX).await.unwrap_or_default();
+        let is_whole = tail.len() as u64 == count;
+        let departure = if is_whole { Ok(Departure { tail, ..departure }) } else { Err(RegionError::StaleCommand) };
+        // The mover may be gone.
+        drop(reply.send(departure));
+    });
+}
+
+fn rejection(peer: &PeerState, reason: RejectReason) -> RegionError {
+    let region = peer.meta.region_id();
+    match reason {
+        RejectReason::NotLeader { .. } => peer.not_leader(),
+        RejectReason::Stale => RegionError::StaleCommand,
+        RejectReason::Busy => RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 },
+        RejectReason::Unknown => RegionError::Undetermined,
+        // Over in a moment, most often: a client that was refused would pause for longer.
+        RejectReason::Transferring | RejectReason::NotReady => RegionError::Moving(region),
+        RejectReason::ConfChangeRefused => RegionError::NotLeader { region, leader: None },
+    }
+}
+
+fn log_entry(entry: &Entry) -> LogEntry {
+    LogEntry { term: entry.term, data: prost::Message::encode_to_vec(entry).into() }
+}
