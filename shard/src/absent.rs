@@ -1,15 +1,14 @@
-//! What a node says in the name of peers that it does not have yet.
+//! Raft responses on behalf of uninitialized peers, which are in a region's configuration but not yet on this node.
 //!
-//! A peer that a region was just given has nothing on its store, and nobody makes it: "I have nothing" is the answer to its
-//! leader's first messages, which makes the leader send a snapshot, and the snapshot makes the peer. It confirms no entry
-//! and no read by that.
+//! An uninitialized peer has no Raft group. The node rejects the leader's appends for it, so the leader sends a
+//! snapshot, which creates the peer. These responses acknowledge no entry and confirm no read.
 //!
-//! It votes, though, or a region could not lose a voter while another one is still to come. A vote must outlast its voter's
-//! beginning, and a split or a snapshot may make the peer on any shard of the node. So every shard writes the vote to its log
-//! before the answer leaves, and a log never takes a promise back: see [`promised`](super::lifecycle::promised).
+//! The peer does vote, or a region could not survive the loss of a voter while another is uninitialized. A split or a
+//! snapshot may later create the peer on any shard, so every shard logs the vote before the response is sent. The log
+//! keeps the vote when the peer is created: see [`logged_hard_state`](super::lifecycle::logged_hard_state).
 //!
-//! That is dear, the votes stay in the logs where the peer never begins, and most such peers come within milliseconds, when their store applies the split that made them. So none votes
-//! before its region has had no leader for an election timeout.
+//! Such votes are expensive, and they stay in the logs of the other shards. Most uninitialized peers are created by a
+//! split within milliseconds, so they vote only after their region has had no leader for an election timeout.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -28,110 +27,117 @@ use super::shard::{Input, Shard};
 use super::turn::{ShardFailure, Turn, log_failed};
 use raftlog::{HardState, RaftLog, Record};
 
-/// Regions without a peer here that are remembered; beyond, none votes.
+/// Maximum number of tracked regions. Uninitialized peers of further regions do not vote.
 const REGIONS_MAX: usize = 10_000;
 
-/// A vote in the name of a peer that is not here.
+/// A vote cast on behalf of an uninitialized peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME AbsentVote UninitializedVote
 pub struct AbsentVote {
     /// The region.
     pub region: RegionId,
-    /// Who votes.
+    /// The voter.
     pub peer: PeerId,
-    /// In which term.
+    /// The term of the vote.
     pub term: u64,
-    /// For whom.
+    /// The peer that receives the vote.
     pub candidate: PeerId,
 }
 
-/// The regions that ask for peers which are not here.
+/// The regions that send messages to uninitialized peers on this node.
 #[derive(Debug, Default)]
+//RENAME AbsentPeers UninitializedPeers
 pub struct AbsentPeers {
+    //RENAME asking regions
     asking: BTreeMap<RegionId, Asking>,
 }
 
 #[derive(Clone, Copy, Debug)]
+//RENAME Asking UninitializedPeer
 struct Asking {
-    /// Since when it has had no leader, as far as this node knows.
+    /// When this node last saw a leader's message for the region, or first learned of the region.
     leaderless_since: Instant,
-    /// The last term in which its peer to come voted. Leaders of those before it hear from nobody here.
+    /// The last term in which the peer voted. Messages of earlier terms get no response.
+    //RENAME voted voted_term
     voted: u64,
 }
 
 impl AbsentPeers {
-    /// The answer in the name of the peer that `letter` is for, and the vote in it, which all shards must note before it leaves.
-    /// `None` if the message asks for no answer, or for one that such a peer must not give. `timeout`: an election timeout.
-    /// `comes_by_split`: whether a region that is here may yet bear the peer, which then votes itself.
+    /// Returns the response to `request`, if an uninitialized peer may send one, and the vote that it grants. All
+    /// shards must persist the vote before the response is sent. `timeout` is the election timeout. `awaits_split`
+    /// returns whether a local region may still create the peer by a split; that peer then votes itself.
+    //RENAME answer respond
     pub fn answer(
         &mut self,
-        letter: &RaftMessage,
+        request: &RaftMessage,
         store: StoreId,
         timeout: Duration,
-        comes_by_split: impl FnOnce() -> bool,
+        awaits_split: impl FnOnce() -> bool,
     ) -> Option<(RaftMessage, Option<AbsentVote>)> {
-        let (from, to) = (letter.from_peer?, letter.to_peer?);
-        if to.store_id != store.0 || letter.is_tombstone {
+        let (from, to) = (request.from_peer?, request.to_peer?);
+        if to.store_id != store.0 || request.is_tombstone {
             return None;
         }
-        let asked = Message::decode(letter.message.clone()).ok()?;
-        let (region, now) = (RegionId(letter.region_id), executor::now());
-        let mut stranger = Asking { leaderless_since: now, voted: 0 };
-        let has_room = self.asking.len() < REGIONS_MAX || self.asking.contains_key(&region);
-        let known = if has_room { self.asking.entry(region).or_insert(stranger) } else { &mut stranger };
-        if asked.term < known.voted {
+        let message = Message::decode(request.message.clone()).ok()?;
+        let (region, now) = (RegionId(request.region_id), executor::now());
+        let mut untracked = Asking { leaderless_since: now, voted: 0 };
+        let is_tracked = self.asking.len() < REGIONS_MAX || self.asking.contains_key(&region);
+        let state = if is_tracked { self.asking.entry(region).or_insert(untracked) } else { &mut untracked };
+        if message.term < state.voted {
             return None;
         }
-        let is_vote = matches!(asked.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        if is_vote && (now.since(known.leaderless_since) < timeout || comes_by_split()) {
+        let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
+        if is_vote && (now.since(state.leaderless_since) < timeout || awaits_split()) {
             return None;
         }
-        let mut answer = Message { from: to.id, to: from.id, term: asked.term, ..Message::default() };
+        let mut response = Message { from: to.id, to: from.id, term: message.term, ..Message::default() };
         let mut vote = None;
-        let kind = match asked.msg_type() {
+        let kind = match message.msg_type() {
             MessageType::MsgAppend => {
-                known.leaderless_since = now;
-                (answer.index, answer.reject) = (asked.index, true);
+                state.leaderless_since = now;
+                (response.index, response.reject) = (message.index, true);
                 MessageType::MsgAppendResponse
             }
             MessageType::MsgHeartbeat => {
-                known.leaderless_since = now;
-                // Without its context: that would confirm that the sender leads, which a peer may say that keeps its votes.
+                state.leaderless_since = now;
+                // Omit the context. Echoing it would confirm a ReadIndex, which only an initialized peer may do.
                 MessageType::MsgHeartbeatResponse
             }
             MessageType::MsgRequestPreVote => MessageType::MsgRequestPreVoteResponse,
             MessageType::MsgRequestVote => {
-                known.voted = asked.term;
-                vote = Some(AbsentVote { region, peer: PeerId(to.id), term: asked.term, candidate: PeerId(from.id) });
+                state.voted = message.term;
+                vote = Some(AbsentVote { region, peer: PeerId(to.id), term: message.term, candidate: PeerId(from.id) });
                 MessageType::MsgRequestVoteResponse
             }
             _ => return None,
         };
-        answer.msg_type = kind as i32;
-        let answer = RaftMessage {
-            region_id: letter.region_id,
+        response.msg_type = kind as i32;
+        let response = RaftMessage {
+            region_id: request.region_id,
             from_peer: Some(to),
             to_peer: Some(from),
-            message: answer.encode_to_vec().into(),
-            region_epoch: letter.region_epoch,
+            message: response.encode_to_vec().into(),
+            region_epoch: request.region_epoch,
             ..Default::default()
         };
-        Some((answer, vote))
+        Some((response, vote))
     }
 
-    /// `region` has a peer here.
+    /// Stops tracking `region`, whose peer has been created.
     pub fn forget(&mut self, region: RegionId) {
         self.asking.remove(&region);
     }
 }
 
-/// Has the shards of this core note `vote`, and tells whether all of them did.
+/// Persists `vote` on every shard of this core, and replies whether all of them accepted it.
+//RENAME note_vote record_vote
 pub fn note_vote(host: &CoreHost, vote: AbsentVote, reply: Reply<bool>) {
     let shards: Vec<Rc<Shard>> = host.shards();
     executor::spawn_local(Class::Raft, async move {
         for shard in shards {
-            let (noted, answer) = oneshot::channel();
-            shard.push(Input::NoteVote { vote, reply: noted });
-            if answer.await != Ok(true) {
+            let (sender, receiver) = oneshot::channel();
+            shard.push(Input::NoteVote { vote, reply: sender });
+            if receiver.await != Ok(true) {
                 return reply.send(false);
             }
         }
@@ -140,8 +146,8 @@ pub fn note_vote(host: &CoreHost, vote: AbsentVote, reply: Reply<bool>) {
 }
 
 impl Shard {
-    /// Notes `vote`: whichever peer of the region begins here has cast it. `reply` hears of that once it is durable, or that it
-    /// cannot be: a peer is here or was, or its vote in that term went to somebody else.
+    /// Logs `vote`, so that the peer inherits it if it is created on this shard. Replies `true` once it is durable.
+    /// Replies `false` if the peer exists, was destroyed, or has voted for another candidate in that term.
     pub(crate) fn step_vote(
         &self,
         vote: &AbsentVote,
@@ -150,15 +156,14 @@ impl Shard {
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         let AbsentVote { region, peer, term, candidate } = *vote;
-        let is_buried = self.tombstones.borrow().get(&region).is_some_and(|last| last.peer >= peer);
-        let is_coming = turn.ingesting.as_ref().is_some_and(|coming| coming.region() == region);
-        let is_here = is_coming || self.peers.borrow().contains_key(&region);
-        let known = log.peer(region).filter(|known| known.peer >= peer);
-        let is_other = known.is_some_and(|known| known.peer > peer || known.damaged);
-        let before = known.and_then(|known| known.hard_state).unwrap_or_default();
+        let is_destroyed = self.tombstones.borrow().get(&region).is_some_and(|last| last.peer >= peer);
+        let is_ingesting = turn.ingesting.as_ref().is_some_and(|ingesting| ingesting.region() == region);
+        let exists = is_ingesting || self.peers.borrow().contains_key(&region);
+        let logged = log.peer(region).filter(|logged| logged.peer >= peer);
+        let is_other = logged.is_some_and(|logged| logged.peer > peer || logged.damaged);
+        let before = logged.and_then(|logged| logged.hard_state).unwrap_or_default();
         let has_voted = before.term > term || (before.term == term && ![0, candidate.0].contains(&before.vote));
-        if is_buried || is_here || is_other || has_voted {
-            // Whoever asked may have given up.
+        if is_destroyed || exists || is_other || has_voted {
             let _ = reply.send(false);
             return Ok(());
         }
@@ -179,7 +184,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(1);
 
-    fn letter(kind: MessageType) -> RaftMessage {
+    fn request(kind: MessageType) -> RaftMessage {
         let message = Message {
             msg_type: kind as i32,
             from: 11,
@@ -199,37 +204,40 @@ mod tests {
         }
     }
 
-    fn answer(peers: &mut AbsentPeers, kind: MessageType, timeout: Duration) -> Option<(Message, Option<AbsentVote>)> {
-        let (letter, vote) = peers.answer(&letter(kind), StoreId(2), timeout, || false)?;
-        assert_eq!((letter.from_peer.map(|peer| peer.id), letter.to_peer.map(|peer| peer.id)), (Some(21), Some(11)));
-        Some((Message::decode(letter.message).expect("a message"), vote))
+    fn respond(peers: &mut AbsentPeers, kind: MessageType, timeout: Duration) -> Option<(Message, Option<AbsentVote>)> {
+        let (response, vote) = peers.answer(&request(kind), StoreId(2), timeout, || false)?;
+        assert_eq!(
+            (response.from_peer.map(|peer| peer.id), response.to_peer.map(|peer| peer.id)),
+            (Some(21), Some(11))
+        );
+        Some((Message::decode(response.message).expect("a message"), vote))
     }
 
     #[test]
-    fn an_absent_peer_has_nothing_and_confirms_nothing() {
+    fn an_uninitialized_peer_rejects_appends_and_confirms_no_reads() {
         let mut peers = AbsentPeers::default();
-        let (append, _) = answer(&mut peers, MessageType::MsgAppend, TIMEOUT).expect("an answer");
+        let (append, _) = respond(&mut peers, MessageType::MsgAppend, TIMEOUT).expect("a response");
         assert!(append.reject);
         assert_eq!((append.msg_type(), append.index, append.reject_hint), (MessageType::MsgAppendResponse, 40, 0));
-        let (heartbeat, _) = answer(&mut peers, MessageType::MsgHeartbeat, TIMEOUT).expect("an answer");
-        assert!(heartbeat.context.is_empty(), "it confirms no read");
-        assert_eq!(answer(&mut peers, MessageType::MsgTimeoutNow, TIMEOUT), None);
-        let strange = peers.answer(&letter(MessageType::MsgAppend), StoreId(3), TIMEOUT, || false);
-        assert_eq!(strange, None, "another store's");
+        let (heartbeat, _) = respond(&mut peers, MessageType::MsgHeartbeat, TIMEOUT).expect("a response");
+        assert!(heartbeat.context.is_empty(), "the response must not confirm a read");
+        assert_eq!(respond(&mut peers, MessageType::MsgTimeoutNow, TIMEOUT), None);
+        let misrouted = peers.answer(&request(MessageType::MsgAppend), StoreId(3), TIMEOUT, || false);
+        assert_eq!(misrouted, None, "the message is for another store");
     }
 
     #[test]
-    fn an_absent_peer_votes_once_its_region_has_long_had_no_leader() {
+    fn an_uninitialized_peer_votes_after_an_election_timeout_without_a_leader() {
         let mut peers = AbsentPeers::default();
         for kind in [MessageType::MsgRequestPreVote, MessageType::MsgRequestVote] {
-            assert_eq!(answer(&mut peers, kind, TIMEOUT), None);
+            assert_eq!(respond(&mut peers, kind, TIMEOUT), None);
         }
-        let (pre, vote) = answer(&mut peers, MessageType::MsgRequestPreVote, Duration::ZERO).expect("an answer");
+        let (pre, vote) = respond(&mut peers, MessageType::MsgRequestPreVote, Duration::ZERO).expect("a response");
         assert_eq!((pre.msg_type(), pre.reject, vote), (MessageType::MsgRequestPreVoteResponse, false, None));
-        let (real, vote) = answer(&mut peers, MessageType::MsgRequestVote, Duration::ZERO).expect("an answer");
+        let (real, vote) = respond(&mut peers, MessageType::MsgRequestVote, Duration::ZERO).expect("a response");
         assert_eq!((real.msg_type(), real.reject, real.term), (MessageType::MsgRequestVoteResponse, false, 8));
         assert_eq!(vote, Some(AbsentVote { region: RegionId(1), peer: PeerId(21), term: 8, candidate: PeerId(11) }));
-        let soon = peers.answer(&letter(MessageType::MsgRequestVote), StoreId(2), Duration::ZERO, || true);
-        assert_eq!(soon, None, "the peer comes by a split, and votes itself");
+        let soon = peers.answer(&request(MessageType::MsgRequestVote), StoreId(2), Duration::ZERO, || true);
+        assert_eq!(soon, None, "a split will create the peer, which then votes itself");
     }
 }

@@ -1,16 +1,14 @@
-//! The data of a large region are copied to another shard while its peer goes on, be it the leader or a follower.
+//! Pre-copy: copies a large region to the target shard of a migration while its peer keeps serving.
 //!
 //! ```text
-//!  begin to note ─▶ copy a snapshot ─▶ flush both ─▶ send what was noted, until it is little
-//!    ─▶ let another one lead, ask for leave ─▶ send what was noted, until it is little ─▶ freeze ─▶ send the rest
+//!  record the delta ─▶ copy an engine snapshot ─▶ flush both shards ─▶ send the delta until it is small
+//!    ─▶ transfer leadership, get a permit ─▶ send the delta until it is small ─▶ freeze ─▶ send the rest
 //! ```
 //!
-//! A copy takes seconds. Nobody else could take the writes of a region that is alone meanwhile, and a member of several could
-//! neither acknowledge nor vote; a little is sent in milliseconds. What garbage collection removes is not noted: the copy has it
-//! still, and collects it itself.
+//! A full copy takes seconds, and a frozen peer neither accepts writes nor acknowledges entries nor votes. A small
+//! delta takes milliseconds. The delta omits deletions by GC, because the target collects that garbage itself.
 //!
-//! The notes are about one range. They end if the region is split or takes another one over, and it stays where it is until the
-//! next attempt.
+//! A delta covers one key range. A split or a merge discards it, which fails this attempt to migrate.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,44 +26,50 @@ use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard};
 use engine::{BatchOp, EncodedBatch, data_range};
 
-/// Bytes of changes that are little: they are sent and written in some milliseconds.
+/// A delta up to this size is sent and written within a few milliseconds.
+//RENAME LITTLE_BYTES SMALL_DELTA_BYTES
 const LITTLE_BYTES: usize = 256 << 10;
-/// How often what was noted is sent before it is little. Each time takes as long as what was written in the time before.
+/// Maximum number of catch-up rounds. Each round sends the writes applied during the previous one.
 const ROUNDS_MAX: u32 = 10;
-/// Bytes of changes that are noted at most: a region that is written faster than it is copied stays where it is.
+/// Maximum size of a delta. A region that is written faster than it is copied does not migrate.
+//RENAME NOTED_BYTES_MAX DELTA_BYTES_MAX
 const NOTED_BYTES_MAX: usize = 64 << 20;
 
-/// What was written to a region since its copy began. `None` if it is not copied, or if there was too much to note.
+/// The writes applied to a region since its pre-copy started. `None` without a pre-copy, or if the delta overflowed.
+//RENAME Noted Delta
 pub(crate) type Noted = Option<EncodedBatch>;
 
 impl Shard {
-    /// Begins to note what is written to `region`, if it is large; answers with it as it is now. Whatever was applied before is
-    /// in the engine: a turn is over when this is called. The source of a merge takes no writes, and is awaited.
+    /// Starts recording the delta of `region` if it is large and not merging, and replies with its current metadata.
+    /// This runs between applies, so all earlier writes are in the engine.
+    //RENAME step_copy_ahead step_precopy
     pub(crate) fn step_copy_ahead(&self, region: RegionId, reply: oneshot::Sender<Option<Arc<metapb::Region>>>) {
         let mut peers = self.peers.borrow_mut();
-        let is_worth_it = |peer: &&mut PeerState| {
-            let is_at_rest = peer.phase == Phase::Serving && !peer.is_merging() && !peer.merging.absorbing;
-            is_at_rest && peer.meta.approximate_bytes >= self.config.copy_ahead_bytes
+        let needs_precopy = |peer: &&mut PeerState| {
+            let is_stable = peer.phase == Phase::Serving && !peer.is_merging() && !peer.merging.absorbing;
+            is_stable && peer.meta.approximate_bytes >= self.config.copy_ahead_bytes
         };
-        let begun = peers.get_mut(&region).filter(is_worth_it).map(|peer| {
+        let started = peers.get_mut(&region).filter(needs_precopy).map(|peer| {
             peer.noted = Some(EncodedBatch::new());
             peer.meta.region.clone()
         });
-        // The mover may be gone, and what it began with it.
-        if let Err(Some(_)) = reply.send(begun)
+        // Stop recording if the migration task is gone.
+        if let Err(Some(_)) = reply.send(started)
             && let Some(peer) = peers.get_mut(&region)
         {
             peer.noted = None;
         }
     }
 
-    /// What was noted since the last call. From `None` on nothing is noted any more.
+    /// Takes the delta recorded since the last call. Returns `None` if recording has stopped.
+    //RENAME take_noted take_delta
     fn take_noted(&self, region: RegionId) -> Noted {
         let mut peers = self.peers.borrow_mut();
         peers.get_mut(&region)?.noted.as_mut().map(std::mem::take)
     }
 
-    /// Ends the notes of a copy that came to nothing.
+    /// Stops recording the delta after a failed migration.
+    //RENAME forget_noted discard_delta
     pub(crate) fn forget_noted(&self, region: RegionId) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
             peer.noted = None;
@@ -74,40 +78,42 @@ impl Shard {
 }
 
 impl PeerState {
-    /// Notes those changes of `batch` that are this region's, if it is being copied.
+    /// Adds this region's operations in `batch` to the delta, if a pre-copy is running.
+    //RENAME note record_delta
     pub(crate) fn note(&mut self, batch: &EncodedBatch) {
-        let Some(noted) = &mut self.noted else { return };
+        let Some(delta) = &mut self.noted else { return };
         let (lower, upper) = data_range(&self.meta.region.start_key, &self.meta.region.end_key);
         let is_own = |key: &[u8]| (&lower[..]..&upper[..]).contains(&key);
         for op in batch.ops() {
             let (BatchOp::Put(_, first, _) | BatchOp::Delete(_, first) | BatchOp::DeleteRange(_, first, _)) = op;
             if is_own(first) {
-                noted.add(op);
+                delta.add(op);
             }
         }
-        if noted.data_bytes() > NOTED_BYTES_MAX {
+        if delta.data_bytes() > NOTED_BYTES_MAX {
             self.noted = None;
         }
     }
 }
 
-/// Copies a region that is large, up to a little that is noted. False if it is to be copied when it is frozen.
+/// Pre-copies a large region until its delta is small. Returns `false` if the region is to be copied while frozen.
 ///
 /// # Errors
-/// See [`MoveError`].
+/// See [`MigrationError`].
+//RENAME copy_ahead precopy
 pub(crate) async fn copy_ahead(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
     ticket: &MoveTicket,
-    at_once: bool,
+    force: bool,
 ) -> Result<bool, MoveError> {
-    let (reply, answer) = oneshot::channel();
+    let (reply, receiver) = oneshot::channel();
     source.push(Input::CopyAhead { region: ticket.region, reply });
-    let Some(region) = answer.await.map_err(|_| MoveError::Closing)? else { return Ok(false) };
-    // One that its group cannot spare would be copied in vain, again and again.
-    step_down(source, ticket.region, at_once, false).await?;
+    let Some(region) = receiver.await.map_err(|_| MoveError::Closing)? else { return Ok(false) };
+    // Check first that the group can spare the peer. Otherwise every attempt would copy the region in vain.
+    step_down(source, ticket.region, force, false).await?;
     copy(host, source, ticket, &region).await?;
-    // What is flushed now need not be while it is frozen.
+    // Flushing now shortens the flushes while the peer is frozen.
     let (target, shard) = (host.core_of(ticket.target), ticket.target);
     ask(host, target, |reply| Control::MoveFlush { shard, reply }).await?;
     source.flush().await?;
@@ -115,30 +121,32 @@ pub(crate) async fn copy_ahead(
     Ok(true)
 }
 
-/// Sends what was noted since the last time, until that is little.
+/// Sends the delta repeatedly until it is small.
 ///
 /// # Errors
-/// [`RegionError::ServerIsBusy`] if it does not become little, or the notes have ended; [`MoveError`] for what else may happen.
+/// [`RegionError::ServerIsBusy`] if the delta stays large or was discarded; otherwise see [`MigrationError`].
 pub(crate) async fn catch_up(host: &Rc<CoreHost>, source: &Rc<Shard>, ticket: &MoveTicket) -> Result<(), MoveError> {
     for _ in 0..ROUNDS_MAX {
         let changes = source.take_noted(ticket.region);
-        let is_little = changes.as_ref().is_some_and(|changes| changes.data_bytes() <= LITTLE_BYTES);
+        let is_small = changes.as_ref().is_some_and(|changes| changes.data_bytes() <= LITTLE_BYTES);
         send_noted(host, ticket, changes).await?;
-        if is_little {
+        if is_small {
             return Ok(());
         }
     }
     Err(too_fast())
 }
 
-/// Sends what was noted, if the notes have not ended.
+/// Sends a delta to the target shard. Fails if the delta was discarded.
 ///
 /// # Errors
 /// As [`catch_up`].
-pub(crate) async fn send_noted(host: &Rc<CoreHost>, ticket: &MoveTicket, noted: Noted) -> Result<(), MoveError> {
-    send_changes(host, ticket, &noted.ok_or_else(too_fast)?).await
+//RENAME send_noted send_delta
+pub(crate) async fn send_noted(host: &Rc<CoreHost>, ticket: &MoveTicket, delta: Noted) -> Result<(), MoveError> {
+    send_changes(host, ticket, &delta.ok_or_else(too_fast)?).await
 }
 
+//RENAME too_fast delta_overflow
 fn too_fast() -> MoveError {
     let reason = "the region changes faster than it is copied".into();
     RegionError::ServerIsBusy { reason, backoff_ms: 1000 }.into()

@@ -1,4 +1,4 @@
-//! Applying committed entries: each one becomes changes in a batch, or an error that every replica would meet too.
+//! Applies committed entries. Each entry yields changes in a write batch, or an error that is the same on all replicas.
 
 use base::{RegionId, StoreId};
 use mvcc::Cf;
@@ -18,74 +18,76 @@ use super::meta::PeerMeta;
 use super::stats::Written;
 use engine::{EncodedBatch, data_range};
 
-/// What an entry did.
+/// The outcome of applying an entry.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Outcome {
-    /// Its changes are in the batch, or there was nothing to change.
+    /// The entry's changes, if any, are in the batch.
     Done,
-    /// It changed nothing, on every replica alike.
+    /// The entry was rejected and changed nothing. Every replica rejects it.
     Refused(RegionError),
-    /// It prepared the region to merge, or took that back.
+    /// PrepareMerge or RollbackMerge.
     Merging {
         /// The region with its new epoch.
         region: metapb::Region,
-        /// What it merges into; `None` if it does not any more.
+        /// The prepared merge; `None` after a rollback.
         merge: Option<MergeState>,
     },
-    /// It began a flashback of the region, or ended it.
+    /// PrepareFlashback or FinishFlashback, with the updated region.
     Flashback(metapb::Region),
-    /// It split the region; all resulting regions in key order, the applying one with its new range among them.
+    /// A split, with all resulting regions in key order, including the parent.
     Split(Vec<metapb::Region>),
-    /// All replicas hash the data as they are now.
+    /// ComputeHash: every replica hashes its data at this index.
     Hash {
-        /// What is garbage at this safe point is left out.
+        /// Versions that are garbage at this safe point are excluded.
         safe_point: u64,
-        /// Raw values that expire before this Unix second are left out.
+        /// Raw values that expire before this Unix time, in seconds, are excluded.
         expiry: u64,
     },
-    /// It changed the members.
+    /// A conf change.
+    //RENAME Members ConfChange
     Members {
-        /// What raft does.
+        /// The change to pass to Raft.
         change: ConfChangeV2,
-        /// The region with its new members.
+        /// The region with its new peers.
         region: metapb::Region,
     },
 }
 
-/// The effect of one entry: its outcome, and what it wrote.
+/// The outcome of an entry and the amount of data that it wrote.
 #[derive(Clone, Debug)]
 pub(crate) struct Applied {
     pub(crate) outcome: Outcome,
     pub(crate) bytes: u64,
     pub(crate) keys: u64,
-    /// Those of `bytes` that are locks and write records.
+    /// The part of `bytes` in the lock and write CFs.
     pub(crate) txn_bytes: u64,
-    /// Hash of what it wrote, for the chain.
+    /// Hash of the written data, for the apply hash.
+    //RENAME sum write_hash
     sum: u64,
 }
 
 impl Applied {
+    //RENAME nothing without_writes
     fn nothing(outcome: Outcome) -> Applied {
         Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, sum: 0 }
     }
 }
 
-/// Applies `entry` to `meta`, changes going into `batch`.
+/// Applies `entry` to `meta` and adds its changes to `batch`.
 ///
-/// The caller writes the batch, and makes the peers of the children of a split.
+/// The caller writes the batch and creates the peers that result from a split.
 ///
 /// # Panics
-/// If the entry is not the one after `meta.applied_index`, or is no command: then the log is not what was proposed,
-/// and to go on would make replicas differ.
+/// If the entry does not follow `meta.applied_index` or cannot be decoded. Continuing would make replicas diverge.
 pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut EncodedBatch) -> Applied {
-    assert_eq!(entry.index, meta.applied_index + 1, "entries of {:?} are applied in order", meta.region_id());
-    let command = Command::decode(entry).expect("a committed entry is a command that a peer proposed");
+    assert_eq!(entry.index, meta.applied_index + 1, "entries of {:?} must be applied in order", meta.region_id());
+    let command = Command::decode(entry).expect("a committed entry must be a valid command");
     meta.applied_index = entry.index;
     meta.applied_term = entry.term;
     let applied = match command {
         Command::Empty => Applied::nothing(Outcome::Done),
         Command::Write(write) => match check_changes(meta, &write.header, &write.ops) {
-            Err(refused) => Applied::nothing(Outcome::Refused(refused)),
+            Err(error) => Applied::nothing(Outcome::Refused(error)),
             Ok(()) => write_ops(&write.ops, batch, meta),
         },
         Command::Admin(admin) => apply_admin(meta, *admin),
@@ -94,7 +96,7 @@ pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut Encode
     applied
 }
 
-/// As [`apply_entry`], and a planted fault: nobody asks whether a write is still for this region.
+/// Like [`apply_entry`], with an injected bug: writes skip the epoch and key range checks.
 pub(crate) fn apply_unchecked(meta: &mut PeerMeta, entry: &Entry, batch: &mut EncodedBatch) -> Applied {
     match Command::decode(entry) {
         Ok(Command::Write(write)) => {
@@ -106,19 +108,19 @@ pub(crate) fn apply_unchecked(meta: &mut PeerMeta, entry: &Entry, batch: &mut En
     }
 }
 
-/// Whether `entry` splits its region or merges a neighbour into it.
+/// Returns whether `entry` is a BatchSplit or a CommitMerge.
 ///
 /// # Panics
 /// As [`apply_entry`].
 pub(crate) fn is_split_or_merge(entry: &Entry) -> bool {
-    let kind = Command::admin_type(entry).expect("a committed entry is a command that a peer proposed");
+    let kind = Command::admin_type(entry).expect("a committed entry must be a valid command");
     matches!(kind, Some(AdminCmdType::BatchSplit | AdminCmdType::CommitMerge))
 }
 
-/// Whether a command is for the region as `meta` has it: for its epoch, and for the flashback that it is in, or for none.
+/// Checks a command's header against the region's epoch and flashback state.
 ///
 /// # Errors
-/// What every replica answers that meets its entry.
+/// The region error that every replica returns for the entry.
 pub(crate) fn check_header(meta: &PeerMeta, header: &Header, kind: CommandKind) -> Result<(), RegionError> {
     if check_epoch(&header.epoch, &meta.region, kind).is_err() {
         return Err(epoch_not_match(meta, vec![(*meta.region).clone()]));
@@ -129,10 +131,10 @@ pub(crate) fn check_header(meta: &PeerMeta, header: &Header, kind: CommandKind) 
     Ok(())
 }
 
-/// Whether a write is for the region as `meta` has it.
+/// Checks that a write is valid for the region: its merge state, epoch, flashback state and key range.
 ///
 /// # Errors
-/// What every replica answers that meets its entry.
+/// The region error that every replica returns for the entry.
 pub(crate) fn check_changes(
     meta: &PeerMeta,
     header: &Header,
@@ -148,9 +150,9 @@ pub(crate) fn check_changes(
             WriteOp::DeleteRange { start, end, .. } => (start, Some(end)),
         };
         let region = &meta.region;
-        let begins_inside = base::keys::contains(&region.start_key, &region.end_key, first);
+        let starts_inside = base::keys::contains(&region.start_key, &region.end_key, first);
         let is_past = |end: &&[u8]| !region.end_key.is_empty() && (end.is_empty() || **end > *region.end_key);
-        let outside = if begins_inside { last.filter(is_past) } else { Some(first) };
+        let outside = if starts_inside { last.filter(is_past) } else { Some(first) };
         if let Some(key) = outside {
             return Err(RegionError::KeyNotInRegion { key: key.to_vec(), region: Box::new((**region).clone()) });
         }
@@ -191,6 +193,7 @@ fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &mut PeerMe
     Applied { sum: batch.sum, ..applied }
 }
 
+//RENAME family to_cf
 fn family(name: CfName) -> Cf {
     match name {
         CfName::Default => Cf::Default,
@@ -201,8 +204,8 @@ fn family(name: CfName) -> Cf {
 
 fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
     let kind = CommandKind::Admin(admin.request.cmd_type());
-    if let Err(refused) = check_header(meta, &admin.header, kind) {
-        return Applied::nothing(Outcome::Refused(refused));
+    if let Err(error) = check_header(meta, &admin.header, kind) {
+        return Applied::nothing(Outcome::Refused(error));
     }
     if let Some(outcome) = merge_step(meta, &admin.request) {
         return Applied::nothing(outcome);
@@ -214,9 +217,10 @@ fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
         return Applied::nothing(Outcome::Flashback(flashback::finish(&meta.region)));
     }
     if admin.request.cmd_type() == proto::raft_cmdpb::AdminCmdType::ComputeHash {
-        let asked = admin.request.compute_hash.unwrap_or_default();
-        let safe_point = asked.context.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-        let expiry = asked.context.get(8..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        let request = admin.request.compute_hash.unwrap_or_default();
+        let safe_point = request.context.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        let expiry =
+            request.context.get(8..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
         return Applied::nothing(Outcome::Hash { safe_point, expiry });
     }
     if let (Some(changes), Some(change)) = (changes_of(&admin.request), admin.conf_change) {
@@ -229,19 +233,19 @@ fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
     let split = admin.request.splits.as_ref().map(|splits| raftstore::split::split_region(&meta.region, splits));
     match split {
         Some(Ok(regions)) => Applied::nothing(Outcome::Split(regions)),
-        // Every replica meets the same error.
+        // Every replica returns the same error.
         _ => Applied::nothing(Outcome::Refused(RegionError::StaleCommand)),
     }
 }
 
-/// The outcome of a command that prepares a merge or takes one back; a region that is to merge takes no other one.
+/// Returns the outcome of PrepareMerge or RollbackMerge. A merging source rejects all other admin commands.
 fn merge_step(meta: &PeerMeta, request: &AdminRequest) -> Option<Outcome> {
     let refused = Some(Outcome::Refused(RegionError::StaleCommand));
     match (&meta.merge, request.cmd_type()) {
         (None, AdminCmdType::PrepareMerge) => {
             let prepare = request.prepare_merge.clone().unwrap_or_default();
             if prepare.min_index != meta.applied_index {
-                // All members have the log before `min_index`, and nothing may come between that and this entry.
+                // All peers have the log below `min_index`. No other entry may precede PrepareMerge from there.
                 return refused;
             }
             let merge = MergeState { min_index: prepare.min_index, target: prepare.target, commit: meta.applied_index };
@@ -259,13 +263,13 @@ fn merge_step(meta: &PeerMeta, request: &AdminRequest) -> Option<Outcome> {
     }
 }
 
-/// The error for a request with another epoch than `meta`'s; `current` are the regions to tell the client of.
+/// Builds the error for a request with a stale epoch. `current` lists the regions to return to the client.
 pub(crate) fn epoch_not_match(meta: &PeerMeta, current: Vec<metapb::Region>) -> RegionError {
     RegionError::EpochNotMatch { region: meta.region_id(), version: meta.version(), conf_ver: meta.conf_ver(), current }
 }
 
-/// Puts the results of a split into `batch`: `meta` takes its new range, and the children's first states follow.
-/// Returns the children that have a peer on `store`.
+/// Applies a split: narrows `meta` to its new range and adds the initial state of each new region to `batch`. Returns
+/// the new regions that have a peer on `store`.
 pub(crate) fn apply_split(
     meta: &mut PeerMeta,
     regions: Vec<metapb::Region>,

@@ -1,16 +1,17 @@
-//! Leave for a peer that moves to another shard: it is deaf on its way, and its region may need it.
+//! Migration permits. A peer handles no Raft messages while it migrates, so the leader grants a permit only if the
+//! other voters form a quorum.
 //!
 //! ```text
-//!  member                      leader
-//!  ── may I be away? ───────▶  without it, and without those that are away or silent, a quorum keeps up: noted
-//!  ◀── yes or no ────────────
-//!  freeze, move, wake up
-//!  ── back ─────────────────▶  forgotten
+//!  follower                     leader
+//!  ── request ───────────────▶  grants if the active peers without a permit form an up-to-date quorum
+//!  ◀── granted or denied ─────
+//!  freeze, migrate, activate
+//!  ── release ───────────────▶  removes the permit
 //! ```
 //!
-//! These are raft messages of the region without a message of raft, with [`Word`] in `extra_ctx`. They may be lost like all
-//! others: who hears nothing asks again, and leave that nobody gives back ends by its time. A new leader knows of none; but who
-//! is away does not answer it, and counts as silent.
+//! A [`PermitMessage`] travels in `extra_ctx` of a `RaftMessage` without a Raft payload, and may be lost. The follower
+//! repeats an unanswered request, and an unreleased permit expires. A new leader knows of no permits, but a migrating
+//! peer does not respond to it and so counts as inactive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,135 +26,151 @@ use super::membership::keeps_quorum;
 use super::peer::{PeerState, Phase};
 use super::shard::{Shard, add};
 
-/// How long leave lasts that nobody gives back. A slow disk takes seconds for what a region takes along at last.
+/// Lifetime of an unreleased permit. The last phase of a migration takes seconds on a slow disk.
+//RENAME LEAVE_LASTS PERMIT_TTL
 const LEAVE_LASTS: Duration = Duration::from_secs(30);
-/// How long an answer is awaited.
+//RENAME ANSWER_WAIT RESPONSE_TIMEOUT
 const ANSWER_WAIT: Duration = Duration::from_millis(100);
 
-/// What a member and its leader say to each other: a letter, and the name of the question.
+/// A message between a follower and its leader. Encoded as a tag byte and the request id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Word PermitMessage
 enum Word {
-    /// May I be away?
+    //RENAME Ask Request
     Ask(u64),
-    /// The answer to the question of this name.
-    Answer { name: u64, granted: bool },
-    /// I am back, or did not go.
+    //RENAME Answer Response
+    Answer {
+        id: u64,
+        granted: bool,
+    },
+    /// The migration has finished or was cancelled.
+    //RENAME Back Release
     Back,
 }
 
 impl Word {
     fn encode(self) -> Bytes {
-        let (kind, name) = match self {
-            Word::Ask(name) => (b'a', name),
-            Word::Answer { name, granted: true } => (b'y', name),
-            Word::Answer { name, granted: false } => (b'n', name),
+        let (kind, id) = match self {
+            Word::Ask(id) => (b'a', id),
+            Word::Answer { id, granted: true } => (b'y', id),
+            Word::Answer { id, granted: false } => (b'n', id),
             Word::Back => (b'b', 0),
         };
-        [&[kind][..], &name.to_be_bytes()].concat().into()
+        [&[kind][..], &id.to_be_bytes()].concat().into()
     }
 
     fn decode(bytes: &[u8]) -> Option<Word> {
-        let (kind, name) = bytes.split_first()?;
-        let name = u64::from_be_bytes(name.try_into().ok()?);
+        let (kind, id) = bytes.split_first()?;
+        let id = u64::from_be_bytes(id.try_into().ok()?);
         match kind {
-            b'a' => Some(Word::Ask(name)),
-            b'y' => Some(Word::Answer { name, granted: true }),
-            b'n' => Some(Word::Answer { name, granted: false }),
+            b'a' => Some(Word::Ask(id)),
+            b'y' => Some(Word::Answer { id, granted: true }),
+            b'n' => Some(Word::Answer { id, granted: false }),
             b'b' => Some(Word::Back),
             _ => None,
         }
     }
 }
 
-/// Who is away by this leader's leave, and this member's own question.
+/// A peer's permit state: the permits that it has granted as leader, and its own pending request.
 #[derive(Default)]
+//RENAME Away MigrationPermits
 pub(crate) struct Away {
     granted: BTreeMap<u64, Instant>,
+    //RENAME asked pending
     asked: Option<(u64, oneshot::Sender<bool>)>,
-    /// It is back, and its leader is to be told.
+    /// The leader has yet to be sent a release.
+    //RENAME is_back needs_release
     is_back: bool,
 }
 
 impl Away {
-    /// Whether a member is away.
+    /// Returns whether `peer` holds an unexpired permit.
+    //RENAME is is_granted
     pub(crate) fn is(&self, peer: u64, now: Instant) -> bool {
         self.granted.get(&peer).is_some_and(|until| now < *until)
     }
 }
 
 impl PeerState {
-    /// Whether `who` may be away, as far as this leader knows. Of two voters neither can be spared: then it may go while both
-    /// are here, and writes wait.
-    fn can_spare(&self, who: u64, now: Instant) -> bool {
-        let is_here = |id: u64| !self.away.is(id, now);
-        let are_two = raftstore::conf_state(&self.meta.region).voters.len() == 2;
-        self.leads() && keeps_quorum(self, &self.meta.region, |id| is_here(id) && (are_two || id != who))
+    /// Returns whether this leader keeps a quorum while `peer_id` migrates. With two voters neither can be spared, so
+    /// one may migrate if both are available, and writes wait meanwhile.
+    fn can_spare(&self, peer_id: u64, now: Instant) -> bool {
+        let is_available = |id: u64| !self.away.is(id, now);
+        let has_two_voters = raftstore::conf_state(&self.meta.region).voters.len() == 2;
+        self.leads()
+            && keeps_quorum(self, &self.meta.region, |id| is_available(id) && (has_two_voters || id != peer_id))
     }
 
-    /// Whether this leader may be away once another one leads.
+    /// Returns whether this leader could migrate after transferring its leadership.
     pub(crate) fn can_spare_itself(&self) -> bool {
         self.can_spare(self.meta.peer.id, executor::now())
     }
 
-    fn word(&self, to: metapb::Peer, word: Word) -> (StoreId, raft_serverpb::RaftMessage) {
+    //RENAME word permit_message
+    fn word(&self, to: metapb::Peer, payload: Word) -> (StoreId, raft_serverpb::RaftMessage) {
         let region = &self.meta.region;
-        let letter = raft_serverpb::RaftMessage {
+        let message = raft_serverpb::RaftMessage {
             region_id: region.id,
             from_peer: Some(self.meta.peer),
             to_peer: Some(to),
             region_epoch: region.region_epoch,
-            extra_ctx: word.encode(),
+            extra_ctx: payload.encode(),
             ..Default::default()
         };
-        (StoreId(to.store_id), letter)
+        (StoreId(to.store_id), message)
     }
 }
 
 impl Shard {
-    /// Asks the leader of `region` whether our peer may be away; no answer is none.
+    /// Requests a migration permit from the leader of `region`. Returns `false` if it is denied or times out.
     ///
     /// # Errors
-    /// [`RegionError::NotLeader`] if no leader is known, or our peer leads itself.
+    /// [`RegionError::NotLeader`] if no leader is known, or this peer is the leader.
+    //RENAME ask_for_leave request_permit
     pub(crate) async fn ask_for_leave(&self, region: RegionId) -> Result<bool, RegionError> {
-        let answer = {
+        let receiver = {
             let mut peers = self.peers.borrow_mut();
             let peer = peers.get_mut(&region).ok_or(RegionError::RegionNotFound(region))?;
             let leader = peer.leader_peer().filter(|leader| leader.id != peer.meta.peer.id);
             let leader = leader.ok_or(RegionError::NotLeader { region, leader: None })?;
-            let name = executor::with_rng(base::Prng::next_u64);
-            let (sender, answer) = oneshot::channel();
-            peer.away.asked = Some((name, sender));
-            let (to, letter) = peer.word(leader, Word::Ask(name));
-            self.outlet.send_raft(to, letter);
-            answer
+            let id = executor::with_rng(base::Prng::next_u64);
+            let (sender, receiver) = oneshot::channel();
+            peer.away.asked = Some((id, sender));
+            let (to, message) = peer.word(leader, Word::Ask(id));
+            self.outlet.send_raft(to, message);
+            receiver
         };
-        Ok(matches!(executor::timeout(ANSWER_WAIT, answer).await, Ok(Ok(true))))
+        Ok(matches!(executor::timeout(ANSWER_WAIT, receiver).await, Ok(Ok(true))))
     }
 
-    /// Our peer is there again, or did not go.
+    /// Releases the peer's permit after its migration has finished or was cancelled.
+    //RENAME come_back release_permit
     pub(crate) fn come_back(&self, peer: &mut PeerState) {
         peer.away.is_back = true;
         self.tell_back(peer);
     }
 
-    /// Tells the leader so, once there is one.
+    /// Sends a pending release, if a leader is known.
+    //RENAME tell_back send_permit_release
     pub(crate) fn tell_back(&self, peer: &mut PeerState) {
         if let Some(leader) = peer.leader_peer().filter(|_| peer.away.is_back) {
             peer.away.is_back = false;
             if leader.id != peer.meta.peer.id {
-                let (to, letter) = peer.word(leader, Word::Back);
-                self.outlet.send_raft(to, letter);
+                let (to, message) = peer.word(leader, Word::Back);
+                self.outlet.send_raft(to, message);
             }
         }
     }
 
-    /// A letter without a message of raft.
-    pub(crate) fn step_away(&self, peer: &mut PeerState, from: metapb::Peer, word: &[u8]) {
-        let is_member = peer.meta.region.peers.iter().any(|member| member.id == from.id);
-        let Some(word) = Word::decode(word).filter(|_| is_member && peer.phase == Phase::Serving) else { return };
+    /// Handles a permit message from another peer.
+    //RENAME step_away step_permit
+    pub(crate) fn step_away(&self, peer: &mut PeerState, from: metapb::Peer, payload: &[u8]) {
+        let is_peer = peer.meta.region.peers.iter().any(|other| other.id == from.id);
+        let Some(payload) = Word::decode(payload).filter(|_| is_peer && peer.phase == Phase::Serving) else { return };
         let now = executor::now();
-        match word {
-            Word::Ask(name) => {
+        match payload {
+            Word::Ask(id) => {
                 let granted = peer.can_spare(from.id, now);
                 if granted {
                     peer.away.granted.retain(|_, until| now < *until);
@@ -161,13 +178,12 @@ impl Shard {
                 }
                 let total = if granted { &self.metrics.leave_granted_total } else { &self.metrics.leave_refused_total };
                 add(total, 1);
-                tracing::debug!(region = peer.meta.region.id, peer = %PeerId(from.id), granted, "leave to be away");
-                let (to, letter) = peer.word(from, Word::Answer { name, granted });
-                self.outlet.send_raft(to, letter);
+                tracing::debug!(region = peer.meta.region.id, peer = %PeerId(from.id), granted, "migration permit requested");
+                let (to, message) = peer.word(from, Word::Answer { id, granted });
+                self.outlet.send_raft(to, message);
             }
-            Word::Answer { name, granted } => {
-                if let Some((_, sender)) = peer.away.asked.take_if(|(asked, _)| *asked == name) {
-                    // Whoever asked may have given up.
+            Word::Answer { id, granted } => {
+                if let Some((_, sender)) = peer.away.asked.take_if(|(pending_id, _)| *pending_id == id) {
                     let _ = sender.send(granted);
                 }
             }
@@ -181,13 +197,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_come_out_as_they_went_in() {
-        let answers = [true, false].map(|granted| Word::Answer { name: 7, granted });
-        for word in [Word::Ask(u64::MAX), Word::Back].into_iter().chain(answers) {
-            assert_eq!(Word::decode(&word.encode()), Some(word));
+    fn permit_messages_round_trip() {
+        let responses = [true, false].map(|granted| Word::Answer { id: 7, granted });
+        for message in [Word::Ask(u64::MAX), Word::Back].into_iter().chain(responses) {
+            assert_eq!(Word::decode(&message.encode()), Some(message));
         }
-        for strange in [&b""[..], b"a", b"z12345678", b"a123456789"] {
-            assert_eq!(Word::decode(strange), None);
+        for malformed in [&b""[..], b"a", b"z12345678", b"a123456789"] {
+            assert_eq!(Word::decode(malformed), None);
         }
     }
 }

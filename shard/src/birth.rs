@@ -1,8 +1,7 @@
-//! How a region that a split has just made gets its first leader.
+//! Elects the first leader of a region created by a split.
 //!
-//! Its peer beside the parent's leader campaigns at once. But a follower has no peer that could vote before it has applied the
-//! split, of which it hears with the parent's next heartbeat: a first campaign that comes sooner is lost, and the next one by
-//! raft's own clock would come after an election timeout. So the peer asks again for a while.
+//! The new peer on the store of the parent's leader campaigns at once. The other stores cannot vote until they have
+//! applied the split, so the campaign may fail. The peer retries instead of waiting for an election timeout.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,28 +12,31 @@ use executor::Class;
 use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard};
 
-/// Waits before each further campaign. The followers' logs are synced meanwhile; after the last wait raft's own clock goes on.
+/// Delay before each retry. After the last one, Raft's election timeout takes over.
+//RENAME WAITS_MS RETRY_DELAYS_MS
 const WAITS_MS: [u64; 5] = [10, 20, 40, 80, 160];
 
 impl Shard {
-    /// Has `child`, which is about to campaign for the first time, campaign again until there is a leader, or an election.
+    /// Retries the first campaign of `child` until it has a leader or an election has started.
+    //RENAME campaign_again retry_campaign
     pub(crate) fn campaign_again(self: &Rc<Self>, child: &PeerState) {
         let (region, term, shard) = (RegionId(child.meta.region.id), child.raft.term(), Rc::downgrade(self));
         executor::spawn_local(Class::Foreground, async move {
-            for wait in WAITS_MS {
-                executor::sleep(Duration::from_millis(wait)).await;
+            for delay in WAITS_MS {
+                executor::sleep(Duration::from_millis(delay)).await;
                 let Some(shard) = shard.upgrade() else { return };
-                // An election that has begun has another term than the question whether to begin one.
+                // A pre-vote keeps the term, so a higher term means that an election has started.
                 if !shard.peers.borrow().get(&region).is_some_and(|peer| is_waiting(peer, term)) {
                     return;
                 }
                 shard.push(Input::Lead(region));
             }
-            tracing::debug!(%region, "has no leader after its first campaigns");
+            tracing::debug!(%region, "new region has no leader after its initial campaigns");
         });
     }
 }
 
+//RENAME is_waiting awaits_election
 fn is_waiting(peer: &PeerState, term: u64) -> bool {
     peer.phase == Phase::Serving && peer.leader.is_none() && peer.raft.term() == term
 }

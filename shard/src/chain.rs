@@ -1,23 +1,22 @@
-//! The consistency chain: a running hash over all that a region's entries did, the same on every replica.
+//! The apply hash: a running hash of the effects of a region's entries, which must be equal on all replicas.
 //!
 //! ```text
-//!  h' = H(h, index, what the entry did)
+//!  h' = H(h, index, effects of the entry)
 //!
 //!  leader     … ─ h(64) ─ … ─ h(128) ─ … ─ h(applied)
-//!                               └── with its heartbeats ──▶ follower: the same at 128?
+//!                               └── in heartbeats ──▶ the follower compares its own h(128)
 //! ```
 //!
-//! "What the entry did" are the changes as they go into the engine's batch ([`Effects`]), or the regions and members
-//! that it made, or that it was refused. It is kept in the apply state, so it is durable with the effects and recovery
-//! goes on with it; snapshots and moves carry it.
+//! The effects are the changes written to the batch ([`HashingBatch`]), the resulting regions and peers, or a
+//! rejection. The hash is stored in the apply state, atomically with the effects. Snapshots and migrations carry it.
 //!
-//! Chains are comparable if they have the same origin: the region's birth, or the place where a leader began one
-//! because it knew none (its state was written before there were chains, or damage was accepted). A follower of
-//! another origin takes the leader's over as soon as both have applied the same entry.
+//! Two hashes are comparable only if they have the same origin. The origin is the region's creation, or the index at
+//! which a leader started a new hash because it had none (its apply state has no hash, or log corruption was accepted).
+//! A follower with another origin adopts the leader's hash once both have the same applied index.
 //!
-//! Who is wrong where two differ, the others say: followers answer heartbeats with what they have, and the leader says up to where
-//! most voters have the same as it has. A follower that differs there is closed. If most voters have another chain in common, the
-//! leader is. Of two voters nobody can say; but the leader's data are those that clients have read.
+//! The majority decides a mismatch. Followers report their hashes in heartbeat responses, and the leader announces the
+//! index up to which a majority agrees with it. A follower that differs there stops serving. The leader stops if a
+//! majority shares another hash. With two voters the leader wins, because clients have read its data.
 
 use std::collections::BTreeMap;
 
@@ -38,57 +37,66 @@ use super::shard::{Shard, add};
 use super::stats::StatsRecord;
 use engine::EncodedBatch;
 
-/// Every so many entries a peer remembers its chain: followers and leader rarely stand at the same entry.
+/// Entries between two checkpoints. Checkpoints let peers with different applied indexes compare their hashes.
+//RENAME MARK_EVERY CHECKPOINT_INTERVAL
 const MARK_EVERY: u64 = 64;
-/// Marks that it remembers. A claim about an earlier one cannot be looked at any more.
+/// Checkpoints that a peer keeps. A report about an older one cannot be verified.
+//RENAME MARKS CHECKPOINT_COUNT
 const MARKS: usize = 16;
 
-/// A chain as records and messages carry it.
+/// The apply hash as stored in records and sent in messages.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+//RENAME ChainRecord ApplyHashRecord
 pub struct ChainRecord {
-    /// See `Chain`.
+    /// Identifies where the hash started. Only hashes with the same origin are comparable.
     #[prost(fixed64, tag = "1")]
     pub origin: u64,
-    /// See `Chain`.
+    /// The hash value.
     #[prost(fixed64, tag = "2")]
     pub hash: u64,
 }
 
-/// What stands in an apply state beside TiKV's fields, which ignore it.
+/// Basalt's additions to TiKV's apply state, in fields that TiKV ignores.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct ApplyExtra {
-    /// The chain at the applied index; unknown if there is none.
+    /// The hash at the applied index, if known.
     #[prost(message, optional, tag = "1000")]
+    //RENAME chain apply_hash
     pub(crate) chain: Option<ChainRecord>,
-    /// The size and the garbage at the applied index; release 0.1.0 wrote none.
+    /// Size and garbage statistics at the applied index. Absent in data written by release 0.1.0.
     #[prost(message, optional, tag = "1001")]
     pub(crate) stats: Option<StatsRecord>,
 }
 
-/// What a leader says with its heartbeats, and a follower with its answers, in `RaftMessage.extra_ctx`.
+/// A peer's apply hash, sent in `RaftMessage.extra_ctx` of heartbeats and heartbeat responses.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
+//RENAME Claim HashReport
 pub(crate) struct Claim {
     #[prost(fixed64, tag = "1")]
     origin: u64,
-    /// The last entry that it applied.
+    /// The sender's applied index.
     #[prost(uint64, tag = "2")]
     index: u64,
     #[prost(fixed64, tag = "3")]
     hash: u64,
-    /// Its last mark; 0 if it has none.
+    /// The index of the sender's last checkpoint; 0 if it has none.
     #[prost(uint64, tag = "4")]
+    //RENAME mark checkpoint
     mark: u64,
     #[prost(fixed64, tag = "5")]
+    //RENAME mark_hash checkpoint_hash
     mark_hash: u64,
-    /// A leader's: up to this entry most voters have its chain, as far as it knows.
+    /// Set by a leader: the index up to which a majority of voters is known to have its hash.
     #[prost(uint64, tag = "6")]
+    //RENAME backed confirmed_index
     backed: u64,
 }
 
-/// The chain up to a peer's applied index.
+/// The running hash up to a peer's applied index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Chain ApplyHash
 pub(crate) struct Chain {
-    /// Where it began; 0 if it is unknown.
+    /// Identifies where the hash started; 0 if the hash is unknown.
     origin: u64,
     hash: u64,
 }
@@ -96,19 +104,22 @@ pub(crate) struct Chain {
 impl Chain {
     pub(crate) const UNKNOWN: Chain = Chain { origin: 0, hash: 0 };
 
-    /// The chain of a region that has applied nothing yet.
+    /// Returns the hash of a region that has applied no entry.
+    //RENAME born initial
     pub(crate) fn born(region: RegionId) -> Chain {
         Chain { origin: 1, hash: hash::fold(0, region.0) }
     }
 
-    /// A chain that a leader begins after the entry `index` of `term`.
+    /// Returns the new hash that a leader of `term` starts after entry `index`.
+    //RENAME begun started_at
     fn begun(index: u64, term: u64) -> Chain {
-        // No leader of another term begins the same one.
+        // The term makes the origin unique to this leader.
         let origin = hash::fold(index, term).max(2);
         Chain { origin, hash: origin }
     }
 
-    /// What a record says; without one, only the first state of a region is known.
+    /// Decodes a record. Without one, the hash is known only for a region in its initial state.
+    //RENAME of_record from_record
     pub(crate) fn of_record(record: Option<ChainRecord>, region: RegionId, applied: u64) -> Chain {
         match record {
             Some(ChainRecord { origin, hash }) => Chain { origin, hash },
@@ -126,9 +137,10 @@ impl Chain {
         self.origin != 0
     }
 
-    /// Adds an entry: what it came to, and the hash of what it wrote.
+    /// Adds an entry, given its outcome and the hash of its writes.
+    //RENAME link add_entry
     pub(crate) fn link(&mut self, index: u64, outcome: &Outcome, effects: u64) {
-        let did = match outcome {
+        let digest = match outcome {
             Outcome::Done => effects,
             Outcome::Refused(_) => 1,
             Outcome::Hash { .. } => 4,
@@ -137,17 +149,18 @@ impl Chain {
             Outcome::Merging { region, .. } => fold_region(4, region),
             Outcome::Flashback(region) => fold_region(hash::fold(6, region.flashback_start_ts), region),
         };
-        self.add(index, did);
+        self.add(index, digest);
     }
 
-    /// Adds the entry by which the region took over a neighbour's range.
+    /// Adds the CommitMerge entry that produced `region`.
+    //RENAME link_merge add_merge
     pub(crate) fn link_merge(&mut self, index: u64, region: &metapb::Region) {
         self.add(index, fold_region(5, region));
     }
 
-    fn add(&mut self, index: u64, did: u64) {
+    fn add(&mut self, index: u64, digest: u64) {
         if self.is_known() {
-            self.hash = hash::fold(hash::fold(self.hash, index), did);
+            self.hash = hash::fold(hash::fold(self.hash, index), digest);
         }
     }
 }
@@ -168,9 +181,11 @@ fn fold_region(sum: u64, region: &metapb::Region) -> u64 {
         .fold(sum, |sum, peer| [peer.id, peer.store_id, peer.role as u64].into_iter().fold(sum, hash::fold))
 }
 
-/// An engine batch that entries are applied to: what goes into it goes into the chain.
+/// A write batch that hashes every change added to it.
+//RENAME Effects HashingBatch
 pub(crate) struct Effects<'a> {
     batch: &'a mut EncodedBatch,
+    //RENAME sum hash
     pub(crate) sum: u64,
 }
 
@@ -179,6 +194,7 @@ impl<'a> Effects<'a> {
         Effects { batch, sum: 0 }
     }
 
+    //RENAME note hash_op
     fn note(&mut self, kind: u64, cf: Cf, key: &[u8], other: &[u8]) {
         let sum = hash::fold(self.sum, (kind << 8) | cf.index() as u64);
         self.sum = hash::fold_bytes(hash::fold_bytes(sum, key), other);
@@ -194,30 +210,36 @@ impl<'a> Effects<'a> {
         self.batch.delete_data(cf, key);
     }
 
-    /// With engine keys (`z`).
+    /// Takes engine keys, with the `z` prefix.
     pub(crate) fn delete_range(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
         self.note(3, cf, start, end);
         self.batch.delete_range(cf, start, end);
     }
 }
 
-/// What a peer remembers of its chain's past, and a claim that it could not look at yet.
+/// A peer's recent hash checkpoints, and a leader's checkpoint that it has yet to reach.
 #[derive(Clone, Debug, Default)]
+//RENAME Marks HashCheckpoints
 pub(crate) struct Marks {
-    /// Index and hash, at the place of `index / MARK_EVERY` modulo their number.
+    /// Ring buffer of (index, hash); see [`ring_slot`].
+    //RENAME marks ring
     marks: [(u64, u64); MARKS],
-    /// A mark that the leader had when this peer was not as far.
+    /// A checkpoint of the leader above this peer's applied index.
+    //RENAME ahead pending
     ahead: Option<(u64, u64)>,
-    /// This peer and its leader differ, and that was logged.
+    /// A mismatch with the leader was found and logged.
+    //RENAME is_told has_mismatch
     is_told: bool,
 }
 
+//RENAME place ring_slot
 fn place(index: u64) -> usize {
     (index / MARK_EVERY) as usize % MARKS
 }
 
 impl Marks {
-    /// To be called after each entry.
+    /// Records a checkpoint if one is due. Call after each applied entry.
+    //RENAME note record
     pub(crate) fn note(&mut self, meta: &PeerMeta) {
         let index = meta.applied_index;
         if index.is_multiple_of(MARK_EVERY) {
@@ -225,17 +247,18 @@ impl Marks {
         }
     }
 
+    //RENAME forget_claims clear_reports
     fn forget_claims(&mut self) {
         (self.ahead, self.is_told) = (None, false);
     }
 
     fn at(&self, index: u64) -> Option<u64> {
-        let (held, hash) = self.marks[place(index)];
-        (held == index && index > 0).then_some(hash)
+        let (stored, hash) = self.marks[place(index)];
+        (stored == index && index > 0).then_some(hash)
     }
 }
 
-/// Where two replicas differ.
+/// An index at which two replicas have different hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Divergence {
     index: u64,
@@ -243,11 +266,13 @@ struct Divergence {
     other: u64,
 }
 
-/// What voters have said of their chains last, as their leader compares it with its own.
+/// Each follower's last reported hash, compared with the leader's.
 #[derive(Clone, Debug, Default)]
+//RENAME Opinions PeerHashes
 pub(crate) struct Opinions(BTreeMap<u64, Opinion>);
 
 #[derive(Clone, Copy, Debug)]
+//RENAME Opinion PeerHash
 struct Opinion {
     index: u64,
     hash: u64,
@@ -255,43 +280,48 @@ struct Opinion {
 }
 
 impl Opinions {
-    /// Takes what the peer `from` says.
-    fn take(&mut self, meta: &PeerMeta, marks: &Marks, from: u64, claim: &Claim) {
-        if claim.origin == 0 || claim.origin != meta.chain.origin {
+    /// Records the report of peer `from`.
+    //RENAME take record
+    fn take(&mut self, meta: &PeerMeta, checkpoints: &Marks, from: u64, report: &Claim) {
+        if report.origin == 0 || report.origin != meta.chain.origin {
             return;
         }
-        let own_at = |index| if index == meta.applied_index { Some(meta.chain.hash) } else { marks.at(index) };
-        let points = [(claim.mark, claim.mark_hash), (claim.index, claim.hash)];
+        let own_at = |index| if index == meta.applied_index { Some(meta.chain.hash) } else { checkpoints.at(index) };
+        let points = [(report.mark, report.mark_hash), (report.index, report.hash)];
         let compared: Vec<Opinion> = points
             .into_iter()
             .filter_map(|(index, hash)| own_at(index).map(|own| Opinion { index, hash, agrees: own == hash }))
             .collect();
-        let differs = compared.iter().find(|opinion| !opinion.agrees);
-        if let Some(opinion) = differs.or(compared.last()) {
-            self.0.insert(from, *opinion);
+        let differs = compared.iter().find(|peer_hash| !peer_hash.agrees);
+        if let Some(peer_hash) = differs.or(compared.last()) {
+            self.0.insert(from, *peer_hash);
         }
     }
 
-    /// Up to where most voters have the chain of `leader`; as far as it likes if they are two, or it is alone.
+    /// Returns the index up to which a majority has the hash of `leader`; `u64::MAX` with one or two voters.
+    //RENAME backed confirmed_index
     fn backed(&self, region: &metapb::Region, leader: u64) -> u64 {
         let voters = voters(region).count();
         if voters <= 2 {
             return u64::MAX;
         }
-        let others = voters_but(region, leader).filter_map(|id| self.0.get(&id)).filter(|opinion| opinion.agrees);
-        let mut reached: Vec<u64> = others.map(|opinion| opinion.index).collect();
+        let others = voters_but(region, leader).filter_map(|id| self.0.get(&id)).filter(|peer_hash| peer_hash.agrees);
+        let mut reached: Vec<u64> = others.map(|peer_hash| peer_hash.index).collect();
         reached.sort_unstable_by(|a, b| b.cmp(a));
         reached.get(voters / 2 - 1).copied().unwrap_or(0)
     }
 
-    /// Where most voters have another chain than `leader` in common.
+    /// Returns an index at which a majority shares a hash that differs from that of `leader`.
+    //RENAME against outvoted_at
     fn against(&self, region: &metapb::Region, leader: u64) -> Option<u64> {
         let mut others: BTreeMap<(u64, u64), usize> = BTreeMap::new();
-        for opinion in voters_but(region, leader).filter_map(|id| self.0.get(&id)).filter(|opinion| !opinion.agrees) {
-            *others.entry((opinion.index, opinion.hash)).or_default() += 1;
+        for peer_hash in
+            voters_but(region, leader).filter_map(|id| self.0.get(&id)).filter(|peer_hash| !peer_hash.agrees)
+        {
+            *others.entry((peer_hash.index, peer_hash.hash)).or_default() += 1;
         }
-        let most = voters(region).count() / 2;
-        others.into_iter().find(|(_, count)| *count > most).map(|((index, _), _)| index)
+        let half = voters(region).count() / 2;
+        others.into_iter().find(|(_, count)| *count > half).map(|((index, _), _)| index)
     }
 }
 
@@ -299,50 +329,57 @@ fn voters(region: &metapb::Region) -> impl Iterator<Item = u64> {
     region.peers.iter().filter(|peer| peer.role() != metapb::PeerRole::Learner).map(|peer| peer.id)
 }
 
+//RENAME voters_but other_voters
 fn voters_but(region: &metapb::Region, leader: u64) -> impl Iterator<Item = u64> {
     voters(region).filter(move |id| *id != leader)
 }
 
-/// What a claim comes to for the peer that hears it.
-fn look(meta: &mut PeerMeta, marks: &mut Marks, claim: &Claim) -> Result<(), Divergence> {
-    if claim.origin != meta.chain.origin {
-        if claim.origin != 0 && claim.index == meta.applied_index {
-            meta.chain = Chain { origin: claim.origin, hash: claim.hash };
-            *marks = Marks::default();
+/// Compares a leader's report with the local hash. Adopts the leader's hash if the origins differ.
+//RENAME look check_report
+fn look(meta: &mut PeerMeta, checkpoints: &mut Marks, report: &Claim) -> Result<(), Divergence> {
+    if report.origin != meta.chain.origin {
+        if report.origin != 0 && report.index == meta.applied_index {
+            meta.chain = Chain { origin: report.origin, hash: report.hash };
+            *checkpoints = Marks::default();
         }
         return Ok(());
     }
-    if claim.origin == 0 {
+    if report.origin == 0 {
         return Ok(());
     }
     let compare = |index, own, other| if own == other { Ok(()) } else { Err(Divergence { index, own, other }) };
-    if claim.index == meta.applied_index {
-        compare(claim.index, meta.chain.hash, claim.hash)?;
+    if report.index == meta.applied_index {
+        compare(report.index, meta.chain.hash, report.hash)?;
     }
-    for (index, other) in [(claim.index, claim.hash), (claim.mark, claim.mark_hash)].into_iter().chain(marks.ahead) {
-        if let Some(own) = marks.at(index) {
+    for (index, other) in
+        [(report.index, report.hash), (report.mark, report.mark_hash)].into_iter().chain(checkpoints.ahead)
+    {
+        if let Some(own) = checkpoints.at(index) {
             compare(index, own, other)?;
         }
     }
-    if marks.ahead.is_none_or(|(index, _)| index <= meta.applied_index) {
-        marks.ahead = (claim.mark > meta.applied_index).then_some((claim.mark, claim.mark_hash));
+    if checkpoints.ahead.is_none_or(|(index, _)| index <= meta.applied_index) {
+        checkpoints.ahead = (report.mark > meta.applied_index).then_some((report.mark, report.mark_hash));
     }
     Ok(())
 }
 
 impl PeerState {
-    /// Another one leads, or in another term: what the last one said of its chain counts no more.
+    /// Discards all hash reports, after a change of leader or term.
+    //RENAME forget_claims clear_hash_reports
     pub(crate) fn forget_claims(&mut self) {
         self.opinions = Opinions::default();
         self.marks.forget_claims();
     }
 
-    /// Whether it differs from its leader, and nobody knows yet which of both is wrong.
+    /// Returns whether this peer's hash differs from its leader's, with no majority for either yet.
+    //RENAME is_doubted has_hash_mismatch
     pub(crate) fn is_doubted(&self) -> bool {
         self.marks.is_told
     }
 
-    /// A leader that knows no chain begins one.
+    /// Starts a new apply hash if this peer is the leader and has none.
+    //RENAME begin_chain start_apply_hash
     pub(crate) fn begin_chain(&mut self) {
         if !self.meta.chain.is_known() && self.leads() {
             self.meta.chain = Chain::begun(self.meta.applied_index, self.term);
@@ -350,89 +387,103 @@ impl PeerState {
         }
     }
 
-    /// What this peer says of its chain; nothing if it is unknown.
+    /// Encodes this peer's hash report. Empty if the hash is unknown.
+    //RENAME claim hash_report
     pub(crate) fn claim(&self) -> Bytes {
         let Chain { origin, hash } = self.meta.chain;
         if origin == 0 {
             return Bytes::new();
         }
         let index = self.meta.applied_index;
-        let mark = index - index % MARK_EVERY;
-        let mark_hash = self.marks.at(mark);
-        let mark = mark_hash.map_or(0, |_| mark);
-        let backed = if self.leads() { self.opinions.backed(&self.meta.region, self.meta.peer.id) } else { 0 };
-        Claim { origin, index, hash, mark, mark_hash: mark_hash.unwrap_or(0), backed }.encode_to_vec().into()
+        let checkpoint = index - index % MARK_EVERY;
+        let checkpoint_hash = self.marks.at(checkpoint);
+        let checkpoint = checkpoint_hash.map_or(0, |_| checkpoint);
+        let confirmed_index = if self.leads() { self.opinions.backed(&self.meta.region, self.meta.peer.id) } else { 0 };
+        Claim {
+            origin,
+            index,
+            hash,
+            mark: checkpoint,
+            mark_hash: checkpoint_hash.unwrap_or(0),
+            backed: confirmed_index,
+        }
+        .encode_to_vec()
+        .into()
     }
 }
 
-/// The chain at `index` as a snapshot's message says it (see [`snapshot_claim`]).
-pub(crate) fn claimed_at(claim: &Bytes, index: u64) -> Option<ChainRecord> {
-    let claim = Claim::decode(claim.clone()).ok()?;
-    (claim.origin != 0 && claim.index == index).then_some(ChainRecord { origin: claim.origin, hash: claim.hash })
+/// Decodes the hash at `index` from a snapshot message (see [`snapshot_hash_report`]).
+//RENAME claimed_at reported_hash_at
+pub(crate) fn claimed_at(report: &Bytes, index: u64) -> Option<ChainRecord> {
+    let report = Claim::decode(report.clone()).ok()?;
+    (report.origin != 0 && report.index == index).then_some(ChainRecord { origin: report.origin, hash: report.hash })
 }
 
-/// What the message of a snapshot of `meta`'s data says of its chain.
+/// Encodes the hash report for a snapshot of `meta`'s region.
+//RENAME snapshot_claim snapshot_hash_report
 pub(crate) fn snapshot_claim(meta: &PeerMeta) -> Bytes {
     let Some(ChainRecord { origin, hash }) = meta.chain.record() else { return Bytes::new() };
     Claim { origin, index: meta.applied_index, hash, ..Claim::default() }.encode_to_vec().into()
 }
 
 impl Shard {
-    /// Compares `peer` with what its leader says; false if they differ, and most voters have what the leader has. Then the peer is
-    /// closed: it reads, votes and applies nothing more, and stays for whoever wants to know why, until it is removed or replaced
-    /// by a snapshot.
+    /// Checks `peer` against its leader's report. Returns `false` if they differ and a majority agrees with the leader.
+    /// The peer then stops reading, voting and applying. Its data stays for diagnosis until it is replaced or removed.
     ///
     /// # Panics
-    /// On a difference, if [`ShardConfig::halts_on_divergence`](super::ShardConfig) is set.
-    pub(crate) fn agrees(&self, peer: &mut PeerState, leader: u64, claim: &Bytes) -> bool {
-        // What others put into this field is none of our business.
-        let Ok(claim) = Claim::decode(claim.clone()) else { return true };
-        let Err(Divergence { index, own, other }) = look(&mut peer.meta, &mut peer.marks, &claim) else { return true };
+    /// On a mismatch, if [`ShardConfig::halts_on_divergence`](super::ShardConfig) is set.
+    //RENAME agrees check_leader_hash
+    pub(crate) fn agrees(&self, peer: &mut PeerState, leader: u64, report: &Bytes) -> bool {
+        // Other implementations may use this field for other data.
+        let Ok(report) = Claim::decode(report.clone()) else { return true };
+        let Err(Divergence { index, own, other }) = look(&mut peer.meta, &mut peer.marks, &report) else { return true };
         let (region, id) = (peer.meta.region_id(), peer.meta.peer_id());
         if !std::mem::replace(&mut peer.marks.is_told, true) {
             tracing::error!(
                 %region, peer = id.0, leader, index,
                 own = format!("{own:016x}"), other = format!("{other:016x}"),
-                "this replica differs from its leader's"
+                "apply hash differs from the leader's"
             );
         }
         assert!(!self.config.halts_on_divergence, "region {region}: peer {id} differs from peer {leader} at {index}");
-        if claim.backed < index {
+        if report.backed < index {
             return true;
         }
         self.close_diverged(peer);
         false
     }
 
-    /// Takes what a follower of `peer` says; false if most voters have another chain than `peer` in common. Then another one is to
-    /// lead, and `peer` is closed.
-    pub(crate) fn is_backed(&self, peer: &mut PeerState, from: u64, claim: &Bytes) -> bool {
-        let Ok(claim) = Claim::decode(claim.clone()) else { return true };
+    /// Records a follower's report. Returns `false` if a majority shares a hash that differs from this leader's. The
+    /// leader then transfers its leadership and stops serving.
+    //RENAME is_backed check_follower_hash
+    pub(crate) fn is_backed(&self, peer: &mut PeerState, from: u64, report: &Bytes) -> bool {
+        let Ok(report) = Claim::decode(report.clone()) else { return true };
         if !peer.leads() {
             return true;
         }
-        peer.opinions.take(&peer.meta, &peer.marks, from, &claim);
+        peer.opinions.take(&peer.meta, &peer.marks, from, &report);
         let (region, id) = (peer.meta.region_id(), peer.meta.peer_id());
         let Some(index) = peer.opinions.against(&peer.meta.region, id.0) else { return true };
-        tracing::error!(%region, peer = id.0, index, "this leader's replica differs from what most others have");
+        tracing::error!(%region, peer = id.0, index, "leader's apply hash differs from the majority's");
         self.give_up(peer, executor::now());
         self.close_diverged(peer);
         false
     }
 
+    //RENAME close_diverged stop_diverged
     fn close_diverged(&self, peer: &mut PeerState) {
-        tracing::error!(region = %peer.meta.region_id(), peer = peer.meta.peer_id().0, "this replica is closed");
+        tracing::error!(region = %peer.meta.region_id(), peer = peer.meta.peer_id().0, "stopped a diverged replica");
         add(&self.metrics.divergence_total, 1);
         peer.phase = Phase::Diverged;
         (peer.leader, peer.readable) = (None, false);
         peer.fail_waiters(&RegionError::Undetermined);
     }
 
-    /// For [`PlantedFault::ApplyOtherwise`] and [`PlantedFault::LeadOtherwise`]: some entries with a value of one byte more.
+    /// Injects a divergence bug, if enabled for this peer's role: every 40th entry gets one more byte in a value.
     pub(crate) fn maybe_tampered(&self, peer: &PeerState, entry: Entry) -> Entry {
         let fault = if peer.leads() { PlantedFault::LeadOtherwise } else { PlantedFault::ApplyOtherwise };
-        let is_picked = self.config.is_planted(fault);
-        if is_picked && entry.index.is_multiple_of(40) { tampered(entry) } else { entry }
+        let is_injected = self.config.is_planted(fault);
+        if is_injected && entry.index.is_multiple_of(40) { tampered(entry) } else { entry }
     }
 }
 
@@ -451,10 +502,9 @@ mod tests {
     fn meta() -> PeerMeta {
         let peer = metapb::Peer { id: 2, store_id: 1, ..Default::default() };
         let region = metapb::Region { id: 7, peers: vec![peer], ..Default::default() };
-        PeerMeta::first(region, base::StoreId(1)).expect("a peer of this store")
+        PeerMeta::first(region, base::StoreId(1)).expect("the region has a peer on this store")
     }
 
-    /// A replica: its chain and what it remembers.
     struct Replica {
         meta: PeerMeta,
         marks: Marks,
@@ -480,18 +530,26 @@ mod tests {
 
         fn claim(&self) -> Claim {
             let index = self.meta.applied_index;
-            let mark = index - index % MARK_EVERY;
+            let checkpoint = index - index % MARK_EVERY;
             let Chain { origin, hash } = self.meta.chain;
-            Claim { origin, index, hash, mark, mark_hash: self.marks.at(mark).unwrap_or(0), backed: 0 }
+            Claim {
+                origin,
+                index,
+                hash,
+                mark: checkpoint,
+                mark_hash: self.marks.at(checkpoint).unwrap_or(0),
+                backed: 0,
+            }
         }
 
-        fn hear(&mut self, claim: &Claim) -> Result<(), Divergence> {
-            look(&mut self.meta, &mut self.marks, claim)
+        //RENAME hear check
+        fn hear(&mut self, report: &Claim) -> Result<(), Divergence> {
+            look(&mut self.meta, &mut self.marks, report)
         }
     }
 
     #[test]
-    fn replicas_that_did_the_same_agree_wherever_they_stand() {
+    fn identical_replicas_agree_at_any_applied_index() {
         let (mut leader, mut follower) = (Replica::new(), Replica::new());
         leader.apply_to(500);
         for at in [6, 64, 65, 130, 447, 448, 500, 501, 600, 2000] {
@@ -501,17 +559,17 @@ mod tests {
     }
 
     #[test]
-    fn one_different_entry_is_found_ahead_behind_and_at_the_same_place() {
-        for (leads_at, follows_at) in [(300, 300), (300, 260), (260, 300)] {
+    fn a_mismatch_is_found_whether_the_follower_is_behind_level_or_ahead() {
+        for (leader_index, follower_index) in [(300, 300), (300, 260), (260, 300)] {
             let (mut leader, mut follower) = (Replica::new(), Replica::new());
-            leader.apply_to(leads_at);
+            leader.apply_to(leader_index);
             follower.apply_to(99);
             follower.apply(12345);
-            follower.apply_to(follows_at);
+            follower.apply_to(follower_index);
             let found = follower.hear(&leader.claim()).expect_err("entry 100 differs");
-            assert_eq!(found.index, if leads_at == follows_at { 300 } else { 256 });
+            assert_eq!(found.index, if leader_index == follower_index { 300 } else { 256 });
         }
-        // A leader that is always ahead: its mark is looked at once the follower is there.
+        // If the leader is always ahead, the follower checks its checkpoint on reaching that index.
         let (mut leader, mut follower) = (Replica::new(), Replica::new());
         leader.apply_to(200);
         follower.apply_to(99);
@@ -523,12 +581,12 @@ mod tests {
     }
 
     #[test]
-    fn what_a_wrong_leader_has_said_does_not_outlive_it() {
+    fn reports_of_a_diverged_leader_are_dropped_on_leader_change() {
         let (mut wrong, mut right, mut follower) = (Replica::new(), Replica::new(), Replica::new());
         wrong.apply(12345);
         wrong.apply_to(128);
         follower.apply_to(127);
-        assert_eq!(follower.hear(&wrong.claim()), Ok(()), "it is not as far");
+        assert_eq!(follower.hear(&wrong.claim()), Ok(()), "the follower has not reached the checkpoint");
         follower.marks.forget_claims();
         right.apply_to(200);
         follower.apply_to(200);
@@ -536,18 +594,18 @@ mod tests {
     }
 
     #[test]
-    fn most_voters_say_who_is_wrong() {
-        let member = |id| metapb::Peer { id, ..Default::default() };
-        let region = |voters: u64| metapb::Region { peers: (1..=voters).map(member).collect(), ..Default::default() };
-        // Replicas that stand at 300, some of them with another entry 100.
-        let replica = |is_odd: bool| {
+    fn the_majority_decides_which_replica_diverged() {
+        let peer = |id| metapb::Peer { id, ..Default::default() };
+        let region = |voters: u64| metapb::Region { peers: (1..=voters).map(peer).collect(), ..Default::default() };
+        // Replicas at index 300. The diverged ones have applied a different entry 100.
+        let replica = |is_diverged: bool| {
             let mut replica = Replica::new();
             replica.apply_to(99);
-            replica.apply(if is_odd { 12345 } else { 99 });
+            replica.apply(if is_diverged { 12345 } else { 99 });
             replica.apply_to(300);
             replica
         };
-        // Voters, those that are odd with peer 1 leading, and then: is the leader backed, and is it outvoted?
+        // Voter count, diverged peers (peer 1 is the leader), whether the leader is confirmed, whether it is outvoted.
         let cases: [(u64, &[u64], bool, bool); 7] = [
             (3, &[3], true, false),
             (3, &[1], false, true),
@@ -557,69 +615,69 @@ mod tests {
             (5, &[1, 2], false, true),
             (4, &[3, 4], false, false),
         ];
-        for (voters, odd, is_backed, is_outvoted) in cases {
-            let leader = replica(odd.contains(&1));
-            let mut opinions = Opinions::default();
+        for (voters, diverged, is_confirmed, is_outvoted) in cases {
+            let leader = replica(diverged.contains(&1));
+            let mut hashes = Opinions::default();
             for id in 2..=voters {
-                opinions.take(&leader.meta, &leader.marks, id, &replica(odd.contains(&id)).claim());
+                hashes.take(&leader.meta, &leader.marks, id, &replica(diverged.contains(&id)).claim());
             }
             let region = region(voters);
-            let found = (opinions.backed(&region, 1) >= 300, opinions.against(&region, 1).is_some());
-            assert_eq!(found, (is_backed, is_outvoted), "{odd:?} of {voters}");
+            let found = (hashes.backed(&region, 1) >= 300, hashes.against(&region, 1).is_some());
+            assert_eq!(found, (is_confirmed, is_outvoted), "{diverged:?} of {voters}");
         }
     }
 
     #[test]
-    fn a_follower_of_another_origin_takes_the_leaders_over() {
-        for chain in [Chain::UNKNOWN, Replica::new().meta.chain] {
+    fn a_follower_with_another_origin_adopts_the_leaders_hash() {
+        for apply_hash in [Chain::UNKNOWN, Replica::new().meta.chain] {
             let (mut leader, mut follower) = (Replica::new(), Replica::new());
             leader.apply_to(100);
             leader.meta.chain = Chain::begun(100, 8);
-            follower.meta.chain = chain;
+            follower.meta.chain = apply_hash;
             follower.apply_to(99);
             assert_eq!(follower.hear(&leader.claim()), Ok(()));
-            assert_ne!(follower.meta.chain, leader.meta.chain, "it does not stand where the leader stands");
+            assert_ne!(follower.meta.chain, leader.meta.chain, "the applied indexes differ");
             follower.apply_to(leader.meta.applied_index);
             assert_eq!(follower.hear(&leader.claim()), Ok(()));
             assert_eq!(follower.meta.chain, leader.meta.chain);
             leader.apply(5);
             follower.apply(6);
-            assert!(follower.hear(&leader.claim()).is_err(), "from here on they are compared");
+            assert!(follower.hear(&leader.claim()).is_err(), "adopted hashes are compared");
             let unknown = Claim { origin: 0, ..leader.claim() };
-            assert_eq!(follower.hear(&unknown), Ok(()), "who knows nothing says nothing");
+            assert_eq!(follower.hear(&unknown), Ok(()), "an unknown hash is ignored");
         }
     }
 
     #[test]
-    fn outcomes_differ() {
+    fn different_outcomes_give_different_hashes() {
         let mut region = (*meta().region).clone();
         let split = |region: &metapb::Region| Outcome::Split(vec![region.clone()]);
-        let mut chains = std::collections::BTreeSet::new();
-        let mut see = |outcome: &Outcome, effects| {
-            let mut chain = Chain::born(RegionId(7));
-            chain.link(6, outcome, effects);
-            assert!(chains.insert(chain.hash), "{outcome:?}");
+        let mut hashes = std::collections::BTreeSet::new();
+        let mut assert_unique = |outcome: &Outcome, effects| {
+            let mut apply_hash = Chain::born(RegionId(7));
+            apply_hash.link(6, outcome, effects);
+            assert!(hashes.insert(apply_hash.hash), "{outcome:?}");
         };
-        see(&Outcome::Done, 0);
-        see(&Outcome::Done, 1 << 40);
-        see(&Outcome::Refused(RegionError::StaleCommand), 0);
-        see(&split(&region), 0);
-        see(&Outcome::Members { change: Default::default(), region: region.clone() }, 0);
-        see(&Outcome::Flashback(raftstore::flashback::prepare(&region, 90)), 0);
-        see(&Outcome::Flashback(region.clone()), 0);
+        assert_unique(&Outcome::Done, 0);
+        assert_unique(&Outcome::Done, 1 << 40);
+        assert_unique(&Outcome::Refused(RegionError::StaleCommand), 0);
+        assert_unique(&split(&region), 0);
+        assert_unique(&Outcome::Members { change: Default::default(), region: region.clone() }, 0);
+        assert_unique(&Outcome::Flashback(raftstore::flashback::prepare(&region, 90)), 0);
+        assert_unique(&Outcome::Flashback(region.clone()), 0);
         region.end_key = "m".into();
-        see(&split(&region), 0);
+        assert_unique(&split(&region), 0);
         region.peers[0].role = 1;
-        see(&split(&region), 0);
+        assert_unique(&split(&region), 0);
     }
 
     #[test]
-    fn records_without_a_chain_are_unknown_but_for_the_first_state() {
+    fn a_missing_hash_is_unknown_except_in_the_initial_state() {
         let region = RegionId(7);
         assert_eq!(Chain::of_record(None, region, INITIAL_INDEX), Chain::born(region));
         assert_eq!(Chain::of_record(None, region, 20), Chain::UNKNOWN);
-        let chain = Chain::begun(20, 6);
-        assert_eq!(Chain::of_record(chain.record(), region, 20), chain);
+        let apply_hash = Chain::begun(20, 6);
+        assert_eq!(Chain::of_record(apply_hash.record(), region, 20), apply_hash);
         assert_eq!(Chain::UNKNOWN.record(), None);
     }
 }

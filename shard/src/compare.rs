@@ -1,16 +1,13 @@
-//! A full comparison of a region's replicas: what the chain (`chain.rs`) cannot see, since it hashes what was applied and
-//! not what the engine has kept.
+//! Full consistency check. The apply hash covers the applied changes; this check covers the data that the engine holds.
 //!
-//! The leader proposes TiKV's `ComputeHash`. Each replica that applies it takes an engine snapshot of exactly that
-//! state, and hashes all keys and values of the region on helpers. What it finds is shown with the region on the status
-//! page: replicas with the same index must have the same hash.
+//! The leader proposes TiKV's `ComputeHash`. Each replica takes an engine snapshot at that entry and hashes the
+//! region's data on the blocking pool. The status page shows the result, which must be equal at equal indexes.
 //!
-//! Replicas collect garbage each by itself, so the command carries a safe point, and each hashes what a collection there
-//! would leave. That is the same everywhere if no replica has collected at a higher one. Whoever compares asks the
-//! placement driver before, whose safe point is the highest, and if they differ once more: while it is the same as before
-//! there was no higher one.
+//! Each replica runs GC independently, so the command carries a safe point and the hash excludes garbage at that point.
+//! The hashes match unless a replica has collected at a higher safe point. The caller therefore takes PD's safe point,
+//! which is the highest, and reads it again after a mismatch. The mismatch is real if it has not advanced.
 //!
-//! Raw data is compared as clients see it, without old versions and without values that expire soon.
+//! Raw data is hashed as clients see it, without old versions and without values that expire soon.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -32,35 +29,36 @@ use super::proposal::Body;
 use super::shard::{Shard, header};
 use engine::{EngineSnapshot, RegionView, Tier, TtlFilter, data_range};
 
-/// Bytes of keys and values that a helper hashes in one go.
+/// Bytes of keys and values hashed per blocking-pool job.
+//RENAME TRIP_BYTES SLICE_BYTES
 const TRIP_BYTES: u64 = 1 << 20;
-/// Write records that are looked at for garbage before what is below them is hashed.
+/// Write records scanned for garbage before the range that they cover is hashed.
 const SWEEP_RECORDS: u64 = 4096;
 
-/// Raw values that expire within so many seconds are left out: a replica may have compacted them away by the time that it hashes.
+/// Raw values that expire within this many seconds are excluded: a compaction may drop them before a replica hashes.
 const EXPIRY_MARGIN: u64 = 600;
 
-/// All of a region's data at one index.
+/// The hash of a region's data at one applied index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct RegionHash {
-    /// The entry up to which the data were applied.
+    /// The applied index.
     pub index: u64,
-    /// What is garbage at this safe point was left out.
+    /// Garbage at this safe point was excluded.
     pub safe_point: u64,
-    /// Over families, keys and values in their order; hexadecimal.
+    /// The hash of the keys and values of all data CFs, in hexadecimal.
     pub hash: String,
-    /// Keys of all families.
+    /// Keys in all data CFs.
     pub keys: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
 }
 
 impl Shard {
-    /// Has all replicas of a region that leads here hash their data, without what is garbage at `safe_point`, or at this
-    /// shard's if that is higher; answers with the index at which they do.
+    /// Proposes `ComputeHash` for a region led by this shard, and returns the entry's index. The hash excludes garbage
+    /// at `safe_point`, or at this shard's safe point if that is higher.
     ///
     /// # Errors
-    /// What a write can meet.
+    /// The same as for a write.
     pub async fn compute_hash(&self, region: RegionId, safe_point: u64) -> Result<u64, RegionError> {
         let safe_point = safe_point.max(self.engine.garbage().safe_points().map_or(0, |points| points.highest()));
         let expiry = executor::unix_time().seconds() + EXPIRY_MARGIN;
@@ -84,24 +82,25 @@ impl Shard {
         Ok(done.index)
     }
 
-    /// The entry at `index` asks for the hash, and is the last one that the engine holds.
+    /// Starts hashing for the `ComputeHash` entry at `index`, which must be the last entry written to the engine.
+    //RENAME begin_hash start_hash
     pub(crate) fn begin_hash(self: &Rc<Self>, peer: &mut PeerState, index: u64, safe_point: u64, expiry: u64) {
         peer.hashing = Some(index);
-        // Compactions pass over snapshots: what they drop after this one may be garbage by entries behind `index` only.
+        // The compaction filter ignores snapshots, so pause it: later entries may turn hashed versions into garbage.
         let hold = self.engine.garbage().hold();
         let (shard, snapshot) = (self.clone(), self.engine.snapshot());
         let (region, id, meta) = (peer.meta.region_id(), peer.meta.peer_id(), peer.meta.region.clone());
         let raw =
             RawFilter { ttl: self.engine.ttl(), expiry, is_versioned: self.config.versioned_raw_keys, key: Vec::new() };
         executor::spawn_local(Class::Background, async move {
-            let found = hash_all(snapshot, &meta, index, safe_point, raw).await;
+            let result = hash_all(snapshot, &meta, index, safe_point, raw).await;
             drop(hold);
             let mut peers = shard.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region).filter(|peer| peer.meta.peer_id() == id) else { return };
             peer.hashing.take_if(|hashing| *hashing == index);
-            match found {
-                Ok(found) => peer.hashed = Some(Box::new(found)),
-                Err(error) => tracing::warn!(%region, %error, "region could not be hashed"),
+            match result {
+                Ok(result) => peer.hashed = Some(Box::new(result)),
+                Err(error) => tracing::warn!(%region, %error, "failed to hash a region"),
             }
         });
     }
@@ -114,22 +113,22 @@ async fn hash_all(
     safe_point: u64,
     raw: RawFilter,
 ) -> Result<RegionHash, String> {
-    let mut hashing = Hashing::new(snapshot, region, safe_point, raw);
+    let mut hasher = Hashing::new(snapshot, region, safe_point, raw);
     loop {
         let work = move || {
-            let is_done = hashing.go_on();
-            (hashing, is_done)
+            let is_done = hasher.go_on();
+            (hasher, is_done)
         };
         let is_done;
-        (hashing, is_done) = executor::blocking(Class::Background, work).await;
+        (hasher, is_done) = executor::blocking(Class::Background, work).await;
         if is_done? {
-            let hash = format!("{:016x}", hashing.sums.into_iter().fold(0, hash::fold));
-            return Ok(RegionHash { index, safe_point, hash, keys: hashing.keys, bytes: hashing.bytes });
+            let hash = format!("{:016x}", hasher.sums.into_iter().fold(0, hash::fold));
+            return Ok(RegionHash { index, safe_point, hash, keys: hasher.keys, bytes: hasher.bytes });
         }
     }
 }
 
-/// Leaves out the raw entries that a replica may have removed already.
+/// Excludes the raw entries that a replica may have removed already.
 struct RawFilter {
     ttl: Option<TtlFilter>,
     expiry: u64,
@@ -139,7 +138,7 @@ struct RawFilter {
 }
 
 impl RawFilter {
-    /// Takes the entries of the default CF in order.
+    /// Returns whether to exclude an entry. Must be called for the entries of the default CF in key order.
     fn skips(&mut self, key: &[u8], value: &[u8]) -> bool {
         if self.is_versioned && key.starts_with(b"zr") {
             let unversioned = &key[..key.len().saturating_sub(mvcc::txn::key::TS_BYTES)];
@@ -155,20 +154,25 @@ impl RawFilter {
     }
 }
 
-/// A region's hash under way: garbage is looked for up to some key, then all families are hashed up to there.
+/// Hashes a region incrementally: finds the garbage up to some key, then hashes all CFs up to that key.
+//RENAME Hashing RegionHasher
 struct Hashing {
     view: RegionView,
     sweep: Sweep,
     raw: RawFilter,
     garbage: BTreeSet<(Cf, Bytes)>,
-    /// Engine keys: what lies before is hashed, what lies before `until` is swept.
+    /// Engine keys. Everything before `hashed_to` is hashed, and the garbage before `swept_to` is known.
+    //RENAME at hashed_to
     at: Vec<u8>,
+    //RENAME until swept_to
     until: Vec<u8>,
     end: Vec<u8>,
-    /// The family that is hashed, and from where on.
+    /// The index of the CF being hashed, and the key at which to resume.
+    //RENAME family cf_index
     family: usize,
+    //RENAME from resume_key
     from: Vec<u8>,
-    /// Of each family, so that it does not matter where it is cut.
+    /// One hash per CF, so that the result does not depend on the slice boundaries.
     sums: [u64; Cf::DATA.len()],
     keys: u64,
     bytes: u64,
@@ -194,17 +198,18 @@ impl Hashing {
         }
     }
 
-    /// Takes a part; true when all is hashed. Helpers only.
+    /// Processes one slice. Returns `true` when the region is hashed. Blocks on I/O.
+    //RENAME go_on step
     fn go_on(&mut self) -> Result<bool, String> {
         if self.family == Cf::DATA.len() {
             return self.sweep_on();
         }
         let cf = Cf::DATA[self.family];
         let mut iter = self.view.snapshot().iter(cf, &self.from, &self.until, Tier::Disk, false);
-        let enough = self.bytes + TRIP_BYTES;
+        let limit = self.bytes + TRIP_BYTES;
         let mut entry = iter.seek(&self.from).map_err(|error| error.to_string())?;
         while let Some((key, value)) = entry {
-            if self.bytes >= enough {
+            if self.bytes >= limit {
                 self.from = key.to_vec();
                 return Ok(false);
             }
@@ -224,7 +229,8 @@ impl Hashing {
         Ok(false)
     }
 
-    /// All families are hashed up to where garbage is known: looks for it further on.
+    /// Finds the garbage in the next range, once all CFs are hashed up to `swept_to`.
+    //RENAME sweep_on sweep_next
     fn sweep_on(&mut self) -> Result<bool, String> {
         if self.until == self.end {
             return Ok(true);
@@ -246,7 +252,8 @@ impl Hashing {
     }
 }
 
-/// At the core of a region: what the status port asks for.
+/// Handles the status port's request for a consistency check, on the region's core.
+//RENAME begin start
 pub fn begin(host: &Rc<CoreHost>, region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {

@@ -1,4 +1,4 @@
-//! Settings of a shard, with the reason for each default.
+//! Shard configuration and the reasons for its defaults.
 
 use std::time::Duration;
 
@@ -9,96 +9,100 @@ use super::lines::LineFaults;
 use super::pessimistic::PessimisticConfig;
 use super::planted::PlantedFault;
 
-/// How a shard splits, flushes and holds back.
+/// The configuration of a shard.
 #[derive(Clone, Debug)]
 pub struct ShardConfig {
     /// A region above this many bytes is split (`coprocessor.region-max-size`).
     pub region_max_bytes: u64,
-    /// The pieces that a split leaves (`coprocessor.region-split-size`).
+    /// Target size of the regions that a split creates (`coprocessor.region-split-size`).
     pub region_split_bytes: u64,
     /// A region above this many keys is split (`coprocessor.region-max-keys`).
     pub region_max_keys: u64,
-    /// The pieces, in keys (`coprocessor.region-split-keys`).
+    /// Target key count of the regions that a split creates (`coprocessor.region-split-keys`).
     pub region_split_keys: u64,
-    /// A region's size is measured again after this many bytes were written to it
-    /// (`raftstore.region-split-check-diff`).
+    /// Bytes written to a region between two split checks (`raftstore.region-split-check-diff`).
     pub split_check_diff_bytes: u64,
-    /// Most pieces of one split (`coprocessor.batch-split-limit`). The rest follows with the next check.
+    /// Maximum split keys per split (`coprocessor.batch-split-limit`). The next check splits the rest.
     pub batch_split_limit: usize,
-    /// Log that a restart may have to replay, per shard. 256 MiB replay within seconds.
+    /// Maximum bytes of log per shard that a restart has to replay. 256 MiB replay within seconds.
     pub replay_cap_bytes: u64,
-    /// The replay writes batches of so much data: enough that their keys are near each other once they are in order. A restart
-    /// with 256 MiB of small puts took 4.5 s with 8 MiB, and 3.2 s with 32 (2026-12). Up to three such batches are in memory at once.
+    /// Size of the sorted batches that the replay writes. Large batches improve key locality: replaying 256 MiB of
+    /// small puts takes 4.5 s with 8 MiB and 3.2 s with 32 MiB. Up to three batches are in memory at once.
     pub replay_batch_bytes: usize,
-    /// A flush is due once this much of the log is not covered by one: half the cap, so that the other half has room
-    /// while the flush runs.
+    /// Unflushed log bytes that trigger a flush. Half the replay cap, so that writes continue during the flush.
     pub flush_at_bytes: u64,
-    /// It is due sooner in a shard with little data: once the memtables have a quarter of what the files have, and at least this much
-    /// (`basalt.flush-min-size`). Large memtables save compactions only where there is much to rewrite, and in small ones the
-    /// processor's cache helps: a put took a fifth less CPU with 16 MiB than with 128, flushes included (15 MiB of data, 2026-12).
-    /// Not while a quarter of the memtables are locks and write records.
+    /// A shard flushes early once its memtables reach this size and a quarter of its SST size
+    /// (`basalt.flush-min-size`), unless a quarter of them are locks and write records. Large memtables save
+    /// compactions only on large shards, and small ones fit the CPU cache: with 15 MiB of data, a put takes 20% less
+    /// CPU at 16 MiB than at 128 MiB, flushes included.
     pub flush_bytes_min: u64,
-    /// A flush is due this long after the oldest write that none covers, so that an idle shard's log becomes free.
+    /// Age of the oldest unflushed write that triggers a flush, so that an idle shard can purge its log.
     pub flush_age: Duration,
-    /// A region with at least so many bytes is copied to another shard while its peer goes on. A smaller one is frozen for its
-    /// copy, which takes some tens of milliseconds.
+    /// Minimum region size for a pre-copy. A smaller region is frozen while it is copied, for tens of milliseconds.
+    //RENAME copy_ahead_bytes precopy_bytes
     pub copy_ahead_bytes: u64,
-    /// Largest raft entry, in bytes (`raftstore.raft-entry-max-size`).
+    /// Maximum size of a Raft entry, in bytes (`raftstore.raft-entry-max-size`).
     pub entry_max_bytes: u64,
-    /// Entries that raw batches are cut into, and the largest batch that a core writes to the engine itself: above
-    /// it, a write holds the core for milliseconds.
+    /// Size at which raw batches are split into several entries, and of the write batches that a core writes itself. A
+    /// larger write would block the core for milliseconds.
     pub entry_cut_bytes: usize,
-    /// Proposals waiting for the turn, in bytes, before writers are made to wait.
+    /// Bytes of proposals in the inbox above which writers wait.
     pub inbox_max_bytes: usize,
-    /// Raft entries that all peers together keep in memory, in bytes: 64 peers may have full caches, more than are busy at a time.
+    /// Bytes of cached Raft entries for all peers together. Enough for 64 full caches, more than are busy at a time.
     pub entry_cache_bytes: usize,
-    /// Raft messages of a core that wait to be sent, to all stores together, in bytes.
+    /// Bytes of outgoing Raft messages that a core queues for all stores together.
     pub raft_queue_bytes: usize,
-    /// Large requests that a core works on at a time, in bytes.
+    /// Bytes of large requests that a core processes at a time.
     pub request_bytes: u64,
-    /// Responses of a core that no socket has taken yet, in bytes.
+    /// Bytes of responses that a core buffers until their sockets accept them.
     pub response_bytes: u64,
-    /// How long a writer waits for room before it is told that the server is busy.
+    /// How long a throttled writer waits before it gets `ServerIsBusy`.
+    //RENAME busy_wait busy_timeout
     pub busy_wait: Duration,
-    /// Raw keys end in an 8-byte timestamp (API V2), which a split key must not.
+    /// Raw keys end in an 8-byte timestamp (API V2), which split keys must omit.
     pub versioned_raw_keys: bool,
-    /// How long a log write may take before the shard's leaders are given up (`basalt.log-stall`). A healthy disk takes
-    /// milliseconds, and after 700 ms of silence the others elect by themselves.
+    /// How long a log write may take before the shard's leaders step down (`basalt.log-stall`). A healthy disk takes
+    /// milliseconds, and followers start an election after 700 ms without a heartbeat.
     pub log_stall: Duration,
-    /// Time between raft ticks of peers with other voters.
+    /// Raft tick interval for peers that have other voters.
     pub tick: Duration,
-    /// Settings of raft itself, in ticks.
+    /// Raft settings, in ticks.
     pub raft: raftstore::RaftConfig,
-    /// How garbage is collected.
+    /// GC settings.
     pub gc: GcConfig,
     /// Compaction checks, the scrub and flow control.
     pub maintenance: MaintenanceConfig,
-    /// Time between two rounds in which leaders resolve their regions (`resolved-ts.advance-ts-interval`); zero: there are none.
-    /// TiKV's, by which TiDB's patience goes.
+    /// Interval at which leaders advance the resolved timestamp (`resolved-ts.advance-ts-interval`); zero disables it.
+    /// The default is TiKV's, which TiDB's timeouts assume.
+    //RENAME resolve_every advance_ts_interval
     pub resolve_every: Duration,
     /// Where pessimistic locks are kept.
     pub pessimistic: PessimisticConfig,
-    /// Memory for rows that were read lately, in bytes; 0 keeps none (`basalt.row-cache`, for all shards of a node).
+    /// This shard's part of the node's row cache, in bytes (`basalt.row-cache`); 0 disables it.
+    //RENAME row_bytes row_cache_bytes
     pub row_bytes: u64,
-    /// Prepare merges that are ordered.
+    /// Whether to carry out PD's merge operators.
     pub merges: bool,
-    /// How long a peer hears of no leader before it asks the placement driver whether it is a member still, and between two
-    /// such questions. A region without a quorum costs a question of each of its peers every so often.
+    /// How long a peer goes without a leader before it asks PD whether it was removed, and the interval between such
+    /// requests. Each peer of a region without a quorum sends one request per interval.
+    //RENAME leader_missing leader_missing_timeout
     pub leader_missing: Duration,
-    /// Two replicas that differ end the program, whichever is wrong, for tests that must not miss it.
+    /// For tests: panic on any apply hash mismatch.
     pub halts_on_divergence: bool,
-    /// What befalls raft messages on their way out, for tests.
+    /// For tests: faults to inject into outgoing Raft messages.
+    //RENAME line_faults message_faults
     pub line_faults: Option<LineFaults>,
-    /// A fault to make, for tests that must find it.
+    /// For tests: a bug to inject, which the test must detect.
+    //RENAME planted injected_bug
     pub planted: Option<PlantedFault>,
 }
 
-/// Compaction checks, the scrub and flow control. Rates and sizes are configured per node; a [`ShardConfig`] holds the shard's part.
+/// Compaction checks, the scrub and flow control. Rates and sizes are per node; a [`ShardConfig`] holds a shard's part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MaintenanceConfig {
-    /// Time between checks for regions that need a compaction (`raftstore.region-compact-check-interval`); zero turns them off.
+    /// Interval of the checks for regions to compact (`raftstore.region-compact-check-interval`); zero disables them.
     pub check_interval: Duration,
-    /// Least time between two compactions of a region for expired values (`storage.ttl-check-poll-interval`).
+    /// Minimum time between two compactions of a region for expired values (`storage.ttl-check-poll-interval`).
     pub ttl_interval: Duration,
     /// Read rate of the scrub (`basalt.scrub-max-bytes-per-sec`); 0 turns it off.
     pub scrub_bytes_per_second: u64,
@@ -108,9 +112,9 @@ pub struct MaintenanceConfig {
     pub flow_control: bool,
     /// Level-0 files from which writes are slowed (`storage.flow-control.l0-files-threshold`).
     pub l0_files_threshold: u64,
-    /// Pending compaction bytes from which writes are slowed (`storage.flow-control.soft-pending-compaction-bytes-limit`).
+    /// Compaction debt from which writes are slowed (`storage.flow-control.soft-pending-compaction-bytes-limit`).
     pub soft_pending_bytes: u64,
-    /// Pending compaction bytes from which writes are refused (`storage.flow-control.hard-pending-compaction-bytes-limit`).
+    /// Compaction debt from which writes are refused (`storage.flow-control.hard-pending-compaction-bytes-limit`).
     pub hard_pending_bytes: u64,
 }
 
@@ -129,20 +133,19 @@ impl Default for MaintenanceConfig {
     }
 }
 
-/// What the snapshots of a node may take of it.
+/// Node-wide limits for Raft snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotConfig {
-    /// Bytes per second that all of them together read from its disks and write to them
-    /// (`server.snap-io-max-bytes-per-sec`); 0 is no bound. A disk that serves requests besides has as much to spare, and a
-    /// region of usual size is copied within seconds.
+    /// Disk bandwidth for sending and receiving snapshots (`server.snap-io-max-bytes-per-sec`); 0 is unlimited. The
+    /// default leaves capacity for requests and copies a typical region within seconds.
     pub bytes_per_second: u64,
-    /// One with at most so many bytes of keys and values is written as one batch, without files and flushes. It is a core's
-    /// work, so not more than a core may write by itself.
+    /// A snapshot with at most this many bytes of keys and values is written as one batch, without SSTs or flushes. The
+    /// core writes the batch itself, so this must stay small.
     pub small_bytes: u64,
 }
 
 impl SnapshotConfig {
-    /// The bandwidth, of which a tenth of a second is saved up.
+    /// Returns a rate limiter with a burst of 100 ms.
     pub fn bucket(&self) -> TokenBucket {
         TokenBucket::new(self.bytes_per_second, self.bytes_per_second / 10)
     }
@@ -155,14 +158,15 @@ impl Default for SnapshotConfig {
 }
 
 impl ShardConfig {
-    /// The size of memtables that are flushed for their own sake, beside `file_bytes`: see [`flush_bytes_min`](Self::flush_bytes_min).
+    /// Returns the memtable size for an early flush. See [`flush_bytes_min`](Self::flush_bytes_min).
     pub fn early_flush_bytes(&self, file_bytes: u64) -> u64 {
         self.flush_bytes_min.max(file_bytes / 4)
     }
 
-    /// A token bucket for the node's snapshot bandwidth.
-    pub fn is_planted(&self, fault: PlantedFault) -> bool {
-        self.planted == Some(fault)
+    /// Returns whether `bug` is injected.
+    //RENAME is_planted is_injected
+    pub fn is_planted(&self, bug: PlantedFault) -> bool {
+        self.planted == Some(bug)
     }
 }
 

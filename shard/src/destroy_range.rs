@@ -1,8 +1,8 @@
-//! `UnsafeDestroyRange`: what a range holds goes from this store at once, without raft.
+//! `UnsafeDestroyRange`: deletes a key range from this store at once, bypassing Raft.
 //!
-//! TiDB asks every store for it when a table was dropped and nobody reads it any more: the space comes back without an entry
-//! for each region, and without tombstones. It is unsafe since writes to the range that come meanwhile may go, too, on one
-//! store and not on another; and what a snapshot or a move had read before brings it back.
+//! TiDB sends it to every store for a dropped table that has no readers left. It frees the space without Raft entries
+//! or tombstones. It is unsafe because concurrent writes to the range may survive on one store and not on another, and
+//! because a snapshot or migration that has already read the data restores it.
 
 use std::rc::Rc;
 
@@ -17,12 +17,12 @@ use super::shard::Shard;
 use engine::data_range;
 
 impl Shard {
-    /// Removes all data of `[start, end)` from this shard, durably. Keys without the `z`.
+    /// Durably deletes `[start, end)` from this shard. The keys have no `z` prefix.
     ///
-    /// Cost: a flush of the engine, and a look at what the range still holds.
+    /// Costs an engine flush and a scan of the keys that remain in the range.
     ///
     /// # Errors
-    /// What the engine says.
+    /// The engine's error.
     async fn destroy_range(self: &Rc<Self>, start: &Bytes, end: &Bytes) -> Result<(), String> {
         let engine = self.engine.clone();
         let (lower, upper) = data_range(start, end);
@@ -44,7 +44,8 @@ impl Shard {
     }
 }
 
-/// At every core: removes the range from all its shards.
+/// Deletes the range from all shards of this core. Runs on every core.
+//RENAME begin start_destroy_range
 pub fn begin(host: &Rc<CoreHost>, start: Bytes, end: Bytes, reply: Reply<Result<(), String>>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {

@@ -1,9 +1,9 @@
-//! The node's range map: which shard holds which region, and which region is on its way to another shard.
+//! The region map: the shard that holds each region of this node, and the migrations and snapshots in progress.
 //!
-//! Pure: messages in, decisions out. Core 0 owns the only instance; the other cores hold copies of the routes.
+//! A pure state machine. Core 0 owns the only instance, and the other cores hold copies of the routes.
 //!
 //! ```text
-//!   settled ──reserve──▶ moving ──arrive──▶ moving, placed at the target ──release──▶ settled
+//!   stable ──reserve──▶ migrating ──commit──▶ migrating, placed at the target ──release──▶ stable
 //!      ▲                   │
 //!      └─────release───────┘
 //! ```
@@ -15,102 +15,112 @@ use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
 use proto::metapb;
 
-/// Where a region lives and how it got there.
+/// The location and range of a region on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
     /// The shard that holds the region's peer.
     pub shard: ShardId,
-    /// Counts the region's moves on this node; a copy with a lower number is stale.
+    /// Counts the region's migrations on this node. A copy with a lower number is stale.
+    //RENAME move_number migration_number
     pub move_number: u64,
-    /// `metapb.RegionEpoch.version` that the range belongs to.
+    /// The `RegionEpoch.version` of the range.
     pub version: u64,
     /// First key, inclusive.
     pub start: Vec<u8>,
-    /// Last key, exclusive; empty is infinity.
+    /// End key, exclusive; empty means unbounded.
     pub end: Vec<u8>,
-    /// Bytes of data, as last estimated.
+    /// Estimated size.
     pub bytes: u64,
 }
 
-/// A reserved move. The source hands the region over and the target installs it under `move_number`.
+/// A reserved migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
+//RENAME MoveTicket MigrationTicket
 pub struct MoveTicket {
-    /// What moves.
+    /// The region to migrate.
     pub region: RegionId,
-    /// From here.
+    /// The shard that it leaves.
     pub source: ShardId,
-    /// To there.
+    /// The shard that receives it.
     pub target: ShardId,
-    /// Number that the copy at the target will bear.
+    /// The migration number of the copy at the target.
+    //RENAME move_number migration_number
     pub move_number: u64,
 }
 
-/// Snapshots that come in at a time, as many as TiKV takes (`server.concurrent-recv-snap-limit`). Each holds a table's worth
-/// of entries, so this bounds their memory, too. Whoever sends another one tries again.
+/// Maximum number of concurrent incoming snapshots, as in TiKV (`server.concurrent-recv-snap-limit`). Each buffers one
+/// SST's entries, so this also bounds their memory. A refused sender retries.
+//RENAME FILLING_MAX INCOMING_SNAPSHOTS_MAX
 const FILLING_MAX: usize = 32;
 
-/// Why a snapshot cannot come in now.
+/// Why an incoming snapshot is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+//RENAME Occupied SnapshotRefusal
 pub enum Occupied {
-    /// It has a peer here that is on its way to another shard.
-    #[error("it is on its way to another shard")]
+    /// The region's peer is migrating.
+    #[error("the region is migrating to another shard")]
+    //RENAME Moving Migrating
     Moving,
-    /// Others here have keys of its range.
-    #[error("another region has keys of it")]
+    /// Another region on this node overlaps the range.
+    #[error("the range overlaps another region")]
+    //RENAME Others OverlapsRegion
     Others,
-    /// Another one is on its way into its range.
-    #[error("a snapshot of region {0} is under way into its range")]
+    /// Another incoming snapshot overlaps the range.
+    #[error("the range overlaps an incoming snapshot of region {0}")]
+    //RENAME Snapshot OverlapsSnapshot
     Snapshot(RegionId),
-    /// As many as a node takes in at a time are on their way.
-    #[error("too many snapshots are under way")]
+    /// The node has reached its limit of incoming snapshots.
+    #[error("too many snapshots are being received")]
     TooMany,
-    /// Nothing but shards that take part in no moves.
-    #[error("no shard takes regions")]
+    /// All shards are excluded from placement.
+    #[error("no shard accepts new regions")]
     NoShard,
 }
 
-/// What one shard found when it opened: a peer that it could serve.
+/// A peer that a shard found during recovery. Several shards may claim the same region.
 #[derive(Clone, Debug)]
 pub struct Claim {
     /// The region.
     pub region: RegionId,
-    /// Its peer there.
+    /// The region's peer on that shard.
     pub peer: PeerId,
-    /// Its placement if the claim is granted.
+    /// The region's placement if this claim wins.
     pub placement: Placement,
 }
 
-/// What is left of a peer that ended here.
+/// The record of a peer that was destroyed on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tombstone {
-    /// The peer. None of its region with its id or a lower one begins here again.
+    /// The destroyed peer. No peer of its region with this or a lower id can be created here again.
     pub peer: PeerId,
-    /// Set if a neighbour took its region's range over.
+    /// Set if the region was merged into another.
     pub merged: Option<Arc<Merged>>,
 }
 
-/// How a region ended in a neighbour.
+/// The merge that destroyed a region.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Merged {
-    /// The region's version when its peer here began to follow the log.
+    /// The region's version when the local peer started to apply its log.
+    //RENAME began_version initial_version
     pub began_version: u64,
-    /// The neighbour, as it was before.
+    /// The merge target, as it was before the merge.
     pub target: metapb::Region,
 }
 
 impl Eq for Merged {}
 
 impl Tombstone {
-    /// Of a peer that was destroyed.
+    /// Returns the tombstone of a peer that was destroyed without a merge.
     pub fn of(peer: PeerId) -> Tombstone {
         Tombstone { peer, merged: None }
     }
 }
 
-/// The last tombstone of each region.
+/// The latest tombstone of each region.
 pub type Tombstones = BTreeMap<RegionId, Tombstone>;
 
-/// Adds what one shard has buried to what others have.
+/// Adds one shard's tombstones to `all`, keeping the latest of each region.
+//RENAME bury merge_tombstones
 pub fn bury(all: &mut Tombstones, more: &Tombstones) {
     for (&region, tombstone) in more {
         let last = all.entry(region).or_insert_with(|| tombstone.clone());
@@ -121,41 +131,45 @@ pub fn bury(all: &mut Tombstones, more: &Tombstones) {
     }
 }
 
-/// A region of which a snapshot is under way.
+/// The reservation for a region's incoming snapshots.
 #[derive(Debug)]
+//RENAME Filling IncomingSnapshot
 struct Filling {
     start: Bytes,
     end: Bytes,
     shard: ShardId,
-    /// The term of the leader that sends the last one.
+    /// The term of the latest sender.
     term: u64,
-    /// How many there are: one whose sender is lost may be there for a while yet.
+    /// The number of open transfers. One whose sender has failed may stay open for a while.
     count: usize,
 }
 
-/// The range map. See the module's text.
+/// The node's region map. See the module documentation.
 #[derive(Debug)]
+//RENAME Directory RegionMap
 pub struct Directory {
     regions: BTreeMap<RegionId, Placement>,
+    //RENAME moving migrations
     moving: BTreeMap<RegionId, MoveTicket>,
-    /// Snapshots that are under way; bounded by what other stores send.
+    //RENAME filling snapshots
     filling: BTreeMap<RegionId, Filling>,
-    /// Regions whose peer ended at the target before their move was over.
+    /// Regions whose peer was destroyed at the target before their migration finished.
+    //RENAME ended destroyed
     ended: BTreeSet<RegionId>,
     shards: BTreeSet<ShardId>,
 }
 
 impl Directory {
-    /// Settles the claims of all shards: of several copies of a region the one with the highest move number wins, and a
-    /// peer that any shard has buried has lost: its copy was left behind by a move before it ended. `shards` are those
-    /// that may take part in moves.
-    /// Returns the map and, per shard, the regions that it must erase before it serves.
+    /// Builds the map from the claims of all shards. Among copies of a region, the highest migration number wins. A
+    /// peer with a tombstone on any shard loses, because a migration left that copy behind. Only `shards` take part in
+    /// migrations. Also returns the copies that must be erased before their shards serve.
+    //RENAME settle from_claims
     pub fn settle(
         shards: impl IntoIterator<Item = ShardId>,
         claims: Vec<Claim>,
-        buried: &Tombstones,
+        tombstones: &Tombstones,
     ) -> (Directory, Vec<(ShardId, RegionId)>) {
-        let mut directory = Directory {
+        let mut map = Directory {
             regions: BTreeMap::new(),
             moving: BTreeMap::new(),
             filling: BTreeMap::new(),
@@ -164,52 +178,52 @@ impl Directory {
         };
         let mut erase = Vec::new();
         for claim in claims {
-            if buried.get(&claim.region).is_some_and(|last| last.peer >= claim.peer) {
+            if tombstones.get(&claim.region).is_some_and(|last| last.peer >= claim.peer) {
                 erase.push((claim.placement.shard, claim.region));
                 continue;
             }
-            match directory.regions.get(&claim.region) {
-                Some(held) if held.move_number >= claim.placement.move_number => {
+            match map.regions.get(&claim.region) {
+                Some(current) if current.move_number >= claim.placement.move_number => {
                     erase.push((claim.placement.shard, claim.region));
                 }
                 other => {
-                    erase.extend(other.map(|held| (held.shard, claim.region)));
-                    directory.regions.insert(claim.region, claim.placement);
+                    erase.extend(other.map(|current| (current.shard, claim.region)));
+                    map.regions.insert(claim.region, claim.placement);
                 }
             }
         }
-        (directory, erase)
+        (map, erase)
     }
 
-    /// Where `region` lives.
+    /// Returns the placement of `region`.
     pub fn placement(&self, region: RegionId) -> Option<&Placement> {
         self.regions.get(&region)
     }
 
-    /// All regions with their shards, in order of region id.
+    /// Returns all regions with their shards, ordered by region id.
     pub fn routes(&self) -> impl Iterator<Item = (RegionId, ShardId)> + '_ {
         self.regions.iter().map(|(region, placement)| (*region, placement.shard))
     }
 
-    /// All regions with their versions.
+    /// Returns all regions with their versions.
     pub fn versions(&self) -> impl Iterator<Item = (RegionId, u64)> + '_ {
         self.regions.iter().map(|(region, placement)| (*region, placement.version))
     }
 
-    /// Records a region's new range, or a region born on `placement.shard`. Older versions are ignored.
-    /// A region that is being moved keeps its source until the move completes.
+    /// Records a new region or a region's new range. Ignores an older version or migration number. A migrating region
+    /// stays at its source until the migration commits.
     pub fn update(&mut self, region: RegionId, placement: Placement) {
         self.ended.remove(&region);
         match self.regions.get_mut(&region) {
-            Some(held) if held.version > placement.version || held.move_number > placement.move_number => {}
-            Some(held) => *held = placement,
+            Some(current) if current.version > placement.version || current.move_number > placement.move_number => {}
+            Some(current) => *current = placement,
             None => {
                 self.regions.insert(region, placement);
             }
         }
     }
 
-    /// Forgets a region whose peer has ended. One that is moving is forgotten when its move is over.
+    /// Removes a region whose peer was destroyed. A migrating region is removed when its migration is released.
     pub fn remove(&mut self, region: RegionId) {
         if self.moving.contains_key(&region) {
             self.ended.insert(region);
@@ -218,54 +232,61 @@ impl Directory {
         }
     }
 
-    /// Notes the size of a region, for balancing.
+    /// Records a region's size, for balancing.
+    //RENAME note set_size
     pub fn note(&mut self, region: RegionId, bytes: u64) {
-        if let Some(held) = self.regions.get_mut(&region) {
-            held.bytes = bytes;
+        if let Some(current) = self.regions.get_mut(&region) {
+            current.bytes = bytes;
         }
     }
 
-    /// Whether `region` is on its way to another shard.
+    /// Returns whether `region` is migrating.
+    //RENAME is_moving is_migrating
     pub fn is_moving(&self, region: RegionId) -> bool {
         self.moving.contains_key(&region)
     }
 
-    /// Regions other than `region` that have keys of `[start, end)`.
+    /// Returns whether a region other than `region` overlaps `[start, end)`.
     pub fn overlaps(&self, region: RegionId, start: &[u8], end: &[u8]) -> bool {
-        self.regions.iter().any(|(id, held)| *id != region && base::keys::overlaps(&held.start, &held.end, start, end))
+        self.regions
+            .iter()
+            .any(|(id, current)| *id != region && base::keys::overlaps(&current.start, &current.end, start, end))
     }
 
-    /// Regions other than `region` that have keys of `[start, end)`, with their shards.
+    /// Returns the regions other than `region` that overlap `[start, end)`, with their shards.
+    //RENAME within overlapping
     pub fn within(&self, region: RegionId, start: &[u8], end: &[u8]) -> Vec<(RegionId, ShardId)> {
         let others = self.regions.iter().filter(|(id, _)| **id != region);
-        let overlapping = others.filter(|(_, held)| base::keys::overlaps(&held.start, &held.end, start, end));
-        overlapping.map(|(id, held)| (*id, held.shard)).collect()
+        let overlapping = others.filter(|(_, current)| base::keys::overlaps(&current.start, &current.end, start, end));
+        overlapping.map(|(id, current)| (*id, current.shard)).collect()
     }
 
-    /// Whether a region other than `region` and those that have `ended` elsewhere has keys of `target`'s range, and a version up to
-    /// `target`'s: its log may yet give birth to `target`.
-    pub fn may_bear(&self, region: RegionId, target: &metapb::Region, ended: &BTreeSet<RegionId>) -> bool {
+    /// Returns whether a local region may still create `target` by a split: it overlaps `target` and its version is not
+    /// higher. Ignores `region` and the regions in `merged`, which were merged away on other nodes.
+    //RENAME may_bear may_split_into
+    pub fn may_bear(&self, region: RegionId, target: &metapb::Region, merged: &BTreeSet<RegionId>) -> bool {
         let version = target.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
         self.within(region, &target.start_key, &target.end_key).iter().any(|(id, _)| {
             id.0 != target.id
-                && !ended.contains(id)
+                && !merged.contains(id)
                 && self.regions.get(id).is_some_and(|placement| placement.version <= version)
         })
     }
 
-    /// The shard with the fewest regions, among those that take part in moves.
+    /// Returns the shard with the fewest regions, among those that take part in migrations.
     pub fn emptiest(&self) -> Option<ShardId> {
-        let loads = self.loads();
-        let open = loads.iter().filter(|(shard, _)| self.shards.contains(shard));
-        open.min_by_key(|(shard, count)| (**count, **shard)).map(|(shard, _)| *shard)
+        let counts = self.loads();
+        let eligible = counts.iter().filter(|(shard, _)| self.shards.contains(shard));
+        eligible.min_by_key(|(shard, count)| (**count, **shard)).map(|(shard, _)| *shard)
     }
 
-    /// Takes a snapshot of `region` in, which its leader of `term` sends: the shard that it is for. Until it is over the region
-    /// does not move, and no other snapshot of a key of its range is taken in: of two copies on two shards both would be whole, and
-    /// each would go on. Only a later leader's goes to the same shard: the earlier one may be gone in the middle of its own.
+    /// Reserves the range of `region` for a snapshot from its leader of `term`, and returns the receiving shard. Until
+    /// the release, the region does not migrate and overlapping snapshots are refused, so that no key ends up on two
+    /// shards. A later leader may share the reservation, since the earlier one may have failed.
     ///
     /// # Errors
-    /// [`Occupied`].
+    /// See [`SnapshotRefusal`].
+    //RENAME begin_snapshot reserve_snapshot
     pub fn begin_snapshot(&mut self, region: &metapb::Region, term: u64) -> Result<ShardId, Occupied> {
         let id = RegionId(region.id);
         if self.is_moving(id) {
@@ -274,72 +295,75 @@ impl Directory {
         if self.overlaps(id, &region.start_key, &region.end_key) {
             return Err(Occupied::Others);
         }
-        let is_taken = |(other, held): (&RegionId, &Filling)| {
-            *other != id && base::keys::overlaps(&held.start, &held.end, &region.start_key, &region.end_key)
+        let is_taken = |(other, current): (&RegionId, &Filling)| {
+            *other != id && base::keys::overlaps(&current.start, &current.end, &region.start_key, &region.end_key)
         };
         if let Some((other, _)) = self.filling.iter().find(|taken| is_taken(*taken)) {
             return Err(Occupied::Snapshot(*other));
         }
-        if let Some(held) = self.filling.get_mut(&id) {
-            if held.term >= term || held.start != region.start_key || held.end != region.end_key {
+        if let Some(current) = self.filling.get_mut(&id) {
+            if current.term >= term || current.start != region.start_key || current.end != region.end_key {
                 return Err(Occupied::Snapshot(id));
             }
-            (held.term, held.count) = (term, held.count + 1);
-            return Ok(held.shard);
+            (current.term, current.count) = (term, current.count + 1);
+            return Ok(current.shard);
         }
         if self.filling.len() >= FILLING_MAX {
             return Err(Occupied::TooMany);
         }
-        let held = self.placement(id).map(|held| held.shard);
-        let shard = held.or_else(|| self.emptiest()).ok_or(Occupied::NoShard)?;
+        let current = self.placement(id).map(|current| current.shard);
+        let shard = current.or_else(|| self.emptiest()).ok_or(Occupied::NoShard)?;
         let (start, end) = (region.start_key.clone(), region.end_key.clone());
         self.filling.insert(id, Filling { start, end, shard, term, count: 1 });
         Ok(shard)
     }
 
-    /// A snapshot of `region` has come in, or was given up.
+    /// Releases the reservation of a snapshot that was installed or aborted.
+    //RENAME end_snapshot release_snapshot
     pub fn end_snapshot(&mut self, region: RegionId) {
-        if let Some(held) = self.filling.get_mut(&region) {
-            held.count -= 1;
-            if held.count == 0 {
+        if let Some(current) = self.filling.get_mut(&region) {
+            current.count -= 1;
+            if current.count == 0 {
                 self.filling.remove(&region);
             }
         }
     }
 
-    /// Number of snapshots on their way here.
+    /// Returns the number of regions with an incoming snapshot.
+    //RENAME snapshots_under_way snapshots_in_progress
     pub fn snapshots_under_way(&self) -> usize {
         self.filling.len()
     }
 
-    /// Whether `region` stays where it is until a move or a snapshot is over.
+    /// Returns whether a migration or a snapshot of `region` is in progress.
+    //RENAME is_bound is_reserved
     fn is_bound(&self, region: RegionId) -> bool {
         self.moving.contains_key(&region) || self.filling.contains_key(&region)
     }
 
-    /// Reserves the move of `region` to `target`. `None` if it is unknown, already there or already moving, or if a
-    /// snapshot of it is under way.
+    /// Reserves a migration to `target`. Returns `None` if `region` is unknown, already there, or already reserved.
     pub fn reserve(&mut self, region: RegionId, target: ShardId) -> Option<MoveTicket> {
-        let held = self.regions.get(&region)?;
-        if held.shard == target || self.is_bound(region) || !self.shards.contains(&target) {
+        let current = self.regions.get(&region)?;
+        if current.shard == target || self.is_bound(region) || !self.shards.contains(&target) {
             return None;
         }
-        let ticket = MoveTicket { region, source: held.shard, target, move_number: held.move_number + 1 };
+        let ticket = MoveTicket { region, source: current.shard, target, move_number: current.move_number + 1 };
         self.moving.insert(region, ticket.clone());
         Some(ticket)
     }
 
-    /// The target holds the region durably: from now on it lives there. It cannot move again before the release.
+    /// Places the region at the target, which holds it durably. It cannot migrate again until the ticket is released.
+    //RENAME arrive commit
     pub fn arrive(&mut self, ticket: &MoveTicket) {
         if self.moving.get(&ticket.region) == Some(ticket)
-            && let Some(held) = self.regions.get_mut(&ticket.region)
+            && let Some(current) = self.regions.get_mut(&ticket.region)
         {
-            held.shard = ticket.target;
-            held.move_number = ticket.move_number;
+            current.shard = ticket.target;
+            current.move_number = ticket.move_number;
         }
     }
 
-    /// The move is over: the source has erased its copy durably, or the region stays where it was.
+    /// Finishes a migration: the source has durably erased its copy, or the migration has failed.
     pub fn release(&mut self, ticket: &MoveTicket) {
         if self.moving.get(&ticket.region) == Some(ticket) {
             self.moving.remove(&ticket.region);
@@ -349,38 +373,41 @@ impl Directory {
         }
     }
 
-    /// Number of moves under way.
+    /// Returns the number of migrations in progress.
+    //RENAME moves_under_way migrations_in_progress
     pub fn moves_under_way(&self) -> usize {
         self.moving.len()
     }
 
-    /// Number of regions on each shard, moves counted at their target.
+    /// Returns the number of regions on each shard. A migrating region counts at its target.
+    //RENAME loads region_counts
     pub fn loads(&self) -> BTreeMap<ShardId, usize> {
-        let mut loads: BTreeMap<ShardId, usize> = self.shards.iter().map(|shard| (*shard, 0)).collect();
+        let mut counts: BTreeMap<ShardId, usize> = self.shards.iter().map(|shard| (*shard, 0)).collect();
         for (region, placement) in &self.regions {
             let shard = self.moving.get(region).map_or(placement.shard, |ticket| ticket.target);
-            *loads.entry(shard).or_default() += 1;
+            *counts.entry(shard).or_default() += 1;
         }
-        loads
+        counts
     }
 
-    /// The next move that evens out the number of regions: from the fullest shard to the emptiest, if they differ by
-    /// two or more. Of the regions that have a `price` there, which is what they would bring the shard to do, it takes the
-    /// one with the lowest, and of several the smallest, since that one is the cheapest to copy.
-    pub fn next_balancing_move(&mut self, price: impl Fn(RegionId, ShardId) -> Option<u64>) -> Option<MoveTicket> {
-        let mut loads = self.loads();
-        // What lies on a shard that takes part in no moves stays there.
-        loads.retain(|shard, _| self.shards.contains(shard));
-        let (&emptiest, &low) = loads.iter().min_by_key(|(shard, count)| (**count, **shard))?;
-        let (&fullest, &high) = loads.iter().max_by_key(|(shard, count)| (**count, std::cmp::Reverse(**shard)))?;
+    /// Reserves a migration from the shard with the most regions to the one with the fewest, if they differ by at least
+    /// two. `cost` returns the load that a region would add to the target, or `None` to exclude it. Picks the region
+    /// with the lowest cost, then the smallest.
+    //RENAME next_balancing_move next_balancing_migration
+    pub fn next_balancing_move(&mut self, cost: impl Fn(RegionId, ShardId) -> Option<u64>) -> Option<MoveTicket> {
+        let mut counts = self.loads();
+        // Regions on an excluded shard stay there.
+        counts.retain(|shard, _| self.shards.contains(shard));
+        let (&emptiest, &low) = counts.iter().min_by_key(|(shard, count)| (**count, **shard))?;
+        let (&fullest, &high) = counts.iter().max_by_key(|(shard, count)| (**count, std::cmp::Reverse(**shard)))?;
         if high < low + 2 {
             return None;
         }
-        let here =
+        let candidates =
             self.regions.iter().filter(|(region, placement)| placement.shard == fullest && !self.is_bound(**region));
-        let priced = here
-            .filter_map(|(region, placement)| price(*region, emptiest).map(|price| (price, placement.bytes, *region)));
-        let (_, _, region) = priced.min()?;
+        let costs = candidates
+            .filter_map(|(region, placement)| cost(*region, emptiest).map(|cost| (cost, placement.bytes, *region)));
+        let (_, _, region) = costs.min()?;
         self.reserve(region, emptiest)
     }
 }
@@ -389,122 +416,129 @@ impl Directory {
 mod tests {
     use super::*;
 
-    fn placement(shard: u32, move_number: u64) -> Placement {
-        Placement { shard: ShardId(shard), move_number, version: 1, start: vec![], end: vec![], bytes: 0 }
+    fn placement(shard: u32, migration_number: u64) -> Placement {
+        Placement {
+            shard: ShardId(shard),
+            move_number: migration_number,
+            version: 1,
+            start: vec![],
+            end: vec![],
+            bytes: 0,
+        }
     }
 
-    fn claim(region: u64, shard: u32, move_number: u64) -> Claim {
-        Claim { region: RegionId(region), peer: PeerId(region + 100), placement: placement(shard, move_number) }
+    fn claim(region: u64, shard: u32, migration_number: u64) -> Claim {
+        Claim { region: RegionId(region), peer: PeerId(region + 100), placement: placement(shard, migration_number) }
     }
 
     #[test]
-    fn the_copy_with_the_highest_move_number_wins_whatever_the_order() {
+    fn the_highest_migration_number_wins_in_any_order() {
         for claims in [[claim(1, 0, 1), claim(1, 1, 2)], [claim(1, 1, 2), claim(1, 0, 1)]] {
-            let (directory, erase) = Directory::settle([ShardId(0), ShardId(1)], claims.to_vec(), &BTreeMap::new());
-            assert_eq!(directory.placement(RegionId(1)), Some(&placement(1, 2)));
+            let (map, erase) = Directory::settle([ShardId(0), ShardId(1)], claims.to_vec(), &BTreeMap::new());
+            assert_eq!(map.placement(RegionId(1)), Some(&placement(1, 2)));
             assert_eq!(erase, vec![(ShardId(0), RegionId(1))]);
         }
     }
 
     #[test]
-    fn a_copy_that_a_move_left_behind_does_not_outlive_its_peer() {
+    fn a_tombstone_erases_the_copy_left_by_a_migration() {
         let shards = [ShardId(0), ShardId(1)];
-        // Region 1 moved from shard 0 to shard 1, and ended there before shard 0 had erased its copy.
+        // Region 1 migrated from shard 0 to shard 1 and was destroyed there before shard 0 erased its copy.
         let claims = || vec![claim(1, 0, 1), claim(2, 0, 0)];
-        let ended = Tombstone::of(PeerId(101));
-        let buried = BTreeMap::from([(RegionId(1), ended.clone()), (RegionId(2), ended)]);
-        let (directory, erase) = Directory::settle(shards, claims(), &buried);
-        assert_eq!(directory.routes().collect::<Vec<_>>(), [(RegionId(2), ShardId(0))], "a later peer of region 2");
+        let tombstone = Tombstone::of(PeerId(101));
+        let tombstones = BTreeMap::from([(RegionId(1), tombstone.clone()), (RegionId(2), tombstone)]);
+        let (map, erase) = Directory::settle(shards, claims(), &tombstones);
+        assert_eq!(map.routes().collect::<Vec<_>>(), [(RegionId(2), ShardId(0))], "a later peer of region 2");
         assert_eq!(erase, [(ShardId(0), RegionId(1))]);
     }
 
     #[test]
-    fn a_region_moves_once_at_a_time_and_lives_at_the_source_until_it_has_arrived() {
-        let (mut directory, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
-        let ticket = directory.reserve(RegionId(1), ShardId(1)).expect("free to move");
-        assert_eq!(directory.reserve(RegionId(1), ShardId(1)), None);
-        assert_eq!(directory.placement(RegionId(1)).map(|p| p.shard), Some(ShardId(0)));
-        directory.arrive(&ticket);
-        assert_eq!(directory.placement(RegionId(1)).map(|p| (p.shard, p.move_number)), Some((ShardId(1), 1)));
-        assert_eq!(directory.reserve(RegionId(1), ShardId(0)), None, "the source still has to erase its copy");
-        directory.release(&ticket);
-        assert_eq!(directory.moves_under_way(), 0);
+    fn a_migration_is_exclusive_and_changes_the_placement_on_commit() {
+        let (mut map, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
+        let ticket = map.reserve(RegionId(1), ShardId(1)).expect("the region is not reserved");
+        assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
+        assert_eq!(map.placement(RegionId(1)).map(|p| p.shard), Some(ShardId(0)));
+        map.arrive(&ticket);
+        assert_eq!(map.placement(RegionId(1)).map(|p| (p.shard, p.move_number)), Some((ShardId(1), 1)));
+        assert_eq!(map.reserve(RegionId(1), ShardId(0)), None, "the source still has to erase its copy");
+        map.release(&ticket);
+        assert_eq!(map.moves_under_way(), 0);
     }
 
     #[test]
-    fn a_region_does_not_move_while_a_snapshot_of_it_comes_in() {
-        let (mut directory, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
+    fn a_region_does_not_migrate_while_it_receives_a_snapshot() {
+        let (mut map, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
         let region = |id: u64| metapb::Region { id, ..Default::default() };
-        assert_eq!(directory.begin_snapshot(&region(2), 7), Err(Occupied::Others));
-        assert_eq!(directory.begin_snapshot(&region(1), 7), Ok(ShardId(0)), "where its peer is");
-        assert_eq!(directory.begin_snapshot(&region(1), 7), Err(Occupied::Snapshot(RegionId(1))));
-        assert_eq!(directory.begin_snapshot(&region(1), 8), Ok(ShardId(0)), "the leader before is gone");
-        directory.end_snapshot(RegionId(1));
-        assert_eq!(directory.reserve(RegionId(1), ShardId(1)), None);
-        directory.end_snapshot(RegionId(1));
-        assert!(directory.reserve(RegionId(1), ShardId(1)).is_some());
-        assert_eq!(directory.begin_snapshot(&region(1), 9), Err(Occupied::Moving));
+        assert_eq!(map.begin_snapshot(&region(2), 7), Err(Occupied::Others));
+        assert_eq!(map.begin_snapshot(&region(1), 7), Ok(ShardId(0)), "the shard of the existing peer");
+        assert_eq!(map.begin_snapshot(&region(1), 7), Err(Occupied::Snapshot(RegionId(1))));
+        assert_eq!(map.begin_snapshot(&region(1), 8), Ok(ShardId(0)), "a later leader may send too");
+        map.end_snapshot(RegionId(1));
+        assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
+        map.end_snapshot(RegionId(1));
+        assert!(map.reserve(RegionId(1), ShardId(1)).is_some());
+        assert_eq!(map.begin_snapshot(&region(1), 9), Err(Occupied::Moving));
     }
 
     #[test]
-    fn so_many_snapshots_come_in_at_a_time() {
-        let (mut directory, _) = Directory::settle([ShardId(0)], Vec::new(), &BTreeMap::new());
+    fn incoming_snapshots_are_limited() {
+        let (mut map, _) = Directory::settle([ShardId(0)], Vec::new(), &BTreeMap::new());
         let region = |id: u64| metapb::Region {
             id,
             start_key: id.to_be_bytes().to_vec().into(),
             end_key: (id + 1).to_be_bytes().to_vec().into(),
             ..Default::default()
         };
-        let most = FILLING_MAX as u64;
-        assert!((0..most).all(|id| directory.begin_snapshot(&region(id), 7).is_ok()));
-        assert_eq!(directory.begin_snapshot(&region(most), 7), Err(Occupied::TooMany));
-        directory.end_snapshot(RegionId(0));
-        assert_eq!(directory.begin_snapshot(&region(most), 7), Ok(ShardId(0)));
+        let limit = FILLING_MAX as u64;
+        assert!((0..limit).all(|id| map.begin_snapshot(&region(id), 7).is_ok()));
+        assert_eq!(map.begin_snapshot(&region(limit), 7), Err(Occupied::TooMany));
+        map.end_snapshot(RegionId(0));
+        assert_eq!(map.begin_snapshot(&region(limit), 7), Ok(ShardId(0)));
     }
 
     #[test]
-    fn a_region_that_ends_as_soon_as_it_has_arrived_is_forgotten_with_its_move() {
-        let (mut directory, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
-        let ticket = directory.reserve(RegionId(1), ShardId(1)).expect("free to move");
-        directory.arrive(&ticket);
-        directory.remove(RegionId(1));
-        directory.release(&ticket);
-        assert_eq!(directory.placement(RegionId(1)), None);
+    fn a_region_destroyed_during_its_migration_is_removed_on_release() {
+        let (mut map, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
+        let ticket = map.reserve(RegionId(1), ShardId(1)).expect("the region is not reserved");
+        map.arrive(&ticket);
+        map.remove(RegionId(1));
+        map.release(&ticket);
+        assert_eq!(map.placement(RegionId(1)), None);
     }
 
     #[test]
     fn balancing_ends_when_no_shard_has_two_regions_more_than_another() {
         let claims = (1..=10).map(|region| claim(region, 0, 0)).collect();
-        let (mut directory, _) = Directory::settle([ShardId(0), ShardId(1), ShardId(2)], claims, &BTreeMap::new());
-        let mut moves = 0;
-        while let Some(ticket) = directory.next_balancing_move(|_, _| Some(0)) {
-            directory.arrive(&ticket);
-            directory.release(&ticket);
-            moves += 1;
-            assert!(moves <= 10, "balancing must end");
+        let (mut map, _) = Directory::settle([ShardId(0), ShardId(1), ShardId(2)], claims, &BTreeMap::new());
+        let mut migrations = 0;
+        while let Some(ticket) = map.next_balancing_move(|_, _| Some(0)) {
+            map.arrive(&ticket);
+            map.release(&ticket);
+            migrations += 1;
+            assert!(migrations <= 10, "balancing must end");
         }
-        let loads: Vec<usize> = directory.loads().into_values().collect();
-        assert_eq!(loads.iter().sum::<usize>(), 10);
-        assert!(loads.iter().max().zip(loads.iter().min()).is_some_and(|(high, low)| high - low < 2));
+        let counts: Vec<usize> = map.loads().into_values().collect();
+        assert_eq!(counts.iter().sum::<usize>(), 10);
+        assert!(counts.iter().max().zip(counts.iter().min()).is_some_and(|(high, low)| high - low < 2));
     }
 
     #[test]
-    fn a_shard_that_takes_part_in_no_moves_keeps_what_it_has() {
+    fn an_excluded_shard_keeps_its_regions() {
         let claims = (1..=10).map(|region| claim(region, u32::from(region > 2), 0)).chain([claim(11, 2, 0)]).collect();
-        let (mut directory, _) = Directory::settle([ShardId(0), ShardId(2)], claims, &BTreeMap::new());
-        assert_eq!(directory.reserve(RegionId(1), ShardId(1)), None);
+        let (mut map, _) = Directory::settle([ShardId(0), ShardId(2)], claims, &BTreeMap::new());
+        assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
         assert_eq!(
-            directory.next_balancing_move(|_, _| Some(0)),
+            map.next_balancing_move(|_, _| Some(0)),
             None,
-            "2 and 1 are even; the 8 of shard 1 are nobody's"
+            "shards 0 and 2 are balanced, and shard 1 is excluded"
         );
-        assert_eq!(directory.placement(RegionId(5)).map(|p| p.shard), Some(ShardId(1)));
+        assert_eq!(map.placement(RegionId(5)).map(|p| p.shard), Some(ShardId(1)));
     }
 
     #[test]
     fn a_stale_update_changes_nothing() {
-        let (mut directory, _) = Directory::settle([ShardId(0)], vec![claim(1, 0, 3)], &BTreeMap::new());
-        directory.update(RegionId(1), placement(0, 2));
-        assert_eq!(directory.placement(RegionId(1)).map(|p| p.move_number), Some(3));
+        let (mut map, _) = Directory::settle([ShardId(0)], vec![claim(1, 0, 3)], &BTreeMap::new());
+        map.update(RegionId(1), placement(0, 2));
+        assert_eq!(map.placement(RegionId(1)).map(|p| p.move_number), Some(3));
     }
 }

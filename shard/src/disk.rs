@@ -1,18 +1,17 @@
-//! What a node refuses as its disk fills, so that what makes room again always has some.
+//! Disk usage levels. A node refuses more as its disk fills, so that the operations that free space can still run.
 //!
 //! ```text
 //!   reserve ───────── reserve / 2 ───────── reserve / 8 ───────── 0 bytes free
 //!  Normal │ AlmostFull      │ AlreadyFull         │ Exhausted
-//!         │ writes of clients are refused; leaders go to stores with room
-//!         │ what frees room goes on ──────────────┤
-//!         │ entries of other leaders are taken ───┤ nothing is taken
+//!         │ client writes are refused; leaders transfer to stores with free space
+//!         │ operations that free space run ───────┤
+//!         │ followers accept entries ─────────────┤ no entries are accepted
 //! ```
 //!
-//! What flushes have yet to write counts as if it were written. A flush that finds no room is tried again, and the shard goes
-//! on without it up to its replay cap.
+//! Unflushed data counts as used. A flush that runs out of space is retried; the shard continues up to its replay cap.
 //!
-//! A leader refuses by its own store, and by those of the others if too few are left for a quorum: `disk_usage` in raft
-//! messages tells it. With a quorum of stores that have room it goes on, and a full follower takes what it can.
+//! A leader refuses writes if its own store is full, or if the stores that are not full form no quorum. It learns their
+//! levels from `disk_usage` in Raft messages. A full follower accepts entries for as long as it can.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -29,20 +28,20 @@ use super::shard::Shard;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum DiskUsage {
-    /// There is room.
+    /// At least the reserve is free.
     #[default]
     Normal,
     /// Less than the reserve is free.
     AlmostFull,
     /// Less than half of the reserve is free.
     AlreadyFull,
-    /// Less than an eighth of the reserve is free: what is left is for flushes and compactions.
+    /// Less than an eighth of the reserve is free. The rest is kept for flushes and compactions.
     Exhausted,
 }
 
 impl DiskUsage {
-    /// How full a disk is with `available` bytes free of which `reserve` are to stay free. A store that was fuller
-    /// `before` needs an eighth more to count as less full, so that it does not go to and fro.
+    /// Returns the level for `available` free bytes and the given `reserve`. Dropping below the level `before` takes an
+    /// eighth more free space, as hysteresis.
     pub fn of(available: u64, reserve: u64, before: DiskUsage) -> DiskUsage {
         let level = |bytes: u64| match bytes {
             _ if bytes >= reserve => DiskUsage::Normal,
@@ -50,8 +49,8 @@ impl DiskUsage {
             _ if bytes >= reserve / 8 => DiskUsage::AlreadyFull,
             _ => DiskUsage::Exhausted,
         };
-        let (now, cautious) = (level(available), level(available - available / 9));
-        if now >= before { now } else { cautious.min(before) }
+        let (current, with_margin) = (level(available), level(available - available / 9));
+        if current >= before { current } else { with_margin.min(before) }
     }
 
     fn to_wire(self) -> disk_usage::DiskUsage {
@@ -70,7 +69,7 @@ impl DiskUsage {
         }
     }
 
-    /// The fullest store that a request may be written to.
+    /// Returns the highest level at which a request may still write.
     fn allowed(context: &kvrpcpb::Context) -> DiskUsage {
         match context.disk_full_opt() {
             DiskFullOpt::NotAllowedOnFull => DiskUsage::Normal,
@@ -80,7 +79,7 @@ impl DiskUsage {
     }
 }
 
-/// How full the node's disk is, for all of its cores: core 0 looks, the others read.
+/// The node's disk usage, shared by all cores. Core 0 polls the disk and updates it.
 #[derive(Debug, Default)]
 pub struct DiskGauge {
     usage: AtomicU8,
@@ -88,7 +87,7 @@ pub struct DiskGauge {
 }
 
 impl DiskGauge {
-    /// What core 0 saw last.
+    /// Returns the level at the last poll.
     pub fn usage(&self) -> DiskUsage {
         match self.usage.load(Ordering::Relaxed) {
             0 => DiskUsage::Normal,
@@ -98,28 +97,30 @@ impl DiskGauge {
         }
     }
 
-    /// What core 0 has seen.
+    /// Publishes a new level.
     pub fn set(&self, usage: DiskUsage) {
         self.usage.store(usage as u8, Ordering::Relaxed);
     }
 
-    /// Bytes that are in memory and in the logs, and which flushes will write once more: they have no room of their own yet.
+    /// Returns the bytes in memtables and logs that flushes have yet to write to SSTs.
     pub fn unflushed_bytes(&self) -> u64 {
         self.unflushed.load(Ordering::Relaxed)
     }
 
-    /// A core's part of them was `before` and is `now`.
+    /// Replaces a core's contribution `before` to the unflushed bytes with `now`.
+    //RENAME note_unflushed update_unflushed
     pub fn note_unflushed(&self, before: u64, now: u64) {
-        // Either way round.
+        // Wrapping arithmetic also handles a decrease.
         self.unflushed.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
     }
 }
 
-/// Stores of other nodes that have said that they are full. Bounded by the stores that peers here have heard of.
+/// The other stores that have reported a full disk. Bounded by the number of stores that send Raft messages here.
 pub(crate) type FullStores = BTreeMap<StoreId, DiskUsage>;
 
 impl Shard {
-    /// What a letter says of its sender's store.
+    /// Records the disk usage that a Raft message reports for its sender's store.
+    //RENAME note_disk record_disk_usage
     pub(crate) fn note_disk(&self, store: StoreId, wire: disk_usage::DiskUsage) {
         let mut full = self.full_stores.borrow_mut();
         match DiskUsage::from_wire(wire) {
@@ -129,20 +130,22 @@ impl Shard {
         }
     }
 
-    /// What a letter says of our store.
+    /// Returns this store's disk usage for outgoing Raft messages.
+    //RENAME disk_for_letters wire_disk_usage
     pub(crate) fn disk_for_letters(&self) -> i32 {
         self.outlet.disk().to_wire() as i32
     }
 
-    /// Whether a peer's store has room, as far as is known here.
+    /// Returns whether the store of `peer` has not reported a full disk.
+    //RENAME has_room has_free_space
     pub(crate) fn has_room(&self, peer: &metapb::Peer) -> bool {
         !self.full_stores.borrow().contains_key(&StoreId(peer.store_id))
     }
 
-    /// Whether a client's write may be proposed.
+    /// Checks that there is enough disk space to propose a client's write.
     ///
     /// # Errors
-    /// [`RegionError::DiskFull`] with the stores that have too little room.
+    /// [`RegionError::DiskFull`] with the stores that lack space.
     pub(crate) fn check_disk(&self, peer: &PeerState, context: &kvrpcpb::Context) -> Result<(), RegionError> {
         let (own, allowed) = (self.outlet.disk(), DiskUsage::allowed(context));
         let is_at_cap = self.metrics.log_unflushed_bytes.get() >= self.config.replay_cap_bytes;
@@ -154,18 +157,18 @@ impl Shard {
         if full.is_empty() || has_quorum(&peer.meta.region, is_full) {
             return Ok(());
         }
-        let stores = peer.meta.region.peers.iter().map(|member| member.store_id).filter(|store| is_full(*store));
+        let stores = peer.meta.region.peers.iter().map(|other| other.store_id).filter(|store| is_full(*store));
         Err(RegionError::DiskFull { stores: stores.map(StoreId).collect() })
     }
 }
 
-/// Whether a majority of each of the region's sets of voters is on stores that are not full.
+/// Returns whether each of the region's voter sets has a majority on stores that are not full.
 fn has_quorum(region: &metapb::Region, is_full: impl Fn(u64) -> bool) -> bool {
-    let members = raftstore::conf_state(region);
-    let has_room =
+    let conf = raftstore::conf_state(region);
+    let has_space =
         |id: &&u64| region.peers.iter().find(|peer| peer.id == **id).is_some_and(|peer| !is_full(peer.store_id));
-    let is_quorum = |voters: &[u64]| voters.is_empty() || 2 * voters.iter().filter(has_room).count() > voters.len();
-    is_quorum(&members.voters) && is_quorum(&members.voters_outgoing)
+    let is_quorum = |voters: &[u64]| voters.is_empty() || 2 * voters.iter().filter(has_space).count() > voters.len();
+    is_quorum(&conf.voters) && is_quorum(&conf.voters_outgoing)
 }
 
 #[cfg(test)]
@@ -173,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_fills_in_steps_and_is_not_called_empty_too_soon() {
+    fn usage_rises_in_steps_and_falls_with_hysteresis() {
         let mut usage = DiskUsage::Normal;
         let mut seen = Vec::new();
         for available in [900, 800, 799, 820, 898, 900, 399, 430, 460, 99, 105, 120, 2000, 0] {
@@ -202,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_needs_stores_with_room() {
+    fn a_quorum_needs_stores_with_free_space() {
         let peer = |id| metapb::Peer { id, store_id: id * 10, ..Default::default() };
         let region = metapb::Region { peers: [1, 2, 3].map(peer).into(), ..Default::default() };
         assert!(has_quorum(&region, |store| store == 20));

@@ -1,38 +1,40 @@
-//! Log entries in memory, bounded for the shard as a whole.
+//! The shard-wide memory limit for cached Raft entries.
 //!
-//! Each peer keeps some of what it has applied for followers that lag a little
-//! ([`RaftConfig::cache_bytes`](raftstore::RaftConfig::cache_bytes)). Of thousands of regions that would be gigabytes, so
-//! the largest of these caches are cut, with each tick: between two ticks no write pays for the bound. A follower that
-//! needs older entries gets them from the log. What is not applied yet stays in any case; it has bounds of its own.
+//! Each peer caches applied entries for followers that lag slightly
+//! ([`RaftConfig::cache_bytes`](raftstore::RaftConfig::cache_bytes)). With thousands of regions that adds up to
+//! gigabytes, so each tick trims the largest caches, off the write path. Older entries are read from the log. Unapplied
+//! entries are never evicted; they have their own limit.
 
 use super::shard::Shard;
 
 impl Shard {
-    /// Bytes of log entries in memory.
+    /// Returns the bytes of Raft entries cached by all peers.
     pub fn entry_cache_bytes(&self) -> usize {
         self.peers.borrow().values().map(|peer| peer.raft.load().cached_bytes).sum()
     }
 
-    /// Cuts the largest caches if all of them take too much. Called with each tick, beside the turn.
+    /// Trims the largest caches if the total exceeds the limit. Called on each tick, outside the Raft loop.
+    //RENAME bound_entry_cache trim_entry_cache
     pub fn bound_entry_cache(&self) {
         if self.entry_cache_bytes() <= self.config.entry_cache_bytes {
             return;
         }
         let mut peers = self.peers.borrow_mut();
         let sizes: Vec<usize> = peers.values().map(|peer| peer.raft.load().cached_bytes).collect();
-        let each = share(&sizes, self.config.entry_cache_bytes);
-        peers.values_mut().for_each(|peer| peer.raft.trim(each));
+        let limit = share(&sizes, self.config.entry_cache_bytes);
+        peers.values_mut().for_each(|peer| peer.raft.trim(limit));
     }
 }
 
-/// What each of some caches may have at most, so that together they take no more than `total`.
+/// Returns a per-cache limit that keeps the sum of `sizes` within `total`.
+//RENAME share per_cache_limit
 fn share(sizes: &[usize], total: usize) -> usize {
-    let taken = |each: usize| sizes.iter().map(|size| each.min(*size)).sum::<usize>();
-    let mut each = sizes.iter().copied().max().unwrap_or(0);
-    while taken(each) > total {
-        each /= 2;
+    let used = |limit: usize| sizes.iter().map(|size| limit.min(*size)).sum::<usize>();
+    let mut limit = sizes.iter().copied().max().unwrap_or(0);
+    while used(limit) > total {
+        limit /= 2;
     }
-    each
+    limit
 }
 
 #[cfg(test)]
@@ -40,10 +42,10 @@ mod tests {
     use super::share;
 
     #[test]
-    fn the_largest_caches_are_cut() {
+    fn the_largest_caches_are_trimmed() {
         assert_eq!(share(&[], 10), 0);
-        assert_eq!(share(&[3, 7], 10), 7, "nothing to cut");
-        assert_eq!(share(&[2, 2, 40], 10), 5, "small ones stay as they are");
-        assert_eq!(share(&[1; 100], 10), 0, "there are too many for any");
+        assert_eq!(share(&[3, 7], 10), 7, "nothing to trim");
+        assert_eq!(share(&[2, 2, 40], 10), 5, "small caches are kept");
+        assert_eq!(share(&[1; 100], 10), 0, "too many caches to keep any");
     }
 }

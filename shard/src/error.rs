@@ -1,63 +1,63 @@
-//! Why a request could not be served by a region's peer. `service::errors` turns these into `errorpb.Error`.
+//! Errors that a peer returns for a request. The service converts them to `errorpb.Error`.
 
 use base::{PeerId, RegionId, StoreId};
 use proto::metapb;
 
-/// What stands between a request and its region, in the words of `errorpb.Error`.
+/// A region error. Most variants correspond to a field of `errorpb.Error`.
 ///
-/// Every variant but [`RegionError::Undetermined`] says that nothing was and nothing will be done.
+/// Every variant except [`RegionError::Undetermined`] guarantees that the request was not and will not be applied.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum RegionError {
-    /// The request was sent to another store's address.
+    /// The request is meant for another store.
     #[error("request is for store {request}, this is store {actual}")]
     StoreNotMatch {
-        /// Whom the client meant.
+        /// The store id in the request.
         request: StoreId,
-        /// Who we are.
+        /// This store's id.
         actual: StoreId,
     },
-    /// No peer of the region is here.
+    /// This node has no peer of the region.
     #[error("region {0} is not found")]
     RegionNotFound(RegionId),
-    /// Our peer of the region has another id.
+    /// The local peer of the region has another id.
     #[error("request is for peer {request} of region {region}, this is peer {actual}")]
     MismatchPeerId {
         /// The region.
         region: RegionId,
-        /// Whom the client meant.
+        /// The peer id in the request.
         request: PeerId,
-        /// Who we are.
+        /// The local peer's id.
         actual: PeerId,
     },
-    /// Our peer does not lead, or not yet.
+    /// The local peer is not the leader, or is not ready to serve yet.
     #[error("peer is not leader of region {region}")]
     NotLeader {
         /// The region.
         region: RegionId,
-        /// Who leads, if known.
+        /// The leader, if known.
         leader: Option<metapb::Peer>,
     },
-    /// A read of the past, of which a follower does not know how far back it would have to be.
+    /// A stale read is above the peer's safe timestamp.
     #[error("data of region {region} is not ready at peer {peer}")]
     DataIsNotReady {
         /// The region.
         region: RegionId,
-        /// Our peer.
+        /// The local peer.
         peer: PeerId,
     },
     /// The client's term is too old, or leadership changed before the command was proposed.
     #[error("stale command")]
     StaleCommand,
-    /// The region was split or merged since the client learned of it.
+    /// The region was split or merged after the client cached it.
     #[error("epoch of region {region} is {version}:{conf_ver}, the request has another")]
     EpochNotMatch {
         /// The region.
         region: RegionId,
-        /// Our `version`.
+        /// The current `version`.
         version: u64,
-        /// Our `conf_ver`.
+        /// The current `conf_ver`.
         conf_ver: u64,
-        /// The region as it is now, then those that were split off here.
+        /// The current region, followed by the regions that were split from it.
         current: Vec<metapb::Region>,
     },
     /// A key is outside the region although the epoch matches.
@@ -68,35 +68,35 @@ pub enum RegionError {
         /// The region.
         region: Box<metapb::Region>,
     },
-    /// A bounded wait for room ended.
+    /// The request timed out waiting for an overloaded resource.
     #[error("server is busy: {reason}")]
     ServerIsBusy {
-        /// What is full.
+        /// The overloaded resource.
         reason: String,
-        /// When to come back, in milliseconds.
+        /// The suggested backoff, in milliseconds.
         backoff_ms: u64,
     },
     /// The request's deadline passed before it was proposed.
     #[error("deadline is exceeded")]
     DeadlineExceeded,
-    /// The command would make a raft entry above the limit.
+    /// The command exceeds the Raft entry size limit.
     #[error("raft entry of {entry_bytes} bytes is too large")]
     EntryTooLarge {
         /// The region.
         region: RegionId,
-        /// What it would take.
+        /// The size of the entry.
         entry_bytes: u64,
     },
-    /// Disks have no room for writes of clients.
+    /// There is not enough disk space for client writes.
     #[error("the disks of stores {stores:?} are full")]
     DiskFull {
-        /// Whose: the leader's own, or those without which there is no quorum.
+        /// The leader's store, or the full stores that a quorum needs.
         stores: Vec<StoreId>,
     },
-    /// The region is about to merge into a neighbour, and takes no requests.
+    /// The region is the source of a merge and accepts no requests.
     #[error("region {0} is merging")]
     Merging(RegionId),
-    /// The region is brought back to an earlier time, and takes no other requests.
+    /// The region is in a flashback and accepts only that flashback's requests.
     #[error("region {region} is in a flashback that began at {start_ts}")]
     FlashbackInProgress {
         /// The region.
@@ -104,30 +104,31 @@ pub enum RegionError {
         /// The flashback's `start_ts`. Reads below it are served.
         start_ts: u64,
     },
-    /// What belongs to a flashback came to a region that is in none.
+    /// A flashback request reached a region that is not in a flashback.
     #[error("region {0} is not prepared for a flashback")]
     FlashbackNotPrepared(RegionId),
-    /// The region is on its way to another shard of this node, or another member takes its lead over: ask the directory again
-    /// in a moment. Never leaves the node.
-    #[error("region {0} changes hands")]
+    /// The region is migrating to another shard or changing its leader. The node routes the request again after a short
+    /// wait; clients never see this error.
+    #[error("region {0} is migrating or changing its leader")]
+    //RENAME Moving InTransition
     Moving(RegionId),
-    /// The peer's part of the raft log is damaged: it neither votes nor serves.
-    #[error("raft log of region {0} is damaged")]
+    /// The peer's Raft log is corrupt. The peer neither votes nor serves.
+    #[error("Raft log of region {0} is corrupt")]
+    //RENAME Damaged LogCorrupt
     Damaged(RegionId),
-    /// The peer's data differ from what most others have: it neither votes nor serves.
+    /// The peer's data differs from the majority's. The peer neither votes nor serves.
     #[error("replica of region {0} differs from the others")]
     Diverged(RegionId),
-    /// A transaction wants to pick its commit timestamp, and it is not known yet at which timestamps the region was read
-    /// before it was served here.
+    /// An async commit or 1PC needs `max_ts`, which has not been synced with PD since the region started serving here.
     #[error("max timestamp of region {0} is not synced")]
     MaxTimestampNotSynced(RegionId),
-    /// A client's timestamp is far ahead of the placement driver's. Clients look for the text.
+    /// A client's timestamp is far ahead of PD's. Clients match on the message.
     #[error("invalid max_ts update: {0}")]
     InvalidMaxTs(u64),
-    /// The shard is closing, after a failure or at the end of the process.
+    /// The shard is closing, after a failure or during shutdown.
     #[error("TiKV is Closing")]
     Closing,
-    /// The command was proposed, and its fate is unknown.
+    /// The command was proposed and may or may not be applied.
     #[error("the result of the command is not known")]
     Undetermined,
 }

@@ -1,16 +1,16 @@
-//! A region in a flashback: it is brought back to an earlier time, and takes nothing else until that is done.
+//! Flashback: restores a region to an earlier timestamp, and blocks other requests meanwhile.
 //!
 //! ```text
-//!  every peer   serves       │ only what belongs to the flashback, and reads of before  │       serves
+//!  every peer   serves       │ only the flashback's requests, and older reads           │       serves
 //!  log          ── writes ── PrepareFlashback ── its writes ── its writes ── FinishFlashback ── writes ──▶
 //! ```
 //!
-//! The state is the region's own (`raftstore::flashback`). What was proposed before PrepareFlashback and stands behind it is
-//! refused by every peer that applies it, as is a write of the flashback that comes after its end. So between the two nothing
-//! changes but by the flashback, whoever leads: the region is not split, merges into no other, and keeps its members. A neighbour that
-//! has already closed itself to merge into it still does; its client then prepares the rest of the region, which rolls those locks back.
+//! The state is part of the region's metadata (`raftstore::flashback`). Every peer rejects ordinary entries after
+//! PrepareFlashback, and flashback writes after FinishFlashback. In between, only the flashback changes the region,
+//! under any leader: there is no split, conf change or merge into another region. A neighbour that has already prepared
+//! a merge into the region still completes it. The client then prepares the added range, which rolls back its locks.
 //!
-//! What the flashback writes is committed above its `start_ts`, so that reads below that are served all the while, at any peer.
+//! The flashback commits its writes above its `start_ts`, so any peer can serve reads below that timestamp throughout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ use super::proposal::Body;
 use super::shard::{Shard, header};
 use engine::EncodedBatch;
 
-/// Why a region does not take a command that [`raftstore::flashback::takes`] does not let pass.
+/// Returns the error for a command that [`raftstore::flashback::takes`] rejects.
+//RENAME refusal flashback_error
 pub(crate) fn refusal(region: &metapb::Region) -> RegionError {
     let (id, start_ts) = (RegionId(region.id), region.flashback_start_ts);
     match region.is_in_flashback {
@@ -39,14 +40,14 @@ pub(crate) fn refusal(region: &metapb::Region) -> RegionError {
     }
 }
 
-/// `meta` takes what PrepareFlashback or FinishFlashback makes of the region.
+/// Stores the region that results from PrepareFlashback or FinishFlashback in `meta` and `batch`.
 pub(crate) fn apply_flashback(meta: &mut PeerMeta, region: metapb::Region, batch: &mut EncodedBatch) {
     meta.region = Arc::new(region);
     meta.put_all(batch);
 }
 
 impl PeerState {
-    /// Whether the region serves a read at `ts`, which is [`TimeStamp::MAX`] for what has no place in time.
+    /// Checks that no flashback blocks a read at `ts`. Requests without a timestamp pass [`TimeStamp::MAX`].
     pub(crate) fn check_flashback(&self, ts: TimeStamp) -> Result<(), RegionError> {
         let region = &self.meta.region;
         if region.is_in_flashback && ts.0 >= region.flashback_start_ts {
@@ -55,21 +56,21 @@ impl PeerState {
         Ok(())
     }
 
-    /// Whether the region is in the flashback that began at `start_ts`.
+    /// Returns whether the region is in the flashback with this `start_ts`.
     fn is_in_flashback(&self, start_ts: TimeStamp) -> bool {
         self.meta.region.is_in_flashback && self.meta.region.flashback_start_ts == start_ts.0
     }
 }
 
 impl Shard {
-    /// Begins the flashback `start_ts` of a region that leads here, if it is not under way. One that was given up makes way.
+    /// Starts flashback `start_ts` on a region led by this shard, unless it is running. Replaces an abandoned one.
     ///
     /// # Errors
-    /// As a write; [`RegionError::StaleCommand`] if the flashback has ended.
+    /// The same as for a write; [`RegionError::StaleCommand`] if the flashback has already finished.
     pub async fn prepare_flashback(&self, context: &Context, start_ts: TimeStamp) -> Result<(), RegionError> {
         let region = RegionId(context.region_id);
         self.flashing_back(&self.peers.borrow(), context)?;
-        // Those in memory are to be rolled back like all others.
+        // Persist the in-memory pessimistic locks, so that the flashback rolls them back too.
         self.store_locks(region).await?;
         let data = {
             let peers = self.peers.borrow();
@@ -78,7 +79,7 @@ impl Shard {
                 return Ok(());
             }
             if peer.flashed_back >= start_ts.0 {
-                // The call was held up, and its client has gone on without it: nobody would open the region again.
+                // A delayed request whose client has moved on. No FinishFlashback would follow it.
                 return Err(RegionError::StaleCommand);
             }
             let request = AdminRequest {
@@ -91,10 +92,10 @@ impl Shard {
         self.propose(region, Body::Admin(data)).await.map_err(|_| RegionError::Undetermined)?.map(drop)
     }
 
-    /// Ends the flashback `start_ts` of a region that leads here, if it is under way.
+    /// Finishes flashback `start_ts` on a region led by this shard, if it is running.
     ///
     /// # Errors
-    /// As a write.
+    /// The same as for a write.
     pub async fn finish_flashback(&self, context: &Context, start_ts: TimeStamp) -> Result<(), RegionError> {
         let data = {
             let peers = self.peers.borrow();
@@ -109,15 +110,14 @@ impl Shard {
             };
             command::encode_admin(&header(peer), request)
         };
-        let answer = self.propose(RegionId(context.region_id), Body::Admin(data));
-        answer.await.map_err(|_| RegionError::Undetermined)?.map(drop)
+        let receiver = self.propose(RegionId(context.region_id), Body::Admin(data));
+        receiver.await.map_err(|_| RegionError::Undetermined)?.map(drop)
     }
 
-    /// Writes what the flashback `start_ts` changes. An error may leave a part of it written, which does no harm if it is written
-    /// again.
+    /// Writes changes of flashback `start_ts`. After an error some may be applied; writing them again is safe.
     ///
     /// # Errors
-    /// As a write; [`RegionError::FlashbackNotPrepared`] if the region is in no flashback.
+    /// The same as for a write; [`RegionError::FlashbackNotPrepared`] if the region is not in a flashback.
     pub async fn write_flashback(
         &self,
         context: &Context,
@@ -139,13 +139,14 @@ impl Shard {
                 self.check_disk(peer, context)?;
                 command::EncodedWrite::new(&command::Header { flags: command::FLASHBACK, ..header(peer) }, ops)
             };
-            let answer = self.propose(region, Body::Write { data, is_sound: false });
-            done = answer.await.map_err(|_| RegionError::Undetermined)??;
+            let receiver = self.propose(region, Body::Write { data, is_sound: false });
+            done = receiver.await.map_err(|_| RegionError::Undetermined)??;
         }
         Ok(done)
     }
 
-    /// The peer of a request that belongs to a flashback, after the checks of a write.
+    /// Returns the peer for a flashback request, after all write checks but the one for a running flashback.
+    //RENAME flashing_back flashback_peer
     fn flashing_back<'a>(
         &self,
         peers: &'a BTreeMap<RegionId, PeerState>,

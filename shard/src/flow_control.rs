@@ -1,6 +1,6 @@
-//! Slows clients down while flushes or compactions lag, so that the engine never stalls the apply and Raft keeps ticking.
+//! Throttles client writes while flushes or compactions lag, so that the engine never stalls the Raft loop.
 //!
-//! The same task that polls the engine for that also flushes memtables full of tombstones, which scans would have to skip.
+//! The task that polls the engine's statistics also flushes memtables with many tombstones, which slow down scans.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,17 +16,18 @@ use super::error::RegionError;
 use super::shard::{Shard, add};
 use engine::EngineStats;
 
+//RENAME POLL POLL_INTERVAL
 const POLL: Duration = Duration::from_secs(1);
-/// Pressure is in thousandths. At this one writes are refused.
+/// Pressure is in thousandths. At the maximum, writes are refused.
 const PRESSURE_MAX: u64 = 1000;
-/// The write rate of a shard when throttling begins and just before it refuses, in bytes per second.
+/// A shard's write rate at the lowest and at the highest pressure, in bytes per second.
 const RATES: (u64, u64) = (128 << 20, 256 << 10);
-/// Memtable tombstones that are worth a flush.
+/// The number of memtable tombstones that justifies a flush.
 const TOMBSTONES_MIN: u64 = 1024;
-/// A follower takes entries during a shorter flush, whatever its log holds: they may be needed to commit what it has.
+/// Only a flush slower than this holds back appends. A follower may need them to commit the entries that it has.
 const SLOW_FLUSH: Duration = Duration::from_millis(100);
 
-/// The storage figures that the shards of a node share.
+/// Storage statistics shared by all shards of a node.
 #[derive(Debug, Default)]
 pub struct StorageGauge {
     file_bytes: AtomicU64,
@@ -34,7 +35,7 @@ pub struct StorageGauge {
     compactions: AtomicUsize,
 }
 
-/// The right to run a manual compaction.
+/// A permit to run a manual compaction.
 pub(crate) struct CompactionPermit<'a>(&'a AtomicUsize);
 
 impl Drop for CompactionPermit<'_> {
@@ -44,17 +45,18 @@ impl Drop for CompactionPermit<'_> {
 }
 
 impl StorageGauge {
-    /// Bytes of all SSTs and Raft logs.
+    /// Returns the size of all SSTs and Raft logs.
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether compaction debt slows the writes of any shard.
+    /// Returns whether compaction debt throttles the writes of any shard.
     pub fn is_throttled(&self) -> bool {
         self.throttled_shards.load(Ordering::Relaxed) > 0
     }
 
-    /// A manual compaction holds a thread of the blocking pool, which flushes need too. So few run at a time.
+    /// Acquires a permit. Manual compactions are limited because they occupy blocking-pool threads that flushes need.
+    //RENAME begin_compaction try_start_compaction
     pub(crate) fn begin_compaction(&self) -> Option<CompactionPermit<'_>> {
         let running = self.compactions.fetch_add(1, Ordering::Relaxed);
         Some(CompactionPermit(&self.compactions)).filter(|_| running < (executor::cores() / 4).max(1))
@@ -67,19 +69,20 @@ pub(crate) struct FlowControl {
     wake: executor::Notify,
     stats: RefCell<EngineStats>,
     pressure: Cell<u64>,
-    /// When the next throttled write may begin.
+    /// The earliest start of the next throttled write.
     next_write: Cell<Instant>,
+    //RENAME flush_began flush_started
     pub(crate) flush_began: Cell<Option<Instant>>,
 }
 
 impl FlowControl {
-    /// Has the engine polled now, or ends the task of a finished shard.
+    /// Wakes the task, which polls the engine or exits if the shard has finished.
     pub(crate) fn wake(&self) {
         self.wake.notify();
     }
 }
 
-/// How far the compaction debt is from the soft to the hard limit.
+/// Returns the position of the compaction debt between the soft and the hard limit, in thousandths.
 fn pressure(stats: &EngineStats, config: &MaintenanceConfig) -> u64 {
     let between = |value: u64, soft: u64, hard: u64| {
         let share = u128::from(value.saturating_sub(soft)) * u128::from(PRESSURE_MAX);
@@ -95,12 +98,12 @@ fn bytes_per_second(pressure: u64) -> u64 {
 }
 
 impl Shard {
-    /// What the engine said at the last poll.
+    /// Returns the engine's statistics from the last poll.
     pub fn engine_stats(&self) -> EngineStats {
         self.flow.stats.borrow().clone()
     }
 
-    /// From 0, where writes are not slowed, to 1000, where they are refused.
+    /// Returns the write pressure, from 0 (not throttled) to 1000 (writes are refused).
     pub fn write_pressure(&self) -> u64 {
         self.flow.pressure.get()
     }
@@ -114,7 +117,7 @@ impl Shard {
             let engine = self.engine.clone();
             let stats = executor::blocking(Class::Background, move || engine.stats()).await;
             let now = executor::now();
-            // Throttling does not help where a corrupt SST blocks the compactions.
+            // Throttling does not help if a corrupt SST blocks compactions.
             let pressure =
                 if self.repairs.has_corrupt_files() { 0 } else { pressure(&stats, &self.config.maintenance) };
             match (self.flow.pressure.replace(pressure), pressure) {
@@ -127,11 +130,11 @@ impl Shard {
             if self.flow.stats.replace(stats.clone()).last_sequence != stats.last_sequence {
                 written_at = now;
             }
-            let is_worth_it = stats.slow_scans != flushed_for_scans || now.since(written_at) >= period;
-            if stats.memtable_tombstones >= TOMBSTONES_MIN && is_worth_it && now >= next_flush {
+            let is_useful = stats.slow_scans != flushed_for_scans || now.since(written_at) >= period;
+            if stats.memtable_tombstones >= TOMBSTONES_MIN && is_useful && now >= next_flush {
                 (next_flush, flushed_for_scans) = (now + period, stats.slow_scans);
                 let engine = self.engine.clone();
-                // The turn's next flush meets a lasting failure too, and handles it.
+                // The Raft loop's next flush reports and handles a persistent failure.
                 executor::spawn_local(
                     Class::Background,
                     executor::blocking(Class::Background, move || drop(engine.flush())),
@@ -144,7 +147,7 @@ impl Shard {
         }
     }
 
-    /// Delays a client's write of `bytes` by the compaction debt.
+    /// Delays a client write of `bytes` according to the compaction debt.
     ///
     /// # Errors
     /// [`RegionError::ServerIsBusy`] or [`RegionError::DeadlineExceeded`] if the delay would be too long.
@@ -171,11 +174,11 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether a running flush has to end before the log takes more. At the replay cap itself the turn would stand still.
+    /// Returns whether writes must wait for the running flush. Reaching the replay cap would block the Raft loop.
     pub(crate) fn is_flush_behind(&self) -> bool {
-        self.flow.flush_began.get().is_some_and(|began| {
+        self.flow.flush_began.get().is_some_and(|started| {
             let bytes = self.metrics.log_unflushed_bytes.get() + self.inbox_bytes.get() as u64;
-            bytes >= self.config.replay_cap_bytes / 8 * 7 && executor::now().since(began) >= SLOW_FLUSH
+            bytes >= self.config.replay_cap_bytes / 8 * 7 && executor::now().since(started) >= SLOW_FLUSH
         })
     }
 }

@@ -1,5 +1,4 @@
-//! What a shard does between its turns: it flushes its engine, carries out what waited for that, and lets its log free
-//! what nothing needs.
+//! Work between turns: flushing the engine, running the actions that wait for a flush, and purging the Raft log.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,58 +16,61 @@ use super::turn::{ShardFailure, Turn, log_failed};
 use engine::EngineError;
 use raftlog::{LogError, RaftLog};
 
-/// Between two times that the log is maintained: one that finds no room on the disk asks for it again and again.
+/// Minimum interval of log maintenance, which a log on a full disk would otherwise request continuously.
+//RENAME LOG_REST LOG_MAINTENANCE_INTERVAL
 pub(super) const LOG_REST: Duration = Duration::from_millis(50);
-/// Between two times that the engine is asked for what the disk has no room for: as often as the disk is looked at.
+/// Delay before retrying an engine operation that ran out of disk space. Equals the disk's poll interval.
+//RENAME ROOM_PAUSE NO_SPACE_RETRY_DELAY
 const ROOM_PAUSE: Duration = Duration::from_millis(500);
-/// While the disk fills, a flush is due so many times sooner: what is in memory needs its room, and the log keeps its files
-/// for it.
+/// Divides the flush thresholds while disk space is low: unflushed data needs space for SSTs and pins log files.
+//RENAME SOONER LOW_SPACE_FLUSH_DIVISOR
 const SOONER: u32 = 8;
 
-/// How long after a shortage of space the log still gives its free segments back.
+/// How long after a space shortage the log keeps deleting its free segments.
+//RENAME SHORTAGE_LASTS LOW_SPACE_PERIOD
 const SHORTAGE_LASTS: Duration = Duration::from_secs(60);
 
-/// A region, our peer of it, and up to where that one is applied.
+/// A region, its local peer, and that peer's applied index.
 pub(crate) type FlushMark = (RegionId, base::PeerId, u64);
 
-/// Why a flush begins.
 #[derive(Clone, Copy, PartialEq, Eq)]
+//RENAME FlushFor FlushReason
 enum FlushFor {
-    /// The log is long or old, or somebody waits: the log lets go of what it covers.
+    /// The log is large or old, or an action waits for a flush. The log may then purge the flushed entries.
     Log,
-    /// Only to keep the memtables small. Where peers have others in their groups the log keeps its entries: a follower that has
-    /// paused, or has just taken a snapshot, would else find them gone so much sooner, and might never catch up.
+    /// The flush only keeps the memtables small. If any region has other peers, the log keeps its entries: a follower
+    /// that has paused or just installed a snapshot might otherwise never catch up.
     Memtables,
 }
 
-/// What goes on once a flush has made durable all that was applied before it began.
+/// An action that runs once a flush has persisted everything applied before the action was queued.
 pub(crate) enum AfterFlush {
-    /// Somebody is told.
+    /// Replies to a flush request.
+    //RENAME Answer Reply
     Answer(oneshot::Sender<()>),
-    /// A stopped peer ends.
+    /// Destroys a stopped peer.
     Destroy { region: RegionId, reply: EventReply },
-    /// Data comes in, by files or to a peer that is here; the peer that it replaces, if any, is stopped. `keeps_log`: it has a
-    /// log that is whole.
+    /// Installs a snapshot that has SSTs or replaces a stopped peer. `keeps_log`: that peer's log is not corrupt.
     Ingest { record: Box<ApplyingRecord>, reply: EventReply, keeps_log: bool },
-    /// Files are in, and are not needed any more.
+    /// Activates the peer of an ingested snapshot and deletes the snapshot's files.
     Ingested { record: Box<ApplyingRecord>, reply: EventReply },
-    /// A region takes over its neighbour's range.
+    /// Commits a merge into `target`.
     Merge { target: RegionId },
 }
 
 impl AfterFlush {
-    /// Whether files are under way for keys of `region`.
+    /// Returns whether this action installs a snapshot that overlaps `region`.
     pub(crate) fn overlaps(&self, region: &proto::metapb::Region) -> bool {
         let (AfterFlush::Ingest { record, .. } | AfterFlush::Ingested { record, .. }) = self else { return false };
-        let filled = record.home.as_ref().and_then(|home| home.region.as_ref());
-        filled.is_some_and(|filled| {
-            base::keys::overlaps(&filled.start_key, &filled.end_key, &region.start_key, &region.end_key)
+        let incoming = record.home.as_ref().and_then(|peer_record| peer_record.region.as_ref());
+        incoming.is_some_and(|incoming| {
+            base::keys::overlaps(&incoming.start_key, &incoming.end_key, &region.start_key, &region.end_key)
         })
     }
 }
 
 impl Turn {
-    /// Whether the engine flushes or takes files in. It does one thing at a time: what a flush covers would not be known else.
+    /// Returns whether a flush, ingest or SST removal is running. Overlap would obscure which writes a flush covers.
     pub(super) fn is_engine_busy(&self) -> bool {
         self.flushing || self.holds_events()
     }
@@ -79,15 +81,15 @@ impl Turn {
 }
 
 impl Shard {
-    /// Between turns: flush what is due, and let the log recycle what nothing needs.
+    /// Runs between turns: starts a flush if one is due, and lets the log recycle its unused segments.
     pub(crate) async fn maintain(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) -> Result<(), ShardFailure> {
         self.metrics.log_bytes.set(log.size_bytes());
         self.metrics.log_unflushed_bytes.set(log.unflushed_bytes());
         self.metrics.inbox_bytes.set(self.inbox_bytes.get() as u64);
-        if let Some(why) = self.flush_due(turn, log).filter(|_| turn.may_flush()) {
-            self.start_flush(why, turn, log);
+        if let Some(reason) = self.flush_due(turn, log).filter(|_| turn.may_flush()) {
+            self.start_flush(reason, turn, log);
         }
-        // The flush that frees the segments also ends the shortage, since it counts unflushed bytes twice.
+        // Unflushed bytes count twice, so the flush that frees the segments also ends the shortage. Keep it in effect.
         if self.outlet.disk() > DiskUsage::Normal {
             turn.short_of_space_until = executor::now() + SHORTAGE_LASTS;
         }
@@ -100,8 +102,8 @@ impl Shard {
         {
             self.on_log(maintenance).await;
         }
-        // The cap is hard. Flow control holds writes and appends back before it, so this is the last resort. On a full disk, which
-        // may stay so, writes are refused instead: see `check_disk`.
+        // The cap is a hard limit and the last resort after flow control. An exhausted disk may never allow a flush, so
+        // `check_disk` refuses writes instead.
         while turn.is_engine_busy()
             && log.unflushed_bytes() >= self.config.replay_cap_bytes
             && self.outlet.disk() < DiskUsage::Exhausted
@@ -116,11 +118,11 @@ impl Shard {
         Ok(())
     }
 
-    /// Has the log free what nothing needs, and make its next files, beside the turns: that takes as long as hundreds of writes.
+    /// Purges the log and preallocates segments in a separate task, because that takes as long as hundreds of writes.
     fn maintain_log(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) {
         let now = executor::now();
-        let is_resting = turn.log_maintenance.as_ref().is_none_or(Task::is_done);
-        if !is_resting || now.since(turn.log_maintained) < LOG_REST || !log.wants_maintenance() {
+        let is_idle = turn.log_maintenance.as_ref().is_none_or(Task::is_done);
+        if !is_idle || now.since(turn.log_maintained) < LOG_REST || !log.wants_maintenance() {
             return;
         }
         turn.log_maintained = now;
@@ -133,27 +135,27 @@ impl Shard {
     }
 
     fn flush_due(&self, turn: &Turn, log: &RaftLog) -> Option<FlushFor> {
-        let sooner = if self.outlet.disk() > DiskUsage::Normal { SOONER } else { 1 };
-        let age = self.config.flush_age / sooner;
+        let divisor = if self.outlet.disk() > DiskUsage::Normal { SOONER } else { 1 };
+        let age = self.config.flush_age / divisor;
         let is_old = turn.oldest_unflushed.is_some_and(|oldest| executor::now().since(oldest) > age);
-        let is_much = log.unflushed_bytes() >= self.config.flush_at_bytes / u64::from(sooner);
-        if is_much || is_old || !turn.after_flush.is_empty() || turn.next_flush.is_some() {
+        let is_over_limit = log.unflushed_bytes() >= self.config.flush_at_bytes / u64::from(divisor);
+        if is_over_limit || is_old || !turn.after_flush.is_empty() || turn.next_flush.is_some() {
             return Some(FlushFor::Log);
         }
         let bytes = self.engine.memtable_bytes();
         let is_large = bytes >= self.config.early_flush_bytes(turn.file_bytes);
-        // Transactions seek for each key that they write, in every file that may have it: more files cost them more than they save.
-        let is_of_transactions = turn.txn_bytes >= bytes / 4;
-        (is_large && !is_of_transactions).then_some(FlushFor::Memtables)
+        // A transaction seeks each key in every SST that may hold it, so more SSTs cost more than early flushes save.
+        let is_transactional = turn.txn_bytes >= bytes / 4;
+        (is_large && !is_transactional).then_some(FlushFor::Memtables)
     }
 
-    /// Takes the end of what the engine is busy with out of the inbox, past everything else, or waits for it.
+    /// Waits for the completion of the engine's running operation, and takes it from the inbox out of order.
     async fn wait_for_engine(&self) -> Option<Input> {
-        let is_end = |input: &Input| matches!(input, Input::Flushed(_) | Input::FilesTaken(_));
+        let is_completion = |input: &Input| matches!(input, Input::Flushed(_) | Input::FilesTaken(_));
         loop {
             {
                 let mut inbox = self.inbox.borrow_mut();
-                if let Some(at) = inbox.iter().position(is_end) {
+                if let Some(at) = inbox.iter().position(is_completion) {
                     return inbox.remove(at);
                 }
             }
@@ -161,12 +163,12 @@ impl Shard {
         }
     }
 
-    fn start_flush(self: &Rc<Self>, why: FlushFor, turn: &mut Turn, log: &Rc<RaftLog>) {
+    fn start_flush(self: &Rc<Self>, reason: FlushFor, turn: &mut Turn, log: &Rc<RaftLog>) {
         turn.flushing = true;
         self.flow.flush_began.set(Some(executor::now()));
         turn.txn_bytes = 0;
         turn.after_running_flush = std::mem::take(&mut turn.after_flush);
-        if why == FlushFor::Log {
+        if reason == FlushFor::Log {
             turn.oldest_unflushed = None;
         }
         add(&self.metrics.flushes_total, 1);
@@ -174,11 +176,11 @@ impl Shard {
         let (shard, engine, last_event) = (self.clone(), self.engine.clone(), self.last_event.get());
         let log = log.clone();
         executor::spawn_local(Class::Background, async move {
-            let skip = why == FlushFor::Log && shard.config.is_planted(PlantedFault::FlushUnfinished);
+            let skip = reason == FlushFor::Log && shard.config.is_planted(PlantedFault::FlushUnfinished);
             let work = move || if skip { Ok(0) } else { engine.flush().map(|()| engine.disk_bytes()) };
             let result = executor::blocking(Class::Background, work).await;
-            if result.is_ok() && (why == FlushFor::Log || !shard.needs_ticks()) {
-                // At once: the turn may be waiting for the room that this gives the log.
+            if result.is_ok() && (reason == FlushFor::Log || !shard.needs_ticks()) {
+                // Notify the log directly: the Raft loop may be blocked until the log can free space.
                 log.flushed(applied, last_event);
             }
             shard.push(Input::Flushed(result));
@@ -193,9 +195,9 @@ impl Shard {
     ) -> Result<(), ShardFailure> {
         turn.flushing = false;
         self.flow.flush_began.set(None);
-        if let Err(EngineError::NoSpace(why)) = &result {
+        if let Err(EngineError::NoSpace(error)) = &result {
             if turn.next_flush.is_none() {
-                tracing::warn!(shard = self.id.0, %why, "the disk has no room for a flush, which is tried again");
+                tracing::warn!(shard = self.id.0, %error, "failed to flush: the disk is full; retrying");
             }
             add(&self.metrics.flushes_refused_total, 1);
             turn.next_flush = Some(executor::now() + ROOM_PAUSE);
@@ -204,21 +206,20 @@ impl Shard {
         }
         turn.file_bytes = result.map_err(engine_failed)?;
         turn.next_flush = None;
-        // There is something to free.
+        // The log has segments to free.
         turn.log_maintained = Instant::default();
-        // Answers need not wait for files of others.
+        // Send replies first, so that they do not wait for an ingest.
         turn.after_running_flush.sort_by_key(|next| !matches!(next, AfterFlush::Answer(_)));
         turn.flushed.extend(turn.after_running_flush.drain(..));
         self.after_flushes(turn, log).await
     }
 
-    /// Carries out what has waited for a flush, up to files that the engine takes in.
+    /// Runs the actions whose flush has finished, until one of them starts an ingest.
     pub(super) async fn after_flushes(self: &Rc<Self>, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
         while !turn.holds_events()
             && let Some(next) = turn.flushed.pop_front()
         {
             match next {
-                // Whoever asked may be gone.
                 AfterFlush::Answer(reply) => drop(reply.send(())),
                 AfterFlush::Destroy { region, reply } => self.destroy_flushed(region, reply, log).await?,
                 AfterFlush::Ingest { record, reply, keeps_log } => {
@@ -231,20 +232,22 @@ impl Shard {
         Ok(())
     }
 
-    /// Up to where each peer is applied: what a flush that begins now will make durable.
+    /// Returns each peer's applied index, which a flush that starts now will persist.
     fn flush_marks(&self) -> Vec<FlushMark> {
         let peers = self.peers.borrow();
         peers.iter().map(|(region, peer)| (*region, peer.meta.peer_id(), peer.meta.applied_index)).collect()
     }
 
-    /// The last flush and the log's seal. Files that are still being taken in are taken in again at the next start, and what
-    /// the disk has no room for is replayed by it.
+    /// Runs the final flush and seals the log. The next start redoes an unfinished ingest, and replays the log if the
+    /// disk had no space for the flush.
     pub(crate) async fn finish(&self, turn: &Turn, log: &RaftLog) -> Result<(), ShardFailure> {
-        let last_event = turn.ingesting.as_ref().map_or(self.last_event.get(), |coming| coming.event - 1);
+        let last_event = turn.ingesting.as_ref().map_or(self.last_event.get(), |ingesting| ingesting.event - 1);
         let applied = self.flush_marks();
         let engine = self.engine.clone();
         match executor::blocking(Class::Background, move || engine.flush()).await {
-            Err(EngineError::NoSpace(why)) => tracing::warn!(shard = self.id.0, %why, "closed without a flush"),
+            Err(EngineError::NoSpace(error)) => {
+                tracing::warn!(shard = self.id.0, %error, "skipped the final flush: the disk is full")
+            }
             flushed => {
                 flushed.map_err(engine_failed)?;
                 log.flushed(applied, last_event);
@@ -262,7 +265,8 @@ pub(super) fn engine_failed(error: EngineError) -> ShardFailure {
     ShardFailure::Engine(error.to_string())
 }
 
-/// Has the log free what nothing needs, as far as the disk has room for the records that say so.
+/// Purges the log, as far as the disk has space for the records that this writes.
+//RENAME free_log purge_log
 pub(super) async fn free_log(log: &RaftLog) -> Result<(), LogError> {
     match log.maintain().await {
         Err(LogError::DiskFull(_)) => Ok(()),
@@ -270,16 +274,17 @@ pub(super) async fn free_log(log: &RaftLog) -> Result<(), LogError> {
     }
 }
 
-/// Has a helper do `work`, again and again while the disk has no room for it.
+/// Runs `work` on the blocking pool, and retries while the disk is full.
+//RENAME with_room retry_on_no_space
 pub(super) async fn with_room(
     work: impl Fn() -> Result<(), EngineError> + Clone + Send + 'static,
 ) -> Result<(), EngineError> {
-    let mut is_told = false;
+    let mut has_warned = false;
     loop {
         match executor::blocking(Class::Background, work.clone()).await {
-            Err(EngineError::NoSpace(why)) => {
-                if !std::mem::replace(&mut is_told, true) {
-                    tracing::warn!(%why, "the engine waits for room on the disk");
+            Err(EngineError::NoSpace(error)) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(%error, "the engine is waiting for free disk space");
                 }
                 executor::sleep(ROOM_PAUSE).await;
             }

@@ -1,16 +1,15 @@
-//! Reads at any peer: what a client asks for with `replica_read`.
+//! Replica reads (`replica_read`), and each peer's safe and resolved timestamps.
 //!
 //! ```text
 //!  follower or learner                       leader
-//!  ── MsgReadIndex, its name ─────────────▶  quorum confirms that it leads
-//!  ◀── MsgReadIndexResp, index, name ──────
-//!  applied up to the index, snapshot, read
+//!  ── MsgReadIndex(id) ───────────────────▶  a quorum confirms the leadership
+//!  ◀── MsgReadIndexResp(index, id) ────────
+//!  apply up to the index, take an engine snapshot, read
 //! ```
 //!
-//! The question begins after the read has come, so what was acknowledged before the read is at or below the index. An
-//! answer counts only under the name of the question that is out, and names never come twice: not in a term, not after
-//! a restart, not after a move to another shard. So an answer that was on its way for long finds nobody who waits for
-//! it. A change of term or leader ends all questions (`Effect::Role`).
+//! The ReadIndex request is sent after the read arrives, so the index covers every write acknowledged before the read.
+//! A response counts only if it has the id of the pending request. Ids are never reused, even across restarts and
+//! migrations, so a delayed response is ignored. A change of term or leader fails all pending requests.
 
 use base::{PeerId, RegionId, hash};
 use mvcc::txn::TimeStamp;
@@ -31,32 +30,33 @@ impl PeerState {
         self.if_current(self.resolved_ts)
     }
 
-    /// What was resolved of a region before its split is so of each part.
+    /// Sets the resolved timestamp after a split. The parent's holds for every resulting region.
+    //RENAME inherit inherit_resolved_ts
     pub(super) fn inherit(&mut self, resolved_ts: Option<TimeStamp>) {
         self.resolved_ts = resolved_ts.map(|ts| (self.meta.version(), ts));
     }
 
-    fn if_current(&self, held: Option<(u64, TimeStamp)>) -> Option<TimeStamp> {
-        held.filter(|(version, _)| *version == self.meta.version()).map(|(_, ts)| ts)
+    fn if_current(&self, stored: Option<(u64, TimeStamp)>) -> Option<TimeStamp> {
+        stored.filter(|(version, _)| *version == self.meta.version()).map(|(_, ts)| ts)
     }
 }
 
 impl Shard {
-    /// As [`read`](Shard::read), at any voter or learner: one that does not lead asks its leader up to where it must
-    /// have applied the log, and waits for that. A leader waits for its lease, if it has none.
+    /// Like [`read`](Shard::read), on any voter or learner. A follower gets a read index from its leader and waits
+    /// until it has applied that index. A leader waits for its lease.
     ///
-    /// `stale_read` without knowledge of safe timestamps: a leader reads what is newest, others refuse.
+    /// A `stale_read` ignores safe timestamps here: a leader reads the latest data, and other peers refuse.
     ///
-    /// Cost beside the leader: a round trip to it, and one of its heartbeats to a quorum, shared by all reads that come
-    /// meanwhile.
+    /// On a follower this costs a round trip to the leader and a heartbeat round, shared by concurrent reads.
     ///
     /// # Errors
-    /// Every [`RegionError`] that the checks of a read can meet; [`RegionError::NotLeader`] if no leader is known or none
-    /// answers within a second; [`RegionError::DataIsNotReady`] for a stale read.
+    /// Any error of the read checks; [`RegionError::NotLeader`] if no leader is known or responds within a second;
+    /// [`RegionError::DataIsNotReady`] for a stale read.
+    //RENAME read_at_any_peer replica_read
     pub async fn read_at_any_peer(&self, context: &kvrpcpb::Context) -> Result<RegionRead, RegionError> {
         check_store(self.store, context)?;
         let region = RegionId(context.region_id);
-        let leads = {
+        let is_leader = {
             let peers = self.peers.borrow();
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
             peer.check_here(self.store, context)?;
@@ -69,21 +69,22 @@ impl Shard {
         if self.closing.get() {
             return Err(RegionError::Closing);
         }
-        if leads {
+        if is_leader {
             self.lease(region).await?;
             return self.read(context, TimeStamp::MAX);
         }
-        let unasked = self.config.is_planted(PlantedFault::ReplicaReadUnasked);
-        let index = if unasked { 0 } else { self.read_index(region).await? };
+        let skips_read_index = self.config.is_planted(PlantedFault::ReplicaReadUnasked);
+        let index = if skips_read_index { 0 } else { self.read_index(region).await? };
         let peers = self.peers.borrow();
         let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
         self.read_of(peer, context, index, TimeStamp::MAX)
     }
 
-    /// The leader that a read at this peer must ask; `None` if it leads itself.
+    /// Returns the leader that a read on this peer must contact, or `None` if this peer is the leader.
     ///
     /// # Errors
-    /// Those of the checks of a read at any peer; [`RegionError::NotLeader`] if no leader is known.
+    /// Any error of the replica read checks; [`RegionError::NotLeader`] if no leader is known.
+    //RENAME leader_beside remote_leader
     pub fn leader_beside(&self, context: &kvrpcpb::Context) -> Result<Option<metapb::Peer>, RegionError> {
         check_store(self.store, context)?;
         let region = RegionId(context.region_id);
@@ -96,10 +97,10 @@ impl Shard {
         peer.leader_peer().map(Some).ok_or(RegionError::NotLeader { region, leader: None })
     }
 
-    /// A read at `ts` at this peer, once it has applied the log up to `index`, as its leader told it.
+    /// Starts a read at `ts` once this peer has applied `index`, which the caller obtained from the leader.
     ///
     /// # Errors
-    /// As [`read_at_any_peer`](Self::read_at_any_peer); [`RegionError::NotLeader`] after a second.
+    /// As [`replica_read`](Self::replica_read); [`RegionError::NotLeader`] after a second.
     pub async fn read_applied(
         &self,
         context: &kvrpcpb::Context,
@@ -113,7 +114,7 @@ impl Shard {
         self.read_of(peer, context, index, ts)
     }
 
-    /// What our peer of `region` would say of it in a request, and the region's version.
+    /// Returns a request context for the local peer of `region`, and the region's version.
     pub fn context_of(&self, region: RegionId) -> Option<(kvrpcpb::Context, u64)> {
         let peers = self.peers.borrow();
         let peer = peers.get(&region)?;
@@ -126,7 +127,8 @@ impl Shard {
         Some((context, peer.meta.version()))
     }
 
-    /// The region's version, if our peer sees this leader in this term and epoch.
+    /// Returns the region's version if the local peer agrees with `leader` on the leader, term and epoch.
+    //RENAME version_under version_if_following
     pub fn version_under(&self, leader: &kvrpcpb::LeaderInfo) -> Option<u64> {
         let peers = self.peers.borrow();
         let peer = peers.get(&RegionId(leader.region_id))?;
@@ -136,12 +138,13 @@ impl Shard {
         is_same.then(|| peer.meta.version())
     }
 
-    /// Up to which timestamp our peer of `region` may serve reads alone; zero if there is none.
+    /// Returns the timestamp up to which the local peer can serve reads without its leader; zero if there is none.
     pub fn safe_ts(&self, region: RegionId) -> TimeStamp {
         self.peers.borrow().get(&region).and_then(PeerState::safe_ts).unwrap_or_default()
     }
 
-    /// The lowest one of the peers that have keys of encoded `[start, end)`; `None` if none has any. Cost: a look at all peers.
+    /// Returns the lowest safe timestamp of the peers that overlap the encoded range `[start, end)`. Scans all peers.
+    //RENAME least_safe_ts min_safe_ts
     pub fn least_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
         let is_inside = |peer: &&PeerState| {
             base::keys::overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key, start, end)
@@ -149,16 +152,17 @@ impl Shard {
         self.peers.borrow().values().filter(is_inside).filter_map(PeerState::safe_ts).min()
     }
 
-    /// Up to when nothing commits any more, of the regions of which that is known here, by region and version.
+    /// Returns the known resolved timestamps of this shard's regions.
+    //RENAME resolved resolved_timestamps
     pub fn resolved(&self) -> Resolved {
         let peers = self.peers.borrow();
         peers.iter().filter_map(|(id, peer)| Some(((*id, peer.meta.version()), peer.resolved_ts()?))).collect()
     }
 
-    /// As [`set_safe_ts`](Self::set_safe_ts), of a timestamp that no lock is below.
+    /// Like [`set_safe_ts`](Self::set_safe_ts), and also advances the resolved timestamp. No lock may be below `ts`.
     ///
     /// # Errors
-    /// The same.
+    /// As [`set_safe_ts`](Self::set_safe_ts).
     pub async fn set_resolved_ts(
         &self,
         region: RegionId,
@@ -173,11 +177,11 @@ impl Shard {
         Ok(())
     }
 
-    /// Its leader has said so, for when the log is applied up to `index` and the region has this `version` still: with
-    /// another one it may have more keys.
+    /// Advances the safe timestamp to the leader's `ts` once `index` is applied. Does nothing unless the region still
+    /// has this `version`, because another version may cover more keys.
     ///
     /// # Errors
-    /// As [`applied`](Self::applied).
+    /// As [`wait_applied`](Self::wait_applied).
     pub async fn set_safe_ts(
         &self,
         region: RegionId,
@@ -190,20 +194,21 @@ impl Shard {
             && peer.meta.version() == version
             && self.readable_index(peer) >= index
         {
-            let before = peer.safe_ts.filter(|(held, _)| *held == version);
+            let before = peer.safe_ts.filter(|(stored, _)| *stored == version);
             peer.safe_ts = before.max(Some((version, ts)));
         }
         Ok(())
     }
 
-    /// Up to where a snapshot of the engine has the log of `peer`, for those who look from outside of the turn. The peer's
-    /// `meta` is ahead of that while a batch is being written: the engine may have no room for it, or a helper writes it.
+    /// Returns the applied index that an engine snapshot reflects, for callers outside the Raft loop. `peer.meta` is
+    /// ahead of it while a batch waits for the engine or is written on the blocking pool.
     pub(crate) fn readable_index(&self, peer: &PeerState) -> u64 {
         let is_early = self.config.is_planted(PlantedFault::ReadBeforeWritten);
         if is_early { peer.meta.applied_index } else { peer.raft.applied() }
     }
 
-    /// The read, now.
+    /// Runs the read checks and takes the engine snapshot.
+    //RENAME read_of start_replica_read
     fn read_of(
         &self,
         peer: &PeerState,
@@ -212,14 +217,14 @@ impl Shard {
         ts: TimeStamp,
     ) -> Result<RegionRead, RegionError> {
         peer.check_here(self.store, context)?;
-        // The epoch is looked at only now: a client may know of a split that this peer had not applied before.
+        // Check the epoch only after the wait: the client may know of a split that this peer has just applied.
         peer.check_age(context)?;
         peer.check_flashback(ts)?;
         if peer.is_doubted() {
             return Err(RegionError::Diverged(peer.meta.region_id()));
         }
         if self.readable_index(peer) < index {
-            // Another peer of the region has taken the place of the one that asked.
+            // The peer was replaced after it requested the read index.
             return Err(RegionError::StaleCommand);
         }
         peer.work.begin();
@@ -234,9 +239,9 @@ impl Shard {
         })
     }
 
-    /// Where the names of this life's proposals and reads begin. The range of names that an earlier life used, here or
-    /// on another shard of the node, is met with a chance of 2^-60 for each of its names: the instant of the start, in
-    /// nanoseconds, is mixed over 62 bits.
+    /// Returns the first id for the proposals and reads of this run of the shard. The start time in nanoseconds is
+    /// hashed to 62 bits, so each id used by an earlier run or another shard collides with a probability of 2^-60.
+    //RENAME first_name first_request_id
     pub(crate) fn first_name(&self) -> u64 {
         let started = [executor::unix_time().0, executor::now().0, u64::from(self.id.0), self.last_event.get()];
         started.into_iter().fold(self.seed, hash::fold) >> 2

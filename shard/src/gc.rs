@@ -1,27 +1,25 @@
-//! Garbage collection: a task of each shard that removes what no reader at or above the safe point misses.
+//! The GC worker: one task per shard, which deletes the versions that no read at or above the safe point can see.
 //!
 //! ```text
-//!  placement driver ─▶ safe point ─▶ every shard ─┬▶ compactions drop what stands alone (`engine/garbage.rs`)
-//!                                                 │      └─ keys of the rest ─┐
-//!                      reads that step over much ─┴▶ due regions ─▶ sweep ◀───┘  on helpers, in slices
-//!                                                                     └▶ one batch: value and record
+//!  PD ─▶ safe point ─▶ every shard ─┬▶ the compaction filter drops records without a long value
+//!                                   │      └─ keys of the others ─┐
+//!     reads that skip many versions ┴▶ due regions ─▶ sweep ◀─────┘  on the blocking pool, in slices
+//!                                                       └▶ deletes a record and its value in one batch
 //! ```
 //!
-//! `mvcc::txn::Sweep` decides what goes of transactional data, and `mvcc::raw::RawSweep` of raw data under API V2. The
-//! batches go straight into the engine. Each replica collects by itself, the leader as its followers, so replicas differ in
-//! garbage; who compares them compares what a collection leaves (`compare.rs`).
+//! `mvcc::txn::Sweep` finds transactional garbage, and `mvcc::raw::RawSweep` finds raw garbage under API V2. The
+//! deletions bypass Raft, so replicas differ in their garbage. The consistency check therefore excludes it.
 //!
-//! A batch is a write like any other in the engine's order, so that a crash leaves a prefix: removals that were lost are
-//! found again. Entries that are replayed bring back what they wrote, in the order in which they did: that is a state
-//! without the collection, or what the collection had gone through before, and both are right. A removal that is replayed
-//! finds nothing. A region that has come by a migration or a snapshot is swept once.
+//! The engine orders GC batches with all other writes, so a crash leaves a prefix, and a later sweep repeats the lost
+//! deletions. Replayed entries restore their writes in the original order, which yields a valid state from before or
+//! during the sweep. A region that arrives by migration or snapshot is swept once.
 //!
-//! In the moment of a batch the peer is here and serves, or nothing is written: a range that is emptied, filled or on its
-//! way to another shard is left alone. What a move or a snapshot has read before brings garbage along, no more.
+//! A batch is written only while its peer is serving, never while the range is being erased, ingested or migrated. A
+//! migration or snapshot that has read the data earlier merely carries some garbage along.
 //!
-//! A sweep reads a whole region, so it begins only when the region's forecast (`stats.rs`) says that a tenth of it is garbage, or
-//! reads skip much, or the region is small. Bytes that are read and removed share one bandwidth per node. The GC horizon rises
-//! before each removal, so requests that would miss the removed versions are refused.
+//! A sweep reads the whole region. It starts only if the forecast puts the garbage at a tenth of the region, reads skip
+//! many versions, or the region is small. Reads and deletions share one rate limit per node. The GC horizon is raised
+//! before each deletion, so requests that would need the deleted versions are refused.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -44,36 +42,42 @@ use super::records::HomeRecord;
 use super::shard::{Input, Shard, add};
 use engine::{EngineError, RegionView, SafePoints, Tier, WriteError};
 
-/// Records that a helper looks at in one go: some milliseconds from memory.
+/// Records scanned per blocking-pool job. Takes a few milliseconds from memory.
 const SLICE_RECORDS: u64 = 4096;
-/// The same in bytes, for raw values.
+/// Bytes of raw values scanned per job.
 const SLICE_BYTES: u64 = 2 << 20;
-/// A region is swept when this fraction of it is estimated to be garbage. TiKV's `gc.ratio-threshold` is the same.
+/// A region is swept when 1/N of it is estimated to be garbage. Equivalent to TiKV's `gc.ratio-threshold`.
 const GARBAGE_FRACTION: u64 = 10;
 /// A region up to this size is swept for any garbage.
 const SMALL_REGION_BYTES: u64 = 1 << 20;
-/// The pause before a failed sweep is repeated.
+/// Delay before a failed sweep is retried.
+//RENAME RETRY_PAUSE RETRY_DELAY
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
-/// Removals of one batch: some hundred microseconds of the core.
+/// Deletions per batch. A batch occupies the core for a few hundred microseconds.
+//RENAME BATCH_REMOVALS BATCH_DELETES
 const BATCH_REMOVALS: usize = 256;
-/// Keys and values of removals after which a flush is asked for: nothing else bounds the memtables of an idle shard.
+/// Bytes of deletions after which the worker requests a flush. Nothing else bounds the memtables of an idle shard.
 const FLUSH_AFTER_BYTES: u64 = 8 << 20;
-/// Time between two looks for what compactions left, and for regions that have come.
+/// Interval of the checks for due regions and for keys from the compaction filter.
+//RENAME LOOK_EVERY POLL_INTERVAL
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Entries that reads have stepped over for nothing, after which a region is collected before others.
+/// A region is collected first once reads have skipped this many of its entries.
+//RENAME HOT_AFTER HOT_SKIPPED_ENTRIES
 const HOT_AFTER: u64 = 10_000;
 
-/// How garbage is collected.
+/// GC settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcConfig {
-    /// What is older may go (`basalt.gc-life-time`): the node that leads the first region raises the safe point to so long ago,
-    /// where no TiDB does. Zero leaves that to clients. Older transactions may be refused, and not every client
-    /// holds the safe point back: so it is long, a day, where TiDB keeps ten minutes.
+    /// How long old versions are kept (`basalt.gc-life-time`). Without TiDB, the node that leads the first region
+    /// advances the safe point to this age; zero leaves that to clients. Older transactions may be refused, and not
+    /// every client holds the safe point back, so the default is a day rather than TiDB's ten minutes.
+    //RENAME life life_time
     pub life: Duration,
-    /// Time between two questions for the safe point (`basalt.gc-poll-interval`). TiKV asks as often.
+    /// Interval at which the safe point is fetched from PD (`basalt.gc-poll-interval`). The default is TiKV's.
+    //RENAME poll poll_interval
     pub poll: Duration,
-    /// Bytes per second that a node reads and removes for it (`basalt.gc-io-max-bytes-per-sec`); 0 is no bound. A third of
-    /// what snapshots have: it goes on day and night.
+    /// Node-wide rate limit for GC reads and deletions (`basalt.gc-io-max-bytes-per-sec`); 0 is unlimited. The default
+    /// is a third of that for snapshots, because GC runs continuously.
     pub bytes_per_second: u64,
 }
 
@@ -84,31 +88,35 @@ impl Default for GcConfig {
 }
 
 impl GcConfig {
-    /// The bandwidth, of which a tenth of a second is saved up.
+    /// Returns a rate limiter with a burst of 100 ms.
     pub fn bucket(&self) -> TokenBucket {
         TokenBucket::new(self.bytes_per_second, self.bytes_per_second / 10)
     }
 }
 
-/// What a shard's collector knows besides its peers.
+/// The state of a shard's GC worker.
 #[derive(Default)]
+//RENAME Collector GcWorker
 pub(crate) struct Collector {
     wake: executor::Notify,
-    /// Regions whose reads stepped over much.
+    /// Regions whose reads have skipped many entries.
     hot: RefCell<BTreeSet<RegionId>>,
-    /// Bytes of removals since a flush was asked for.
+    /// Bytes of deletions since the last flush request.
     unflushed: Cell<u64>,
 }
 
-/// What the collector remembers of a peer, beside its stored forecast.
+/// A peer's in-memory GC state. Its garbage forecast is stored with the apply state.
 #[derive(Debug, Default)]
+//RENAME PeerGarbage PeerGcState
 pub(crate) struct PeerGarbage {
-    /// Entries that reads have skipped since the last sweep began.
+    /// Entries that reads have skipped since the last sweep started.
+    //RENAME stepped_over skipped
     stepped_over: Cell<u64>,
     retry_at: Instant,
 }
 
-/// A sweep of either kind of data.
+/// A sweep of transactional or raw data.
+//RENAME Plan GcSweep
 trait Plan: Send + 'static {
     fn step(&mut self, view: &RegionView) -> Result<Step, ReadError>;
     fn drain(&mut self) -> Vec<Modify>;
@@ -147,7 +155,7 @@ impl Plan for RawSweep {
     }
 }
 
-/// The estimated garbage of a region that is worth a sweep now.
+/// Returns a region's estimated bytes of garbage, if a sweep is due.
 fn due_bytes(peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
     let meta = &peer.meta;
     let safe_point = safe_points.of_range(&meta.region.start_key, &meta.region.end_key);
@@ -156,33 +164,34 @@ fn due_bytes(peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
     }
     let Some(forecast) = &meta.stats.garbage else { return Some(0) };
     let bytes = forecast.bytes_at(safe_point);
-    let is_worth_it = bytes >= meta.approximate_bytes / GARBAGE_FRACTION
+    let is_due = bytes >= meta.approximate_bytes / GARBAGE_FRACTION
         || meta.approximate_bytes <= SMALL_REGION_BYTES
         || peer.garbage.stepped_over.get() >= HOT_AFTER.max(meta.stats.write_records);
-    (bytes > 0 && is_worth_it).then_some(bytes)
+    (bytes > 0 && is_due).then_some(bytes)
 }
 
-/// Where a removal would be wrong: the peer is gone, or its range is being emptied, filled or taken away.
+/// The peer is gone, or its range is being erased, ingested or migrated. GC must not write to it.
+//RENAME Away PeerUnavailable
 struct Away;
 
 impl Shard {
-    /// Versions that are not visible from their safe point on may be removed.
+    /// Raises the safe points, and wakes the GC worker if one has advanced.
     pub fn raise_safe_point(&self, safe_points: impl Into<SafePoints>) {
         if self.engine.garbage().raise(safe_points) {
             self.collector.wake.notify();
         }
     }
 
-    /// The timestamps that removals in `region` have invalidated.
+    /// Returns the timestamps that GC has invalidated in `region`.
     pub(crate) fn gc_horizon(&self, region: &metapb::Region) -> Horizon {
         self.engine.garbage().horizons().of(&region.start_key, &region.end_key)
     }
 
-    /// Takes over the horizon of data that another shard or store has copied here. If the sender gave none, the safe point counts.
-    pub(crate) async fn adopt_gc_horizon(&self, home: &HomeRecord) -> Result<(), EngineError> {
-        let region = home.region.clone().unwrap_or_default();
+    /// Adopts the GC horizon of data copied from another shard or store. Uses the safe point if the sender gave none.
+    pub(crate) async fn adopt_gc_horizon(&self, record: &HomeRecord) -> Result<(), EngineError> {
+        let region = record.region.clone().unwrap_or_default();
         let safe_point = self.engine.garbage().safe_points().map_or(0, |points| points.highest());
-        let horizon = home.gc_horizon.map_or(Horizon { read_ts: safe_point, write_ts: safe_point }, Horizon::from);
+        let horizon = record.gc_horizon.map_or(Horizon { read_ts: safe_point, write_ts: safe_point }, Horizon::from);
         if horizon == Horizon::default() {
             return Ok(());
         }
@@ -191,32 +200,34 @@ impl Shard {
         executor::blocking(Class::Background, raise).await
     }
 
-    /// Up to where garbage is collected; 0 while there is no safe point.
+    /// Returns the GC safe point; 0 if none is known.
     pub fn safe_point(&self) -> u64 {
         self.engine.garbage().safe_point()
     }
 
-    /// Notes that a read of `region` looked at `stepped` entries for `found` answers.
-    pub fn note_stepped(&self, region: RegionId, stepped: u64, found: u64) {
-        let wasted = stepped.saturating_sub(found);
-        if wasted == 0 {
+    /// Records that a read of `region` scanned `scanned` entries for `found` results.
+    //RENAME note_stepped record_scan
+    pub fn note_stepped(&self, region: RegionId, scanned: u64, found: u64) {
+        let skipped = scanned.saturating_sub(found);
+        if skipped == 0 {
             return;
         }
         let peers = self.peers.borrow();
         let Some(peer) = peers.get(&region) else { return };
-        add(&peer.garbage.stepped_over, wasted);
+        add(&peer.garbage.stepped_over, skipped);
         let is_due = || self.engine.garbage().safe_points().is_some_and(|points| due_bytes(peer, &points).is_some());
         if peer.garbage.stepped_over.get() >= HOT_AFTER && is_due() {
             self.collector.hot.borrow_mut().insert(region);
         }
     }
 
-    /// Wakes the collector, which looks whether the shard has finished.
+    /// Wakes the GC worker, so that it exits if the shard has finished.
+    //RENAME end_collector wake_gc_worker
     pub(crate) fn end_collector(&self) {
         self.collector.wake.notify();
     }
 
-    /// Collects until the shard is closed.
+    /// Runs the GC worker until the shard closes.
     pub(crate) async fn collect_garbage(self: Rc<Self>) {
         let bandwidth = self.outlet.gc_io();
         let mut due = VecDeque::new();
@@ -236,7 +247,7 @@ impl Shard {
             } else if let Some(region) = hot().or_else(|| due.pop_front()) {
                 self.collect_region(region, &safe_points, &bandwidth).await
             } else {
-                // A replica that catches up has more garbage at every moment, so each round ends with a pause.
+                // A replica that is catching up always has new garbage, so pause between rounds.
                 if std::mem::replace(&mut round, safe_points.clone()) == safe_points {
                     self.rest().await;
                 }
@@ -245,12 +256,13 @@ impl Shard {
                 Ok(())
             };
             if let Err(error) = result {
-                tracing::warn!(shard = self.id.0, %error, "garbage collection failed, and is tried again later");
+                tracing::warn!(shard = self.id.0, %error, "failed to collect garbage; retrying later");
                 self.rest().await;
             }
         }
     }
 
+    //RENAME rest wait_for_gc_work
     async fn rest(&self) {
         futures_util::select_biased! {
             () = self.collector.wake.notified().fuse() => {}
@@ -258,7 +270,7 @@ impl Shard {
         }
     }
 
-    /// The regions that are worth a sweep: first those whose reads skip most, then those with most garbage.
+    /// Returns the regions that are due for a sweep, ordered by skipped entries and then by garbage, descending.
     fn due_regions(&self, safe_points: &SafePoints) -> VecDeque<RegionId> {
         let peers = self.peers.borrow();
         let rank = |(region, peer): (&RegionId, &PeerState)| {
@@ -300,9 +312,9 @@ impl Shard {
             Ok::<_, String>(Some(forecast))
         }
         .await;
-        // A split, a merge or a snapshot has reset the statistics if they are not sweeping any more.
-        if let Some(held) = self.peers.borrow_mut().get_mut(&region).filter(|held| held.meta.stats.is_sweeping) {
-            let stats = &mut held.meta.stats;
+        // `is_sweeping` is false if a split, merge or snapshot has reset the statistics meanwhile.
+        if let Some(state) = self.peers.borrow_mut().get_mut(&region).filter(|state| state.meta.stats.is_sweeping) {
+            let stats = &mut state.meta.stats;
             stats.is_sweeping = false;
             match (&swept, &mut stats.garbage) {
                 (Ok(Some(forecast)), Some(written)) => {
@@ -313,13 +325,13 @@ impl Shard {
                 _ => stats.garbage = None,
             }
             if swept.is_err() {
-                held.garbage.retry_at = executor::now() + RETRY_PAUSE;
+                state.garbage.retry_at = executor::now() + RETRY_PAUSE;
             }
         }
         swept.map(drop)
     }
 
-    /// Keys of which a compaction found garbage that it may not drop.
+    /// Collects the keys whose garbage the compaction filter found but could not drop.
     async fn collect_keys(
         self: &Rc<Self>,
         mut found: Vec<Bytes>,
@@ -335,7 +347,7 @@ impl Shard {
         regions.sort_unstable();
         for encoded in found {
             let next = regions.partition_point(|(start, ..)| *start <= encoded);
-            // A key of no region here has left since; `remove` looks whether this one has it.
+            // The key's region may have left. `delete_garbage` checks that this one contains the key.
             let Some((_, region, peer)) = next.checked_sub(1).and_then(|at| regions.get(at)) else { continue };
             let sweep = Sweep::new(self.sweep_point(safe_points.of_key(&encoded)), &encoded, &key::after(&encoded));
             self.sweep(*region, *peer, sweep, bandwidth).await?;
@@ -343,7 +355,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The safe point; with a planted fault, one that spares only the newest version of each key.
+    /// Returns the safe point, or with the injected bug a timestamp that spares only each key's newest version.
     fn sweep_point(&self, safe_point: u64) -> TimeStamp {
         match self.config.is_planted(PlantedFault::GcDropsLive) {
             true => TimeStamp::MAX,
@@ -351,7 +363,7 @@ impl Shard {
         }
     }
 
-    /// Goes through with a sweep; `None` if the peer went away meanwhile. Each slice reads the state of its moment.
+    /// Runs a sweep to its end. Each slice reads a new engine snapshot. Returns `None` if the peer became unavailable.
     async fn sweep<P: Plan>(
         self: &Rc<Self>,
         region: RegionId,
@@ -362,11 +374,11 @@ impl Shard {
         loop {
             let Some((view, range)) = self.view_to_sweep(region, peer) else { return Ok(None) };
             let (before, garbage) = (sweep.stats(), self.engine.garbage());
-            // The injected bug removes live versions silently.
-            let keeps_horizon = !self.config.is_planted(PlantedFault::GcDropsLive);
+            // The injected bug deletes live versions without raising the horizon.
+            let raises_horizon = !self.config.is_planted(PlantedFault::GcDropsLive);
             let work = move || {
                 let step = sweep.step(&view).map_err(|error| error.to_string()).and_then(|step| {
-                    if keeps_horizon && sweep.horizon() != Horizon::default() {
+                    if raises_horizon && sweep.horizon() != Horizon::default() {
                         let raised = [(&range.start_key, &range.end_key, sweep.horizon())];
                         garbage.horizons().raise(&raised).map_err(|error| error.to_string())?;
                     }
@@ -379,22 +391,22 @@ impl Shard {
             let step = step?;
             let after = sweep.stats();
             add(&self.metrics.gc_scanned_total, after.records - before.records);
-            let removals = sweep.drain();
-            let bytes = removals.iter().map(Modify::data_bytes).sum::<usize>() as u64;
+            let deletes = sweep.drain();
+            let bytes = deletes.iter().map(Modify::data_bytes).sum::<usize>() as u64;
             let wait = bandwidth.take(executor::now(), after.bytes - before.bytes + bytes);
             if !wait.is_zero() {
                 executor::sleep(wait).await;
             }
-            if self.remove(region, peer, removals).await?.is_err() {
+            if self.remove(region, peer, deletes).await?.is_err() {
                 return Ok(None);
             }
             add(&self.metrics.gc_deleted_total, after.garbage - before.garbage);
-            if let Some(held) = self.peers.borrow_mut().get_mut(&region) {
-                held.meta.note_deleted(after.garbage - before.garbage);
+            if let Some(state) = self.peers.borrow_mut().get_mut(&region) {
+                state.meta.note_deleted(after.garbage - before.garbage);
             }
             if add_up(&self.collector.unflushed, bytes) >= FLUSH_AFTER_BYTES && !self.closing.get() {
                 self.collector.unflushed.set(0);
-                // A shard that closes flushes for itself.
+                // This fails only if the shard is closing, which flushes too.
                 drop(self.flush().await);
             }
             if step == Step::Done {
@@ -405,37 +417,39 @@ impl Shard {
 
     fn view_to_sweep(&self, region: RegionId, peer: PeerId) -> Option<(RegionView, Arc<metapb::Region>)> {
         let peers = self.peers.borrow();
-        let held = self.open_peer(&peers, region, peer)?;
-        let meta = &held.meta.region;
+        let state = self.open_peer(&peers, region, peer)?;
+        let meta = &state.meta.region;
         let view = RegionView::new(self.engine.snapshot(), Tier::Disk, meta.start_key.clone(), meta.end_key.clone());
         Some((view.fill_cache(false), meta.clone()))
     }
 
+    //RENAME open_peer collectable_peer
     fn open_peer<'a>(
         &self,
         peers: &'a std::collections::BTreeMap<RegionId, PeerState>,
         region: RegionId,
         peer: PeerId,
     ) -> Option<&'a PeerState> {
-        let is_over = self.closing.get() || self.finished.get();
-        peers.get(&region).filter(|held| !is_over && held.meta.peer_id() == peer && is_open(held))
+        let is_closing = self.closing.get() || self.finished.get();
+        peers.get(&region).filter(|state| !is_closing && state.meta.peer_id() == peer && is_open(state))
     }
 
-    /// Removes, in this order, what is the region's at the moment of each batch.
-    async fn remove(&self, region: RegionId, peer: PeerId, removals: Vec<Modify>) -> Result<Result<(), Away>, String> {
-        let mut rest = removals.as_slice();
+    /// Writes `deletes` in order, skipping keys that are outside the region when their batch is written.
+    //RENAME remove delete_garbage
+    async fn remove(&self, region: RegionId, peer: PeerId, deletes: Vec<Modify>) -> Result<Result<(), Away>, String> {
+        let mut rest = deletes.as_slice();
         while !rest.is_empty() {
-            let (some, others) = rest.split_at(batch_len(rest));
+            let (chunk, others) = rest.split_at(batch_len(rest));
             rest = others;
-            let mut pause = Duration::from_millis(1);
+            let mut backoff = Duration::from_millis(1);
             loop {
-                // Looked at and written in one moment.
+                // No await may separate the check from the write.
                 let refused = {
                     let peers = self.peers.borrow();
-                    let Some(held) = self.open_peer(&peers, region, peer) else { return Ok(Err(Away)) };
-                    let meta = &held.meta.region;
+                    let Some(state) = self.open_peer(&peers, region, peer) else { return Ok(Err(Away)) };
+                    let meta = &state.meta.region;
                     let mut batch = self.engine.batch();
-                    for change in some {
+                    for change in chunk {
                         if let Modify::Delete { cf, key } = change
                             && keys::contains(&meta.start_key, &meta.end_key, key)
                         {
@@ -452,8 +466,8 @@ impl Shard {
                     break;
                 }
                 add(&self.metrics.engine_refusals_total, 1);
-                executor::sleep(pause).await;
-                pause = (pause * 2).min(Duration::from_millis(100));
+                executor::sleep(backoff).await;
+                backoff = (backoff * 2).min(Duration::from_millis(100));
             }
             executor::yield_now().await;
         }
@@ -461,20 +475,22 @@ impl Shard {
     }
 }
 
-/// Whether a peer's data may be removed from: it is whole, stays, and nothing is about to replace it.
+/// Returns whether GC may delete a peer's data: the peer is serving, and is neither being removed nor merging.
+//RENAME is_open is_collectable
 fn is_open(peer: &PeerState) -> bool {
     peer.phase == Phase::Serving && !peer.leaving && !peer.is_merging()
 }
 
-/// How many removals the next batch takes: a value goes with its record.
-fn batch_len(removals: &[Modify]) -> usize {
-    let splits_a_pair = |at: usize| removals.get(at - 1).is_some_and(|last| last.cf() == Cf::Default);
-    match removals.len().min(BATCH_REMOVALS) {
-        at if at < removals.len() && splits_a_pair(at) => at + 1,
+/// Returns the length of the next batch. A value and its write record stay in the same batch.
+fn batch_len(deletes: &[Modify]) -> usize {
+    let splits_a_pair = |at: usize| deletes.get(at - 1).is_some_and(|last| last.cf() == Cf::Default);
+    match deletes.len().min(BATCH_REMOVALS) {
+        at if at < deletes.len() && splits_a_pair(at) => at + 1,
         at => at,
     }
 }
 
+//RENAME add_up add_and_get
 fn add_up(cell: &Cell<u64>, by: u64) -> u64 {
     add(cell, by);
     cell.get()

@@ -1,4 +1,4 @@
-//! One core of a node: the shards it hosts, the routes to all others, and its mailbox.
+//! The state of one core: its shards, its routing table, and its mailbox.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -24,82 +24,87 @@ use super::outbox::Outbox;
 use super::planted::PlantedFault;
 use super::shard::{Outlet, Shard};
 
-/// Letters that a core takes at most before it looks at its other tasks.
+/// Maximum messages that a core handles before it yields to other tasks.
+//RENAME LETTERS_PER_PASS MESSAGES_PER_PASS
 const LETTERS_PER_PASS: usize = 256;
 
-/// What all cores of a node know from the start.
+/// State shared by all cores of a node.
 pub struct NodeShared {
-    /// The cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
     /// The node's store id.
     pub store: StoreId,
-    /// A sender to each core's mailbox, by core.
+    /// The sender for each core's mailbox, indexed by core.
+    //RENAME mail mailboxes
     pub mail: Vec<MailSender<CoreMail>>,
-    /// How raw keys and values are written.
+    /// The encoding of raw keys and values.
     pub api: ApiMode,
-    /// How full the disk is.
+    /// The disk usage level.
     pub disk: DiskGauge,
-    /// Its files and its compaction debt.
+    /// File sizes and throttling state.
     pub storage: Arc<StorageGauge>,
-    /// Shards whose logs do not answer.
+    /// The number of shards whose Raft log is stalled.
     pub stalls: AtomicUsize,
-    /// The bandwidth of what snapshots read from the node's disks and write to them, whatever they are of.
+    /// The disk rate limit for sending and receiving snapshots.
     pub snapshot_io: Arc<TokenBucket>,
-    /// The bandwidth of what garbage collection reads and removes.
+    /// The rate limit for GC reads and deletions.
     pub gc_io: Arc<TokenBucket>,
-    /// What pessimistic locks take that are in memory only.
+    /// Bytes used by in-memory pessimistic locks.
     pub lock_bytes: Arc<AtomicUsize>,
-    /// A snapshot of at most so many bytes of keys and values comes in without files.
+    /// A snapshot with at most this many bytes of keys and values is installed without SSTs.
     pub small_snapshot_bytes: u64,
 }
 
-/// `storage.api-version` with `storage.enable-ttl`: fixed at the first start.
+/// The combination of `storage.api-version` and `storage.enable-ttl`. Fixed at the first start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ApiMode {
-    /// Raw values as they are; transactions.
+    /// Plain raw values, and transactions.
     #[default]
     V1,
-    /// Raw values with a time of expiry.
+    /// Raw values with an expiry time.
     V1Ttl,
-    /// Keyspaces: raw keys begin with `r`, transactional ones with `x`; raw values with flags, versioned.
+    /// Keyspaces. Raw keys start with `r` and transactional keys with `x`. Raw values are versioned and have flags.
     V2,
 }
 
-/// Where a request went.
+/// The target core's mailbox is full or closed, and the request was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overloaded;
 
+//RENAME OnAnswer OnResponse
 type OnAnswer = Box<dyn FnOnce(Answered)>;
 
-/// One core's state. See the module's text.
+/// One core's shards, routes and mailbox.
 pub struct CoreHost {
-    /// Which core.
+    /// This core's id.
     pub core: CoreId,
-    /// What all cores know.
+    /// State shared by all cores.
     pub node: Arc<NodeShared>,
-    /// The ways to all cores, by core.
+    /// Indexed by the receiving core.
     outboxes: Vec<Rc<Outbox>>,
     shards: RefCell<BTreeMap<ShardId, Rc<Shard>>>,
     routes: RefCell<BTreeMap<RegionId, ShardId>>,
-    /// Requests that other cores have yet to answer, by their tokens.
+    /// Callbacks of the requests forwarded to other cores, by token.
+    //RENAME waiting pending
     waiting: RefCell<Slab<OnAnswer>>,
+    //RENAME next_name next_id
     next_name: Cell<u64>,
-    /// What keeps its transactions from writing to the same keys at once.
+    /// The latches that serialize this core's transactional writes per key.
     pub latches: Rc<Latches>,
     /// Counts the calls of [`invalidate_timestamps`](Self::invalidate_timestamps).
     ts_generation: Cell<u64>,
-    /// The generation that each region's last invalidation began. An entry goes with the region's route.
+    /// The generation started by each region's last invalidation. An entry is removed with the region's route.
     invalidated_in: RefCell<BTreeMap<RegionId, u64>>,
-    /// Notified when a generation begins.
+    /// Notified when a generation starts.
     pub ts_invalidated: executor::Notify,
 }
 
 impl CoreHost {
-    /// A core without shards or routes.
+    /// Creates a core without shards or routes.
     pub fn new(core: CoreId, node: Arc<NodeShared>) -> Rc<CoreHost> {
         Rc::new(CoreHost {
             core,
-            outboxes: node.mail.iter().map(|mail| Outbox::new(core, mail.clone())).collect(),
+            outboxes: node.mail.iter().map(|mailbox| Outbox::new(core, mailbox.clone())).collect(),
             node,
             shards: RefCell::default(),
             routes: RefCell::default(),
@@ -112,21 +117,21 @@ impl CoreHost {
         })
     }
 
-    /// Invalidates this core's timestamps for `region`, which begins to be served here or gets a larger range. Its previous
-    /// leader or core may have read and written at higher ones.
+    /// Invalidates this core's timestamps for `region`, which starts serving here or gains keys. Its previous leader or
+    /// core may have read and written at higher timestamps.
     pub fn invalidate_timestamps(&self, region: RegionId) {
         self.ts_generation.set(self.ts_generation.get() + 1);
         self.invalidated_in.borrow_mut().insert(region, self.ts_generation.get());
         self.ts_invalidated.notify();
     }
 
-    /// The generation to record before asking PD for a timestamp.
+    /// Returns the current generation. Record it before requesting a timestamp from PD.
     pub fn ts_generation(&self) -> u64 {
         self.ts_generation.get()
     }
 
-    /// Whether a timestamp that was requested in `generation` is above all that `region` was served at elsewhere. For a region
-    /// without an entry only the current generation is.
+    /// Returns whether a timestamp requested in `generation` is above every timestamp at which `region` was served
+    /// elsewhere. For a region without a recorded invalidation, only the current generation is valid.
     pub fn is_ts_valid(&self, generation: u64, region: RegionId) -> bool {
         if generation == self.ts_generation() {
             return true;
@@ -136,35 +141,36 @@ impl CoreHost {
             && self.invalidated_in.borrow().get(&region).is_some_and(|invalidated| generation >= *invalidated)
     }
 
-    /// A name for a file that no other one of this core had since its start.
+    /// Returns a file name component that is unique on this node since its start.
+    //RENAME next_name unique_name
     pub(crate) fn next_name(&self) -> String {
         self.next_name.set(self.next_name.get() + 1);
         format!("{}-{}", self.core, self.next_name.get())
     }
 
-    /// A number that nothing else on this node had since its start.
+    /// Returns a number that is unique on this node since its start.
+    //RENAME next_number unique_id
     pub fn next_number(&self) -> u64 {
         self.next_name.set(self.next_name.get() + 1);
         u64::from(self.core.0) << 48 | self.next_name.get()
     }
 
-    /// Takes a raft message to its peer, or to core 0 if no peer of its region is known. Messages may be lost: those
-    /// for a core that is far behind are.
-    pub fn deliver(&self, letter: Box<raft_serverpb::RaftMessage>) {
-        let region = RegionId(letter.region_id);
+    /// Routes a Raft message to its peer, or to core 0 if its region is unknown. Drops it if that core is overloaded.
+    pub fn deliver(&self, message: Box<raft_serverpb::RaftMessage>) {
+        let region = RegionId(message.region_id);
         match self.local(region) {
-            Ok(shard) => shard.push_raft(letter),
+            Ok(shard) => shard.push_raft(message),
             Err(_) => {
-                // Core 0 writes to itself: what is for nobody is answered by the one who reads its mail.
+                // Core 0 sends to itself, because its mailbox handler responds for uninitialized peers.
                 let core = self.route(region);
                 if core != self.core || core == CoreId(0) {
-                    self.hint(core, Control::Raft(letter));
+                    self.hint(core, Control::Raft(message));
                 }
             }
         }
     }
 
-    /// The core that hosts `shard`.
+    /// Returns the core that hosts `shard`.
     pub fn core_of(&self, shard: ShardId) -> CoreId {
         core_of(shard, self.node.mail.len())
     }
@@ -174,39 +180,39 @@ impl CoreHost {
         self.shards.borrow_mut().insert(shard.id, shard);
     }
 
-    /// The shards of this core.
+    /// Returns the shards of this core.
     pub fn shards(&self) -> Vec<Rc<Shard>> {
         self.shards.borrow().values().cloned().collect()
     }
 
-    /// A shard of this core.
+    /// Returns `shard` if this core hosts it.
     pub fn shard(&self, shard: ShardId) -> Option<Rc<Shard>> {
         self.shards.borrow().get(&shard).cloned()
     }
 
-    /// The core to ask for `region`: its own, or core 0, which knows all, if it is new to us.
+    /// Returns the core that hosts `region`. An unknown region is routed to core 0, which has the region map.
     pub fn route(&self, region: RegionId) -> CoreId {
         self.routes.borrow().get(&region).map_or(CoreId(0), |shard| self.core_of(*shard))
     }
 
-    /// The shard of `region` if it is on this core.
+    /// Returns the shard of `region` if it is on this core.
     ///
     /// # Errors
-    /// [`RegionError::RegionNotFound`] if it is unknown here, [`RegionError::Moving`] if another core has it.
+    /// [`RegionError::RegionNotFound`] if there is no route, [`RegionError::InTransition`] if another core hosts it.
     pub fn local(&self, region: RegionId) -> Result<Rc<Shard>, RegionError> {
         let shard = *self.routes.borrow().get(&region).ok_or(RegionError::RegionNotFound(region))?;
         self.shards.borrow().get(&shard).cloned().ok_or(RegionError::Moving(region))
     }
 
-    /// All routes, for whoever shows them.
+    /// Returns all routes, for the status page.
     pub fn routes(&self) -> Vec<(RegionId, ShardId)> {
         self.routes.borrow().iter().map(|(region, shard)| (*region, *shard)).collect()
     }
 
-    /// Takes over new routes.
-    pub fn update_routes(&self, news: &[Route]) {
+    /// Applies route updates.
+    pub fn update_routes(&self, updates: &[Route]) {
         let mut routes = self.routes.borrow_mut();
-        for (region, shard) in news {
+        for (region, shard) in updates {
             match shard {
                 Some(shard) => routes.insert(*region, *shard),
                 None => {
@@ -217,58 +223,62 @@ impl CoreHost {
         }
     }
 
-    /// Asks another core for the answer to one encoded request, which `then` is given. The host keeps that meanwhile, so it must not
-    /// keep the host.
+    /// Forwards an encoded request to `core`, and calls `on_response` with the result. The host stores the callback, so
+    /// the callback must not hold a strong reference to the host.
     ///
     /// # Errors
-    /// [`Overloaded`] if the other core's mailbox is full or closed: nothing was sent.
+    /// [`Overloaded`] if the other core's mailbox is full or closed. Nothing was sent.
+    //RENAME ask forward
     pub fn ask(
         &self,
         core: CoreId,
         (tag, body): (u32, Bytes),
         arrived: Instant,
         deadline: Option<Instant>,
-        then: impl FnOnce(Answered) + 'static,
+        on_response: impl FnOnce(Answered) + 'static,
     ) -> Result<(), Overloaded> {
         let outbox = Some(self.outbox(core)).filter(|outbox| outbox.is_open()).ok_or(Overloaded)?;
-        let token = self.waiting.borrow_mut().insert(Box::new(then)) as u64;
+        let token = self.waiting.borrow_mut().insert(Box::new(on_response)) as u64;
         outbox.request(RemoteRequest { token, tag, deadline, arrived, body });
         Ok(())
     }
 
-    /// Answers a request of another core, once: its token is used again.
-    pub fn reply(&self, to: CoreId, token: u64, answer: Answered) {
-        self.outbox(to).reply(token, answer);
+    /// Responds to a request forwarded by another core. Call it only once per request, because tokens are reused.
+    pub fn reply(&self, to: CoreId, token: u64, response: Answered) {
+        self.outbox(to).reply(token, response);
     }
 
+    //RENAME take_replies dispatch_replies
     fn take_replies(&self, replies: Vec<(u64, Answered)>) {
-        for (token, answer) in replies {
-            let then = self.waiting.borrow_mut().remove(token as usize);
-            then(answer);
+        for (token, response) in replies {
+            let on_response = self.waiting.borrow_mut().remove(token as usize);
+            on_response(response);
         }
     }
 
-    /// Sends a control message. It arrives behind all that this core has sent there before, be it full or not.
+    /// Sends a control message. Messages to one core arrive in order, even if its mailbox is full.
     pub fn control(&self, core: CoreId, control: Control) {
         self.outbox(core).send(CoreMail::Control(Box::new(control)));
     }
 
-    /// The answers of all cores to one question; `None` if one of them is closing.
-    pub async fn ask_all<T: Send + 'static>(&self, question: impl Fn(Reply<T>) -> Control) -> Option<Vec<T>> {
-        let ask = |core| {
-            let (reply, answer) = reply();
-            self.control(CoreId(core), question(reply));
-            answer
+    /// Sends a request to every core and returns their responses, or `None` if a core is closing.
+    //RENAME ask_all request_all
+    pub async fn ask_all<T: Send + 'static>(&self, request: impl Fn(Reply<T>) -> Control) -> Option<Vec<T>> {
+        let send = |core| {
+            let (reply, receiver) = reply();
+            self.control(CoreId(core), request(reply));
+            receiver
         };
-        let asked: Vec<_> = (0..self.node.mail.len()).map(|core| ask(core as u16)).collect();
-        let mut answers = Vec::with_capacity(asked.len());
-        for answer in asked {
-            answers.push(answer.wait().await?);
+        let receivers: Vec<_> = (0..self.node.mail.len()).map(|core| send(core as u16)).collect();
+        let mut responses = Vec::with_capacity(receivers.len());
+        for receiver in receivers {
+            responses.push(receiver.wait().await?);
         }
-        Some(answers)
+        Some(responses)
     }
 
-    /// As [`control`](Self::control), for what may be lost, and whose number others decide on: it is lost if very many wait.
+    /// Like [`control`](Self::control), but drops the message if too many are queued. For network traffic.
+    //RENAME hint control_lossy
     pub fn hint(&self, core: CoreId, control: Control) {
         self.outbox(core).offer(CoreMail::Control(Box::new(control)));
     }
@@ -277,18 +287,19 @@ impl CoreHost {
         &self.outboxes[usize::from(core.0)]
     }
 
-    /// Reads the mailbox until it closes; every letter goes to `handler`, replies to those who wait for them.
-    pub async fn read_mail(self: Rc<Self>, mut mail: MailReceiver<CoreMail>, handler: impl Fn(CoreMail)) {
-        let mut letters = Vec::new();
+    /// Reads the mailbox until it closes. Handles replies and route updates, and passes other messages to `handler`.
+    //RENAME read_mail run_mailbox
+    pub async fn read_mail(self: Rc<Self>, mut mailbox: MailReceiver<CoreMail>, handler: impl Fn(CoreMail)) {
+        let mut messages = Vec::new();
         loop {
-            if mail.recv_many(&mut letters, LETTERS_PER_PASS).await == 0 {
+            if mailbox.recv_many(&mut messages, LETTERS_PER_PASS).await == 0 {
                 return;
             }
-            for letter in letters.drain(..) {
-                match letter {
+            for message in messages.drain(..) {
+                match message {
                     CoreMail::Replies(replies) => self.take_replies(replies),
                     CoreMail::Control(control) => match *control {
-                        Control::Routes(news) => self.update_routes(&news),
+                        Control::Routes(updates) => self.update_routes(&updates),
                         other => handler(CoreMail::Control(Box::new(other))),
                     },
                     other => handler(other),
@@ -298,20 +309,21 @@ impl CoreHost {
     }
 }
 
-/// The core among `cores` that hosts `shard`.
+/// Returns the core, out of `cores`, that hosts `shard`.
 pub fn core_of(shard: ShardId, cores: usize) -> CoreId {
     CoreId((shard.0 as usize % cores.max(1)) as u16)
 }
 
-/// A shard's way to its core and to core 0.
+/// The [`Outlet`] that connects a shard to its core, to core 0 and to other stores.
 pub struct CoreOutlet {
-    /// The core. It owns the shards that own this, and is kept by the core's tasks.
+    /// Weak, because the core owns the shards that own this outlet.
     pub host: Weak<CoreHost>,
-    /// Called when a shard cannot go on.
+    /// Called when a shard fails.
     pub on_failure: Rc<dyn Fn(ShardId, String)>,
-    /// Called when a peer begins to lead, with its term.
+    /// Called when a peer becomes leader, with its term.
     pub on_leader: Rc<dyn Fn(RegionId, PeerId, u64)>,
-    /// The ways to other stores.
+    /// The connections to other stores.
+    //RENAME lines raft_client
     pub lines: Lines,
 }
 
@@ -322,11 +334,11 @@ impl Outlet for CoreOutlet {
         }
     }
 
-    fn split(&self, shard: ShardId, leads: bool, regions: Vec<metapb::Region>, bytes: u64) {
+    fn split(&self, shard: ShardId, is_leader: bool, regions: Vec<metapb::Region>, bytes: u64) {
         let Some(host) = self.host.upgrade() else { return };
         let routes: Vec<Route> = regions.iter().map(|region| (RegionId(region.id), Some(shard))).collect();
         host.update_routes(&routes);
-        host.control(CoreId(0), Control::SplitDone { shard, leads, regions, bytes });
+        host.control(CoreId(0), Control::SplitDone { shard, leads: is_leader, regions, bytes });
     }
 
     fn split_due(&self, shard: ShardId, region: metapb::Region, keys: Vec<Vec<u8>>) {
@@ -334,21 +346,21 @@ impl Outlet for CoreOutlet {
         executor::spawn_local(Class::Background, async move {
             let id = region.id;
             if let Err(error) = split_at(&host, shard, region, keys).await {
-                tracing::debug!(region = id, %error, "split did not happen");
+                tracing::debug!(region = id, %error, "failed to split a region");
             }
         });
     }
 
-    fn failed(&self, shard: ShardId, why: String) {
-        (self.on_failure)(shard, why);
+    fn failed(&self, shard: ShardId, reason: String) {
+        (self.on_failure)(shard, reason);
     }
 
     fn leads(&self, region: RegionId, peer: PeerId, term: u64) {
         (self.on_leader)(region, peer, term);
     }
 
-    fn send_raft(&self, to: StoreId, letter: raft_serverpb::RaftMessage) {
-        self.lines.send(to, letter);
+    fn send_raft(&self, to: StoreId, message: raft_serverpb::RaftMessage) {
+        self.lines.send(to, message);
     }
 
     fn channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {
@@ -435,19 +447,19 @@ impl Outlet for CoreOutlet {
     }
 }
 
-/// Why a split did not happen.
+/// Why a split failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum SplitError {
-    /// PD gave no ids.
-    #[error("placement driver: {0}")]
+    /// PD did not allocate the ids.
+    #[error("failed to allocate split ids from PD: {0}")]
     Pd(String),
-    /// The region refused.
+    /// The region refused the split.
     #[error(transparent)]
     Region(#[from] RegionError),
 }
 
-/// Splits `region`, which lives on `shard` of this core, at `keys`: ids from PD by way of core 0, then one raft entry.
-/// Answers with all resulting regions in key order.
+/// Splits `region`, which is on `shard` of this core, at `keys`. Gets ids from PD through core 0, then proposes one
+/// entry. Returns all resulting regions in key order.
 ///
 /// # Errors
 /// See [`SplitError`].
@@ -457,13 +469,13 @@ pub async fn split_at(
     region: metapb::Region,
     keys: Vec<Vec<u8>>,
 ) -> Result<Vec<metapb::Region>, SplitError> {
-    let (reply, answer) = reply();
+    let (reply, receiver) = reply();
     let count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
     host.control(CoreId(0), Control::AskSplit { region: region.clone(), count, reply });
     let ids: Vec<pdpb::SplitId> =
-        answer.wait().await.ok_or_else(|| SplitError::Pd("core 0 is closing".into()))?.map_err(SplitError::Pd)?;
+        receiver.wait().await.ok_or_else(|| SplitError::Pd("core 0 is closing".into()))?.map_err(SplitError::Pd)?;
     if ids.len() != keys.len() {
-        return Err(SplitError::Pd(format!("{} ids for {} keys", ids.len(), keys.len())));
+        return Err(SplitError::Pd(format!("got {} ids for {} keys", ids.len(), keys.len())));
     }
     let requests = keys
         .into_iter()

@@ -1,4 +1,4 @@
-//! Peers that come with all their data: the redo of a raft snapshot. See the drawing in `lifecycle.rs`.
+//! Installs a received Raft snapshot as a peer. The module on lifecycle events shows the order of the steps.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -28,20 +28,22 @@ use super::turn::{ShardFailure, TAIL_BYTES_MAX, Turn, log_failed};
 use engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, data_range};
 use raftlog::{LifecycleKind, LogEntry, RaftLog};
 
-/// The pause after each ingested file, in which the core can write.
+/// The pause after each ingested SST, during which the core can write to the engine.
 const INGEST_PAUSE: Duration = Duration::from_millis(3);
 
-/// A peer whose files the engine takes in.
+/// A snapshot whose SSTs the engine is ingesting.
 pub(crate) struct Ingesting {
     record: Box<ApplyingRecord>,
     reply: EventReply,
+    //RENAME home peer_record
     home: HomeRecord,
     meta: PeerMeta,
-    /// What it keeps of its log.
+    /// The log entries that the peer keeps after the snapshot's index.
     tail: Vec<LogEntry>,
-    /// The repair generation when its range began to be erased.
+    /// The repair generation at the start of the range's erasure.
+    //RENAME rewritten repair_generation
     rewritten: u64,
-    /// The number of its event. The engine contains none from there on.
+    /// The number of its lifecycle event. The engine contains neither this event nor a later one.
     pub(crate) event: u64,
 }
 
@@ -52,8 +54,8 @@ impl Ingesting {
 }
 
 impl Shard {
-    /// Checks that the data may come in and stops the peer that it replaces, if any. What comes without files to a new
-    /// peer is done at once; the rest waits for the next flush.
+    /// Validates a snapshot and stops the peer that it replaces, if any. A snapshot without SSTs for a new peer is
+    /// installed at once. All others wait for the next flush.
     pub(crate) async fn step_ingest(
         &self,
         record: Box<ApplyingRecord>,
@@ -61,17 +63,17 @@ impl Shard {
         turn: &mut Turn,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let Some(meta) = record.home.as_ref().and_then(|home| home_meta(home, self.store)) else {
+        let Some(meta) = record.home.as_ref().and_then(|peer_record| home_meta(peer_record, self.store)) else {
             drop(reply.send(Err(RegionError::StaleCommand)));
             return Ok(());
         };
         let is_new = !self.peers.borrow().contains_key(&meta.region_id());
-        let is_damaged = |peer: &PeerState| peer.phase == Phase::Damaged;
-        let keeps_log = !self.peers.borrow().get(&meta.region_id()).is_some_and(is_damaged);
+        let is_corrupt = |peer: &PeerState| peer.phase == Phase::Damaged;
+        let keeps_log = !self.peers.borrow().get(&meta.region_id()).is_some_and(is_corrupt);
         let accepted = if turn.waiting_for_flush().any(|next| next.overlaps(&meta.region)) {
-            Err(busy("the range is being filled"))
+            Err(busy("a snapshot is being installed in the range"))
         } else if !record.files.is_empty() && self.outlet.disk() == DiskUsage::Exhausted {
-            // The engine would wait for room with them, and take nothing else meanwhile.
+            // The ingest would wait for disk space and block other events meanwhile.
             Err(RegionError::DiskFull { stores: vec![self.store] })
         } else if self.may_begin(&meta) || self.may_replace(&meta) {
             self.stop_peer(meta.region_id())
@@ -88,16 +90,16 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether `meta` is a later state of a peer that is here. Other regions with keys of its range must be gone.
+    /// Returns whether `meta` is a newer state of a local peer, and no other region overlaps its range.
     fn may_replace(&self, meta: &PeerMeta) -> bool {
         let peers = self.peers.borrow();
         let region = &meta.region;
         !self.awaits_other(meta.region_id(), &region.start_key, &region.end_key)
-            && peers.get(&meta.region_id()).is_some_and(|held| {
-                // The same state again replaces corrupt data.
-                held.meta.peer_id() == meta.peer_id()
-                    && meta.applied_index + u64::from(self.repairs.needs_snapshot(held)) > held.meta.applied_index
-                    && meta.version() >= held.meta.version()
+            && peers.get(&meta.region_id()).is_some_and(|current| {
+                // A snapshot at the same index may replace corrupt data.
+                current.meta.peer_id() == meta.peer_id()
+                    && meta.applied_index + u64::from(self.repairs.needs_snapshot(current)) > current.meta.applied_index
+                    && meta.version() >= current.meta.version()
             })
             && !peers.values().any(|peer| {
                 let other = &peer.meta.region;
@@ -106,41 +108,44 @@ impl Shard {
             })
     }
 
-    /// The peer that `record` makes. The sender of the data knows nothing of moves between our shards, so it takes their
-    /// number from the peer that it replaces.
+    /// Returns the peer that `record` creates. It inherits the migration number of the peer that it replaces, because
+    /// the sender does not know this node's migrations.
+    //RENAME arriving incoming_peer
     fn arriving(&self, record: &mut ApplyingRecord) -> (HomeRecord, PeerMeta) {
-        let home = record.home.as_mut().expect("checked when it was taken up");
-        if let Some(replaced) = self.peers.borrow().get(&region_of(home)) {
-            home.move_number = replaced.meta.move_number;
+        let peer_record = record.home.as_mut().expect("step_ingest validated the record");
+        if let Some(replaced) = self.peers.borrow().get(&region_of(peer_record)) {
+            peer_record.move_number = replaced.meta.move_number;
         }
-        let meta = home_meta(home, self.store).expect("checked when it was taken up");
-        (home.clone(), meta)
+        let meta = home_meta(peer_record, self.store).expect("step_ingest validated the record");
+        (peer_record.clone(), meta)
     }
 
-    /// The ranges that are to be emptied for `meta`.
+    /// Returns the ranges to erase: that of the replaced peer, if any, and that of `meta`.
+    //RENAME emptied ranges_to_erase
     fn emptied(&self, meta: &PeerMeta) -> Vec<(Bytes, Bytes)> {
         let peers = self.peers.borrow();
         peers.get(&meta.region_id()).map(|replaced| &replaced.meta).into_iter().chain([meta]).map(range_of).collect()
     }
 
-    /// The peer takes the place of what was here, and keeps `tail` of its log.
+    /// Inserts the new peer, with `tail` as its log, in place of any existing one.
+    //RENAME settle_in insert_ingested_peer
     fn settle_in(
         &self,
-        home: &HomeRecord,
+        peer_record: &HomeRecord,
         meta: PeerMeta,
         tail: Vec<LogEntry>,
-        rewritten: u64,
+        repair_generation: u64,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         let region = meta.region_id();
-        let mut peer = self.sleeping_peer(meta, promised(log, region, home_state(home)), tail, None)?;
-        peer.repair.rewritten = rewritten;
+        let mut peer = self.sleeping_peer(meta, promised(log, region, home_state(peer_record)), tail, None)?;
+        peer.repair.rewritten = repair_generation;
         self.peers.borrow_mut().insert(region, peer);
         add(&self.metrics.ingests_total, 1);
         Ok(())
     }
 
-    /// The record with `tail` of the replaced peer's log, then its data and the peer's state in one batch; the peer serves.
+    /// Installs a snapshot without SSTs: logs the record and `tail`, then writes the data and peer state in one batch.
     async fn ingest_pairs(
         &self,
         mut record: Box<ApplyingRecord>,
@@ -148,9 +153,9 @@ impl Shard {
         reply: EventReply,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let (home, meta) = self.arriving(&mut record);
+        let (peer_record, meta) = self.arriving(&mut record);
         let event = self.next_event();
-        let starts = vec![start_effect_with(&meta, home_state(&home), &tail)];
+        let starts = vec![start_effect_with(&meta, home_state(&peer_record), &tail)];
         let applying = lifecycle(event, LifecycleKind::Applying, &meta, starts, &*record);
         if self.config.is_planted(PlantedFault::SnapshotHalfApplied) {
             record.pairs.pop();
@@ -159,17 +164,16 @@ impl Shard {
         fill(&mut batch, &self.emptied(&meta), &record.pairs).map_err(ShardFailure::Engine)?;
         meta.put_all(&mut batch);
         put_event(&mut batch, event);
-        let rewritten = self.repairs.generation();
+        let repair_generation = self.repairs.generation();
         self.carry_out_event(applying, batch, log).await?;
         let region = meta.region_id();
-        self.settle_in(&home, meta, tail, rewritten, log)?;
+        self.settle_in(&peer_record, meta, tail, repair_generation, log)?;
         self.push(Input::Campaign(region));
-        // Whoever asked may be gone.
         let _ = reply.send(Ok(()));
         Ok(())
     }
 
-    /// The record; then the engine takes the files in, beside the turns.
+    /// Continues after the flush: logs the record, then ingests the SSTs in a background task.
     pub(crate) async fn ingest_flushed(
         self: &Rc<Self>,
         mut record: Box<ApplyingRecord>,
@@ -178,53 +182,62 @@ impl Shard {
         turn: &mut Turn,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let (home, meta) = self.arriving(&mut record);
+        let (peer_record, meta) = self.arriving(&mut record);
         let region = meta.region_id();
-        let from = LogPosition { index: home.applied_index, term: home.applied_term };
+        let from = LogPosition { index: peer_record.applied_index, term: peer_record.applied_term };
         let tail = if keeps_log { self.tail_behind(region, from, log).await } else { Some(Vec::new()) };
         let Some(tail) = tail else {
             self.reopen(region, log).await?;
-            // A later snapshot leaves less of the log behind it.
-            drop(reply.send(Err(busy("the log behind the snapshot is too long"))));
+            // A later snapshot will leave a shorter tail.
+            drop(reply.send(Err(busy("too many log entries follow the snapshot"))));
             return Ok(());
         };
         if record.files.is_empty() {
             return self.ingest_pairs(record, tail, reply, log).await;
         }
         let event = self.next_event();
-        let starts = vec![start_effect_with(&meta, home_state(&home), &tail)];
+        let starts = vec![start_effect_with(&meta, home_state(&peer_record), &tail)];
         log.append(lifecycle(event, LifecycleKind::Applying, &meta, starts, &*record)).map_err(log_failed)?;
         self.commit(log).await?;
         let ranges = self.emptied(&meta);
         self.peers.borrow_mut().remove(&region);
-        let (engine, folder, mut files) = (self.engine.clone(), self.snap_dir.clone(), record.files.clone());
+        let (engine, dir, mut files) = (self.engine.clone(), self.snap_dir.clone(), record.files.clone());
         if self.config.is_planted(PlantedFault::SnapshotHalfApplied) {
             files.pop();
         }
         self.takes_files.set(true);
-        let (rewritten, always_erases) = (self.repairs.generation(), self.repairs.has_corrupt_files());
-        turn.ingesting = Some(Box::new(Ingesting { record, reply, home, meta, tail, rewritten, event }));
+        let (repair_generation, always_erases) = (self.repairs.generation(), self.repairs.has_corrupt_files());
+        turn.ingesting = Some(Box::new(Ingesting {
+            record,
+            reply,
+            home: peer_record,
+            meta,
+            tail,
+            rewritten: repair_generation,
+            event,
+        }));
         let shard = self.clone();
         executor::spawn_local(Class::Background, async move {
-            shard.push(Input::FilesTaken(ingest_files(&engine, &folder, &files, ranges, always_erases).await));
+            shard.push(Input::FilesTaken(ingest_files(&engine, &dir, &files, ranges, always_erases).await));
         });
         Ok(())
     }
 
-    /// The engine has ingested or dropped its files. Everything that has waited for that goes on.
+    /// Handles the end of an ingest or of a removal of corrupt SSTs, and resumes the work that was deferred.
+    //RENAME step_files_taken step_files_done
     pub(crate) async fn step_files_taken(
         self: &Rc<Self>,
-        taken: Result<(), EngineError>,
+        result: Result<(), EngineError>,
         turn: &mut Turn,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         if let Some(numbers) = turn.dropping.take() {
-            self.files_dropped(&numbers, taken)?;
+            self.files_dropped(&numbers, result)?;
         } else if let Some(ingesting) = turn.ingesting.take() {
-            taken.map_err(engine_failed)?;
+            result.map_err(engine_failed)?;
             self.finish_ingest(*ingesting, turn, log).await?;
         }
-        // First what was committed meanwhile: what comes then may replace the peers that it is for.
+        // Apply the deferred entries first: the deferred events may replace their peers.
         turn.committed.splice(..0, turn.deferred.drain(..));
         self.apply(turn, log).await?;
         for input in turn.held_back.drain(..).rev() {
@@ -233,20 +246,20 @@ impl Shard {
         self.after_flushes(turn, log).await
     }
 
-    /// Writes the peer's state behind its files. It serves after the next flush.
+    /// Writes the peer's state after its SSTs are ingested. The peer serves after the next flush.
     async fn finish_ingest(
         self: &Rc<Self>,
         ingesting: Ingesting,
         turn: &mut Turn,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let Ingesting { record, reply, home, meta, tail, rewritten, event } = ingesting;
+        let Ingesting { record, reply, home: peer_record, meta, tail, rewritten: repair_generation, event } = ingesting;
         self.takes_files.set(false);
         let mut batch = self.engine.batch();
         meta.put_all(&mut batch);
         put_event(&mut batch, event);
         self.write_engine(batch).await?;
-        self.settle_in(&home, meta, tail, rewritten, log)?;
+        self.settle_in(&peer_record, meta, tail, repair_generation, log)?;
         if self.config.is_planted(PlantedFault::IngestWithoutFlush) {
             self.ingest_done(record, reply, log).await?;
         } else {
@@ -255,13 +268,14 @@ impl Shard {
         Ok(())
     }
 
-    /// What the log of `region`'s stopped peer holds behind `from`, where a snapshot ends: the peer has acknowledged it. If
-    /// the snapshot is of another history, or past the log's end, nothing of it counts. `None` if it cannot be kept.
+    /// Returns the stopped peer's log entries after the snapshot position `from`, which it has acknowledged and must
+    /// keep. They are empty if the log does not contain `from`. Returns `None` if they are too large or unreadable.
+    //RENAME tail_behind tail_after
     async fn tail_behind(&self, region: RegionId, from: LogPosition, log: &RaftLog) -> Option<Vec<LogEntry>> {
         let last = {
             let peers = self.peers.borrow();
-            let held = peers.get(&region).filter(|held| held.raft.holds(from));
-            held.map_or(from.index, |held| held.raft.last_index())
+            let current = peers.get(&region).filter(|current| current.raft.holds(from));
+            current.map_or(from.index, |current| current.raft.last_index())
         };
         if last <= from.index {
             return Some(Vec::new());
@@ -270,11 +284,11 @@ impl Shard {
         (tail.len() as u64 == last - from.index).then_some(tail)
     }
 
-    /// Has a stopped peer go on as after a restart: from what is applied and what its log holds.
+    /// Restarts a stopped peer from its apply state and its log.
     async fn reopen(&self, region: RegionId, log: &RaftLog) -> Result<(), ShardFailure> {
         let (meta, last) = {
             let peers = self.peers.borrow();
-            let peer = peers.get(&region).expect("a stopped peer stays until its end");
+            let peer = peers.get(&region).expect("a stopped peer exists until it is destroyed or replaced");
             (peer.meta.clone(), peer.raft.last_index())
         };
         let low = meta.applied_index + 1;
@@ -286,15 +300,15 @@ impl Shard {
         Ok(())
     }
 
-    /// The engine holds the files' data and the peer's state durably: the peer serves, and the files may go.
+    /// Activates the peer and deletes the snapshot's files, once its data and state are durable in the engine.
     pub(crate) async fn ingest_done(
         self: &Rc<Self>,
         record: Box<ApplyingRecord>,
         reply: EventReply,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let meta = record.home.as_ref().and_then(|home| home_meta(home, self.store));
-        let meta = meta.expect("checked when it was taken up");
+        let meta = record.home.as_ref().and_then(|peer_record| home_meta(peer_record, self.store));
+        let meta = meta.expect("step_ingest validated the record");
         let event = self.next_event();
         log.append(lifecycle(event, LifecycleKind::Applied, &meta, Vec::new(), &())).map_err(log_failed)?;
         self.commit(log).await?;
@@ -302,17 +316,17 @@ impl Shard {
         let (shard, files) = (self.clone(), record.files);
         executor::spawn_local(Class::Background, async move {
             remove_files(&shard, files).await;
-            // Whoever asked may be gone.
             let _ = reply.send(Ok(()));
         });
         Ok(())
     }
 }
 
-/// Empties `ranges` and puts `pairs` there, each a key behind the number of its family.
+/// Erases `ranges` and puts `pairs`. Each key is prefixed with the index of its CF.
 ///
 /// # Errors
-/// What is wrong with a pair.
+/// If a pair is malformed.
+//RENAME fill write_snapshot_pairs
 pub(crate) fn fill(
     batch: &mut EncodedBatch,
     ranges: &[(Bytes, Bytes)],
@@ -322,28 +336,28 @@ pub(crate) fn fill(
         erase_range(batch, start, end);
     }
     for pair in pairs {
-        let (&number, key) = pair.key.split_first().ok_or("a pair without a key")?;
-        let cf = Cf::DATA.get(usize::from(number)).ok_or_else(|| format!("family {number} has no data"))?;
+        let (&cf_index, key) = pair.key.split_first().ok_or("a snapshot pair has an empty key")?;
+        let cf = Cf::DATA.get(usize::from(cf_index)).ok_or_else(|| format!("CF {cf_index} is not a data CF"))?;
         batch.put(*cf, key, &pair.value);
     }
     Ok(())
 }
 
-/// Empties `ranges` and ingests the files. It may be repeated from the start until the files are removed. A range that is empty
-/// already gets no tombstone unless `always_erases` is set, so its files go straight to the last level.
+/// Erases `ranges` and ingests the SSTs. Idempotent while the files exist. An empty range gets no range tombstone
+/// unless `always_erases` is set, so that its SSTs go straight to the last level.
 pub(crate) async fn ingest_files(
     engine: &Engine,
-    folder: &Path,
+    dir: &Path,
     files: &[String],
     ranges: Vec<(Bytes, Bytes)>,
     always_erases: bool,
 ) -> Result<(), EngineError> {
-    let erasing = engine.clone();
-    with_room(move || erase_for_ingest(&erasing, &ranges, always_erases)).await?;
+    let erase_engine = engine.clone();
+    with_room(move || erase_for_ingest(&erase_engine, &ranges, always_erases)).await?;
     for name in files {
-        let is_of = |cf: &Cf| Path::new(name).extension().is_some_and(|extension| extension == cf.name());
-        let Some(cf) = Cf::DATA.into_iter().find(is_of) else { continue };
-        let (engine, file) = (engine.clone(), [folder.join(name)]);
+        let matches_cf = |cf: &Cf| Path::new(name).extension().is_some_and(|extension| extension == cf.name());
+        let Some(cf) = Cf::DATA.into_iter().find(matches_cf) else { continue };
+        let (engine, file) = (engine.clone(), [dir.join(name)]);
         with_room(move || engine.ingest(cf, &file)).await?;
         executor::sleep(INGEST_PAUSE).await;
     }
@@ -363,6 +377,6 @@ fn erase_for_ingest(engine: &Engine, ranges: &[(Bytes, Bytes)], always_erases: b
     if !batch.is_empty() {
         engine.write(batch, WriteMode::Helper)?;
     }
-    // An ingest is durable ahead of the memtables, and would flush overlapping ones while it holds writes back.
+    // Ingested SSTs are durable before the memtables. The ingest would also block writes to flush overlapping ones.
     engine.flush()
 }

@@ -1,4 +1,4 @@
-//! What an engine holds, for those who compare replicas: read only, and blocking as an engine is. Helpers and tests only.
+//! Read-only access to an engine's contents, for comparing replicas. These calls block and must not run on a core.
 
 use std::collections::BTreeSet;
 
@@ -12,24 +12,25 @@ use proto::metapb;
 use super::recovery::load;
 use engine::{Engine, RegionView, Tier};
 
-/// A peer as its engine holds it.
+/// A peer as stored in the engine.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoredPeer {
-    /// Its region.
+    /// The region.
     pub region: metapb::Region,
     /// Index of the last entry whose effects are in the engine.
     pub applied_index: u64,
-    /// Number of its last move between shards.
+    /// The number of its last migration.
+    //RENAME move_number migration_number
     pub move_number: u64,
 }
 
-/// A key with its value, both as the engine has them, and the family's number.
+/// A CF index, an engine key and its value.
 pub type StoredPair = (usize, Bytes, Bytes);
 
-/// The peers of `store` in this engine, by region.
+/// Returns the peers of `store` in this engine, ordered by region.
 ///
 /// # Errors
-/// What the engine says.
+/// The engine's error.
 pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, String> {
     let metas = load(engine, store)?.metas.into_iter();
     let stored = metas.map(|meta| StoredPeer {
@@ -40,28 +41,29 @@ pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, 
     Ok(stored.collect())
 }
 
-/// All pairs of the data families in this engine from `start` to below `end`, family by family in key order.
+/// Returns all pairs of the data CFs in `[start, end)`, ordered by CF and key.
 ///
 /// # Errors
-/// What the engine says.
+/// The engine's error.
 pub fn stored_data(engine: &Engine, start: &[u8], end: &[u8]) -> Result<Vec<StoredPair>, String> {
     let snapshot = engine.snapshot();
     let mut pairs = Vec::new();
     for cf in Cf::DATA {
         let mut iter = snapshot.iter(cf, start, end, Tier::Disk, false);
-        let mut at = iter.first().map_err(|error| error.to_string())?;
-        while let Some((key, value)) = at {
+        let mut entry = iter.first().map_err(|error| error.to_string())?;
+        while let Some((key, value)) = entry {
             pairs.push((cf.index(), Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            at = iter.next().map_err(|error| error.to_string())?;
+            entry = iter.next().map_err(|error| error.to_string())?;
         }
     }
     Ok(pairs)
 }
 
-/// As [`stored_data`], without what garbage collection at `safe_point` removes.
+/// Like [`stored_data`], without the versions that are garbage at `safe_point`.
 ///
 /// # Errors
-/// What the engine says.
+/// The engine's error.
+//RENAME living_data live_data
 pub fn living_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
     let bound = |key: &[u8]| Bytes::copy_from_slice(keys::origin_key(key).unwrap_or_default());
     let (lower, upper) = (bound(start), bound(end));

@@ -1,5 +1,5 @@
-//! Latches: whoever reads a key to write it holds the key's latch in between. Per core, in memory, first come first
-//! served. Keys are hashed: two keys may share a latch, which costs a wait and nothing else.
+//! Latches serialize read-modify-write commands per key. They are per core, in memory and FIFO. Keys are hashed, so two
+//! keys may share a latch, which only causes an extra wait.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,7 +13,8 @@ pub struct Latches {
     held: RefCell<BTreeMap<u64, VecDeque<oneshot::Sender<()>>>>,
 }
 
-/// Latches that are held; they are given back when this is dropped.
+/// A set of acquired latches, released on drop.
+//RENAME Latched LatchGuard
 pub struct Latched {
     latches: Rc<Latches>,
     slots: Vec<u64>,
@@ -21,14 +22,14 @@ pub struct Latched {
 }
 
 impl Latches {
-    /// Waits for the latches of `keys`. They are taken in one order by everybody, so nobody waits in a circle.
+    /// Acquires the latches of `keys`. All callers acquire them in the same order, which prevents deadlocks.
     pub async fn lock<'a>(self: &Rc<Self>, keys: impl IntoIterator<Item = &'a [u8]>) -> Latched {
         let mut slots: Vec<u64> = keys.into_iter().map(|key| base::hash::fold_bytes(0, key)).collect();
         slots.sort_unstable();
         slots.dedup();
-        let mut latched = Latched { latches: self.clone(), slots: Vec::with_capacity(slots.len()), waiting: None };
+        let mut guard = Latched { latches: self.clone(), slots: Vec::with_capacity(slots.len()), waiting: None };
         for slot in slots {
-            let turn = {
+            let grant = {
                 let mut held = self.held.borrow_mut();
                 match held.get_mut(&slot) {
                     None => {
@@ -42,38 +43,38 @@ impl Latches {
                     }
                 }
             };
-            if let Some(turn) = turn {
-                let (_, turn) = latched.waiting.insert((slot, turn));
-                // The sender lives in the queue until it is our turn.
-                let _ = turn.await;
-                latched.waiting = None;
+            if let Some(grant) = grant {
+                let (_, grant) = guard.waiting.insert((slot, grant));
+                // The sender stays in the queue until the latch is granted.
+                let _ = grant.await;
+                guard.waiting = None;
             }
-            latched.slots.push(slot);
+            guard.slots.push(slot);
         }
-        latched
+        guard
     }
 }
 
 impl Drop for Latched {
     fn drop(&mut self) {
-        // Dropped while waiting: the latch may have been passed to us in this very moment.
-        if let Some((slot, mut turn)) = self.waiting.take()
-            && let Ok(Some(())) = turn.try_recv()
+        // Dropped while waiting: the latch may have just been granted.
+        if let Some((slot, mut grant)) = self.waiting.take()
+            && let Ok(Some(())) = grant.try_recv()
         {
             self.slots.push(slot);
         }
         let mut held = self.latches.held.borrow_mut();
         for slot in &self.slots {
             let Some(waiting) = held.get_mut(slot) else { continue };
-            let mut passed = false;
+            let mut granted = false;
             while let Some(next) = waiting.pop_front() {
-                // One that gave up waiting does not take it.
+                // Skip waiters that were cancelled.
                 if next.send(()).is_ok() {
-                    passed = true;
+                    granted = true;
                     break;
                 }
             }
-            if !passed {
+            if !granted {
                 held.remove(slot);
             }
         }
@@ -86,7 +87,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     #[test]
-    fn the_second_waits_for_the_first_and_one_that_gave_up_is_passed_over() {
+    fn waiters_are_served_in_order_and_cancelled_ones_are_skipped() {
         let latches = Rc::new(Latches::default());
         let first = latches.lock([b"k".as_slice(), b"l"]).now_or_never().expect("free");
         let mut second = Box::pin(latches.lock([b"k".as_slice()]));
@@ -97,10 +98,10 @@ mod tests {
         let mut fourth = Box::pin(latches.lock([b"k".as_slice()]));
         assert!((&mut fourth).now_or_never().is_none());
         drop(first);
-        // The latch was passed to the third, which gives up without noticing.
+        // The third waiter is dropped after the latch was granted to it.
         drop(third);
-        let third = fourth.now_or_never().expect("its turn");
-        assert!(latches.lock([b"l".as_slice()]).now_or_never().is_some(), "l was given back");
+        let third = fourth.now_or_never().expect("the latch is granted");
+        assert!(latches.lock([b"l".as_slice()]).now_or_never().is_some(), "l was released");
         drop(third);
         assert!(latches.held.borrow().is_empty());
     }

@@ -1,8 +1,8 @@
-//! Peers that hear of no leader.
+//! Detects stale peers: peers that were removed from their region without learning of it.
 //!
-//! A voter that was removed while it was away is told so once it campaigns. A learner never campaigns, nor does a peer whose
-//! log is damaged: nobody knows that they are there. So whoever has heard of no leader for long has the node ask the placement
-//! driver, again and again until there is one. Both ask the other members, too: if the region has merged into another, they tell.
+//! A removed voter finds out when it campaigns. Learners and peers with a corrupt log never campaign. So a peer that
+//! has had no leader for a long time periodically makes the node check with PD. Learners and broken peers also ask the
+//! other peers, which report whether the region was merged away.
 
 use base::{PeerId, RegionId};
 use proto::metapb;
@@ -13,21 +13,22 @@ use super::planted::PlantedFault;
 use super::shard::Shard;
 
 impl Shard {
-    /// A tick of a peer: has the node look after it if it has heard of no leader for long.
+    /// Runs on each tick. Reports `peer` to the node if it has had no leader for too long.
+    //RENAME miss_leader check_leader_missing
     pub(crate) fn miss_leader(&self, peer: &mut PeerState) {
         let now = executor::now();
-        let may_end = peer.phase == Phase::Serving || peer.is_broken();
-        // One that is broken may have lost the entries that gave its region other voters.
-        let is_alone = peer.raft.is_sole_voter() && !peer.is_broken();
-        if peer.leads() || is_alone || !may_end {
+        let may_be_destroyed = peer.phase == Phase::Serving || peer.is_broken();
+        // A broken peer may have lost the entries that added other voters.
+        let is_sole_voter = peer.raft.is_sole_voter() && !peer.is_broken();
+        if peer.leads() || is_sole_voter || !may_be_destroyed {
             peer.led_at = now;
         }
-        let is_missed = now.since(peer.led_at) > self.config.leader_missing;
-        if is_missed && !self.config.is_planted(PlantedFault::StalePeerStays) {
+        let is_missing = now.since(peer.led_at) > self.config.leader_missing;
+        if is_missing && !self.config.is_planted(PlantedFault::StalePeerStays) {
             peer.led_at = now;
             self.outlet.leaderless(self.id, peer.view());
             if peer.is_broken() || peer.meta.peer.role() == metapb::PeerRole::Learner {
-                // The placement driver does not know a region that has merged into another.
+                // PD does not know a region that was merged away.
                 self.ask_members(peer);
             }
         }
@@ -35,13 +36,14 @@ impl Shard {
 }
 
 impl PeerState {
-    /// Whether it does nothing any more, and waits to be replaced; or would, but that nobody leads its group any more.
+    /// Returns whether the peer can only be replaced: its log is corrupt, it has diverged, or it is a merge target with
+    /// neither a source nor a leader.
     pub(crate) fn is_broken(&self) -> bool {
         let is_stranded = self.merging.is_stranded && !self.merging.parked.is_empty() && self.leader.is_none();
         matches!(self.phase, Phase::Damaged | Phase::Diverged) || is_stranded
     }
 
-    /// What it knows of its region.
+    /// Returns this peer's view of its region.
     pub(crate) fn view(&self) -> PeerView {
         PeerView {
             region: (*self.meta.region).clone(),
@@ -55,14 +57,14 @@ impl PeerState {
 }
 
 impl PeerView {
-    /// Whether `known`, a later state of the region, shows that the peer is no member any more. Members change one entry
-    /// after the other, and ids of peers never come twice: what left by then never comes back.
+    /// Returns whether `known`, a newer state of the region, shows that the peer was removed. Conf changes are
+    /// sequential and peer ids are never reused, so the removal is final.
     pub fn is_removed_in(&self, known: &metapb::Region) -> bool {
         let conf_ver = |region: &metapb::Region| region.region_epoch.map_or(0, |epoch| epoch.conf_ver);
         let is_same = RegionId(known.id) == RegionId(self.region.id);
         is_same
             && conf_ver(known) > conf_ver(&self.region)
-            && known.peers.iter().all(|member| PeerId(member.id) != self.peer)
+            && known.peers.iter().all(|peer| PeerId(peer.id) != self.peer)
     }
 }
 
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_state_without_it_removes_a_peer() {
+    fn only_a_newer_conf_without_the_peer_shows_its_removal() {
         let view = PeerView {
             region: region(1, 5, &[1, 2, 3]),
             peer: PeerId(3),
@@ -90,8 +92,8 @@ mod tests {
             is_broken: false,
         };
         assert!(view.is_removed_in(&region(1, 6, &[1, 2])));
-        assert!(!view.is_removed_in(&region(1, 6, &[1, 2, 3])), "it is there");
-        assert!(!view.is_removed_in(&region(1, 5, &[1, 2])), "of the same time: one of both is wrong");
+        assert!(!view.is_removed_in(&region(1, 6, &[1, 2, 3])), "the peer is listed");
+        assert!(!view.is_removed_in(&region(1, 5, &[1, 2])), "the same conf_ver proves nothing");
         assert!(!view.is_removed_in(&region(1, 4, &[1, 2])), "before it was added");
         assert!(!view.is_removed_in(&region(2, 6, &[1, 2])), "another region");
     }

@@ -1,21 +1,19 @@
-//! When a leader may read without asking anybody: the lease.
+//! Leader leases and ReadIndex.
 //!
-//! A region with one voter needs none. Any other leader asks a quorum whether it still leads (raft's ReadIndex) and may
-//! then read for as long as no member of that quorum can vote for another: the shortest election time-out, counted from
-//! when it *sent* the question, less what clocks may drift. One question serves all reads that come meanwhile.
+//! A region with one voter needs no lease. Any other leader confirms its leadership with ReadIndex, and may then read
+//! locally while no peer of that quorum can vote for another candidate. That is the minimum election timeout, counted
+//! from *sending* the request, less a margin for clock drift. Concurrent reads share one request.
 //!
-//! The lease is looked at before a read, and not again after it. Whoever may read takes the engine's snapshot before
-//! awaiting anything, and that is no older than the region was while the lease held, even if the machine stands still
-//! between the two. A moment of the lease lies between the question and its answer, however late the answer comes; so
-//! nobody can have seen anything newer before the question. A read without a lease asks a quorum after it came, which
-//! is as good a moment.
+//! The lease is checked before a read and not again after it. The reader takes its engine snapshot without an await in
+//! between, so the snapshot is at least as new as the region was at the check, even if the process is paused. The check
+//! lies between the client's request and the response, which makes the read linearizable. A read without a lease gets
+//! the same guarantee from a ReadIndex round that starts after the read arrives.
 //!
-//! That time is measured by two clocks at once, of which one runs on while the machine sleeps and neither is slewed or
-//! stepped ([`Clocks`]). When they disagree, there is no lease.
+//! Two unadjusted clocks measure the lease ([`Clocks`]), one of which runs during suspend. They must agree.
 //!
-//! Members of the quorum do not vote while they hear of a leader (pre-vote and check-quorum of raft-rs), not for
-//! [`quiet_ticks`] after their own start, and not for [`quiet_time`] after they heard of one on another core. A transfer of
-//! leadership goes around that: from its order on there is no lease in that term.
+//! Peers do not vote while they have a live leader (pre-vote and check-quorum), for [`no_vote_ticks`] after they start,
+//! or for [`no_vote_period`] after their last leader contact before a migration. A leader transfer bypasses these
+//! rules, so the leader has no lease for the rest of the term once it starts one.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -32,95 +30,104 @@ use super::planted::PlantedFault;
 use super::shard::{Input, Shard, add};
 use super::turn::Turn;
 
-/// How long a read waits for its quorum. Clients give up after a few of these.
+/// How long a read waits for its read index. Clients give up after a few such timeouts.
+//RENAME READ_INDEX_WAIT READ_INDEX_TIMEOUT
 const READ_INDEX_WAIT: Duration = Duration::from_secs(1);
-/// Ticks after which a follower repeats its question. A round trip, a quorum's confirmation and a turn or two take less.
+/// Ticks after which a follower resends its request. Longer than a round trip, a heartbeat round and two turns.
 const RESEND_TICKS: u32 = 2;
 
 /// A peer's lease, and the reads that wait for one.
 #[derive(Default)]
 pub(crate) struct Lease {
-    /// When the question was sent that a quorum has answered.
+    /// When the last confirmed ReadIndex request was sent.
+    //RENAME begun start
     begun: Option<Clocks>,
-    /// Leadership was handed over in this term, and how long the order is on its way is not known: no lease begins.
+    /// A leader transfer was started in this term. `MsgTimeoutNow` may arrive at any time, so no lease starts.
+    //RENAME handed_over transfer_started
     handed_over: bool,
-    /// The question that is out.
+    //RENAME asked pending
     asked: Option<Question>,
-    /// Reads that came too late for it.
+    /// Reads that arrived after the pending request was sent.
+    //RENAME next queued
     next: Vec<ReadReply>,
-    /// Reads that know where the log must be applied up to.
+    /// Reads that wait for an index to be applied.
+    //RENAME behind awaiting_apply
     behind: Vec<(u64, ReadReply)>,
 }
 
-/// Where a read learns that it may go on, and up to which index it must see the log applied.
+/// Releases a waiting read, with the applied index that it must observe.
 pub(crate) type ReadReply = oneshot::Sender<Result<u64, RegionError>>;
 
+//RENAME Question ReadIndexRequest
 struct Question {
     id: u64,
     sent: Instant,
     sent_by_clocks: Clocks,
-    /// When a follower sent it last: its way to the leader is lossy.
+    /// When a follower last sent the request, which may be lost.
     resent: Instant,
-    /// Where a quorum says that the log was committed up to; what was applied must reach it.
+    /// The confirmed commit index, which must be applied before the reads proceed.
     index: Option<u64>,
     readers: Vec<ReadReply>,
 }
 
 impl Lease {
     pub(crate) fn holds(&self, config: &ShardConfig) -> bool {
-        let Some(begun) = self.begun else { return false };
+        let Some(start) = self.begun else { return false };
         let (now, limit) = (executor::clocks(), lease_duration(config));
         if config.is_planted(PlantedFault::LeaseByOneClock) {
-            return now.monotonic_raw.since(begun.monotonic_raw) < limit;
+            return now.monotonic_raw.since(start.monotonic_raw) < limit;
         }
-        now.within(limit, begun)
+        now.within(limit, start)
     }
 
-    /// Ends the lease and all that waits for one.
-    pub(crate) fn end(&mut self, why: &RegionError) {
+    /// Ends the lease and fails all waiting reads.
+    //RENAME end fail_reads
+    pub(crate) fn end(&mut self, error: &RegionError) {
         self.begun = None;
-        let asked = self.asked.take().into_iter().flat_map(|question| question.readers);
-        let behind = self.behind.drain(..).map(|(_, reader)| reader);
-        for reader in asked.chain(self.next.drain(..)).chain(behind) {
-            // A reader may have given up.
-            let _ = reader.send(Err(why.clone()));
+        let pending = self.asked.take().into_iter().flat_map(|request| request.readers);
+        let awaiting_apply = self.behind.drain(..).map(|(_, reader)| reader);
+        for reader in pending.chain(self.next.drain(..)).chain(awaiting_apply) {
+            let _ = reader.send(Err(error.clone()));
         }
     }
 
-    /// The log is applied up to `applied`.
+    /// Releases the reads that wait for an index up to `applied`.
+    //RENAME catch_up on_applied
     fn catch_up(&mut self, applied: u64) {
         let ready = self.behind.extract_if(.., |(index, _)| *index <= applied);
         for (_, reader) in ready {
-            // A reader may have given up.
             let _ = reader.send(Ok(applied));
         }
     }
 
-    /// The members have changed: the next quorum may be another one.
+    /// Ends the lease, for example after a conf change, which may change the quorum.
     pub(crate) fn revoke(&mut self) {
         self.begun = None;
     }
 
-    /// Leadership is being handed over: whoever gets it need not wait for us, and may get the order late. If nobody takes
-    /// it, this leader asks its quorum for every read until its term ends.
+    /// Ends the lease for the rest of the term. The transferee does not wait for it to expire, and may campaign late.
+    /// If the transfer fails, every read in this term needs a ReadIndex round.
+    //RENAME hand_over start_transfer
     pub(crate) fn hand_over(&mut self) {
         self.begun = None;
         self.handed_over = true;
     }
 
-    /// Whether leadership was handed over in this term. Somebody may take it at any time.
+    /// Returns whether a leader transfer was started in this term. It may complete at any time.
+    //RENAME is_handed_over is_transfer_started
     pub(crate) fn is_handed_over(&self) -> bool {
         self.handed_over
     }
 
-    /// Another term, or another leader.
-    pub(crate) fn begin_term(&mut self, why: &RegionError) {
-        self.end(why);
+    /// Resets the lease after a change of term or leader.
+    //RENAME begin_term reset
+    pub(crate) fn begin_term(&mut self, error: &RegionError) {
+        self.end(error);
         self.handed_over = false;
     }
 }
 
-/// How long a lease lasts from the sending of the question. Ticks are coarse: a member's first one may come at once.
+/// Returns the lease's length. One tick is subtracted, because a follower's first tick may come immediately.
 pub(crate) fn lease_duration(config: &ShardConfig) -> Duration {
     if config.is_planted(PlantedFault::LeaseTooLong) {
         return config.tick * config.raft.election_ticks * 2;
@@ -128,106 +135,108 @@ pub(crate) fn lease_duration(config: &ShardConfig) -> Duration {
     config.tick * config.raft.election_ticks.saturating_sub(1) * 9 / 10
 }
 
-/// Ticks for which a peer with others in its group neither votes nor campaigns after its start: before it, it may have
-/// confirmed a lease.
+/// Returns the ticks for which a restarted peer neither votes nor campaigns. It may have confirmed a lease before.
+//RENAME quiet_ticks no_vote_ticks
 pub(crate) fn quiet_ticks(config: &ShardConfig) -> u32 {
     if config.is_planted(PlantedFault::VoteAtOnce) { 0 } else { config.raft.election_ticks }
 }
 
-/// How long a peer that has moved to another core votes for nobody, counted from when it last heard of a leader before: longer
-/// than any lease.
+/// Returns how long a migrated peer does not vote, counted from its last leader contact. Longer than any lease.
 ///
-/// It keeps its word as if it had stayed, and waits for nothing anew. Term and vote are in its record; a lease that it has
-/// confirmed began before it heard of the leader; and that moment goes along, by the one clock that all cores of a machine read.
+/// The migration does not restart this period. Any lease that the peer has confirmed started before that contact, and
+/// the time of the contact migrates with the peer, since all cores read the same clock.
+//RENAME quiet_time no_vote_period
 pub(crate) fn quiet_time(config: &ShardConfig) -> Duration {
     config.tick * quiet_ticks(config).saturating_sub(1)
 }
 
 impl PeerState {
-    /// Whether this leader may read right now.
+    /// Returns whether this leader may serve a local read now.
     pub(crate) fn may_read(&self, config: &ShardConfig) -> bool {
         (self.raft.is_sole_voter() || self.lease.holds(config)) && self.raft.has_applied_what_others_read()
     }
 }
 
 impl Shard {
-    /// Waits until the leader of `region`, if it is here, may read. Others are told by the checks of the read itself,
-    /// [`Shard::read`], which the caller calls before it awaits anything else.
+    /// Waits until the local leader of `region` may read. Returns at once on other peers, which [`Shard::read`]
+    /// rejects. The caller must call [`Shard::read`] before its next await.
     ///
     /// # Errors
-    /// [`RegionError::NotLeader`] if it loses its place meanwhile, or hears from no quorum in time.
+    /// [`RegionError::NotLeader`] if the peer loses its leadership or no quorum responds in time.
+    //RENAME lease wait_for_lease
     pub async fn lease(&self, region: RegionId) -> Result<(), RegionError> {
         if self.lacks_lease(region) { self.read_index(region).await.map(drop) } else { Ok(()) }
     }
 
-    /// Whether [`lease`](Self::lease) has anything to wait for.
+    /// Returns whether [`wait_for_lease`](Self::wait_for_lease) would wait.
     pub fn lacks_lease(&self, region: RegionId) -> bool {
         let lacks = self.peers.borrow().get(&region).is_some_and(|peer| peer.serves() && !peer.may_read(&self.config));
         lacks && !self.config.is_planted(PlantedFault::LeaseUnchecked)
     }
 
-    /// Asks a quorum, by way of the leader, up to where the log is committed, and waits until our peer has applied it.
+    /// Gets a read index from the leader and waits until the local peer has applied it.
     ///
     /// # Errors
-    /// [`RegionError::NotLeader`] if no leader is known, another one comes, or none answers in time.
+    /// [`RegionError::NotLeader`] if no leader is known, the leader changes, or the request times out.
     pub(crate) async fn read_index(&self, region: RegionId) -> Result<u64, RegionError> {
         if let Some(peer) = self.peers.borrow().get(&region) {
             self.check_stall(peer)?;
         }
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.push(Input::Read { region, reply });
-        match executor::timeout(READ_INDEX_WAIT, answer).await {
-            Ok(answer) => answer.map_err(|_| RegionError::Closing)?,
+        match executor::timeout(READ_INDEX_WAIT, receiver).await {
+            Ok(result) => result.map_err(|_| RegionError::Closing)?,
             Err(_) => Err(RegionError::NotLeader { region, leader: None }),
         }
     }
 
-    /// Waits until our peer has applied the log up to `index`.
+    /// Waits until the local peer has applied `index`.
     ///
     /// # Errors
-    /// [`RegionError::NotLeader`] if another leader comes, or the peer does not get that far in time.
+    /// [`RegionError::NotLeader`] if the leader changes or the wait times out.
+    //RENAME applied wait_applied
     pub(crate) async fn applied(&self, region: RegionId, index: u64) -> Result<(), RegionError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         {
             let mut peers = self.peers.borrow_mut();
             let peer = peers.get_mut(&region).ok_or(RegionError::RegionNotFound(region))?;
             if self.readable_index(peer) >= index {
                 return Ok(());
             }
-            // Those who gave up are not kept.
+            // Drop cancelled reads.
             peer.lease.behind.retain(|(_, reader)| !reader.is_canceled());
             peer.lease.behind.push((index, reply));
         }
-        match executor::timeout(READ_INDEX_WAIT, answer).await {
-            Ok(answer) => answer.map_err(|_| RegionError::Closing)?.map(drop),
+        match executor::timeout(READ_INDEX_WAIT, receiver).await {
+            Ok(result) => result.map_err(|_| RegionError::Closing)?.map(drop),
             Err(_) => Err(RegionError::NotLeader { region, leader: None }),
         }
     }
 
-    /// Asks the quorum, unless the question is out already.
+    /// Queues a read, and sends a ReadIndex request unless one is pending.
     pub(crate) fn step_read(&self, region: RegionId, reply: ReadReply, turn: &mut Turn) {
         let mut peers = self.peers.borrow_mut();
         let is_ready = |peer: &PeerState| peer.leader.is_some() && peer.phase == Phase::Serving;
         let Some(peer) = peers.get_mut(&region).filter(|peer| is_ready(peer)) else {
             let unknown = RegionError::NotLeader { region, leader: None };
-            let why = peers.get(&region).map_or(unknown, PeerState::not_leader);
-            // Whoever asked may have given up.
-            let _ = reply.send(Err(why));
+            let error = peers.get(&region).map_or(unknown, PeerState::not_leader);
+            let _ = reply.send(Err(error));
             return;
         };
         peer.lease.next.push(reply);
         self.ask_quorum(region, peer, turn);
     }
 
+    //RENAME ask_quorum send_read_index
     fn ask_quorum(&self, region: RegionId, peer: &mut PeerState, turn: &mut Turn) {
         let now = executor::now();
-        // A lost question is never answered.
-        let is_lost = |question: &Question| now.since(question.sent) > READ_INDEX_WAIT;
-        if peer.lease.next.is_empty() || peer.lease.asked.as_ref().is_some_and(|question| !is_lost(question)) {
+        // A lost request gets no response, so replace it after the timeout.
+        let is_lost = |request: &Question| now.since(request.sent) > READ_INDEX_WAIT;
+        if peer.lease.next.is_empty() || peer.lease.asked.as_ref().is_some_and(|request| !is_lost(request)) {
             return;
         }
         turn.next_proposal += 1;
-        let lost = peer.lease.asked.take().into_iter().flat_map(|question| question.readers);
+        let lost = peer.lease.asked.take().into_iter().flat_map(|request| request.readers);
         let readers = lost.chain(std::mem::take(&mut peer.lease.next)).collect();
         peer.lease.asked = Some(Question {
             id: turn.next_proposal,
@@ -242,75 +251,75 @@ impl Shard {
         turn.dirty.insert(region);
     }
 
-    /// A follower's question, or its answer, may be lost: it is asked again under its old name, which a leader that knows
-    /// it takes for the same one. One that nobody answers makes room for the next.
+    /// Resends a follower's pending request under its id, which the leader deduplicates. Replaces a timed-out request.
+    //RENAME ask_again resend_read_index
     pub(crate) fn ask_again(&self, region: RegionId, peer: &mut PeerState, turn: &mut Turn) {
         if peer.lease.asked.is_none() && peer.lease.next.is_empty() {
             return;
         }
         let now = executor::now();
-        let pause = RESEND_TICKS * self.config.tick;
-        let follows = !peer.leads();
-        if let Some(question) = peer.lease.asked.as_mut()
-            && follows
-            && question.index.is_none()
-            && now.since(question.resent) >= pause
+        let interval = RESEND_TICKS * self.config.tick;
+        let is_follower = !peer.leads();
+        if let Some(request) = peer.lease.asked.as_mut()
+            && is_follower
+            && request.index.is_none()
+            && now.since(request.resent) >= interval
         {
-            question.resent = now;
-            peer.raft.handle(RaftInput::ReadIndex { id: question.id });
+            request.resent = now;
+            peer.raft.handle(RaftInput::ReadIndex { id: request.id });
         }
         self.ask_quorum(region, peer, turn);
     }
 
-    /// A quorum has answered.
+    /// Handles a confirmed read index.
     pub(crate) fn read_ready(&self, region: RegionId, peer: &mut PeerState, id: u64, index: u64, turn: &mut Turn) {
-        if let Some(question) = peer.lease.asked.as_mut().filter(|question| question.id == id) {
-            question.index = Some(index);
+        if let Some(request) = peer.lease.asked.as_mut().filter(|request| request.id == id) {
+            request.index = Some(index);
             self.finish_reads(region, peer, turn);
         }
     }
 
-    /// Raft refuses to ask.
-    pub(crate) fn read_rejected(&self, peer: &mut PeerState, id: u64, why: &RegionError) -> bool {
-        let is_ours = peer.lease.asked.as_ref().is_some_and(|question| question.id == id);
-        if is_ours {
-            let asked = peer.lease.asked.take().map_or_else(Vec::new, |question| question.readers);
-            for reader in asked {
-                // A reader may have given up.
-                let _ = reader.send(Err(why.clone()));
+    /// Fails the reads of request `id`, which Raft has rejected. Returns `false` if `id` is not the pending request.
+    pub(crate) fn read_rejected(&self, peer: &mut PeerState, id: u64, error: &RegionError) -> bool {
+        let is_pending = peer.lease.asked.as_ref().is_some_and(|request| request.id == id);
+        if is_pending {
+            let pending = peer.lease.asked.take().map_or_else(Vec::new, |request| request.readers);
+            for reader in pending {
+                let _ = reader.send(Err(error.clone()));
             }
         }
-        is_ours
+        is_pending
     }
 
-    /// Lets the reads go whose question is answered, once what they must see is applied.
+    /// Releases the reads whose read index is applied, and renews the lease on a leader.
     pub(crate) fn finish_reads(&self, region: RegionId, peer: &mut PeerState, turn: &mut Turn) {
         let applied = peer.meta.applied_index;
         peer.lease.catch_up(applied);
-        let is_ready = |question: &Question| question.index.is_some_and(|index| index <= applied);
-        if let Some(question) = peer.lease.asked.take_if(|question| is_ready(question)) {
+        let is_ready = |request: &Question| request.index.is_some_and(|index| index <= applied);
+        if let Some(request) = peer.lease.asked.take_if(|request| is_ready(request)) {
             if peer.leads() && !peer.lease.handed_over {
-                let is_late = self.config.is_planted(PlantedFault::LeaseFromReceipt);
-                peer.lease.begun = Some(if is_late { executor::clocks() } else { question.sent_by_clocks });
+                let counts_from_response = self.config.is_planted(PlantedFault::LeaseFromReceipt);
+                peer.lease.begun = Some(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });
             }
-            for reader in question.readers {
-                // A reader may have given up.
+            for reader in request.readers {
                 let _ = reader.send(Ok(applied));
             }
             self.ask_quorum(region, peer, turn);
         }
     }
 
-    /// Hands the leadership of `region` to its member `to`, if it leads here and that one answers and keeps up. Nothing
-    /// tells whether it comes about but the next reports.
+    /// Transfers the leadership of `region` to peer `to`, if this shard leads it and `to` is active and up to date. The
+    /// outcome shows only in later region reports.
+    //RENAME transfer transfer_leader
     pub fn transfer(self: &Rc<Self>, region: RegionId, to: base::PeerId) {
         self.push(Input::Transfer { region, to });
     }
 
     pub(crate) fn step_transfer(self: &Rc<Self>, region: RegionId, to: base::PeerId, turn: &mut Turn) {
-        let is_able = |peer: &PeerState| peer.leads() && peer.phase == Phase::Serving && peer.raft.can_take_over(to);
-        let may_begin = self.peers.borrow().get(&region).is_some_and(is_able);
-        if !may_begin || self.store_before_transfer(region, to) {
+        let can_transfer =
+            |peer: &PeerState| peer.leads() && peer.phase == Phase::Serving && peer.raft.can_take_over(to);
+        let may_start = self.peers.borrow().get(&region).is_some_and(can_transfer);
+        if !may_start || self.store_before_transfer(region, to) {
             return;
         }
         let mut peers = self.peers.borrow_mut();

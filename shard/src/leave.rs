@@ -1,4 +1,4 @@
-//! Leaders that leave: before their node stops, and while its disk is full.
+//! Leader eviction, before a node shuts down and while its disk is full.
 
 use std::rc::Rc;
 
@@ -9,39 +9,41 @@ use super::peer::Phase;
 use super::shard::Shard;
 
 impl Shard {
-    /// Begins to hand up to `limit` leaders to the best of their followers; those under way do not count. Returns how
-    /// many lead here that others could lead, those that have just been asked included.
+    /// Starts up to `limit` leader transfers to the best followers, not counting transfers in progress. Returns the
+    /// number of local leaders that have other voters, including those being transferred.
+    //RENAME hand_leaders_over evict_leaders
     pub fn hand_leaders_over(self: &Rc<Self>, limit: usize) -> usize {
         self.hand_over_to(limit, |_| true)
     }
 
-    /// As [`hand_leaders_over`](Self::hand_leaders_over), to stores that have not said that they are full: one with room
-    /// takes the writes that this one refuses.
+    /// Like [`evict_leaders`](Self::evict_leaders), but only to stores that have not reported a full disk.
+    //RENAME hand_leaders_to_room evict_leaders_for_space
     pub fn hand_leaders_to_room(self: &Rc<Self>, limit: usize) -> usize {
         self.hand_over_to(limit, |peer| self.has_room(peer))
     }
 
-    fn hand_over_to(self: &Rc<Self>, limit: usize, fits: impl Fn(&metapb::Peer) -> bool) -> usize {
+    //RENAME hand_over_to evict_leaders_to
+    fn hand_over_to(self: &Rc<Self>, limit: usize, is_eligible: impl Fn(&metapb::Peer) -> bool) -> usize {
         if self.finished.get() {
             return 0;
         }
-        let (mut left, mut orders) = (0, Vec::new());
+        let (mut remaining, mut transfers) = (0, Vec::new());
         for (region, peer) in self.peers.borrow().iter() {
             if !peer.leads() || peer.phase != Phase::Serving || peer.raft.is_sole_voter() {
                 continue;
             }
-            left += 1;
-            if orders.len() < limit
+            remaining += 1;
+            if transfers.len() < limit
                 && let Some(to) = peer.raft.successor_among(|id: PeerId| {
-                    peer.meta.region.peers.iter().any(|member| member.id == id.0 && fits(member))
+                    peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_eligible(other))
                 })
             {
-                orders.push((*region, to));
+                transfers.push((*region, to));
             }
         }
-        for (region, to) in orders {
+        for (region, to) in transfers {
             self.transfer(region, to);
         }
-        left
+        remaining
     }
 }

@@ -1,4 +1,4 @@
-//! A core's work: its shards, their turns, recovery, routing between cores, and moves of regions.
+//! Shards and the cores that host them: the Raft loop, recovery, routing between cores, and region migration.
 
 mod absent;
 mod ahead;

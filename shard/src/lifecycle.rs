@@ -1,29 +1,25 @@
-//! Beginnings and ends of peers: created, taken over from another shard, installed from files, moved away, destroyed.
+//! Lifecycle events: a peer is created, migrates in, is installed from a snapshot, migrates out, or is destroyed.
 //!
-//! Each is an event with a record in the log, durable before any of its effects is in the engine, so that recovery can
-//! do it again:
+//! Each event is durable as a log record before any of its effects reach the engine, so that recovery can redo it:
 //!
 //! ```text
-//!  created, taken over:     record ─▶ state
-//!  moved away, destroyed:   peer stops ─▶ flush ─▶ record ─▶ data and state erased
-//!  ingested:                peer stops ─▶ flush ─▶ record `applying` ─▶ range emptied, flush, files ingested, state
-//!                             ─▶ flush ─▶ record `applied` ─▶ peer serves, files removed
-//!    without files:        [peer stops ─▶ flush ─▶] record `applying` with the data ─▶ range emptied, data, state
-//!                             ─▶ peer serves
+//!  create, migrate in:    record ─▶ state
+//!  migrate out, destroy:  stop peer ─▶ flush ─▶ record ─▶ erase data and state
+//!  snapshot with SSTs:    stop peer ─▶ flush ─▶ record `applying` ─▶ erase range, flush, ingest SSTs, state
+//!                           ─▶ flush ─▶ record `applied` ─▶ serve, delete files
+//!  small snapshot:       [stop peer ─▶ flush ─▶] record `applying` with the data ─▶ erase range, data, state ─▶ serve
 //! ```
 //!
-//! With a record that ends a peer, or begins its log anew, the log forgets the peer's entries. Among them may be splits
-//! whose children live on, so the engine must hold them before: that is the flush in front of such a record. It runs
-//! beside the turns, and one flush serves all who wait for it. So does the ingest itself. Events take effect in their order, so
-//! until it is over no peer begins or ends, and splits and merges wait. Other entries are applied, between two files.
+//! A record that removes a peer or resets its log discards the peer's entries. They may include splits whose new
+//! regions still exist, so a flush must precede the record. Flushes and ingests run in the background, and one flush
+//! serves all waiting events. Events take effect in order: during an ingest, other events, splits and merges wait.
+//! Other entries are applied between two SSTs.
 //!
-//! Data without files is in its record as entries are in theirs: it goes through the memtable in one batch with its event's
-//! number, so a crash finds all of it or none, and then the record has it. The range of a peer that is new here was given up
-//! by others in events before it, which recovery replays with all that came before them; so nothing needs a flush there.
-//! A peer that is replaced loses its entries, and waits for one.
+//! A small snapshot is stored in its record and written in one batch with the event number. After a crash the engine
+//! has all of it, or recovery redoes it from the record. A new peer needs no flush, because recovery first replays the
+//! earlier events that freed its range. A replaced peer loses its entries and does need one.
 //!
-//! A destroyed peer leaves its region state behind as a tombstone: no peer of that region with its id or a lower one
-//! begins here again.
+//! A destroyed peer leaves a tombstone. No peer of that region with the same or a lower id can be created here again.
 
 use base::{Instant, PeerId, RegionId};
 use bytes::Bytes;
@@ -48,36 +44,40 @@ use super::turn::{ShardFailure, Turn, log_failed};
 use engine::EncodedBatch;
 use raftlog::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, RaftLog, Record, Scope};
 
-/// What a peer takes with it to another shard of its node, beside its data.
+/// The state that a migrating peer takes to the target shard, besides its data.
 pub(crate) struct Departure {
+    //RENAME home record
     pub(crate) home: Box<HomeRecord>,
-    /// The entries of its log that it has not applied.
+    /// The unapplied log entries.
     pub(crate) tail: Vec<LogEntry>,
-    /// What was written since its data were copied, if they were.
+    /// The writes since the pre-copy, if there was one.
+    //RENAME noted delta
     pub(crate) noted: Noted,
-    /// When it last heard of a leader.
+    /// The time of the last contact with a leader.
+    //RENAME led_at leader_seen_at
     pub(crate) led_at: Instant,
 }
 
 impl Departure {
-    /// Of a frozen peer, without its tail.
+    /// Captures the state of a frozen peer, without the log tail.
     pub(crate) fn of(peer: &mut PeerState) -> Departure {
-        let (home, noted) = (Box::new(home_record(peer)), peer.noted.take());
-        Departure { home, tail: Vec::new(), noted, led_at: peer.led_at }
+        let (peer_record, delta) = (Box::new(home_record(peer)), peer.noted.take());
+        Departure { home: peer_record, tail: Vec::new(), noted: delta, led_at: peer.led_at }
     }
 }
 
-/// Where the outcome of an event goes.
+/// Receives the result of a lifecycle event.
 pub(crate) type EventReply = oneshot::Sender<Result<(), RegionError>>;
 
 impl Shard {
-    /// The number of the next event.
+    /// Allocates the next event number.
     pub(crate) fn next_event(&self) -> u64 {
         self.last_event.set(self.last_event.get() + 1);
         self.last_event.get()
     }
 
-    /// Makes the record of an event durable, then writes its effects.
+    /// Persists the record of an event, then writes its effects.
+    //RENAME carry_out_event commit_event
     pub(crate) async fn carry_out_event(
         &self,
         record: Record,
@@ -94,12 +94,13 @@ impl Shard {
         self.write_engine(batch).await
     }
 
-    /// Whether `meta`'s peer may begin here: none of its region is here, nor one with a key of its range, which no other region
-    /// is on its way to, and no peer with its id or a higher one was destroyed.
+    /// Returns whether `meta`'s peer may be created: the shard has no peer of its region, no local or incoming region
+    /// overlaps it, and no peer with the same or a higher id was destroyed.
+    //RENAME may_begin may_create
     pub(crate) fn may_begin(&self, meta: &PeerMeta) -> bool {
-        let buried = self.tombstones.borrow().get(&meta.region_id()).map(|tombstone| tombstone.peer);
+        let destroyed = self.tombstones.borrow().get(&meta.region_id()).map(|tombstone| tombstone.peer);
         let region = &meta.region;
-        buried.is_none_or(|buried| meta.peer_id() > buried)
+        destroyed.is_none_or(|destroyed| meta.peer_id() > destroyed)
             && !self.awaits_other(meta.region_id(), &region.start_key, &region.end_key)
             && !self.peers.borrow().values().any(|peer| {
                 let other = &peer.meta.region;
@@ -108,7 +109,7 @@ impl Shard {
             })
     }
 
-    /// Makes a region's first peer here, with an empty range.
+    /// Creates the initial peer of a region, with no data.
     pub(crate) async fn step_create(
         &self,
         region: proto::metapb::Region,
@@ -140,22 +141,21 @@ impl Shard {
         Ok(Ok(()))
     }
 
-    /// Takes a peer over whose data is durable in this engine, and that last heard of a leader at `led_at`. It sleeps until it is
-    /// told to campaign.
+    /// Installs a migrated peer whose data is durable in this engine. The peer stays inactive until it is activated.
     pub(crate) async fn install(
         &self,
-        home: HomeRecord,
+        peer_record: HomeRecord,
         tail: Vec<LogEntry>,
-        led_at: Instant,
+        leader_seen_at: Instant,
         log: &RaftLog,
     ) -> Result<Result<(), RegionError>, ShardFailure> {
-        let Some(meta) = home_meta(&home, self.store).filter(|meta| self.may_begin(meta)) else {
+        let Some(meta) = home_meta(&peer_record, self.store).filter(|meta| self.may_begin(meta)) else {
             return Ok(Err(RegionError::StaleCommand));
         };
         let region = meta.region_id();
         let event = self.next_event();
-        let starts = vec![start_effect_with(&meta, home_state(&home), &tail)];
-        let record = lifecycle(event, LifecycleKind::Home, &meta, starts, &home);
+        let starts = vec![start_effect_with(&meta, home_state(&peer_record), &tail)];
+        let record = lifecycle(event, LifecycleKind::Home, &meta, starts, &peer_record);
         let mut batch = self.engine.batch();
         meta.put_all(&mut batch);
         put_event(&mut batch, event);
@@ -164,40 +164,43 @@ impl Shard {
         } else {
             self.carry_out_event(record, batch, log).await?;
         }
-        let peer = self.sleeping_peer(meta, promised(log, region, home_state(&home)), tail, Some(led_at))?;
+        let peer =
+            self.sleeping_peer(meta, promised(log, region, home_state(&peer_record)), tail, Some(leader_seen_at))?;
         self.peers.borrow_mut().insert(region, peer);
         add(&self.metrics.moves_in_total, 1);
         Ok(Ok(()))
     }
 
-    /// A peer that knows of no entry but those that are applied and `tail`. It last heard of a leader at `led_at`; if that is not
-    /// known, it begins as after a start.
+    /// Builds an inactive peer with `tail` as its log. Without `leader_seen_at` it delays voting as after a restart.
+    //RENAME sleeping_peer inactive_peer
     pub(crate) fn sleeping_peer(
         &self,
         meta: PeerMeta,
         state: HardState,
         tail: Vec<LogEntry>,
-        led_at: Option<Instant>,
+        leader_seen_at: Option<Instant>,
     ) -> Result<PeerState, ShardFailure> {
         let mut init = raftstore::PeerInit::first((*meta.region).clone(), meta.peer);
         init.seed = self.seed;
-        init.quiet_ticks = if led_at.is_some() { 0 } else { quiet_ticks(&self.config) };
+        init.quiet_ticks = if leader_seen_at.is_some() { 0 } else { quiet_ticks(&self.config) };
         init.hard_state.term = state.term;
         init.hard_state.vote = state.vote;
         init.hard_state.commit = meta.applied_index;
         init.applied = LogPosition { index: meta.applied_index, term: meta.applied_term };
         init.truncated = init.applied;
         init.entries = decode_entries(tail).collect();
-        let raft = raftstore::Peer::new(init, &self.config.raft)
-            .map_err(|error| ShardFailure::Log(format!("home record of region {}: {error}", meta.region.id)))?;
+        let raft = raftstore::Peer::new(init, &self.config.raft).map_err(|error| {
+            ShardFailure::Log(format!("failed to restore the peer of region {}: {error}", meta.region.id))
+        })?;
         let mut peer = PeerState::new(meta, raft, Phase::Asleep);
-        if let Some(led_at) = led_at {
-            (peer.led_at, peer.quiet_until) = (led_at, led_at + quiet_time(&self.config));
+        if let Some(leader_seen_at) = leader_seen_at {
+            (peer.led_at, peer.quiet_until) = (leader_seen_at, leader_seen_at + quiet_time(&self.config));
         }
         Ok(peer)
     }
 
-    /// Lets go of a peer that lives on another shard now. Its mover has flushed what it did here.
+    /// Removes a peer that has migrated to another shard. The migration task has already flushed this shard.
+    //RENAME end remove_migrated
     pub(crate) async fn end(&self, region: RegionId, log: &RaftLog) -> Result<Result<(), RegionError>, ShardFailure> {
         let Some(meta) = self.peers.borrow().get(&region).map(|peer| peer.meta.clone()) else {
             return Ok(Err(RegionError::RegionNotFound(region)));
@@ -213,7 +216,7 @@ impl Shard {
         Ok(Ok(()))
     }
 
-    /// Stops a peer that is to be destroyed; the rest waits for the next flush.
+    /// Stops a peer, and queues its destruction for after the next flush.
     pub(crate) async fn step_destroy(
         &self,
         region: RegionId,
@@ -222,8 +225,8 @@ impl Shard {
         turn: &mut Turn,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let held = self.peers.borrow().get(&region).map(|held| held.meta.peer_id());
-        let stopped = match held {
+        let local = self.peers.borrow().get(&region).map(|local| local.meta.peer_id());
+        let stopped = match local {
             None => Err(RegionError::RegionNotFound(region)),
             Some(actual) if actual != peer => Err(RegionError::MismatchPeerId { region, request: peer, actual }),
             Some(_) => self.stop_peer(region),
@@ -238,12 +241,12 @@ impl Shard {
         Ok(())
     }
 
-    /// Stops the peer of `region`, if there is one: from now on it takes, applies and answers nothing. A peer that is
-    /// moving, or whose end is under way, is busy.
+    /// Stops the peer of `region`, if any: it no longer accepts, applies or responds to anything. Fails with
+    /// `ServerIsBusy` if the peer is migrating, committing a merge or already stopped.
     pub(crate) fn stop_peer(&self, region: RegionId) -> Result<(), RegionError> {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
             if !matches!(peer.phase, Phase::Serving | Phase::Damaged | Phase::Diverged) || peer.merging.absorbing {
-                return Err(busy("the peer is on its way"));
+                return Err(busy("the peer is being migrated, merged, replaced or destroyed"));
             }
             peer.phase = Phase::Stopped;
             peer.fail_waiters(&RegionError::Undetermined);
@@ -251,7 +254,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Destroys a stopped peer; the engine holds durably what it applied.
+    /// Destroys a stopped peer whose applied entries are flushed.
     pub(crate) async fn destroy_flushed(
         &self,
         region: RegionId,
@@ -259,7 +262,7 @@ impl Shard {
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         let meta = self.peers.borrow_mut().remove(&region).map(|peer| peer.meta);
-        let meta = meta.expect("a stopped peer stays until its end");
+        let meta = meta.expect("a stopped peer exists until it is destroyed");
         let event = self.next_event();
         let mut batch = self.engine.batch();
         meta.bury(&mut batch);
@@ -268,7 +271,6 @@ impl Shard {
         let tombstone = Tombstone::of(meta.peer_id());
         self.tombstones.borrow_mut().insert(region, tombstone.clone());
         self.outlet.ended(self.id, region, tombstone);
-        // Whoever asked may be gone.
         let _ = reply.send(Ok(()));
         Ok(())
     }
@@ -278,17 +280,18 @@ pub(crate) fn busy(reason: &str) -> RegionError {
     RegionError::ServerIsBusy { reason: reason.into(), backoff_ms: 100 }
 }
 
-/// The range of `meta`'s region, without `z`.
+/// Returns the range of `meta`'s region, without the `z` prefix.
 pub(crate) fn range_of(meta: &PeerMeta) -> (Bytes, Bytes) {
     (meta.region.start_key.clone(), meta.region.end_key.clone())
 }
 
-/// Puts the number of the last event whose effects are in `batch`.
+/// Records `event` as the last lifecycle event whose effects are in the engine.
 pub(crate) fn put_event(batch: &mut EncodedBatch, event: u64) {
     batch.put(Cf::Raft, SHARD_STATE_KEY, &ShardState { last_event: event }.encode_to_vec());
 }
 
-/// A lifecycle record about `meta`'s peer.
+/// Builds a lifecycle record for `meta`'s peer.
+//RENAME lifecycle lifecycle_record
 pub(crate) fn lifecycle(
     event: u64,
     kind: LifecycleKind,
@@ -315,7 +318,8 @@ pub(crate) fn lifecycle(
     })
 }
 
-/// The record of a peer's end on this shard.
+/// Builds the record that removes a peer from this shard.
+//RENAME end_event removal_record
 pub(crate) fn end_event(event: u64, kind: LifecycleKind, meta: &PeerMeta) -> Record {
     let (start, end) = range_of(meta);
     let record = EndRecord { applied_index: meta.applied_index, start, end, move_number: meta.move_number };
@@ -323,12 +327,12 @@ pub(crate) fn end_event(event: u64, kind: LifecycleKind, meta: &PeerMeta) -> Rec
     lifecycle(event, kind, meta, ends, &record)
 }
 
-/// The log of `meta`'s peer begins after what is applied.
+/// Returns the effect that starts the log of `meta`'s peer after its applied index.
 pub(crate) fn start_effect(meta: &PeerMeta, hard_state: HardState) -> LogEffect {
     start_effect_with(meta, hard_state, &[])
 }
 
-/// And goes on with `tail`.
+/// Like [`start_effect`], with `tail` as the first entries.
 pub(crate) fn start_effect_with(meta: &PeerMeta, hard_state: HardState, tail: &[LogEntry]) -> LogEffect {
     LogEffect::Start {
         region: meta.region_id(),
@@ -339,18 +343,21 @@ pub(crate) fn start_effect_with(meta: &PeerMeta, hard_state: HardState, tail: &[
     }
 }
 
-/// The hard state of a new region's peers.
+/// Returns the hard state of a new region's peers.
+//RENAME first_state initial_hard_state
 pub(crate) fn first_state() -> HardState {
     HardState { term: INITIAL_INDEX, vote: 0, commit: INITIAL_INDEX }
 }
 
-/// What the peer of `region` has promised whose log has just begun with `state`. The log knows of what it promised before, or
-/// what was promised in its name, and takes nothing back.
+/// Returns the hard state of a peer whose log was just started with `state`. The log never reverts a term or vote,
+/// including one cast while the peer was uninitialized.
+//RENAME promised logged_hard_state
 pub(crate) fn promised(log: &RaftLog, region: RegionId, state: HardState) -> HardState {
     log.peer(region).and_then(|peer| peer.hard_state).unwrap_or(state)
 }
 
-/// What a peer hands over to its next shard.
+/// Builds the record that a migrating peer takes to the target shard.
+//RENAME home_record build_peer_record
 pub(crate) fn home_record(peer: &PeerState) -> HomeRecord {
     let state = peer.raft.hard_state();
     HomeRecord {
@@ -370,28 +377,35 @@ pub(crate) fn home_record(peer: &PeerState) -> HomeRecord {
     }
 }
 
-/// What a home record says of the peer. `None` if the region has no peer of that id on `store`.
-pub(crate) fn home_meta(home: &HomeRecord, store: base::StoreId) -> Option<PeerMeta> {
-    let mut meta = PeerMeta::first(home.region.clone()?, store).filter(|meta| meta.peer.id == home.peer_id)?;
-    meta.applied_index = home.applied_index;
-    meta.applied_term = home.applied_term;
-    meta.move_number = home.move_number;
-    meta.approximate_bytes = home.approximate_bytes;
-    meta.approximate_keys = home.approximate_keys;
-    meta.merge.clone_from(&home.merge);
-    if home.began_version > 0 {
-        meta.began_version = home.began_version;
+/// Decodes the peer's metadata from `peer_record`. Returns `None` if the region has no peer with that id on `store`.
+//RENAME home_meta meta_from_record
+pub(crate) fn home_meta(peer_record: &HomeRecord, store: base::StoreId) -> Option<PeerMeta> {
+    let mut meta =
+        PeerMeta::first(peer_record.region.clone()?, store).filter(|meta| meta.peer.id == peer_record.peer_id)?;
+    meta.applied_index = peer_record.applied_index;
+    meta.applied_term = peer_record.applied_term;
+    meta.move_number = peer_record.move_number;
+    meta.approximate_bytes = peer_record.approximate_bytes;
+    meta.approximate_keys = peer_record.approximate_keys;
+    meta.merge.clone_from(&peer_record.merge);
+    if peer_record.began_version > 0 {
+        meta.began_version = peer_record.began_version;
     }
-    meta.chain = Chain::of_record(home.chain, meta.region_id(), home.applied_index);
+    meta.chain = Chain::of_record(peer_record.chain, meta.region_id(), peer_record.applied_index);
     Some(meta)
 }
 
-/// What a home record says of the peer's promises.
-pub(crate) fn home_state(home: &HomeRecord) -> HardState {
-    HardState { term: home.term.max(home.applied_term), vote: home.vote, commit: home.applied_index }
+/// Returns the hard state in `peer_record`.
+//RENAME home_state hard_state_from_record
+pub(crate) fn home_state(peer_record: &HomeRecord) -> HardState {
+    HardState {
+        term: peer_record.term.max(peer_record.applied_term),
+        vote: peer_record.vote,
+        commit: peer_record.applied_index,
+    }
 }
 
-/// The region that a home record is about; 0 if it says none.
-pub(crate) fn region_of(home: &HomeRecord) -> RegionId {
-    RegionId(home.region.as_ref().map_or(0, |region| region.id))
+/// Returns the region id in `peer_record`; 0 if it has no region.
+pub(crate) fn region_of(peer_record: &HomeRecord) -> RegionId {
+    RegionId(peer_record.region.as_ref().map_or(0, |region| region.id))
 }

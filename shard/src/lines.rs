@@ -1,18 +1,18 @@
-//! One core's connections to other stores.
+//! The Raft client: one core's connections to other stores.
 //!
 //! | connection | carries |
 //! |---|---|
-//! | control | every Raft message but appends, and small calls such as ReadIndex and CheckLeader |
+//! | control | all Raft messages except appends, and small RPCs such as ReadIndex and CheckLeader |
 //! | data | appends, in order |
 //! | one per snapshot | that snapshot |
 //!
-//! Each has its own queue, HTTP/2 window and socket, so no heartbeat, vote or acknowledgement waits behind entries. Overtaking
-//! is safe: a heartbeat commits only what the follower has acknowledged, Raft sends `MsgTimeoutNow` only to a follower that has
-//! acknowledged the whole log, and a follower read waits until its index is applied. Both message connections use `BatchRaft`,
-//! so the receiver need not know of the difference.
+//! Each has its own queue, HTTP/2 window and socket, so heartbeats, votes and responses never wait behind entries. The
+//! reordering is safe: a heartbeat commits only acknowledged entries, `MsgTimeoutNow` goes only to a follower that has
+//! acknowledged the whole log, and a follower read waits until its index is applied. Both message connections use
+//! `BatchRaft`, so the receiver treats them alike.
 //!
-//! Raft tolerates loss, so sending never makes a shard wait: what does not fit into its queue, or was under way when the
-//! connection broke, is lost, and the peers that it was for are reported unreachable.
+//! Raft tolerates loss, so sending never blocks a shard. Messages are dropped if their queue is full or their
+//! connection breaks, and their recipients are reported unreachable.
 
 mod queue;
 #[cfg(test)]
@@ -40,77 +40,85 @@ use queue::{Queue, recipient};
 const DATA_BATCH_BYTES: usize = 1 << 20;
 /// Bytes of other messages in one batch.
 const CONTROL_BATCH_BYTES: usize = 64 << 10;
-/// A receiver reads batches up to this size even when clients have used up its memory for requests.
+/// A receiver reads batches up to this size even if clients have exhausted its memory quota for requests.
 pub const SMALL_BATCH_BYTES: usize = 4 * CONTROL_BATCH_BYTES;
-/// Bytes of control messages that wait for one store: several ticks' heartbeats of 10,000 regions.
+/// Bytes of control messages queued per store: several ticks' heartbeats for 10,000 regions.
 const CONTROL_QUEUE_BYTES: usize = 8 << 20;
-/// The waits after attempts that failed: twice as long each, up to the second one.
+/// Initial and maximum reconnect backoff. It doubles after each failure.
+//RENAME PAUSES BACKOFF
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 
-/// How long a store may take to answer an attempt or a ping, and its machine to acknowledge what was sent. The kernel repeats
-/// itself after ever longer pauses: after an outage of some seconds raft would be silent for as long again.
+//RENAME CONNECT_LIMIT CONNECT_TIMEOUT
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+/// Timeout for pings and TCP acknowledgements. TCP's retransmission backoff would double an outage of several seconds.
+//RENAME SILENCE_MAX ACK_TIMEOUT
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
-/// Quiet time after which a store is pinged. Pings find what TCP cannot: a proxy that acknowledges bytes and passes none on.
+/// Idle time before a ping. Unlike TCP, pings detect a proxy that acknowledges bytes without forwarding them.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// The slowest link on which entries and snapshots keep their connection: 512 kbit/s.
+/// The slowest link on which data and snapshot connections do not time out: 512 kbit/s.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 
-/// The metadata by which stores tell their cluster: regions and stores have the same small numbers in all clusters, and an
-/// address may have passed from one to another.
+/// The gRPC metadata key for the cluster id. Region ids, store ids and addresses may all recur in another cluster.
+//RENAME CLUSTER CLUSTER_ID_KEY
 pub const CLUSTER: &str = "basalt-cluster-id";
 
-/// The metadata that names the store which a call is meant for: another store of the cluster may have taken its address.
+/// The gRPC metadata key for the recipient's store id. Another store of the cluster may have taken its address.
+//RENAME RECIPIENT TO_STORE_ID_KEY
 pub const RECIPIENT: &str = "basalt-to-store-id";
 
-/// Finds a store's address, `host:port`.
+/// Resolves a store's address, `host:port`.
 pub(crate) type Resolve = Rc<dyn Fn(StoreId, Lookup) -> LocalFuture<Option<String>>>;
-/// Told of peers whose messages were lost.
+/// Called for each peer whose messages were dropped.
+//RENAME OnLost OnUnreachable
 pub(crate) type OnLost = Rc<dyn Fn(RegionId, PeerId)>;
 
-/// Which address of a store is wanted.
+/// How to resolve a store's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// The last one that the node knows. PD is asked only if there is none.
+    /// Use the cached address, and ask PD only if there is none.
     Cached,
-    /// PD's, or the last one if PD does not answer soon.
+    /// Ask PD, and fall back to the cached address if PD does not respond soon.
     Fresh,
 }
 
-/// What may befall messages, each once in so many, never if 0. Streams neither lose nor reorder; raft must bear both.
+/// Faults injected into outgoing Raft messages. Each affects one message in N; 0 disables it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME LineFaults MessageFaults
 pub struct LineFaults {
-    /// One is lost, and nobody is told.
+    /// The message is dropped silently.
     pub lose_one_in: u64,
-    /// One is sent twice.
+    /// The message is sent twice.
     pub duplicate_one_in: u64,
-    /// One leaves later than those after it.
+    /// The message is delayed, so that later ones overtake it.
     pub delay_one_in: u64,
-    /// By so much at most.
+    /// The maximum delay.
     pub delay_max: Duration,
 }
 
-/// See the module. Cheap to clone. The default one loses everything.
+/// Sends Raft messages to other stores. Cheap to clone. The default client drops all messages.
 #[derive(Clone, Default)]
+//RENAME Lines RaftClient
 pub struct Lines(Option<Rc<Inner>>);
 
 struct Inner {
+    //RENAME lines stores
     lines: RefCell<BTreeMap<StoreId, Rc<Line>>>,
-    /// Stores whose addresses were asked for ahead of need.
+    /// Stores whose addresses were prefetched.
     prefetched: RefCell<BTreeSet<StoreId>>,
     resolve: Resolve,
+    //RENAME on_lost on_unreachable
     on_lost: OnLost,
     channels: net::ChannelConfig,
     faults: Option<LineFaults>,
-    /// The injected bug [`PlantedFault::HeartbeatsBehindData`].
+    /// An injected bug: control messages use the data connection.
     is_all_data: bool,
-    /// Bytes of appends that wait for one store.
+    /// Limit for the appends queued for one store.
     store_bytes_max: usize,
-    /// Bytes of appends that wait for all stores. Above it each store still gets one batch.
+    /// Limit for the appends queued for all stores. Above it, each store may still queue one batch.
     total_bytes_max: usize,
 }
 
-/// What a connection carries.
+/// The kind of messages that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Traffic {
     Control,
@@ -119,6 +127,7 @@ enum Traffic {
 
 /// The connections to one store.
 #[derive(Default)]
+//RENAME Line RaftConnection
 struct Line {
     control: Connection,
     data: Connection,
@@ -128,11 +137,11 @@ struct Line {
 struct Connection {
     queue: RefCell<Queue>,
     wake: Notify,
-    /// Ends the stream.
+    /// Aborts the stream.
     abort: Notify,
-    /// Whether its task is started.
+    /// Whether the sending task was spawned.
     is_running: Cell<bool>,
-    /// The channel with its address.
+    /// The channel and its address.
     channel: RefCell<Option<(String, net::Channel)>>,
 }
 
@@ -146,11 +155,11 @@ impl Line {
 }
 
 impl Lines {
-    /// Lines to the stores of `cluster` that `resolve` finds.
+    /// Creates a client for the stores of `cluster`.
     pub fn new(
         cluster: ClusterId,
         resolve: Resolve,
-        on_lost: OnLost,
+        on_unreachable: OnLost,
         channels: net::ChannelConfig,
         config: &ShardConfig,
     ) -> Lines {
@@ -168,7 +177,7 @@ impl Lines {
             lines: RefCell::default(),
             prefetched: RefCell::default(),
             resolve,
-            on_lost,
+            on_lost: on_unreachable,
             channels,
             faults: config.line_faults,
             is_all_data: config.is_planted(PlantedFault::HeartbeatsBehindData),
@@ -177,7 +186,7 @@ impl Lines {
         })))
     }
 
-    /// Sends a message, or loses it.
+    /// Queues a message, or drops it if the queue is full.
     pub(crate) fn send(&self, to: StoreId, message: RaftMessage) {
         let Some(inner) = &self.0 else { return };
         match inner.faults {
@@ -186,13 +195,13 @@ impl Lines {
         }
     }
 
-    /// The channel to a store for small requests. Heartbeats share it.
+    /// Returns the control channel to a store, for small RPCs.
     pub(crate) fn channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {
         let inner = self.0.clone();
         Box::pin(async move { inner?.channel(store, Traffic::Control).await })
     }
 
-    /// A new channel to a store, for one snapshot.
+    /// Opens a new channel to a store, for one snapshot.
     pub(crate) fn snapshot_channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {
         let inner = self.0.clone();
         Box::pin(async move {
@@ -202,7 +211,7 @@ impl Lines {
         })
     }
 
-    /// Has the node learn a store's address now: PD may be down when an election needs it.
+    /// Resolves a store's address in advance: PD may be down when an election needs it.
     pub(crate) fn prefetch_address(&self, store: StoreId) {
         if let Some(inner) = &self.0
             && inner.prefetched.borrow_mut().insert(store)
@@ -215,21 +224,22 @@ impl Lines {
 impl Inner {
     fn queue(self: &Rc<Self>, to: StoreId, message: RaftMessage) {
         let traffic = if self.is_all_data || is_append(&message) { Traffic::Data } else { Traffic::Control };
-        let line = self.line(to);
-        let connection = line.connection(traffic);
+        let connections = self.line(to);
+        let connection = connections.connection(traffic);
         if self.is_full(connection, traffic) {
             return self.lost([&message]);
         }
         connection.queue.borrow_mut().push(message, executor::now());
         connection.wake.notify();
         if !connection.is_running.replace(true) {
-            executor::spawn_local(Class::Raft, run(Rc::downgrade(self), line.clone(), to, traffic));
+            executor::spawn_local(Class::Raft, run(Rc::downgrade(self), connections.clone(), to, traffic));
         }
     }
 
     fn is_full(&self, connection: &Connection, traffic: Traffic) -> bool {
         let bytes = connection.queue.borrow().bytes();
-        let total = || self.lines.borrow().values().map(|line| line.data.queue.borrow().bytes()).sum::<usize>();
+        let total =
+            || self.lines.borrow().values().map(|connections| connections.data.queue.borrow().bytes()).sum::<usize>();
         match traffic {
             Traffic::Control => bytes > CONTROL_QUEUE_BYTES,
             Traffic::Data => {
@@ -260,14 +270,15 @@ impl Inner {
         self.queue(to, message);
     }
 
+    //RENAME line connections
     fn line(&self, to: StoreId) -> Rc<Line> {
         self.lines.borrow_mut().entry(to).or_default().clone()
     }
 
-    /// The channel for `traffic`. One that is not connected follows the store to its last known address.
+    /// Returns the channel for `traffic`. A disconnected one is replaced if the store's cached address has changed.
     async fn channel(&self, store: StoreId, traffic: Traffic) -> Option<net::Channel> {
-        let line = self.line(store);
-        let slot = &line.connection(traffic).channel;
+        let connections = self.line(store);
+        let slot = &connections.connection(traffic).channel;
         if let Some((_, channel)) = &*slot.borrow()
             && channel.is_connected()
         {
@@ -280,7 +291,7 @@ impl Inner {
         let mut config = self.channel_config(store);
         (config.keepalive_interval, config.keepalive_timeout) = (Some(PING_INTERVAL), SILENCE_MAX);
         if traffic == Traffic::Control {
-            // Heartbeats that are later than that are of no use.
+            // Make no allowance for slow links: late heartbeats are useless.
             config.keepalive_bytes_per_second = None;
             config.metadata.push(net::SMALL_WINDOW, "1".to_owned());
         }
@@ -295,6 +306,7 @@ impl Inner {
         config
     }
 
+    //RENAME lost report_unreachable
     fn lost<'a>(&self, messages: impl IntoIterator<Item = &'a RaftMessage>) {
         for (region, peer) in messages.into_iter().map(recipient).collect::<BTreeSet<_>>() {
             (self.on_lost)(RegionId(region), PeerId(peer));
@@ -302,10 +314,10 @@ impl Inner {
     }
 }
 
-/// Keeps a stream to `store` while there is something to send, and loses what cannot be sent.
-async fn run(inner: Weak<Inner>, line: Rc<Line>, store: StoreId, traffic: Traffic) {
-    let connection = line.connection(traffic);
-    let mut pause = PAUSES.0;
+/// Keeps a stream to `store` open while there are messages to send. Drops the queued messages when it breaks.
+async fn run(inner: Weak<Inner>, connections: Rc<Line>, store: StoreId, traffic: Traffic) {
+    let connection = connections.connection(traffic);
+    let mut backoff = PAUSES.0;
     loop {
         if connection.queue.borrow().is_empty() {
             connection.wake.notified().await;
@@ -314,46 +326,46 @@ async fn run(inner: Weak<Inner>, line: Rc<Line>, store: StoreId, traffic: Traffi
         let Some(owner) = inner.upgrade() else { return };
         let channel = owner.channel(store, traffic).await;
         drop(owner);
-        // One from before was meant for an earlier stream.
+        // Discard an abort that was meant for an earlier stream.
         let _ = connection.abort.notified().now_or_never();
         let result = match channel {
             Some(channel) => futures_util::select_biased! {
-                ended = stream(&inner, connection, traffic, channel, &mut pause).fuse() => ended,
+                ended = stream(&inner, connection, traffic, channel, &mut backoff).fuse() => ended,
                 () = connection.abort.notified().fuse() => Err(Status::unavailable("the control connection broke")),
             },
             None => Err(Status::unavailable("the store's address is unknown")),
         };
         let Some(owner) = inner.upgrade() else { return };
         if let Err(status) = result {
-            tracing::debug!(%store, ?traffic, %status, "raft messages are lost");
+            tracing::debug!(%store, ?traffic, %status, "dropped Raft messages: the stream failed");
             if status.code == Code::FailedPrecondition {
-                // Another store has the address. Each attempt costs a request to PD.
-                pause = PAUSES.1;
+                // Another store has this address. Each retry costs a request to PD.
+                backoff = PAUSES.1;
             }
         }
         if traffic == Traffic::Control {
-            // The data connection takes the same path, and needs much longer to tell a dead one from a slow one.
-            line.data.abort.notify();
+            // The data connection shares the network path, but takes much longer to tell a dead link from a slow one.
+            connections.data.abort.notify();
         }
         connection.channel.take();
         let messages = connection.queue.borrow_mut().clear();
         owner.lost(&messages);
         let resolve = owner.resolve.clone();
         drop(owner);
-        executor::sleep(pause).await;
-        pause = (pause * 2).min(PAUSES.1);
-        // The store may have another address by now.
+        executor::sleep(backoff).await;
+        backoff = (backoff * 2).min(PAUSES.1);
+        // The store's address may have changed.
         resolve(store, Lookup::Fresh).await;
     }
 }
 
-/// Sends until the stream breaks.
+/// Sends batches until the stream breaks.
 async fn stream(
     inner: &Weak<Inner>,
     connection: &Connection,
     traffic: Traffic,
     channel: net::Channel,
-    pause: &mut Duration,
+    backoff: &mut Duration,
 ) -> Result<(), Status> {
     let (out, mut done) = tikvpb::TikvClient::new(channel).batch_raft(CallContext::default()).await?;
     let raw = out.clone().into_raw();
@@ -374,8 +386,8 @@ async fn stream(
             return Err(status);
         }
         drop(batch);
-        *pause = PAUSES.0;
-        // Waits until most of the batch has left.
+        *backoff = PAUSES.0;
+        // Wait until most of the batch has been written.
         poll_fn(|cx| raw.poll_send(cx, &mut None)).await?;
         connection.queue.borrow_mut().written(executor::now());
     }

@@ -1,4 +1,4 @@
-//! What cores of a node say to each other.
+//! Messages between the cores of a node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,341 +21,371 @@ use super::work::RegionWork;
 use engine::EncodedBatch;
 use raftlog::LogEntry;
 
-/// Resolved timestamps, by region and its version.
+/// Resolved timestamps, by region id and version.
+//RENAME Resolved ResolvedTimestamps
 pub type Resolved = BTreeMap<(RegionId, u64), TimeStamp>;
 
-/// One letter in a core's mailbox.
+/// A message in a core's mailbox.
+//RENAME CoreMail CoreMessage
 pub enum CoreMail {
-    /// A connection that this core serves from now on.
+    /// An accepted connection for this core to serve.
     Connection(net::Placed),
     /// Requests for regions of this core, from the core that holds the client's connection.
     Requests {
-        /// Who gets the answers.
+        /// The core that receives the responses.
         from: CoreId,
         /// The requests.
         requests: Vec<RemoteRequest>,
     },
-    /// Answers to requests that this core sent, by token.
+    /// Responses to the requests that this core forwarded, by token.
     Replies(Vec<(u64, Answered)>),
-    /// Everything that is not a client's request.
+    /// An internal message.
     Control(Box<Control>),
 }
 
-/// What became of a request at the core that it was sent to.
+/// The result of a request that was forwarded to another core.
 #[derive(Clone, Debug)]
+//RENAME Answered RemoteResponse
 pub enum Answered {
-    /// The encoded answer.
+    /// The encoded response.
     Bytes(Bytes),
-    /// The region is not on that core any more, or not yet: nothing was done, ask again.
+    /// The region is not on that core, or cannot serve yet. Nothing was done, and the request must be routed again.
+    //RENAME Moving InTransition
     Moving(RegionId),
-    /// The command may or may not be applied, and only a failed call tells clients so.
+    /// The command may or may not be applied. Clients understand this only as a failed RPC.
     Undetermined,
     /// The request cannot be decoded.
     Malformed(String),
 }
 
-/// A request on its way to the core of its region.
+/// A request forwarded to the core of its region.
 #[derive(Debug)]
 pub struct RemoteRequest {
-    /// Names the request among those of its sender.
+    /// Identifies the request on the sending core.
     pub token: u64,
-    /// Which command: its tag in `BatchCommands`.
+    /// The command's field number in `BatchCommands`.
     pub tag: u32,
-    /// When the client stops waiting; `None` if it did not say.
+    /// The client's deadline, if it set one.
     pub deadline: Option<base::Instant>,
-    /// When it came in.
+    /// When the node received the request.
     pub arrived: base::Instant,
     /// The encoded request.
     pub body: Bytes,
 }
 
-/// What a peer knows of its region.
+/// A peer's view of its region.
 #[derive(Clone, Debug)]
 pub struct PeerView {
     /// The region.
     pub region: metapb::Region,
     /// The peer's id.
     pub peer: PeerId,
-    /// The region's version when this copy began to follow the log.
+    /// The region's version when this peer started to apply its log.
+    //RENAME began_version initial_version
     pub began_version: u64,
-    /// Who leads, as far as this peer knows.
+    /// The leader, if known.
     pub leader: Option<metapb::Peer>,
-    /// The region that it is to merge into, as it was then.
+    /// The target of a prepared merge, as it was at PrepareMerge.
+    //RENAME merges_into merge_target
     pub merges_into: Option<metapb::Region>,
-    /// Its log is damaged, or its data is corrupt or differs from its leader's: no merge can take it over.
+    /// The peer's log or data is corrupt, or it has diverged. It cannot be the source of a merge.
     pub is_broken: bool,
 }
 
-/// Where a region is from now on; `None` if it is no longer on this node.
+/// A region and its shard; `None` if the region has left this node.
 pub type Route = (RegionId, Option<ShardId>);
 
-/// Messages that keep the node together. Each `reply` is answered once, or dropped when the other side is closing.
+/// Internal messages between cores. Each `reply` is sent once, or dropped if the receiving core is closing.
 pub enum Control {
-    /// To every core: new routes.
+    /// To every core: route updates.
     Routes(Vec<Route>),
-    /// To core 0: leaders' reports for PD.
+    /// To core 0: region heartbeats for PD.
     Heartbeats(Vec<RegionReport>),
-    /// To core 0: estimated bytes of regions that do not lead.
+    /// To core 0: the estimated sizes of regions whose local peer is not the leader.
     Sizes(Vec<(RegionId, u64)>),
-    /// To core 0: ids for `count` new regions.
+    /// To core 0: allocate ids for `count` new regions from PD.
     AskSplit {
-        /// The region as its leader knows it.
+        /// The region to split.
         region: metapb::Region,
-        /// How many new regions.
+        /// The number of new regions.
         count: u32,
-        /// The ids, or why there are none.
+        /// The ids, or PD's error.
         reply: Reply<Result<Vec<pdpb::SplitId>, String>>,
     },
     /// To core 0: a split was applied on `shard`.
     SplitDone {
-        /// Where.
+        /// The shard of the regions.
         shard: ShardId,
-        /// Whether the parent leads here.
+        /// Whether the parent's local peer is the leader.
+        //RENAME leads is_leader
         leads: bool,
         /// All resulting regions in key order.
         regions: Vec<metapb::Region>,
-        /// Estimated bytes of each.
+        /// The estimated size of each.
         bytes: u64,
     },
-    /// To the core of a region's leader: have all replicas hash their data.
+    /// To the core of a region's leader: start a consistency check.
     ComputeHash {
         /// The region.
         region: RegionId,
-        /// What is garbage at this safe point, or at the leader's if that is higher, is left out.
+        /// Garbage at this safe point, or at the leader's if that is higher, is excluded.
         safe_point: u64,
-        /// The index at which they do, or why they do not.
+        /// The index at which the replicas hash their data.
         reply: Reply<Result<u64, String>>,
     },
-    /// To the core of the source: hand `ticket.region` over.
+    /// To the source core: migrate a region.
+    //RENAME Move Migrate
     Move {
-        /// What goes where.
+        /// The reserved migration.
         ticket: MoveTicket,
-        /// It goes without a leader of its group, too.
+        /// Migrate without a leader or a permit. Set for the source of a merge.
+        //RENAME at_once force
         at_once: bool,
-        /// Whether it arrived.
+        /// The result.
         reply: Reply<Result<(), MoveError>>,
     },
-    /// To the core of the target: make room for a region's range.
+    /// To the target core: reserve and erase the range of a migrating region.
+    //RENAME MovePrepare MigrationPrepare
     MovePrepare {
-        /// Where.
+        /// The target shard.
         shard: ShardId,
-        /// The region that is to come.
+        /// The migrating region.
         region: RegionId,
         /// First key, inclusive.
         start: Bytes,
-        /// Last key, exclusive; empty is infinity.
+        /// End key, exclusive; empty means unbounded.
         end: Bytes,
-        /// Done.
+        /// The result.
         reply: Reply<Result<(), MoveError>>,
     },
-    /// To the core of the target: the region does not come after all.
+    /// To the target core: cancel a migration.
+    //RENAME MoveCancel MigrationCancel
     MoveCancel {
-        /// Where.
+        /// The target shard.
         shard: ShardId,
-        /// Which.
+        /// The migrating region.
         region: RegionId,
-        /// What has come of it is removed.
+        /// Sent when the copied data is erased.
         reply: Reply<Result<(), MoveError>>,
     },
-    /// To the core of the target: part of the region's data, engine keys.
+    /// To the target core: write a chunk of the region's data.
+    //RENAME MoveData MigrationData
     MoveData {
-        /// Where.
+        /// The target shard.
         shard: ShardId,
-        /// What is set, or was removed since it was sent.
+        /// Puts and deletes, with engine keys.
         changes: EncodedBatch,
-        /// Done.
+        /// The result.
         reply: Reply<Result<(), MoveError>>,
     },
-    /// To the core of the target: make durable what has come so far.
+    /// To the target core: flush the data received so far.
+    //RENAME MoveFlush MigrationFlush
     MoveFlush {
-        /// Where.
+        /// The target shard.
         shard: ShardId,
-        /// Done.
+        /// The result.
         reply: Reply<Result<(), MoveError>>,
     },
-    /// To the core of the target: all data is there, take the peer over, asleep.
+    /// To the target core: all data is sent; install the peer, inactive.
+    //RENAME MoveInstall MigrationInstall
     MoveInstall {
-        /// Where.
+        /// The target shard.
         shard: ShardId,
-        /// The peer.
+        /// The peer's state.
+        //RENAME home record
         home: Box<HomeRecord>,
-        /// The entries of its log that it has not applied.
+        /// The peer's unapplied log entries.
         tail: Vec<LogEntry>,
-        /// When it last heard of a leader.
+        /// The time of the peer's last contact with a leader.
+        //RENAME led_at leader_seen_at
         led_at: base::Instant,
-        /// Done: the record is durable.
+        /// Sent when the record is durable.
         reply: Reply<Result<(), MoveError>>,
     },
-    /// To the core of the target: the source has let go, serve.
+    /// To the target core: the source has removed its peer; activate the new one.
+    //RENAME MoveActivate MigrationActivate
     MoveActivate {
-        /// Where.
+        /// The target shard.
         shard: ShardId,
-        /// Which.
+        /// The migrated region.
         region: RegionId,
-        /// Whether it led its group there.
+        /// Whether the peer was the leader before the migration.
+        //RENAME led was_leader
         led: bool,
     },
-    /// To core 0: the region of `ticket` has left its source and is durable at its target.
+    /// To core 0: a region has left its source shard and is durable at the target.
+    //RENAME Arrived MigrationCommit
     Arrived {
-        /// What went where.
+        /// The migration.
         ticket: MoveTicket,
-        /// The directory has it.
+        /// Sent when the region map is updated.
         reply: Reply<Result<(), MoveError>>,
     },
-    /// To core 0: the next `count` timestamps of the cluster; answers with the last one.
+    /// To core 0: allocate timestamps from PD.
     Timestamps {
-        /// How many.
+        /// The number of timestamps.
         count: u32,
-        /// The last one, or why there is none.
+        /// The last timestamp allocated.
         reply: Reply<Result<u64, String>>,
     },
-    /// To every core: up to when do its peers read a range without their leaders?
+    /// To every core: get the safe timestamp of a range.
     SafeTs {
         /// First encoded key, inclusive.
         start: Bytes,
-        /// Last encoded key, exclusive; empty is infinity.
+        /// Encoded end key, exclusive; empty means unbounded.
         end: Bytes,
-        /// The lowest of their timestamps; `None` if no peer has one.
+        /// The minimum over the core's peers; `None` if no peer has one.
         reply: Reply<Option<TimeStamp>>,
     },
-    /// To every core: resolve the regions that it leads.
+    /// To every core: advance the resolved timestamps of the regions that it leads.
     Resolve {
-        /// A timestamp that the placement driver has just given out.
+        /// A timestamp that PD has just allocated.
         fresh: TimeStamp,
-        /// What is known of its regions afterwards, of those that others lead as well.
+        /// The resolved timestamps of all regions of the core, including followers.
         reply: Reply<Resolved>,
     },
-    /// To every core: which of these leaders do its peers follow?
+    /// To every core: handle a CheckLeader request.
     CheckLeaders {
-        /// Each with its region, its term, and up to when it says that nothing will change any more.
+        /// Each leader's region, term and resolved timestamp.
         leaders: Arc<[kvrpcpb::LeaderInfo]>,
-        /// Their regions.
+        /// The regions whose local peer follows the given leader.
         reply: Reply<Vec<u64>>,
     },
-    /// To core 0: a transaction begins to wait for another one's lock.
+    /// To core 0: a transaction starts waiting for a lock.
     Wait {
-        /// Of this wait alone, among all of the node.
+        /// Identifies the wait on this node.
+        //RENAME name id
         name: u64,
-        /// Who for whom.
+        /// The wait-for edge.
         wait: mvcc::txn::Wait,
-        /// If that closes a circle: its waits, this one first. Else it is dropped when the wait ends. `None`: it closes none.
+        /// Receives the deadlock cycle, this edge first, or is dropped when the wait ends. `None` skips detection.
+        //RENAME refused on_deadlock
         refused: Option<Reply<Vec<mvcc::txn::Wait>>>,
     },
-    /// To core 0: it waits no more.
+    /// To core 0: a lock wait has ended.
     WaitEnded {
-        /// Who waited.
+        /// The waiting transaction.
         txn: mvcc::txn::TimeStamp,
-        /// The wait's name.
+        /// The wait's id.
+        //RENAME name id
         name: u64,
     },
-    /// To core 0: another store tells of a wait, as `deadlock.Deadlock` has it.
+    /// To core 0: a `deadlock.Deadlock` request from another store.
     Detect {
-        /// What it says.
+        /// The request.
         request: Box<deadlock::DeadlockRequest>,
-        /// What it is to be told, if anything; or why it is told nothing.
+        /// The response, if one is due.
         reply: Reply<Result<Option<deadlock::DeadlockResponse>, proto::rpc::Status>>,
     },
-    /// To every core: report all leaders to core 0.
+    /// To every core: send the heartbeats of all its leaders to core 0.
     Report,
-    /// To the core of a region: PD wants something of it.
+    /// To the core of a region: run an operator from PD.
+    //RENAME Order Operator
     Order(Order),
-    /// To the core of a region, or to core 0 if it is not here: a raft message.
+    /// To the core of a region, or to core 0 if the region is unknown: a Raft message.
     Raft(Box<raft_serverpb::RaftMessage>),
-    /// To core 0: where is that store?
+    /// To core 0: resolve a store's address.
     StoreAddress {
-        /// Which.
+        /// The store.
         store: StoreId,
-        /// Whether the last known address will do.
+        /// Whether a cached address is acceptable.
         lookup: super::Lookup,
-        /// Its address, if one is known.
+        /// The address, if known.
         reply: Reply<Option<String>>,
     },
-    /// To core 0: which store is at that address?
+    /// To core 0: find the store with a given address.
     StoreAt {
-        /// `host:port`, as clients are told it.
+        /// The advertised `host:port`.
         address: String,
-        /// The store; nothing if the placement driver knows of none there, or does not answer.
+        /// The store; `None` if PD knows none at that address or does not respond.
         reply: Reply<Option<StoreId>>,
     },
-    /// To core 0: a snapshot of `region` comes in for its peer of this id; which shard is to take it?
+    /// To core 0: reserve a range and a shard for an incoming snapshot.
+    //RENAME Reserve SnapshotReserve
     Reserve {
-        /// As the snapshot has it.
+        /// The region in the snapshot.
         region: metapb::Region,
-        /// Our peer.
+        /// The receiving peer.
         peer: PeerId,
-        /// In which its leader sends it.
+        /// The sender's term.
         term: u64,
-        /// The shard, or why it must not come.
+        /// The shard, or the reason for refusing the snapshot.
         reply: Reply<Result<ShardId, String>>,
     },
-    /// To core 0: what was reserved for a snapshot of `region` is free again, or taken by its peer.
+    /// To core 0: release the reservation of a snapshot that was installed or aborted.
+    //RENAME Release SnapshotRelease
     Release {
-        /// Which.
+        /// The snapshot's region.
         region: RegionId,
     },
-    /// To the core of a shard: part of a snapshot, engine keys that ascend.
+    /// To the core of `shard`: write part of a snapshot to an SST.
+    //RENAME SnapshotTable SnapshotSst
     SnapshotTable {
-        /// Where.
+        /// The receiving shard.
         shard: ShardId,
-        /// Of which family.
+        /// The SST's column family.
         cf: Cf,
-        /// The name that the file gets.
+        /// The file name.
         name: String,
-        /// Key, value.
+        /// Engine keys in ascending order, with their values.
         entries: Vec<(Bytes, Bytes)>,
-        /// Done: the file is durable.
+        /// Sent when the file is durable.
         reply: Reply<Result<(), String>>,
     },
-    /// To the core of a shard: all of a snapshot is there.
+    /// To the core of `shard`: install a fully received snapshot.
     SnapshotInstall {
-        /// Where.
+        /// The receiving shard.
         shard: ShardId,
-        /// The peer and its files.
+        /// The peer's state and files.
         record: Box<ApplyingRecord>,
-        /// Who sent it.
+        /// The sender.
         leader: metapb::Peer,
-        /// In which term.
+        /// The sender's term.
         term: u64,
-        /// Done: the peer serves.
+        /// Sent when the peer serves.
         reply: Reply<Result<(), String>>,
     },
-    /// To the core of a shard: nothing comes of a snapshot.
+    /// To the core of `shard`: discard an aborted snapshot.
     SnapshotDrop {
-        /// Where.
+        /// The receiving shard.
         shard: ShardId,
-        /// Its files so far.
+        /// The files written so far.
         files: Vec<String>,
     },
-    /// To core 0: a peer came with a snapshot.
+    /// To core 0: a snapshot has created a peer.
+    //RENAME Born PeerCreated
     Born {
-        /// Where it lives.
+        /// The peer's shard.
         shard: ShardId,
-        /// Its region.
+        /// The peer's region.
         region: metapb::Region,
-        /// Estimated bytes.
+        /// The estimated size.
         bytes: u64,
     },
-    /// To core 0: a source and its target are to be on one shard.
+    /// To core 0: co-locate the source and target of a merge on one shard.
+    //RENAME BringTogether Colocate
     BringTogether {
-        /// The region that ends.
+        /// The merge source.
         source: RegionId,
-        /// The neighbour that takes its range over.
+        /// The merge target.
         target: RegionId,
         /// The target's version when the merge was prepared.
         version: u64,
     },
-    /// To core 0: another node tells that a region has merged into a neighbour.
+    /// To core 0: another node reports that a region with a local peer was merged away.
+    //RENAME LeftBehind MergedRemotely
     LeftBehind {
-        /// The shard of the peer that is still here.
+        /// The local peer's shard.
         shard: ShardId,
-        /// Its region.
+        /// The merge source.
         region: RegionId,
-        /// Which peer.
+        /// The local peer.
         peer: PeerId,
-        /// The neighbour, as it was before.
+        /// The merge target, as it was before the merge.
         target: Box<metapb::Region>,
     },
-    /// To the core of `shard`: the source that a target waits for ended on this node without it.
+    /// To the core of `shard`: the source that a merge target waits for was destroyed on this node.
+    //RENAME SourceEnded MergeSourceDestroyed
     SourceEnded {
         /// The shard of the target.
         shard: ShardId,
@@ -363,10 +393,11 @@ pub enum Control {
         region: RegionId,
         /// The source.
         source: RegionId,
-        /// Its last peer here.
+        /// The source's last peer on this node.
         peer: PeerId,
     },
-    /// To the core of `shard`: the target of a prepared merge ended on this node, and did not take the source over.
+    /// To the core of `shard`: roll back a prepared merge, because its target was merged away without the source.
+    //RENAME VoidMerge RollbackMerge
     VoidMerge {
         /// The shard of the source.
         shard: ShardId,
@@ -375,107 +406,114 @@ pub enum Control {
         /// The target.
         target: RegionId,
     },
-    /// To core 0: a merge, or a step of one, gave a region another range or version.
+    /// To core 0: a merge step has changed a region's range or version.
+    //RENAME Reranged RangeChanged
     Reranged {
-        /// Where.
+        /// The region's shard.
         shard: ShardId,
         /// The region with its new range.
         region: metapb::Region,
         /// Its estimated size.
         bytes: u64,
     },
-    /// To every core: a peer that is not on this node is to vote.
+    /// To every core: persist the vote of an uninitialized peer.
+    //RENAME NoteVote RecordVote
     NoteVote {
-        /// For whom.
+        /// The vote.
         vote: AbsentVote,
-        /// Whether all shards of the core have noted it.
+        /// Whether all shards of the core have persisted it.
         reply: Reply<bool>,
     },
-    /// To the core of `shard`: what its peer of a region knows of it.
+    /// To the core of `shard`: get a peer's view of its region.
+    //RENAME WhoIs GetPeerView
     WhoIs {
-        /// Where.
+        /// The peer's shard.
         shard: ShardId,
-        /// Which.
+        /// The peer's region.
         region: RegionId,
-        /// Nothing if it is not there.
+        /// `None` if the shard has no peer of the region.
         reply: Reply<Option<PeerView>>,
     },
-    /// To the core of `shard`: end a peer whose group is gone.
+    /// To the core of `shard`: destroy a stale peer.
+    //RENAME End DestroyPeer
     End {
-        /// Where.
+        /// The peer's shard.
         shard: ShardId,
-        /// Its region.
+        /// The peer's region.
         region: RegionId,
-        /// Which.
+        /// The peer.
         peer: PeerId,
-        /// When it has ended.
+        /// Sent when the attempt has finished, even if it failed.
         reply: Reply<()>,
     },
-    /// To core 0: a peer has heard of no leader for long; is it a member still?
+    /// To core 0: a peer has had no leader for a long time; check with PD whether it was removed.
+    //RENAME Leaderless LeaderMissing
     Leaderless {
-        /// Where.
+        /// The peer's shard.
         shard: ShardId,
         /// The peer.
         peer: Box<PeerView>,
     },
-    /// To core 0: a peer ended, durably.
+    /// To core 0: a peer was durably destroyed.
+    //RENAME Ended PeerDestroyed
     Ended {
-        /// Its region.
+        /// The peer's region.
         region: RegionId,
-        /// What is left of it.
+        /// The peer's tombstone.
         tombstone: Tombstone,
     },
-    /// To core 0: who waits for locks on this node.
+    /// To core 0: list the lock waits on this node.
     Waits {
-        /// Each wait, and how long it has lasted.
+        /// Each wait and its duration so far.
         reply: Reply<Vec<(mvcc::txn::Wait, Duration)>>,
     },
-    /// To every core: remove all data of a range from your shards.
+    /// To every core: delete a range from all its shards.
     DestroyRange {
-        /// Where it begins, as the engine orders keys.
+        /// Start key, inclusive, without the `z` prefix.
         start: Bytes,
-        /// Where it ends; not empty.
+        /// End key, exclusive; not empty.
         end: Bytes,
-        /// Sent when it is durably gone.
+        /// Sent when the deletion is durable.
         reply: Reply<Result<(), String>>,
     },
-    /// To every core: what coordinators tell of their transactions.
+    /// To every core: transaction statuses broadcast by their coordinators.
     TxnStatus(Arc<Vec<kvrpcpb::TxnStatus>>),
-    /// To every core: what is not visible from this safe point on may be removed.
+    /// To every core: new GC safe points.
     SafePoint(engine::SafePoints),
-    /// To every core: your counters as lines of the Prometheus text format.
+    /// To every core: render its metrics in the Prometheus text format.
     Metrics {
-        /// The lines.
+        /// The rendered metrics.
         reply: Reply<String>,
     },
-    /// To every core: what your regions have cost since you were asked last, those left out that cost nothing.
+    /// To every core: report and reset the load of its regions. Idle regions are omitted.
+    //RENAME TakeWork TakeLoad
     TakeWork {
-        /// Over all shards of the core.
+        /// The load of the regions on all shards of the core.
         reply: Reply<Vec<RegionWork>>,
     },
-    /// To every core: describe your shards, for the status page.
+    /// To every core: describe its shards for the status page.
     Describe {
         /// One entry per shard of the core.
         reply: Reply<Vec<ShardDescription>>,
     },
 }
 
-/// A region as its leader reports it to PD.
+/// A leader's region heartbeat for PD.
 #[derive(Clone, Debug, Default)]
 pub struct RegionReport {
-    /// The shard that holds it.
+    /// The region's shard.
     pub shard: ShardId,
     /// The region.
     pub region: metapb::Region,
-    /// Our peer, which leads.
+    /// The local peer, which is the leader.
     pub leader: metapb::Peer,
-    /// Raft's term.
+    /// The Raft term.
     pub term: u64,
-    /// Followers that have nothing yet.
+    /// Followers that have no log entry yet.
     pub pending: Vec<metapb::Peer>,
-    /// Followers that were not heard of for long, with the seconds since.
+    /// Followers that have been silent for a long time, with the duration in seconds.
     pub down: Vec<(metapb::Peer, u64)>,
-    /// Estimated size; 0 stands for unknown, and 1 for empty.
+    /// Estimated size; 0 means unknown, and 1 means empty.
     pub approximate_bytes: u64,
     /// Estimated keys.
     pub approximate_keys: u64,
@@ -487,22 +525,22 @@ pub struct RegionReport {
     pub bytes_read: u64,
     /// Keys read since the last report.
     pub keys_read: u64,
-    /// When the counts began, in seconds since the epoch.
+    /// The start of the reporting interval, in Unix seconds.
     pub counted_since: u64,
 }
 
-/// A shard as the status page shows it.
+/// A shard as shown on the status page.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct ShardDescription {
-    /// Which.
+    /// Shard id.
     pub shard: u32,
     /// The core that hosts it.
     pub core: u16,
-    /// Regions on it.
+    /// The shard's regions.
     pub regions: Vec<RegionDescription>,
-    /// Bytes of raft log on disk.
+    /// Bytes of Raft log on disk.
     pub log_bytes: u64,
-    /// Bytes of raft log that a restart would replay.
+    /// Bytes of Raft log that a restart would replay.
     pub log_bytes_unflushed: u64,
     /// Bytes in memtables.
     pub memtable_bytes: u64,
@@ -510,81 +548,83 @@ pub struct ShardDescription {
     pub corrupt_files: usize,
 }
 
-/// A region as the status page shows it.
+/// A region as shown on the status page.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct RegionDescription {
     /// Region id.
     pub id: u64,
     /// First key in hexadecimal.
     pub start_key: String,
-    /// Last key in hexadecimal; empty is infinity.
+    /// End key in hexadecimal; empty means unbounded.
     pub end_key: String,
     /// Epoch as `conf_ver:version`.
     pub epoch: String,
-    /// Our peer's id.
+    /// The local peer's id.
     pub peer: u64,
-    /// True if it leads.
+    /// Whether the local peer is the leader.
     pub leader: bool,
-    /// Raft's term.
+    /// The Raft term.
     pub term: u64,
-    /// Index of the last entry applied.
+    /// The applied index.
     pub applied_index: u64,
-    /// The consistency chain at that index, the same on every replica.
+    /// The apply hash at that index, which is equal on all replicas.
     pub chain: String,
-    /// The replica was found to differ from its leader's, and is closed.
+    /// Whether the replica has diverged and stopped serving.
     pub diverged: bool,
-    /// What the last full comparison found here.
+    /// The result of the last consistency check.
     pub hashed: Option<RegionHash>,
-    /// The index of the comparison that goes on.
+    /// The index of the running consistency check.
     pub hashing: Option<u64>,
     /// Estimated size.
     pub approximate_bytes: u64,
     /// Estimated keys.
     pub approximate_keys: u64,
-    /// Times that it was moved between shards.
+    /// The number of migrations between shards.
     pub moves: u64,
 }
 
-/// Why a region stayed where it was.
+/// Why a migration failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
+//RENAME MoveError MigrationError
 pub enum MoveError {
-    /// The source cannot let go of it now.
+    /// The source cannot release the region now.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// The engine or the log of one side failed.
-    #[error("move failed: {0}")]
+    /// The engine or the log of either shard failed.
+    #[error("migration failed: {0}")]
     Failed(String),
-    /// The other side is closing.
+    /// The other core is closing.
     #[error("the other core is closing")]
     Closing,
 }
 
-/// The place where one answer from another core is put.
+/// The sending half of a one-shot channel between cores.
 pub struct Reply<T>(MailSender<T>);
 
-/// The place where it is awaited.
+/// The receiving half of a one-shot channel between cores.
+//RENAME Answer ReplyReceiver
 pub struct Answer<T>(MailReceiver<T>);
 
-/// A place for one answer across cores.
+/// Creates a one-shot channel between cores.
 pub fn reply<T: Send + 'static>() -> (Reply<T>, Answer<T>) {
     let (sender, receiver) = executor::mailbox(1);
     (Reply(sender), Answer(receiver))
 }
 
 impl<T: Send + 'static> Reply<T> {
-    /// Answers. Whoever asked may have given up.
-    pub fn send(self, answer: T) {
-        drop(self.0.try_send(answer));
+    /// Sends the response, or drops it if the receiver is gone.
+    pub fn send(self, response: T) {
+        drop(self.0.try_send(response));
     }
 }
 
 impl<T: Send + 'static> Answer<T> {
-    /// The answer, or `None` if the other side is gone.
+    /// Waits for the response. Returns `None` if the sender was dropped.
     pub async fn wait(mut self) -> Option<T> {
         self.next().await
     }
 
-    /// As [`wait`](Answer::wait), for those who may give up and ask again.
+    /// Like [`wait`](ReplyReceiver::wait), but borrows the receiver, so that a cancelled wait can be resumed.
     pub async fn next(&mut self) -> Option<T> {
         self.0.recv().await
     }

@@ -1,8 +1,7 @@
-//! Keeps region sizes true and gives the space of dead data back, on leaders and followers, busy or idle.
+//! Keeps region sizes accurate and reclaims the space of dead data, on leaders and followers, busy or idle.
 //!
-//! RocksDB compacts by the size of its levels, so it leaves dead data alone once writes stop. Each check therefore scans the regions
-//! whose size may have drifted, and then compacts the ranges whose SSTs are much larger than their live data. Such a range may be
-//! a gap between regions, where a peer has left.
+//! RocksDB compacts by level size, so dead data stays once writes stop. Each check scans the regions whose size may
+//! have drifted, then compacts the regions, and gaps between them, whose SSTs are much larger than their live data.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,21 +20,21 @@ use super::shard::{Shard, add};
 use super::split::Measured;
 use engine::data_range;
 
-/// A region is scanned again when its size may be off by this fraction: while it is written to, and once it is idle.
+/// A region is rescanned when its size may be off by 1/N: while it is written to, and once it is idle.
 const BUSY_DRIFT: u64 = 2;
 const IDLE_DRIFT: u64 = 16;
-/// Up to this size a region is scanned after any range delete, without an estimate of what that removed.
+/// A region up to this size is rescanned after any range delete, without estimating the deleted bytes.
 const SMALL_REGION_BYTES: u64 = 16 << 20;
 /// Less dead data than this is not worth a compaction.
 const DEAD_BYTES_MIN: u64 = 1 << 20;
-/// What an uncompressed SST stores for an entry besides its key and value.
+/// Per-entry overhead of an uncompressed SST.
 const ENTRY_OVERHEAD_BYTES: u64 = 16;
-/// Checks after the last change of the engine that still look at its SSTs.
+/// The number of checks that still examine the SSTs after the engine's last change.
 const CHECKS_AFTER_CHANGE: u32 = 3;
 
-/// The pause before a range that stays too large is compacted again doubles so many times.
+/// Maximum doublings of the backoff for a range that stays too large after a compaction.
 const RETRY_DOUBLINGS_MAX: u32 = 10;
-/// What a compaction on an exhausted store needs of the file system, beside twice its live data.
+/// Free file system space that a compaction needs on an exhausted store, in addition to twice its live data.
 const COMPACTION_SPARE_BYTES: u64 = 16 << 20;
 
 /// A range of engine keys.
@@ -45,32 +44,33 @@ pub(crate) type EngineRange = (Vec<u8>, Vec<u8>);
 #[derive(Default)]
 pub(crate) struct Maintenance {
     wake: executor::Notify,
-    /// The ranges that a compaction has left too large, by first key: how often, and when the next one may begin.
+    /// Ranges that stayed too large after a compaction, by start key: the attempts so far and the earliest retry.
     retries: RefCell<BTreeMap<Vec<u8>, (u32, Instant)>>,
 }
 
 impl Maintenance {
-    /// Has unmeasured regions scanned now, or ends the task of a finished shard.
+    /// Wakes the task, which scans unmeasured regions or exits if the shard has finished.
     pub(crate) fn wake(&self) {
         self.wake.notify();
     }
 }
 
-/// What the checks remember of a peer.
+/// A peer's maintenance state.
 #[derive(Debug, Default)]
 pub(crate) struct PeerChecks {
-    /// The applied index at the last check, and whether it had not changed since the one before.
+    /// The applied index at the last check, and whether it was unchanged since the check before.
     applied_index: u64,
     is_idle: bool,
-    /// The last scan found half of the data gone. Compressed SSTs may be smaller than the live data even so.
+    /// The last scan found half of the data deleted. The SST size may hide this, because SSTs are compressed.
     has_shrunk: bool,
     has_expired: bool,
-    /// The pause after a failed scan ends then.
+    /// The earliest retry after a failed scan.
     pub(crate) retry_at: Instant,
     next_expiry_scan: Instant,
 }
 
 impl PeerChecks {
+    //RENAME note_measured record_scan
     pub(crate) fn note_measured(&mut self, before: Option<u64>, measured: &Measured) {
         self.has_shrunk |= before.is_some_and(|before| before >= DEAD_BYTES_MIN && measured.bytes <= before / 2);
         self.has_shrunk |= measured.expired_bytes >= DEAD_BYTES_MIN.max(measured.bytes / 2);
@@ -83,12 +83,12 @@ struct Candidate {
     region: Option<RegionId>,
     range: EngineRange,
     live_bytes: u64,
-    /// It does from this many bytes of SSTs on.
+    /// The SST size from which it is compacted.
     threshold_bytes: u64,
 }
 
 impl MaintenanceConfig {
-    /// Time between two checks. Sizes are checked even if compactions are off.
+    /// Returns the interval between checks. Sizes are checked even if compactions are disabled.
     pub(crate) fn period(&self) -> Duration {
         if self.check_interval.is_zero() { MaintenanceConfig::default().check_interval } else { self.check_interval }
     }
@@ -184,7 +184,7 @@ impl Shard {
         }
     }
 
-    /// An estimate of what range deletes have removed from a region since its last scan.
+    /// Estimates the bytes that range deletes have removed from a region since its last scan.
     async fn estimate_deleted_bytes(&self, region: RegionId) -> u64 {
         let (mut ranges, bytes, is_idle) = match self.peers.borrow().get(&region) {
             Some(peer) if !peer.meta.stats.deleted_ranges.is_empty() => {
@@ -199,11 +199,11 @@ impl Shard {
         let mut covered = self.sst_bytes(ranges).await;
         let total = covered.pop().unwrap_or(0).max(1);
         let in_ssts = u128::from(bytes) * u128::from(covered.iter().sum::<u64>().min(total)) / u128::from(total);
-        // Any part of the memtables may be among it. That is assumed once, when the writes have stopped.
+        // The ranges may also cover any part of the memtables. Assume that once, after the writes have stopped.
         in_ssts as u64 + if is_idle { self.engine.memtable_bytes().min(bytes) } else { 0 }
     }
 
-    /// Scans a region, and charges that to the node's GC bandwidth.
+    /// Scans a region and charges the bytes to the node's GC rate limit.
     async fn measure_paced(self: &Rc<Self>, region: RegionId) {
         let scan = match self.peers.borrow_mut().get_mut(&region) {
             Some(peer)
@@ -220,7 +220,7 @@ impl Shard {
         }
     }
 
-    /// Compacts the ranges with much dead data. True if there were none.
+    /// Compacts the ranges with much dead data. Returns `true` if there were none.
     async fn reclaim_space(self: &Rc<Self>) -> bool {
         let candidates = self.compaction_candidates();
         let sizes = self.sst_bytes(candidates.iter().map(|candidate| candidate.range.clone()).collect()).await;
@@ -238,8 +238,8 @@ impl Shard {
             let Some(_permit) = storage.begin_compaction().filter(|_| self.is_running()) else { break };
             // An open engine snapshot keeps dead data, so one compaction may not be enough.
             if !self.compact(candidate).await {
-                let pause = period.saturating_mul(1 << attempts.min(RETRY_DOUBLINGS_MAX));
-                self.maintenance.retries.borrow_mut().insert(start, (attempts + 1, executor::now() + pause));
+                let backoff = period.saturating_mul(1 << attempts.min(RETRY_DOUBLINGS_MAX));
+                self.maintenance.retries.borrow_mut().insert(start, (attempts + 1, executor::now() + backoff));
             }
             if executor::now() >= until {
                 break;
@@ -248,7 +248,7 @@ impl Shard {
         is_done
     }
 
-    /// A store may have exhausted `raftstore.capacity` and not its file system, and only compactions get it out of that.
+    /// A store may exhaust `raftstore.capacity` while its file system has space, and only compactions can recover it.
     async fn has_space_to_compact(&self, candidate: &Candidate) -> bool {
         let needed = 2 * candidate.live_bytes + COMPACTION_SPARE_BYTES;
         self.outlet.disk() < DiskUsage::Exhausted
@@ -264,7 +264,7 @@ impl Shard {
             let expected_bytes = match &peer.checks {
                 PeerChecks { has_shrunk: true, .. } => 0,
                 PeerChecks { is_idle: true, .. } => live_bytes + live_bytes / 2,
-                // RocksDB's own compactions are at work.
+                // RocksDB's own compactions are running.
                 _ => 3 * live_bytes,
             };
             let threshold_bytes = expected_bytes + DEAD_BYTES_MIN;
@@ -276,7 +276,7 @@ impl Shard {
         gaps.chain(regions).filter(|candidate| !self.repairs.overlaps(&candidate.range)).collect()
     }
 
-    /// False if the range is still too large afterwards.
+    /// Compacts a range. Returns `false` if it is still too large afterwards.
     async fn compact(self: &Rc<Self>, Candidate { region, range, live_bytes, threshold_bytes }: Candidate) -> bool {
         // An earlier compaction may have covered this range too.
         if self.sst_bytes(vec![range.clone()]).await[0] < threshold_bytes {
@@ -293,7 +293,7 @@ impl Shard {
             && let Some(peer) = self.peers.borrow_mut().get_mut(&region)
         {
             peer.checks.has_shrunk = false;
-            // Under API V2 an expired value has become a deletion mark.
+            // Under API V2, the compaction has turned expired values into tombstones for GC.
             if std::mem::take(&mut peer.checks.has_expired) && self.config.versioned_raw_keys {
                 peer.meta.stats.garbage = None;
             }
@@ -301,7 +301,7 @@ impl Shard {
         self.sst_bytes(vec![range]).await[0] < threshold_bytes.max(live_bytes + DEAD_BYTES_MIN)
     }
 
-    /// The ranges that neither a peer nor an arriving one has, ascending.
+    /// Returns the ranges that belong to no local or incoming peer, in ascending order.
     pub(crate) fn gaps(&self) -> Vec<EngineRange> {
         let (peers, arrivals) = (self.peers.borrow(), self.arrivals.borrow());
         let regions = peers.values().map(|peer| data_range(&peer.meta.region.start_key, &peer.meta.region.end_key));
@@ -319,13 +319,13 @@ impl Shard {
         gaps
     }
 
-    /// The range of a region; an empty one if it has left.
+    /// Returns the range of a region; empty if the region is not on this shard.
     fn range_of(&self, region: RegionId) -> EngineRange {
         let none = || (keys::DATA_MAX.to_vec(), keys::DATA_MAX.to_vec());
         self.region_by_id(region).map_or_else(none, |region| data_range(&region.start_key, &region.end_key))
     }
 
-    /// SST bytes of each range, over all data CFs.
+    /// Returns the SST bytes of each range, summed over the data CFs.
     async fn sst_bytes(&self, ranges: Vec<EngineRange>) -> Vec<u64> {
         let engine = self.engine.clone();
         executor::blocking(Class::Background, move || {

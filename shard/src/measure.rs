@@ -1,4 +1,4 @@
-//! Scans of a region for its size and split keys, and what their results change.
+//! Scans a region for its size and split keys, and applies the result.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard, add};
 use super::split::{Measured, measure};
 
-/// The pause before the periodic check repeats a failed scan.
+/// Delay before the periodic check retries a failed scan.
+//RENAME RETRY_PAUSE RETRY_DELAY
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 impl Shard {
@@ -27,11 +28,11 @@ impl Shard {
         }
     }
 
-    /// Starts a scan, unless one runs. The receiver gets the bytes that it read, once the peer has the result.
+    /// Starts a scan unless one is running. The receiver gets the bytes read once the result is applied.
     pub(crate) fn measure(self: &Rc<Self>, peer: &mut PeerState) -> oneshot::Receiver<u64> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         if std::mem::replace(&mut peer.measuring, true) {
-            return answer;
+            return receiver;
         }
         peer.unmeasured = (0, 0);
         let (shard, config, before) = (self.clone(), self.config.clone(), Box::new(peer.meta.clone()));
@@ -41,7 +42,7 @@ impl Shard {
             let result = executor::blocking(Class::Background, work).await;
             shard.push(Input::Measured { before, result, reply });
         });
-        answer
+        receiver
     }
 
     pub(crate) fn step_measured(
@@ -78,18 +79,19 @@ impl Shard {
         let _ = reply.send(measured.bytes + measured.expired_bytes);
     }
 
-    /// Writes a peer's statistics with its apply state. Only between applies, when that state matches the engine.
+    /// Writes a peer's statistics with its apply state. Call only between applies, when that state matches the engine.
     pub(crate) fn save_stats(&self, region: RegionId) {
         let mut batch = self.engine.batch();
         match self.peers.borrow().get(&region) {
             Some(peer) if peer.phase == Phase::Serving => peer.meta.put_applied(&mut batch),
             _ => return,
         }
-        // If it is refused, the next apply writes them, or a restart scans again. The next apply also meets a lasting failure.
+        // If this fails, the next apply writes them or reports the failure. A restart before that scans again.
         let _ = self.write_now(batch);
     }
 
-    /// The size for PD. 0 means unknown and keeps a region from being merged; a guess is only given where it is too large for that.
+    /// Returns the size to report to PD. 0 means unknown and prevents merges, so an unmeasured estimate is reported
+    /// only if it is too large for a merge.
     pub(crate) fn reported_bytes(&self, peer: &PeerState) -> u64 {
         let bytes = peer.meta.approximate_bytes;
         let is_known = peer.meta.stats.measured_bytes.is_some() || bytes >= self.config.region_split_bytes / 4;

@@ -1,4 +1,4 @@
-//! Changes of a region's members: proposed by its leader, and applied by every peer.
+//! Conf changes: the leader proposes them, and every peer applies them.
 
 use base::{PeerId, RegionId};
 use proto::{metapb, raft_cmdpb};
@@ -15,7 +15,8 @@ use super::proposal::Body;
 use super::shard::{Shard, header};
 use engine::EncodedBatch;
 
-/// The changes that an admin command asks for; `None` if it is about something else.
+/// Returns the peer changes in an admin command; `None` if it is not a conf change.
+//RENAME changes_of peer_changes
 pub(crate) fn changes_of(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raft_cmdpb::ChangePeerRequest>> {
     match request.cmd_type() {
         raft_cmdpb::AdminCmdType::ChangePeer => Some(request.change_peer.iter().cloned().collect()),
@@ -26,15 +27,16 @@ pub(crate) fn changes_of(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raft_
     }
 }
 
-/// Whether `entry` removes `meta`'s own peer. Such an entry is not applied: the peer ends instead.
+/// Returns whether `entry` removes `meta`'s own peer. Such an entry is not applied; the peer is destroyed instead.
 ///
 /// # Panics
 /// As [`super::apply::apply_entry`].
+//RENAME removes_own removes_self
 pub(crate) fn removes_own(meta: &PeerMeta, entry: &Entry) -> bool {
     if entry.entry_type == EntryType::EntryNormal as i32 {
         return false;
     }
-    let command = Command::decode(entry).expect("a committed entry is a command that a peer proposed");
+    let command = Command::decode(entry).expect("a committed entry must be a valid command");
     let Command::Admin(admin) = command else { return false };
     let kind = CommandKind::Admin(admin.request.cmd_type());
     let Some(changes) = changes_of(&admin.request) else { return false };
@@ -43,7 +45,8 @@ pub(crate) fn removes_own(meta: &PeerMeta, entry: &Entry) -> bool {
             .is_ok_and(|region| !region.peers.iter().any(|peer| peer.id == meta.peer.id))
 }
 
-/// `meta` takes its region's new members.
+/// Stores the region that results from a conf change in `meta` and `batch`.
+//RENAME apply_members apply_conf_change
 pub(crate) fn apply_members(meta: &mut PeerMeta, region: metapb::Region, batch: &mut EncodedBatch) {
     let own = region.peers.iter().find(|peer| peer.id == meta.peer.id);
     meta.peer = *own.expect("an entry that removes the peer itself is not applied");
@@ -51,13 +54,13 @@ pub(crate) fn apply_members(meta: &mut PeerMeta, region: metapb::Region, batch: 
     meta.put_all(batch);
 }
 
-/// Whether a peer has a vote in `next`, be it only until a joint configuration is left.
+/// Returns whether `peer` is a voter in `next`, even if only until the joint configuration is left.
 fn stays_voter(next: &metapb::Region, peer: u64) -> bool {
-    next.peers.iter().any(|member| member.id == peer && member.role() != metapb::PeerRole::Learner)
+    next.peers.iter().any(|other| other.id == peer && other.role() != metapb::PeerRole::Learner)
 }
 
-/// Whether, among those that `counts`, a majority of each of the voters of `next` has the log, as the leader `peer` knows, and
-/// was heard of lately: who is silent may come back without its log.
+/// Returns whether each voter set of `next` has a majority of peers that pass `counts`, have the log according to the
+/// leader `peer`, and were active recently. A silent peer may come back without its log.
 pub(crate) fn keeps_quorum(peer: &PeerState, next: &metapb::Region, counts: impl Fn(u64) -> bool) -> bool {
     let (raft, now) = (&peer.raft, executor::now());
     let followers = raft.followers();
@@ -65,19 +68,19 @@ pub(crate) fn keeps_quorum(peer: &PeerState, next: &metapb::Region, counts: impl
         let keeps_up = |(peer, matched): &(PeerId, u64)| peer.0 == *id && *matched > 0 && *matched >= raft.truncated();
         *id == raft.id().0 || (followers.iter().any(keeps_up) && peer.contacts.heard_within(*id, now, HEARD_LATELY))
     };
-    let members = raftstore::conf_state(next);
+    let conf = raftstore::conf_state(next);
     let keeps_up = |voters: &[u64]| voters.iter().filter(|id| has_log(id) && counts(**id)).count();
     let is_quorum = |voters: &[u64]| voters.is_empty() || 2 * keeps_up(voters) > voters.len();
-    is_quorum(&members.voters) && is_quorum(&members.voters_outgoing)
+    is_quorum(&conf.voters) && is_quorum(&conf.voters_outgoing)
 }
 
 impl Shard {
-    /// Proposes `changes` to the members of a region that leads here: one is a simple change, several go through a joint
-    /// configuration, none leaves it. Answers with the region as it is then.
+    /// Proposes a conf change for a region led by this shard, and returns the resulting region. One change is a simple
+    /// conf change, several enter a joint configuration, and an empty list leaves it.
     ///
     /// # Errors
-    /// [`RegionError::EpochNotMatch`] if the members are others than those of `epoch`, [`RegionError::StaleCommand`]
-    /// if they do not allow the change, or another change is under way; else what a write can meet.
+    /// [`RegionError::EpochNotMatch`] if the `conf_ver` of `epoch` is stale; [`RegionError::StaleCommand`] if the
+    /// change is invalid or unsafe, or another one is in progress; otherwise the same as for a write.
     pub async fn change_peers(
         &self,
         region: RegionId,
@@ -95,13 +98,13 @@ impl Shard {
                 return Err(epoch_not_match(&peer.meta, vec![(*peer.meta.region).clone()]));
             }
             let next = change_peers(&peer.meta.region, &changes).map_err(|error| {
-                tracing::info!(%region, %error, "a change of members is refused");
+                tracing::info!(%region, %error, "refused an invalid conf change");
                 RegionError::StaleCommand
             })?;
             if !stays_voter(&next, peer.meta.peer.id) || !keeps_quorum(peer, &next, |_| true) {
-                // A leader hands over first, and a voter must have the log: without it, it can neither acknowledge nor
-                // vote, and if its vote were needed, nobody could ever send it a snapshot.
-                tracing::info!(%region, "a change of members would leave no leader, or no quorum with a log that answers");
+                // A leader must transfer its leadership first. A voter without the log can neither acknowledge nor
+                // vote, and if its vote were needed, no leader could ever send it a snapshot.
+                tracing::info!(%region, "refused a conf change that would leave no leader or no healthy quorum");
                 return Err(RegionError::StaleCommand);
             }
             let admin = raft_cmdpb::AdminRequest {
@@ -112,7 +115,7 @@ impl Shard {
             (to_conf_change(&changes, command::encode_admin(&header(peer), admin)), next)
         };
         let done = self.propose(region, Body::ConfChange(change)).await.map_err(|_| RegionError::Undetermined)??;
-        tracing::info!(%region, index = done.index, peers = ?next.peers.iter().map(|peer| (PeerId(peer.id), peer.store_id)).collect::<Vec<_>>(), "members changed");
+        tracing::info!(%region, index = done.index, peers = ?next.peers.iter().map(|peer| (PeerId(peer.id), peer.store_id)).collect::<Vec<_>>(), "applied a conf change");
         Ok(next)
     }
 }
@@ -130,7 +133,7 @@ mod tests {
         };
         for role in [PeerRole::Voter, PeerRole::IncomingVoter, PeerRole::DemotingVoter] {
             assert!(stays_voter(&with(role), 7), "{role:?}");
-            assert!(!stays_voter(&with(role), 8), "it is not a member");
+            assert!(!stays_voter(&with(role), 8), "peer 8 is not in the region");
         }
         assert!(!stays_voter(&with(PeerRole::Learner), 7));
     }

@@ -1,30 +1,29 @@
-//! Merge: a region, the source, ends, and a neighbour, the target, takes its range over.
+//! Region merge: the target region takes over the range of its neighbour, the source, which is destroyed.
 //!
 //! ```text
 //!  source's leader                 every node                          target's leader
 //!  wait for all followers,
 //!  refuse requests, drain
-//!  ── PrepareMerge ──────────────▶ source frozen for good; moved to
-//!                                  its target's shard, if it is on
-//!                                  another one
-//!                                  source and target on one shard ───▶ ── CommitMerge ──┐
-//!                                  target stops before it   ◀──────────────────────────┘
-//!                                  source brought up to PrepareMerge
-//!                                  flush ─▶ record `commit merge` ─▶ target has the range,
-//!                                  source is buried; target goes on
+//!  ── PrepareMerge ──────────────▶ freeze the source; migrate it to
+//!                                  the target's shard if necessary
+//!                                  source and target are co-located ─▶ ── CommitMerge ──┐
+//!                                  the target pauses at the entry ◀─────────────────────┘
+//!                                  the source applies up to PrepareMerge
+//!                                  flush ─▶ record `commit merge` ─▶ the target has the range
+//!                                  and resumes; the source leaves a tombstone
 //! ```
 //!
-//! Before PrepareMerge is proposed, every follower has all of the log up to it, and PrepareMerge counts only at the very
-//! next index. So no member can lack an entry but PrepareMerge itself, which changes no data: CommitMerge need not carry
-//! entries of the source, as TiKV's does, and a source whose log was left behind on another shard can still be merged.
+//! PrepareMerge is proposed only when every follower has the whole log, and is valid only at the very next index. So a
+//! peer can lack no entry but PrepareMerge itself, which changes no data. Unlike TiKV's, CommitMerge therefore carries
+//! no source entries, and a source whose log stayed on another shard can still be merged.
 //!
-//! Both are peers of one engine then, so no data moves: the record ends the source and widens the target. The flush before
-//! it means that a replay needs nothing of the source's log, which the record ends.
+//! Both peers are then in one engine, so no data is copied: one record destroys the source and widens the target. The
+//! record discards the source's log, and the preceding flush ensures that no replay needs it.
 //!
-//! PrepareMerge names the target's epoch, and CommitMerge is for that epoch. If the target changes first, CommitMerge can
-//! never be applied, and the source's leader takes the merge back (RollbackMerge). It must see that in its own node's
-//! peer of the target, which has applied its log without a gap since that epoch: a snapshot could hide a merge. A target
-//! that was itself merged away leaves a tombstone that says as much: its own end waited for every source that it took.
+//! PrepareMerge names the target's epoch, and CommitMerge is valid only in that epoch. If the target changes first, the
+//! source's leader proposes RollbackMerge. The proof must come from the target's peer on the same node, which must have
+//! applied its log without a gap since that epoch, because a snapshot could hide the merge. The tombstone of a target
+//! that was itself merged away is proof too: its own merge waited for every source that it absorbed.
 
 use std::cell::RefMut;
 use std::collections::BTreeMap;
@@ -57,50 +56,62 @@ use super::turn::{ShardFailure, Turn, log_failed};
 use engine::EncodedBatch;
 use raftlog::{LifecycleKind, LogEffect, RaftLog};
 
-/// How long the source's leader waits for its followers, while it serves, before it gives a merge up.
+/// How long the source's leader keeps serving and waits for its followers before it abandons the merge.
+//RENAME CATCH_UP_LIMIT CATCH_UP_TIMEOUT
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
-/// Entries that a follower may lack by then.
+/// Entries that a follower may lag and still count as caught up.
+//RENAME NEAR CATCH_UP_LAG_MAX
 const NEAR: u64 = 64;
-/// How long it refuses requests to have everybody at the same index. Stock Rust clients bear about 1.5 s in all.
+/// How long the leader refuses requests until all followers have the whole log. client-rust retries for about 1.5 s.
+//RENAME DRAIN_LIMIT DRAIN_TIMEOUT
 const DRAIN_LIMIT: Duration = Duration::from_millis(300);
+//RENAME DRAIN_PAUSE POLL_INTERVAL
 const DRAIN_PAUSE: Duration = Duration::from_millis(5);
-/// Ticks between two looks at what a prepared merge waits for.
+/// Ticks between two checks of a prepared merge.
+//RENAME LOOK_TICKS CHECK_TICKS
 const LOOK_TICKS: u32 = 5;
-/// Between two requests for a snapshot.
+/// Minimum interval between two snapshot requests.
+//RENAME SNAPSHOT_PAUSE SNAPSHOT_REQUEST_INTERVAL
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
-/// Looks after which a leader that cannot tell whether to take a merge back lets another member lead.
+/// Checks after which a source leader that cannot decide on a rollback transfers its leadership.
+//RENAME LOOKS_BEFORE_TRANSFER CHECKS_BEFORE_TRANSFER
 const LOOKS_BEFORE_TRANSFER: u32 = 20;
-/// Looks after which one whose target is led elsewhere asks for that leadership. Nobody serves the source's keys meanwhile.
+/// Checks after which a source leader requests the target's leadership. The source's keys are unavailable meanwhile.
+//RENAME LOOKS_BEFORE_RECLAIM CHECKS_BEFORE_RECLAIM
 const LOOKS_BEFORE_RECLAIM: u32 = 3;
 
-/// A peer's part in merges, beside what is durable of it.
+/// A peer's in-memory merge state.
 #[derive(Default)]
+//RENAME Merging MergeProgress
 pub(crate) struct Merging {
-    /// This leader is about to propose PrepareMerge: it takes no requests.
+    /// This leader is about to propose PrepareMerge and refuses requests.
     pub(crate) preparing: bool,
-    /// A CommitMerge or RollbackMerge for this source is proposed from here.
+    /// This node has a CommitMerge or RollbackMerge for this source in flight.
     proposed: bool,
-    /// Ticks until the next look, and looks since the merge was prepared.
+    /// Ticks since the last check, and checks that made no progress.
     ticks: u32,
+    //RENAME looks checks
     looks: u32,
-    /// This target waits for its source: the CommitMerge and what was committed after it.
+    /// While this target waits for its source: the CommitMerge entry and the committed entries after it.
     pub(crate) parked: Vec<Committed>,
-    /// This target waits for a source that has ended here: only a snapshot brings it on, and its group may be gone.
+    /// This target's source was destroyed on this node. Only a snapshot can advance it, and its group may be gone.
     pub(crate) is_stranded: bool,
-    /// Before then it does not ask for a snapshot again.
+    /// The earliest time for the next snapshot request.
+    //RENAME asked_again next_snapshot_request
     asked_again: Instant,
-    /// The flush before the record is under way.
+    /// The flush that precedes the merge record is pending.
+    //RENAME absorbing committing
     pub(crate) absorbing: bool,
 }
 
 impl PeerState {
-    /// Whether this peer takes no requests because its region is about to end.
+    /// Returns whether this peer is the source of a merge and refuses requests.
     pub(crate) fn is_merging(&self) -> bool {
         self.merging.preparing || self.meta.merge.is_some()
     }
 
-    /// Whether every follower has the log up to `index`, and was heard of lately: one that has lost its log answers
-    /// nothing, and raft does not know.
+    /// Returns whether every follower has the log up to `index` and was active recently. A follower that has lost its
+    /// log stays silent, and Raft's progress does not show the loss.
     fn followers_have(&self, index: u64) -> bool {
         let now = executor::now();
         let keeps_up =
@@ -109,33 +120,36 @@ impl PeerState {
     }
 }
 
+//RENAME behind follower_lagging
 fn behind() -> RegionError {
     RegionError::ServerIsBusy { reason: "a follower is behind".into(), backoff_ms: 1000 }
 }
 
-/// The merge that `entry` commits into `meta`'s region; `None` if it is something else, or comes too late.
+/// Returns the request if `entry` is a CommitMerge that is still valid for `meta`'s region.
 ///
 /// # Panics
 /// As [`super::apply::apply_entry`].
 pub(crate) fn committed_merge(meta: &PeerMeta, entry: &Entry) -> Option<raft_cmdpb::CommitMergeRequest> {
-    // Every entry comes by here, and most have changes of data that need not be decoded for this.
+    // This runs for every entry, so avoid decoding writes.
     if !is_split_or_merge(entry) {
         return None;
     }
-    let command = Command::decode(entry).expect("a committed entry is a command that a peer proposed");
+    let command = Command::decode(entry).expect("a committed entry must be a valid command");
     let Command::Admin(admin) = command else { return None };
     let kind = CommandKind::Admin(admin.request.cmd_type());
     let merge = admin.request.commit_merge.filter(|_| kind == CommandKind::Admin(AdminCmdType::CommitMerge))?;
-    let fits = check_header(meta, &admin.header, kind).is_ok() && meta.merge.is_none();
-    (fits && merged(meta, &merge).is_some()).then_some(merge)
+    let is_valid = check_header(meta, &admin.header, kind).is_ok() && meta.merge.is_none();
+    (is_valid && merged(meta, &merge).is_some()).then_some(merge)
 }
 
-/// The region that the merge makes of `meta`'s.
+/// Returns the region that results from merging into `meta`'s region.
+//RENAME merged merged_region
 fn merged(meta: &PeerMeta, merge: &raft_cmdpb::CommitMergeRequest) -> Option<metapb::Region> {
     raftstore::merge::commit(merge.source.as_ref()?, &meta.region).ok()
 }
 
-/// `meta` takes what PrepareMerge or RollbackMerge makes of it.
+/// Stores the result of PrepareMerge or RollbackMerge in `meta` and `batch`.
+//RENAME apply_state_of_merge apply_merge_state
 pub(crate) fn apply_state_of_merge(
     meta: &mut PeerMeta,
     region: metapb::Region,
@@ -147,11 +161,11 @@ pub(crate) fn apply_state_of_merge(
     meta.put_all(batch);
 }
 
-/// `target` takes the range over, and `source`, which has applied all that counts, leaves a tombstone behind. No data
-/// changes. Without a source, there was none any more when this was begun before.
+/// Widens `target` and writes the tombstone of `source`. No data changes. `source` is `None` if recovery redoes a merge
+/// whose source is already gone.
 ///
 /// # Errors
-/// What is wrong with the source.
+/// If the source has not applied all entries before PrepareMerge.
 pub(crate) fn apply_merge(
     target: &mut PeerMeta,
     source: Option<&PeerMeta>,
@@ -160,7 +174,7 @@ pub(crate) fn apply_merge(
 ) -> Result<(), String> {
     if let Some(source) = source {
         if source.applied_index + 1 < record.commit {
-            return Err(format!("region {} is not at its end", source.region.id));
+            return Err(format!("merge source {} has unapplied entries", source.region.id));
         }
         target.approximate_bytes += source.approximate_bytes;
         target.approximate_keys += source.approximate_keys;
@@ -175,12 +189,13 @@ pub(crate) fn apply_merge(
     Ok(())
 }
 
-/// Whether the target, as it is on this node, shows that no CommitMerge for `state` was or will be applied.
+/// Returns whether the target's local peer proves that no CommitMerge for `state` was or will be applied.
+//RENAME is_void must_roll_back
 fn is_void(target: &PeerMeta, state: &MergeState) -> bool {
     let expected = state.target.as_ref().map(epoch_of).unwrap_or_default();
     let (version, conf_ver) = (target.version(), target.conf_ver());
     let has_changed = version > expected.version || conf_ver > expected.conf_ver;
-    // Without another version there was no merge. With one, only the log itself tells what it came from.
+    // An unchanged version rules out a merge. Otherwise the peer must have applied every entry since that version.
     has_changed && (version == expected.version || target.began_version <= expected.version)
 }
 
@@ -191,12 +206,12 @@ fn same_voters(one: &metapb::Region, other: &metapb::Region) -> bool {
 }
 
 impl Shard {
-    /// Begins to merge a region that leads here into `target`. When this returns the source is frozen; the rest follows
-    /// by itself, or the merge is taken back.
+    /// Starts merging a region led by this shard into `target`. On return the source is frozen, and the merge is later
+    /// committed or rolled back in the background.
     ///
     /// # Errors
-    /// [`RegionError::EpochNotMatch`] if the region is not that of `epoch`, [`RegionError::StaleCommand`] if the two
-    /// cannot merge, or merges are off, [`RegionError::ServerIsBusy`] if a follower is behind; else what a write can meet.
+    /// [`RegionError::EpochNotMatch`] if `epoch` is stale; [`RegionError::StaleCommand`] if the regions cannot merge or
+    /// merges are disabled; [`RegionError::ServerIsBusy`] if a follower lags; otherwise the same as for a write.
     pub async fn prepare_merge(
         &self,
         region: RegionId,
@@ -211,7 +226,7 @@ impl Shard {
         self.begin_to_prepare(region, epoch, &target)?;
         let outcome = match self.drain(region, epoch, &target).await {
             Ok(data) => match self.propose(region, Body::Admin(data)).await {
-                Ok(answer) => answer.map(drop),
+                Ok(result) => result.map(drop),
                 Err(_) => Err(RegionError::Undetermined),
             },
             Err(error) => Err(error),
@@ -226,14 +241,15 @@ impl Shard {
         peer.followers_have(index) || self.config.is_planted(PlantedFault::MergeWithoutCatchUp)
     }
 
-    /// Waits until no follower is far behind.
+    /// Waits until no follower lags far behind.
+    //RENAME catch_up wait_for_followers
     async fn catch_up(
         &self,
         region: RegionId,
         epoch: &metapb::RegionEpoch,
         target: &metapb::Region,
     ) -> Result<(), RegionError> {
-        let begun = executor::now();
+        let started = executor::now();
         loop {
             {
                 let peers = self.peers.borrow();
@@ -242,14 +258,15 @@ impl Shard {
                     return Ok(());
                 }
             }
-            if executor::now().since(begun) > CATCH_UP_LIMIT {
+            if executor::now().since(started) > CATCH_UP_LIMIT {
                 return Err(behind());
             }
             executor::sleep(DRAIN_PAUSE).await;
         }
     }
 
-    /// The source, if it can be merged into `target`.
+    /// Returns the source's peer if it can be merged into `target`.
+    //RENAME check_to_prepare check_merge_source
     fn check_to_prepare<'a>(
         &self,
         peers: &'a BTreeMap<RegionId, PeerState>,
@@ -266,13 +283,14 @@ impl Shard {
             return Err(epoch_not_match(&peer.meta, vec![(*peer.meta.region).clone()]));
         }
         let source = raftstore::merge::prepare(&peer.meta.region);
-        let fits = same_voters(&source, target) && raftstore::merge::commit(&source, target).is_ok();
-        if !fits || target.is_in_flashback {
+        let is_valid = same_voters(&source, target) && raftstore::merge::commit(&source, target).is_ok();
+        if !is_valid || target.is_in_flashback {
             return Err(RegionError::StaleCommand);
         }
         Ok(peer)
     }
 
+    //RENAME begin_to_prepare start_preparing_merge
     fn begin_to_prepare(
         &self,
         region: RegionId,
@@ -282,21 +300,21 @@ impl Shard {
         let mut peers = self.peers.borrow_mut();
         self.check_to_prepare(&peers, region, epoch, target)?;
         if let Some(peer) = peers.get_mut(&region) {
-            // The last reads of the region are those that have begun.
+            // Only reads that have already started may finish.
             peer.merging.preparing = true;
             peer.lease.revoke();
         }
         Ok(())
     }
 
-    /// Waits until everything that was proposed is applied, and every follower has all of the log.
+    /// Waits until all proposals are applied and every follower has the whole log. Returns the encoded PrepareMerge.
     async fn drain(
         &self,
         region: RegionId,
         epoch: &metapb::RegionEpoch,
         target: &metapb::Region,
     ) -> Result<bytes::Bytes, RegionError> {
-        let begun = executor::now();
+        let started = executor::now();
         loop {
             {
                 let peers = self.peers.borrow();
@@ -304,7 +322,7 @@ impl Shard {
                 if !peer.leads() || !peer.readable || peer.phase != Phase::Serving {
                     return Err(RegionError::NotLeader { region, leader: peer.leader_peer() });
                 }
-                // What was under way may have changed members, or split it.
+                // A drained proposal may have been a conf change or a split.
                 if epoch_of(&peer.meta.region) != *epoch {
                     return Err(epoch_not_match(&peer.meta, vec![(*peer.meta.region).clone()]));
                 }
@@ -322,14 +340,14 @@ impl Shard {
                     return Ok(command::encode_admin(&header(peer), request));
                 }
             }
-            if executor::now().since(begun) > DRAIN_LIMIT {
+            if executor::now().since(started) > DRAIN_LIMIT {
                 return Err(behind());
             }
             executor::sleep(DRAIN_PAUSE).await;
         }
     }
 
-    /// A tick of a source: looks at what it waits for now and then.
+    /// Runs on each tick, and periodically schedules a check of a source's prepared merge.
     pub(crate) fn tick_merge(&self, region: RegionId, peer: &mut PeerState) {
         if peer.meta.merge.is_none() || peer.phase != Phase::Serving {
             return;
@@ -341,26 +359,27 @@ impl Shard {
         }
     }
 
-    /// Goes on with a prepared merge, as far as it is this node's turn.
+    /// Checks a prepared merge, and takes the next step if that falls to this node.
+    //RENAME look_at_merge check_merge
     pub(crate) fn look_at_merge(self: &Rc<Self>, region: RegionId, turn: &mut Turn) {
         let mut peers = self.peers.borrow_mut();
         let Some(source) = peers.get(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
         let Some(state) = source.meta.merge.clone().filter(|_| !source.merging.proposed) else { return };
         let expected = state.target.clone().unwrap_or_default();
         let target_id = RegionId(expected.id);
-        let leads = source.leads() && source.readable;
-        // Also where they are together: balancing is to leave them there for as long as this takes.
+        let is_leader = source.leads() && source.readable;
+        // Send this even if they are co-located: it keeps the balancer from separating them during the merge.
         self.outlet.bring_together(region, target_id, epoch_of(&expected).version);
         let Some(target) = peers.get(&target_id) else {
-            if leads {
-                // This node may have no peer of the target any more, and cannot tell then whether the merge is void.
+            if is_leader {
+                // Without a peer of the target, this node cannot decide on a rollback.
                 self.let_another_look(region, peers, turn);
             }
             return;
         };
         if epoch_of(&target.meta.region) == epoch_of(&expected) {
-            let takes = target.leads() && target.readable && target.phase == Phase::Serving;
-            if takes && target.merging.parked.is_empty() && !target.is_merging() {
+            let can_propose = target.leads() && target.readable && target.phase == Phase::Serving;
+            if can_propose && target.merging.parked.is_empty() && !target.is_merging() {
                 let request = raft_cmdpb::AdminRequest {
                     cmd_type: AdminCmdType::CommitMerge as i32,
                     commit_merge: Some(raft_cmdpb::CommitMergeRequest {
@@ -371,41 +390,43 @@ impl Shard {
                     ..Default::default()
                 };
                 let data = command::encode_admin(&header(target), request);
-                peers.get_mut(&region).expect("it was there").merging.proposed = true;
+                peers.get_mut(&region).expect("the source was found above").merging.proposed = true;
                 self.propose_and_look_again(region, target_id, data);
-            } else if leads && !target.leads() {
-                // Where the target's leader is, the source may lag, and get no snapshot any more.
-                let source = peers.get_mut(&region).expect("it was there");
+            } else if is_leader && !target.leads() {
+                // Lead the target from this node: on its leader's node the source may lag and get no more snapshots.
+                let source = peers.get_mut(&region).expect("the source was found above");
                 source.merging.looks += 1;
                 if source.merging.looks.is_multiple_of(LOOKS_BEFORE_RECLAIM) {
-                    peers.get_mut(&target_id).expect("it was there").reclaims_in = 1;
+                    peers.get_mut(&target_id).expect("the target was found above").reclaims_in = 1;
                 }
             }
-        } else if leads && is_void(&target.meta, &state) {
-            self.take_back(region, peers.get_mut(&region).expect("it was there"), &state);
-        } else if leads {
+        } else if is_leader && is_void(&target.meta, &state) {
+            self.take_back(region, peers.get_mut(&region).expect("the source was found above"), &state);
+        } else if is_leader {
             self.let_another_look(region, peers, turn);
         }
     }
 
-    /// Counts looks in vain of a source that leads, and lets another member lead now and then.
+    /// Counts an undecided check, and periodically transfers the source's leadership so that another node can decide.
+    //RENAME let_another_look count_undecided_check
     fn let_another_look(
         self: &Rc<Self>,
         region: RegionId,
         mut peers: RefMut<'_, BTreeMap<RegionId, PeerState>>,
         turn: &mut Turn,
     ) {
-        let source = peers.get_mut(&region).expect("it was there");
+        let source = peers.get_mut(&region).expect("the caller found the source");
         source.merging.looks += 1;
         if source.merging.looks.is_multiple_of(LOOKS_BEFORE_TRANSFER)
-            && let Some(heir) = source.heir()
+            && let Some(transferee) = source.heir()
         {
             drop(peers);
-            self.step_transfer(region, heir, turn);
+            self.step_transfer(region, transferee, turn);
         }
     }
 
-    /// The target of a source here was itself merged into another region, and did not take the source with it.
+    /// Rolls back the prepared merge of `region`, because `target` was merged away without it.
+    //RENAME void_merge rollback_merge
     pub fn void_merge(self: &Rc<Self>, region: RegionId, target: RegionId) {
         let mut peers = self.peers.borrow_mut();
         let Some(source) = peers.get_mut(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
@@ -416,6 +437,7 @@ impl Shard {
         }
     }
 
+    //RENAME take_back propose_rollback
     fn take_back(self: &Rc<Self>, region: RegionId, source: &mut PeerState, state: &MergeState) {
         let request = raft_cmdpb::AdminRequest {
             cmd_type: AdminCmdType::RollbackMerge as i32,
@@ -426,28 +448,31 @@ impl Shard {
         self.propose_and_look_again(region, region, command::encode_admin(&header(source), request));
     }
 
-    /// Proposes to `to`, and has `region` looked at again when that is over.
+    /// Proposes a merge step to region `to`, and allows the next check of source `region` once it has finished.
+    //RENAME propose_and_look_again propose_merge_step
     fn propose_and_look_again(self: &Rc<Self>, region: RegionId, to: RegionId, data: bytes::Bytes) {
-        let answer = self.propose(to, Body::Admin(data));
+        let receiver = self.propose(to, Body::Admin(data));
         let shard = self.clone();
         executor::spawn_local(Class::Raft, async move {
-            if let Ok(Err(error)) = answer.await {
-                tracing::debug!(%region, %to, %error, "a step of a merge is refused");
+            if let Ok(Err(error)) = receiver.await {
+                tracing::debug!(%region, %to, %error, "a merge proposal was refused");
             }
             shard.push(Input::MergeTried(region));
         });
     }
 
+    //RENAME merge_tried step_merge_proposal_done
     pub(crate) fn merge_tried(&self, region: RegionId) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
             peer.merging.proposed = false;
         }
     }
 
-    /// Stops the sources of waiting targets that have applied all that counts, and has what is needed flushed.
+    /// For each paused target whose source has caught up, stops the source and queues the merge for the next flush.
+    //RENAME absorb advance_merges
     pub(crate) fn absorb(&self, turn: &mut Turn) {
         if turn.holds_events() {
-            // What they have to apply may wait.
+            // The sources' entries may be deferred.
             return;
         }
         for target in std::mem::take(&mut turn.merging) {
@@ -456,7 +481,7 @@ impl Shard {
                 continue;
             }
             let Some(merge) = self.waiting_merge(target) else {
-                // It is on its way to another shard, and may come back from that.
+                // The target is migrating, and the migration may still be cancelled.
                 turn.merging_later.insert(target);
                 continue;
             };
@@ -467,44 +492,45 @@ impl Shard {
                 }
                 turn.after_flush.push(AfterFlush::Merge { target });
             } else {
-                tracing::debug!(%target, %source, commit = merge.commit, "waits for its source");
+                tracing::debug!(%target, %source, commit = merge.commit, "merge target is waiting for its source");
                 turn.merging_later.insert(target);
             }
         }
     }
 
-    /// The source that `target` waits for ended on this node as its peer `peer`, without having been taken over: only a
-    /// snapshot brings the target past the merge. Who leads lets another one do so.
+    /// Handles the destruction of `peer`, the local peer of the source that `target` waits for. Only a snapshot can
+    /// take the target past the merge, so a follower requests one and a leader transfers its leadership.
+    //RENAME source_ended merge_source_destroyed
     pub fn source_ended(&self, target: RegionId, source: RegionId, peer: PeerId) {
         let Some(merge) = self.waiting_merge(target) else { return };
         let own = merge.source.iter().flat_map(|source| &source.peers).find(|peer| peer.store_id == self.store.0);
-        let is_it = merge.source.as_ref().is_some_and(|region| region.id == source.0);
+        let is_source = merge.source.as_ref().is_some_and(|region| region.id == source.0);
         let now = executor::now();
         let mut peers = self.peers.borrow_mut();
-        let Some(held) = peers.get_mut(&target) else { return };
-        if !is_it || own.is_none_or(|own| own.id > peer.0) || held.merging.asked_again > now {
+        let Some(state) = peers.get_mut(&target) else { return };
+        if !is_source || own.is_none_or(|own| own.id > peer.0) || state.merging.asked_again > now {
             return;
         }
-        held.merging.is_stranded = true;
-        held.merging.asked_again = now + SNAPSHOT_PAUSE;
-        if !held.leads() {
-            if let Some((leader, letter)) = held.snapshot_request() {
-                self.outlet.send_raft(leader, letter);
+        state.merging.is_stranded = true;
+        state.merging.asked_again = now + SNAPSHOT_PAUSE;
+        if !state.leads() {
+            if let Some((leader, message)) = state.snapshot_request() {
+                self.outlet.send_raft(leader, message);
             }
-        } else if let Some(heir) = held.heir() {
-            self.push(Input::Transfer { region: target, to: heir });
+        } else if let Some(transferee) = state.heir() {
+            self.push(Input::Transfer { region: target, to: transferee });
         }
     }
 
-    /// The merge that `target` waits for, unless its flush is under way.
+    /// Returns the merge that `target` waits for, unless its flush is pending.
     fn waiting_merge(&self, target: RegionId) -> Option<raft_cmdpb::CommitMergeRequest> {
         let peers = self.peers.borrow();
         let peer = peers.get(&target).filter(|peer| peer.phase == Phase::Serving && !peer.merging.absorbing)?;
         committed_merge(&peer.meta, &peer.merging.parked.first()?.entry)
     }
 
-    /// Stops the source, if it is here, is not on its way, and has applied all but PrepareMerge, at `commit`. One that
-    /// has not is told that all of its log up to there is committed: its group may be gone, and tells it no more.
+    /// Stops the source if it is serving on this shard and has applied all entries before PrepareMerge at `commit`.
+    /// Otherwise tells a lagging source that those entries are committed, because its group may be gone.
     fn stop_source(&self, source: RegionId, target: RegionId, commit: u64, turn: &mut Turn) -> bool {
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(&source) else {
@@ -517,7 +543,7 @@ impl Shard {
         if peer.meta.applied_index + 1 < commit {
             peer.raft.handle(RaftInput::KnownCommitted { index: commit - 1 });
             turn.dirty.insert(source);
-            // A turn, to apply it in.
+            // Schedule a turn that applies the entries.
             self.push(Input::LookAtMerge(source));
             return false;
         }
@@ -527,7 +553,7 @@ impl Shard {
         true
     }
 
-    /// The engine holds source and target durably up to the merge: the record, then its effects.
+    /// Logs the merge record and writes its effects, once the source and target are flushed.
     pub(crate) async fn merge_flushed(
         &self,
         target: RegionId,
@@ -536,14 +562,14 @@ impl Shard {
     ) -> Result<(), ShardFailure> {
         let (entry, merge, mut meta) = {
             let peers = self.peers.borrow();
-            let peer = peers.get(&target).expect("a target that absorbs its source stays");
+            let peer = peers.get(&target).expect("a target is not removed while it commits a merge");
             let entry = peer.merging.parked[0].entry.clone();
-            let merge = committed_merge(&peer.meta, &entry).expect("checked when it was parked");
+            let merge = committed_merge(&peer.meta, &entry).expect("the entry was validated before it was parked");
             (entry, merge, peer.meta.clone())
         };
         let source = RegionId(merge.source.as_ref().map_or(0, |source| source.id));
         let source_meta = self.peers.borrow().get(&source).map(|peer| peer.meta.clone());
-        let source_meta = source_meta.expect("a source that was stopped stays until its end");
+        let source_meta = source_meta.expect("a stopped source exists until the merge is committed");
         let event = self.next_event();
         let record = MergeRecord {
             index: entry.index,
@@ -570,19 +596,19 @@ impl Shard {
         Ok(())
     }
 
-    /// The target has the range: it goes on with what was committed after the merge.
+    /// Removes the source's peer, and resumes the target with the entries committed after the merge.
     fn finish_merge(&self, target: RegionId, source: RegionId, meta: PeerMeta, turn: &mut Turn) {
         let mut peers = self.peers.borrow_mut();
-        let mut rewritten = 0;
-        if let Some(mut gone) = peers.remove(&source) {
-            rewritten = gone.repair.rewritten;
-            gone.fail_waiters(&RegionError::RegionNotFound(source));
+        let mut repair_generation = 0;
+        if let Some(mut removed) = peers.remove(&source) {
+            repair_generation = removed.repair.rewritten;
+            removed.fail_waiters(&RegionError::RegionNotFound(source));
         }
         let Some(peer) = peers.get_mut(&target) else { return };
         peer.meta = meta;
-        peer.repair.rewritten = peer.repair.rewritten.min(rewritten);
+        peer.repair.rewritten = peer.repair.rewritten.min(repair_generation);
         self.maintenance.wake();
-        // The source's part has not been copied.
+        // A running pre-copy lacks the source's range.
         peer.noted = None;
         peer.merging.absorbing = false;
         peer.raft.set_region((*peer.meta.region).clone());
@@ -598,8 +624,8 @@ impl Shard {
         turn.dirty.insert(target);
         self.finish_reads(target, peer, turn);
         let region = (*peer.meta.region).clone();
-        let (index, leads) = (peer.meta.applied_index, peer.leads());
-        tracing::info!(region = %target, %source, index, leads, "regions merged");
+        let (index, is_leader) = (peer.meta.applied_index, peer.leads());
+        tracing::info!(region = %target, %source, index, is_leader, "regions merged");
         self.outlet.reranged(self.id, region, peer.meta.approximate_bytes);
         if peer.leads() {
             self.outlet.report(peer.report(self.id, self.reported_bytes(peer)));
@@ -607,12 +633,12 @@ impl Shard {
     }
 }
 
-/// What a tombstone says of a merge into `target`, which was so before.
-pub(crate) fn merged_away(began_version: u64, target: &metapb::Region) -> Arc<Merged> {
-    Arc::new(Merged { began_version, target: target.clone() })
+/// Builds a tombstone's record of a merge. `target` is the region before the merge.
+pub(crate) fn merged_away(initial_version: u64, target: &metapb::Region) -> Arc<Merged> {
+    Arc::new(Merged { began_version: initial_version, target: target.clone() })
 }
 
-/// The state of a region's peer in family `raft`.
+/// Returns the peer state to store in the `raft` CF.
 pub(crate) fn local_state(meta: &PeerMeta) -> raft_serverpb::PeerState {
     match meta.merge {
         Some(_) => raft_serverpb::PeerState::Merging,

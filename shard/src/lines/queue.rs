@@ -1,7 +1,7 @@
-//! Raft messages that wait for one connection.
+//! The send queue of one Raft connection.
 //!
-//! A leader that probes a follower repeats its append after every heartbeat response. Heartbeats overtake entries, so on a slow
-//! link it would queue a copy of a large entry in every tick. The queue drops such a repeat while the first copy is in flight.
+//! A leader that probes a follower repeats its append after every heartbeat response. Heartbeats overtake entries, so a
+//! slow link would queue a copy of a large entry per tick. The queue drops repeats while the first is in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,11 +11,11 @@ use proto::raft_serverpb::RaftMessage;
 use proto::shallow::wire::{Fields, Value};
 use raftstore::eraftpb::MessageType;
 
-/// Most messages in one batch.
+/// Maximum messages per batch.
 const BATCH_MESSAGES: usize = 1024;
-/// Appends from this size on are not repeated while they are in flight.
+/// Appends of at least this size are deduplicated while in flight.
 const TRACKED_BYTES_MIN: usize = 4 << 10;
-/// Longest time for which an append counts as in flight after the connection took it. The receiver may have dropped it.
+/// Maximum time that an append counts as in flight after it was written. The receiver may have dropped it.
 const IN_FLIGHT_MAX: Duration = Duration::from_secs(2);
 
 /// Field numbers of `eraftpb.Message`.
@@ -23,7 +23,7 @@ const TYPE: u32 = 1;
 const TERM: u32 = 4;
 const INDEX: u32 = 6;
 
-/// An integer field of the encoded Raft message, whose fields are in ascending order; 0 if it is absent.
+/// Reads an integer field of the encoded Raft message, whose fields are in ascending order. Returns 0 if it is absent.
 fn field(message: &RaftMessage, number: u32) -> u64 {
     match Fields::of(&message.message).map_while(Result::ok).find(|(found, _)| *found >= number) {
         Some((found, Value::Varint(value))) if found == number => value,
@@ -31,22 +31,22 @@ fn field(message: &RaftMessage, number: u32) -> u64 {
     }
 }
 
-/// Whether a message is an append. An empty one counts: it would be rejected if it overtook the entries before it.
+/// Returns whether a message is an append. Empty appends count: they would be rejected if they overtook earlier ones.
 pub(crate) fn is_append(message: &RaftMessage) -> bool {
     field(message, TYPE) == MessageType::MsgAppend as u64
 }
 
-/// About what a message takes in memory.
+/// Estimates a message's size in memory.
 fn size(message: &RaftMessage) -> usize {
     message.message.len() + 128
 }
 
-/// The region and the peer that a message is for.
+/// Returns the region and peer ids of a message's recipient.
 pub(super) fn recipient(message: &RaftMessage) -> (u64, u64) {
     (message.region_id, message.to_peer.map_or(0, |peer| peer.id))
 }
 
-/// The term of an append, and the index that its entries follow.
+/// Returns an append's term and the index that precedes its entries.
 fn position(message: &RaftMessage) -> (u64, u64) {
     (field(message, TERM), field(message, INDEX))
 }
@@ -55,18 +55,17 @@ fn position(message: &RaftMessage) -> (u64, u64) {
 struct InFlight {
     position: (u64, u64),
     queued: Instant,
-    /// How many messages were queued before it.
+    /// The number of messages queued before it.
     sequence: u64,
-    /// When it has probably arrived; `None` until the connection has taken it.
+    /// The estimated arrival time; `None` until it is written to the connection.
     until: Option<Instant>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Queue {
     messages: VecDeque<RaftMessage>,
     bytes: usize,
-    /// Messages taken out so far.
+    /// The number of messages dequeued so far.
     taken: u64,
     in_flight: BTreeMap<(u64, u64), InFlight>,
 }
@@ -116,8 +115,8 @@ impl Queue {
         batch
     }
 
-    /// The connection has accepted all that was taken. Its buffers hide when that arrives, so an append stays in flight for as
-    /// long again as it has waited: no time at all on a link that keeps up.
+    /// Marks all dequeued messages as written. Socket buffers hide the arrival time, so an append stays in flight for
+    /// as long again as it was queued. That is no time at all on a link that keeps up.
     pub(super) fn written(&mut self, now: Instant) {
         self.in_flight.retain(|_, append| {
             if append.sequence < self.taken && append.until.is_none() {
@@ -127,7 +126,7 @@ impl Queue {
         });
     }
 
-    /// The connection broke: nothing is in flight any more. Returns what was waiting.
+    /// Resets the queue after the connection broke, and returns the queued messages.
     pub(super) fn clear(&mut self) -> VecDeque<RaftMessage> {
         std::mem::take(self).messages
     }

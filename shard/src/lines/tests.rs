@@ -1,4 +1,4 @@
-//! A sender and a receiving server in the simulator, over connections that are slow or hang.
+//! Tests of the Raft client against a simulated server, over slow or hanging connections.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -20,16 +20,18 @@ const STORE: StoreId = StoreId(2);
 const TICK: Duration = Duration::from_millis(100);
 const MIB: usize = 1 << 20;
 /// 25 Mbit/s and 640 kbit/s.
+//RENAME NARROW SLOW_LINK
 const NARROW: usize = 3 * MIB;
+//RENAME VERY_NARROW VERY_SLOW_LINK
 const VERY_NARROW: usize = 80 << 10;
 
 /// The receiving store and its network.
 #[derive(Default)]
 struct Receiver {
-    /// Of each connection; 0 is no limit.
+    /// The rate of each connection; 0 is unlimited.
     bytes_per_second: Cell<usize>,
     connections: Cell<usize>,
-    /// Connections, by the order of their opening, that are never read again.
+    /// The connections that are never read again, numbered in the order of opening.
     hung: RefCell<BTreeSet<usize>>,
     received: RefCell<Vec<MessageType>>,
 }
@@ -51,7 +53,7 @@ impl Service for Handler {
         Some(if method == "RawPut" { Shape::Unary } else { Shape::ClientStream })
     }
 
-    /// Never answers, so that the request's memory stays in use.
+    /// Never responds, so that the request's memory stays in use.
     fn unary(&self, _: &str, _: CallContext, _: Bytes) -> LocalFuture<Result<Bytes, Status>> {
         Box::pin(std::future::pending())
     }
@@ -137,6 +139,7 @@ async fn serve(receiver: Rc<Receiver>) {
 
 /// The sending core.
 struct Sender {
+    //RENAME lines client
     lines: Lines,
     receiver: Rc<Receiver>,
     lost: Rc<Cell<usize>>,
@@ -147,7 +150,7 @@ impl Sender {
         self.lines.send(STORE, message(kind, index, bytes));
     }
 
-    /// Calls `each` in every tick until `count` appends have arrived; returns the number of ticks.
+    /// Calls `each` on every tick until `count` appends have arrived. Returns the number of ticks.
     async fn ticks_until_appends(&self, count: usize, each: impl Fn()) -> usize {
         let mut ticks = 0;
         while self.receiver.count(MessageType::MsgAppend) < count {
@@ -185,9 +188,9 @@ fn simulate<T: 'static>(
         let lost = Rc::new(Cell::new(0));
         let counted = lost.clone();
         let resolve: Resolve = Rc::new(|_, _| Box::pin(std::future::ready(Some(ADDRESS.to_owned()))));
-        let on_lost: OnLost = Rc::new(move |_, _| counted.set(counted.get() + 1));
-        let lines = Lines::new(ClusterId(1), resolve, on_lost, net::ChannelConfig::default(), &config);
-        test(Sender { lines, receiver, lost }).await
+        let on_unreachable: OnLost = Rc::new(move |_, _| counted.set(counted.get() + 1));
+        let client = Lines::new(ClusterId(1), resolve, on_unreachable, net::ChannelConfig::default(), &config);
+        test(Sender { lines: client, receiver, lost }).await
     };
     sim.block_on(from, test, Duration::from_secs(120)).expect("everything arrives")
 }
@@ -207,8 +210,8 @@ fn only_appends_wait_behind_a_large_entry() {
         MsgReadIndexResp,
         MsgTimeoutNow,
     ];
-    let overtaking = |planted| {
-        simulate(ShardConfig { planted, ..Default::default() }, NARROW, async |sender| {
+    let overtaking = |injected_bug| {
+        simulate(ShardConfig { planted: injected_bug, ..Default::default() }, NARROW, async |sender| {
             sender.send(MsgAppend, 5, 6 * MIB);
             sender.send(MsgAppend, 6, 0);
             KINDS.into_iter().for_each(|kind| sender.send(kind, 0, 0));
@@ -235,7 +238,7 @@ fn a_probe_is_not_repeated_while_it_is_in_flight() {
 }
 
 #[test]
-fn a_full_data_queue_loses_appends_and_no_heartbeat() {
+fn a_full_data_queue_drops_appends_but_no_heartbeats() {
     let config = ShardConfig { raft_queue_bytes: 0, entry_max_bytes: MIB as u64, ..Default::default() };
     simulate(config, NARROW, async |sender| {
         for index in 1..=10 {
@@ -256,7 +259,7 @@ fn a_very_slow_connection_is_kept() {
     });
 }
 
-/// Ticks until an append arrives again after the connections `hung` went silent amid appends of `bytes`. Control is connection 0.
+/// Returns the ticks until the next append arrives after the `hung` connections stall. Connection 0 is for control.
 fn ticks_to_recover(hung: &'static [usize], bytes: usize) -> usize {
     simulate(ShardConfig::default(), 0, async move |sender| {
         let index = Cell::new(0);
@@ -288,7 +291,7 @@ fn a_slow_snapshot_arrives_and_delays_no_append() {
         executor::sleep(TICK).await;
         sender.send(MessageType::MsgAppend, 5, 100);
         assert_eq!(sender.ticks_until_appends(1, || {}).await, 1);
-        done.one().await.expect("a chunk that is still arriving is no silence");
+        done.one().await.expect("a slowly arriving chunk must not time out");
     });
 }
 
