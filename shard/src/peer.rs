@@ -422,10 +422,5 @@ pub fn check_store(store: StoreId, context: &kvrpcpb::Context) -> Result<(), Reg
 
 /// Upper-case hexadecimal, as PD and TiKV print keys.
 pub fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut out, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(out, "{byte:02X}");
-        out
-    })
+    hex::encode_upper(bytes)
 }
