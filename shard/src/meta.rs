@@ -1,4 +1,4 @@
-//! What a shard knows of one of its peers apart from raft: the region, what was applied, how large it is.
+//! A peer's applied state: its region, applied index and size.
 
 use std::sync::Arc;
 
@@ -15,27 +15,29 @@ use super::records::{PeerExtra, apply_state, peer_extra_key};
 use super::stats::RegionStats;
 use engine::EncodedBatch;
 
-/// Index and term of the first entry that a new region could have (compat: `RAFT_INIT_LOG_INDEX`).
+/// The initial log index and term of a new region, as TiKV's `RAFT_INIT_LOG_INDEX`.
 pub(crate) const INITIAL_INDEX: u64 = 5;
 
-/// A peer's durable state beside the raft log, as the engine's family `raft` holds it.
+/// A peer's durable state outside the Raft log. It is stored in the engine's Raft CF.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerMeta {
-    /// The region; shared with the reads that are under way.
+    /// The region, shared with running reads.
     pub(crate) region: Arc<metapb::Region>,
-    /// Our peer of it.
+    /// The local peer.
     pub(crate) peer: metapb::Peer,
     /// Index of the last entry whose effects are in the engine.
     pub(crate) applied_index: u64,
     /// Term of that entry.
     pub(crate) applied_term: u64,
-    /// Set once the region has prepared to merge into a neighbour: from then on it takes nothing.
+    /// Set once PrepareMerge is applied. The region then accepts no requests.
     pub(crate) merge: Option<MergeState>,
-    /// The region's version when this copy began; since then it has followed the log without a gap.
+    /// The region's version when this replica was created. It has applied every entry since.
     pub(crate) began_version: u64,
-    /// What the entries up to there did.
+    /// The hash of the effects of all applied entries.
+    //RENAME chain apply_hash
     pub(crate) chain: Chain,
-    /// Number of the last move between shards.
+    /// Number of the last migration.
+    //RENAME move_number migration_number
     pub(crate) move_number: u64,
     /// Estimated bytes of keys and values.
     pub(crate) approximate_bytes: u64,
@@ -45,7 +47,8 @@ pub(crate) struct PeerMeta {
 }
 
 impl PeerMeta {
-    /// The peer of `store` in a region that was just made. `None` if the region has no peer there.
+    /// Returns the initial state of a new region's peer on `store`, or `None` if it has no peer there.
+    //RENAME first initial
     pub(crate) fn first(region: metapb::Region, store: StoreId) -> Option<PeerMeta> {
         let peer = *region.peers.iter().find(|peer| peer.store_id == store.0)?;
         let began_version = raftstore::epoch::epoch_of(&region).version;
@@ -80,16 +83,16 @@ impl PeerMeta {
         self.region.region_epoch.as_ref().map_or(0, |epoch| epoch.conf_ver)
     }
 
-    /// Puts what was applied into `batch`, which holds the effects of the entries up to there.
+    /// Adds the apply state to `batch`, which holds the effects of the entries up to it.
     pub(crate) fn put_applied(&self, batch: &mut EncodedBatch) {
         let mut state = apply_state(self.applied_index, self.applied_term).encode_to_vec();
         let extra = ApplyExtra { chain: self.chain.record(), stats: Some(self.stats_record()) };
-        // The fields of both follow each other: to each reader those of the other are unknown ones.
-        extra.encode(&mut state).expect("a vector grows");
+        // The two messages are concatenated. Each decoder skips the other's fields as unknown.
+        extra.encode(&mut state).expect("encoding into a Vec cannot fail");
         batch.put(Cf::Raft, &base::keys::apply_state(self.region_id()), &state);
     }
 
-    /// Puts the region, what was applied and our own record into `batch`.
+    /// Adds the region state, the apply state and [`PeerExtra`] to `batch`.
     pub(crate) fn put_all(&self, batch: &mut EncodedBatch) {
         let state = raftstore::state::encode_region_state(local_state(self), &self.region, self.merge.clone());
         batch.put(Cf::Raft, &base::keys::region_state(self.region_id()), &state);
@@ -107,26 +110,28 @@ impl PeerMeta {
         batch.put(Cf::Raft, &peer_extra_key(self.region_id()), &extra.encode_to_vec());
     }
 
-    /// Deletes the region's data and the records of the peer, but for a tombstone.
+    /// Deletes the region's data, and replaces the peer's records with a tombstone.
+    //RENAME bury destroy
     pub(crate) fn bury(&self, batch: &mut EncodedBatch) {
         erase_range(batch, &self.region.start_key, &self.region.end_key);
         self.entomb(None, batch);
     }
 
-    /// Deletes the records of the peer, but for a tombstone that says since when it had followed its log, and which
-    /// region `target`, as it was before, its data have gone over to.
+    /// Replaces a merge source's records with a tombstone that keeps `began_version` and the pre-merge `target`.
+    //RENAME retire mark_merged
     pub(crate) fn retire(&self, target: &metapb::Region, commit: u64, batch: &mut EncodedBatch) {
         let merge = MergeState { min_index: commit, target: Some(target.clone()), commit };
         self.entomb(Some(merge), batch);
         self.put_extra(batch);
     }
 
-    /// Leaves a tombstone of a peer of whose region nothing is known.
+    /// Writes a tombstone for a peer whose region metadata is unknown.
+    //RENAME entomb_unknown put_unknown_tombstone
     pub(crate) fn entomb_unknown(region: RegionId, peer: PeerId, store: StoreId, batch: &mut EncodedBatch) {
         PeerMeta::put_tombstone(region, &Tombstone::of(peer), store, batch);
     }
 
-    /// Writes the records from which a start reads `tombstone`.
+    /// Writes the records from which recovery loads `tombstone`.
     pub(crate) fn put_tombstone(region: RegionId, tombstone: &Tombstone, store: StoreId, batch: &mut EncodedBatch) {
         let peer = metapb::Peer { id: tombstone.peer.0, store_id: store.0, ..Default::default() };
         let region = metapb::Region { id: region.0, peers: vec![peer], ..Default::default() };
@@ -137,6 +142,7 @@ impl PeerMeta {
         }
     }
 
+    //RENAME entomb replace_with_tombstone
     fn entomb(&self, merge: Option<MergeState>, batch: &mut EncodedBatch) {
         self.erase_records(batch);
         let state = raft_serverpb::PeerState::Tombstone;
@@ -158,7 +164,7 @@ impl PeerMeta {
     }
 }
 
-/// Deletes `[start, end)` from the data families; an empty `end` is infinity. Keys without the `z`.
+/// Deletes `[start, end)` from the data CFs. The keys have no `z` prefix, and an empty `end` is unbounded.
 pub(crate) fn erase_range(batch: &mut EncodedBatch, start: &[u8], end: &[u8]) {
     let (start, end) = (base::keys::data_key(start), base::keys::data_end_key(end));
     for cf in Cf::DATA {

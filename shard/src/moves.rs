@@ -1,28 +1,27 @@
-//! A region's way from one shard to another.
+//! Migration of a region between two shards of a node.
 //!
 //! ```text
 //!  source (drives)                              target
-//!  ──────────────── prepare ──────────────▶  empty the range
-//!  snapshot ─────── data, in pieces ──────▶  write
-//!  hand leadership over, if others vote
-//!  ask the leader for leave
-//!  freeze: refuse writes, drain
-//!  ────── what was written meanwhile ─────▶  write
-//!  ───── install, with the log's tail ────▶  flush, then one durable `home` record; asleep
-//!  flush, durable `moved away` record, erase
+//!  ──────────────── prepare ──────────────▶  clear the range
+//!  snapshot ─────── data, in chunks ──────▶  write
+//!  transfer leadership, unless sole voter
+//!  request a migration permit
+//!  freeze: reject writes, drain
+//!  ──────────────── delta ────────────────▶  write
+//!  ───── install, with the log's tail ────▶  flush, log the peer's record; inactive
+//!  flush, log the departure, erase
 //!  ──────────────── route, activate ──────▶  campaign, serve
-//!  flush, then the directory may move it again
+//!  flush; the region may migrate again
 //! ```
 //!
-//! A region that is small, or the source of a merge, is frozen before it is copied.
+//! A small region or a merge source skips the pre-copy: it is frozen before it is copied.
 //!
-//! A peer that is alone in its group has applied all of its log before it goes, and serves no write while it is frozen. One of
-//! several is deaf then, as if its node were slow: its group goes on without it. Another one leads before it goes,
-//! and if it led itself, it asks for the leadership back when it has arrived.
+//! A sole voter applies its whole log first, and accepts no writes while frozen. Any other peer drops Raft messages
+//! while frozen, and its region continues without it. A leader transfers its leadership first and reclaims it later.
 //!
-//! A crash before the home record leaves data outside of all regions at the target, which recovery erases. A crash
-//! after it leaves two copies, of which the higher move number wins. The flush at the end makes a return to the source
-//! safe: nothing of the earlier stay can be replayed over it.
+//! A crash before the target's record leaves orphan data at the target, which recovery erases. A crash after it leaves
+//! two copies, and the higher migration number wins. The final flush makes it safe to migrate back: recovery cannot
+//! replay the old entries over the returned data.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -50,23 +49,26 @@ use super::shard::{Input, Shard};
 use engine::{EncodedBatch, EngineSnapshot, Tier, WriteError, WriteMode, data_range};
 use raftlog::LogEntry;
 
-/// Bytes of keys and values per piece.
+/// Bytes of keys and values per chunk.
+//RENAME PIECE_BYTES CHUNK_BYTES
 const PIECE_BYTES: usize = 256 << 10;
-/// Pieces on their way at a time: the next one is read while the target writes others.
+/// Maximum chunks in flight. The source reads the next chunk while the target writes earlier ones.
+//RENAME PIECES_UNDER_WAY CHUNKS_IN_FLIGHT
 const PIECES_UNDER_WAY: usize = 4;
-/// How long another member may take to lead before a move is given up, and the time between two looks.
+/// Timeout and poll interval for the leader transfer and the permit.
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(3);
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(20);
-/// How often it is asked for leave: the member that is away now may be back soon.
+/// Permit refusals to tolerate. Another migrating peer may be back soon.
 const REFUSALS_MAX: u32 = 20;
 
 type Entries = Vec<(Cf, Bytes, Bytes)>;
 
-/// Moves `ticket.region` away from a shard of this core. When this returns, the move is over on both sides. `at_once`: it is
-/// the source of a merge, and may have outlived its group, so it waits for nobody's lead or leave.
+/// Migrates `ticket.region` from a shard of this core, and returns when both sides have finished. `at_once` is for a
+/// merge source, whose other peers may be gone: it waits for neither a leader nor a permit.
 ///
 /// # Errors
-/// See [`MoveError`]. The region serves at the source again, unless the target is ending, and the process with it.
+/// See [`MigrationError`]. The region serves at the source again, unless the process is shutting down.
+//RENAME move_away migrate
 pub fn move_away<'a>(
     host: &'a Rc<CoreHost>,
     ticket: &'a MoveTicket,
@@ -74,9 +76,9 @@ pub fn move_away<'a>(
 ) -> LocalBoxFuture<'a, Result<(), MoveError>> {
     Box::pin(async move {
         let source = host.shard(ticket.source).ok_or(RegionError::RegionNotFound(ticket.region))?;
-        let moved = move_from(host, &source, ticket, at_once).await;
-        // Without an answer the target may own the region by a durable record: then nothing may be written here.
-        if let Err(error) = &moved
+        let result = move_from(host, &source, ticket, at_once).await;
+        // Without a reply the target may own the region durably, so the source must stay frozen.
+        if let Err(error) = &result
             && !matches!(error, MoveError::Closing)
         {
             source.forget_noted(ticket.region);
@@ -84,14 +86,15 @@ pub fn move_away<'a>(
             let (shard, region) = (ticket.target, ticket.region);
             let cancelled = ask(host, host.core_of(shard), |reply| Control::MoveCancel { shard, region, reply }).await;
             if let Err(why) = cancelled {
-                // It is in nobody's way, and the next start removes it.
-                tracing::warn!(%region, %shard, %why, "what was copied for a move that failed stays there");
+                // The data is harmless, and the next start removes it.
+                tracing::warn!(%region, %shard, %why, "failed to erase the data of a cancelled migration");
             }
         }
-        moved
+        result
     })
 }
 
+//RENAME move_from run_migration
 async fn move_from(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
@@ -99,155 +102,171 @@ async fn move_from(
     at_once: bool,
 ) -> Result<(), MoveError> {
     let (shard, region) = (ticket.target, ticket.region);
-    let is_ahead = copy_ahead(host, source, ticket, at_once).await?;
-    let led = step_down(source, region, at_once, true).await?;
+    let is_precopied = copy_ahead(host, source, ticket, at_once).await?;
+    let was_leader = step_down(source, region, at_once, true).await?;
     source.store_locks(region).await?;
-    if is_ahead {
+    if is_precopied {
         catch_up(host, source, ticket).await?;
     }
     let frozen = executor::now();
-    let (reply, answer) = oneshot::channel();
+    let (reply, receiver) = oneshot::channel();
     source.push(Input::Freeze { region, reply });
-    let mut departure = answer.await.map_err(|_| MoveError::Closing)??;
+    let mut departure = receiver.await.map_err(|_| MoveError::Closing)??;
     departure.home.move_number = ticket.move_number;
-    // What was split off here must be durable before the log forgets the region's entries.
-    // Where the target fails, the region is to serve again at once: a flush may wait for room on the disk.
+    // Children of earlier splits must be durable before the log drops the region's entries.
+    // The flush may wait for disk space. It runs concurrently, so that a failure at the target unfreezes at once.
     let flushed = source.flush().map_err(|_| MoveError::Closing);
-    try_join(hand_over(host, source, ticket, is_ahead, departure), flushed).await?;
-    // From here on requests ask the target, which has them wait; here the peer is gone in a moment.
+    try_join(hand_over(host, source, ticket, is_precopied, departure), flushed).await?;
+    // Requests go to the target, which holds them until the peer is activated.
     host.update_routes(&[(region, Some(shard))]);
-    let (reply, answer) = oneshot::channel();
+    let (reply, receiver) = oneshot::channel();
     source.push(Input::End { region, reply });
-    answer.await.map_err(|_| MoveError::Closing)??;
-    host.control(host.core_of(shard), Control::MoveActivate { shard, region, led });
+    receiver.await.map_err(|_| MoveError::Closing)??;
+    host.control(host.core_of(shard), Control::MoveActivate { shard, region, led: was_leader });
     let pause = executor::now().since(frozen);
-    tracing::debug!(%region, ?pause, is_ahead, "a region has left for another shard");
-    // The directory is to know where it is before it gives it free. A core that is closing gives nothing free.
+    tracing::debug!(%region, ?pause, is_precopied, "region migrated to another shard");
+    // The region map must learn the new shard before it releases the region. A closing core releases nothing.
     let arrived = |reply| Control::Arrived { ticket: ticket.clone(), reply };
     let (flushed, _) = join(source.flush(), ask(host, CoreId(0), arrived)).await;
     Ok(flushed?)
 }
 
-/// Has another member lead, if this one does and there are others, and asks it for leave; whether it led. If it does not go yet, it
-/// only looks whether it could, and nothing changes.
+/// Transfers the leadership if needed, and obtains a migration permit. Returns whether the peer was the leader. With
+/// `migrates_now` false, it only checks that the peer could migrate.
 ///
-/// Its group is to have a leader before it goes, and a quorum without it: an election may want its vote, and a new leader its
-/// first answer. Two that go at once would leave a region of three without writes until one has arrived.
+/// The region needs a leader and a quorum without this peer: an election may need its vote, and a new leader its first
+/// response. If two of three peers migrated at once, writes would stop until one had finished.
 pub(crate) async fn step_down(
     source: &Rc<Shard>,
     region: RegionId,
     at_once: bool,
-    goes: bool,
+    migrates_now: bool,
 ) -> Result<bool, MoveError> {
-    let begun = executor::now();
-    let (mut led, mut refusals) = (false, 0);
+    let started = executor::now();
+    let (mut was_leader, mut refusals) = (false, 0);
     loop {
         let step = {
             let peers = source.peers.borrow();
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-            let merges = at_once || peer.meta.merge.is_some();
-            next_step(standing(peer, merges), led, merges)
+            let is_merge_source = at_once || peer.meta.merge.is_some();
+            next_step(standing(peer, is_merge_source), was_leader, is_merge_source)
         };
         match step {
-            Step::Go => return Ok(led),
-            Step::HandOver(_) if !goes => return Ok(led),
-            Step::HandOver(heir) => {
-                source.transfer(region, heir);
-                led = true;
+            Step::Go => return Ok(was_leader),
+            Step::HandOver(_) if !migrates_now => return Ok(was_leader),
+            Step::HandOver(transferee) => {
+                source.transfer(region, transferee);
+                was_leader = true;
             }
             Step::AskForLeave => match source.ask_for_leave(region).await {
                 Ok(true) => {
-                    if !goes {
+                    if !migrates_now {
                         source.push(Input::Unfreeze(region));
                     }
-                    return Ok(led);
+                    return Ok(was_leader);
                 }
                 Ok(false) => refusals += 1,
-                // It leads again, or nobody does: another look tells.
+                // The peer is the leader again, or there is none. The next iteration handles both.
                 Err(_) => {}
             },
             Step::Wait => {}
             Step::Stay => return Err(RegionError::NotLeader { region, leader: None }.into()),
         }
-        if refusals > REFUSALS_MAX || executor::now().since(begun) > STEP_DOWN_LIMIT {
-            let reason = "the others cannot do without it".into();
+        if refusals > REFUSALS_MAX || executor::now().since(started) > STEP_DOWN_LIMIT {
+            let reason = "the region has no quorum without this peer".into();
             return Err(RegionError::ServerIsBusy { reason, backoff_ms: 1000 }.into());
         }
         executor::sleep(STEP_DOWN_PAUSE).await;
     }
 }
 
-/// What a peer that is to leave its shard is in its group.
+/// The Raft role of a peer that is about to migrate.
 #[derive(Clone, Copy, Debug)]
+//RENAME Standing Role
 enum Standing {
+    //RENAME Alone SoleVoter
     Alone,
-    /// With the one who could lead instead, if one keeps up and the group can do without the leader.
+    /// Carries the transferee, if one is up to date and the region has a quorum without this peer.
+    //RENAME Leads Leader
     Leads(Option<PeerId>),
+    //RENAME Follows Follower
     Follows,
-    /// Nobody leads that it knows of.
+    /// The peer knows no leader.
     Leaderless,
-    /// It has led, and clients wait for the outcomes of its writes.
+    /// A former leader with writes whose outcome is still unknown.
     Undecided,
 }
 
-/// `merges`: it is the source of a merge. All others lead on while their group cannot do without them: two that want to leave
-/// would else hand the lead to each other for ever, and neither would lead long enough to replace a third member that is lost.
-fn standing(peer: &PeerState, merges: bool) -> Standing {
+/// A leader that the quorum needs gets no transferee, unless it is a merge source. Otherwise two peers that want to
+/// migrate would pass the leadership back and forth, and neither would keep it long enough to replace a lost third.
+//RENAME standing role_of
+fn standing(peer: &PeerState, is_merge_source: bool) -> Standing {
     match peer.leader {
         _ if peer.raft.is_sole_voter() => Standing::Alone,
         _ if !peer.leads() && peer.has_undecided_writes() => Standing::Undecided,
         None => Standing::Leaderless,
-        Some(_) if peer.leads() => Standing::Leads(peer.heir().filter(|_| merges || peer.can_spare_itself())),
+        Some(_) if peer.leads() => Standing::Leads(peer.heir().filter(|_| is_merge_source || peer.can_spare_itself())),
         Some(_) => Standing::Follows,
     }
 }
 
-/// What it does next.
+/// The next action of [`step_down`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
+    //RENAME Go Proceed
     Go,
+    //RENAME HandOver TransferLeader
     HandOver(PeerId),
+    //RENAME AskForLeave RequestPermit
     AskForLeave,
     Wait,
+    //RENAME Stay Abort
     Stay,
 }
 
-/// `led`: it has handed its lead over. `merges`: it is the source of a merge.
-fn next_step(standing: Standing, led: bool, merges: bool) -> Step {
-    match standing {
+fn next_step(role: Standing, was_leader: bool, is_merge_source: bool) -> Step {
+    match role {
         Standing::Alone => Step::Go,
         Standing::Undecided => Step::Wait,
-        Standing::Leads(heir) => heir.map_or(Step::Wait, Step::HandOver),
-        // A source that merges takes no writes that would have to wait. One that has handed over and knows of no leader has
-        // voted for its heir; but the others may have merged meanwhile, and then nobody is ever elected.
-        Standing::Follows | Standing::Leaderless if merges => Step::Go,
+        Standing::Leads(transferee) => transferee.map_or(Step::Wait, Step::HandOver),
+        // A merge source accepts no writes, so it delays none. It must not wait for a leader either: if the other peers
+        // have already merged, none is ever elected.
+        Standing::Follows | Standing::Leaderless if is_merge_source => Step::Go,
         Standing::Follows => Step::AskForLeave,
-        // The heir may not lead yet.
-        Standing::Leaderless if led => Step::Wait,
+        // The transferee may not have won yet.
+        Standing::Leaderless if was_leader => Step::Wait,
         Standing::Leaderless => Step::Stay,
     }
 }
 
+//RENAME hand_over install_at_target
 async fn hand_over(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
     ticket: &MoveTicket,
-    is_ahead: bool,
+    is_precopied: bool,
     departure: Departure,
 ) -> Result<(), MoveError> {
-    let Departure { mut home, tail, noted, led_at } = departure;
-    if is_ahead {
-        send_noted(host, ticket, noted).await?;
+    let Departure { home: mut record, tail, noted: delta, led_at: leader_seen_at } = departure;
+    if is_precopied {
+        send_noted(host, ticket, delta).await?;
     } else {
-        let region = home.region.clone().unwrap_or_default();
+        let region = record.region.clone().unwrap_or_default();
         copy(host, source, ticket, &region).await?;
     }
-    home.gc_horizon = home.region.as_ref().map(|region| source.gc_horizon(region).into());
+    record.gc_horizon = record.region.as_ref().map(|region| source.gc_horizon(region).into());
     let shard = ticket.target;
-    ask(host, host.core_of(shard), |reply| Control::MoveInstall { shard, home, tail, led_at, reply }).await
+    ask(host, host.core_of(shard), |reply| Control::MoveInstall {
+        shard,
+        home: record,
+        tail,
+        led_at: leader_seen_at,
+        reply,
+    })
+    .await
 }
 
-/// Empties the region's range at the target and copies its data there.
+/// Clears the region's range at the target and copies its data there.
 pub(crate) async fn copy(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
@@ -257,22 +276,22 @@ pub(crate) async fn copy(
     let (shard, start, end) = (ticket.target, region.start_key.clone(), region.end_key.clone());
     let prepare = |reply| Control::MovePrepare { shard, region: ticket.region, start, end, reply };
     ask(host, host.core_of(shard), prepare).await?;
-    let mut under_way = VecDeque::new();
-    let mut copied = send_data(host, source, ticket, region, &mut under_way).await;
-    for written in under_way {
-        // All of them, whatever has happened: one that is written later might meet the next attempt.
+    let mut in_flight = VecDeque::new();
+    let mut copied = send_data(host, source, ticket, region, &mut in_flight).await;
+    for written in in_flight {
+        // Wait for all chunks even after an error. A late write could corrupt the next attempt.
         copied = copied.and(heard(written).await);
     }
     copied
 }
 
-/// Sends changes that follow on all that was sent before: one piece after the other, in their order.
+/// Sends a delta in order, one chunk at a time.
 pub(crate) async fn send_changes(
     host: &Rc<CoreHost>,
     ticket: &MoveTicket,
-    all: &EncodedBatch,
+    delta: &EncodedBatch,
 ) -> Result<(), MoveError> {
-    let (shard, mut ops) = (ticket.target, all.ops().peekable());
+    let (shard, mut ops) = (ticket.target, delta.ops().peekable());
     while ops.peek().is_some() {
         let mut changes = EncodedBatch::new();
         while changes.data_bytes() < PIECE_BYTES
@@ -285,13 +304,13 @@ pub(crate) async fn send_changes(
     Ok(())
 }
 
-/// Sends the region's data to the target, of which the last pieces are then `under_way`.
+/// Sends the region's data to the target. The last chunks are still `in_flight` on return.
 async fn send_data(
     host: &CoreHost,
     source: &Shard,
     ticket: &MoveTicket,
     region: &metapb::Region,
-    under_way: &mut VecDeque<Answer<Result<(), MoveError>>>,
+    in_flight: &mut VecDeque<Answer<Result<(), MoveError>>>,
 ) -> Result<(), MoveError> {
     let (target, shard) = (host.core_of(ticket.target), ticket.target);
     let snapshot = source.engine.snapshot();
@@ -308,10 +327,10 @@ async fn send_data(
                 let mut changes = EncodedBatch::with_capacity(2 * PIECE_BYTES);
                 entries.iter().for_each(|(cf, key, value)| changes.put(*cf, key, value));
                 host.control(target, Control::MoveData { shard, changes, reply });
-                under_way.push_back(written);
+                in_flight.push_back(written);
             }
-            if under_way.len() >= PIECES_UNDER_WAY
-                && let Some(written) = under_way.pop_front()
+            if in_flight.len() >= PIECES_UNDER_WAY
+                && let Some(written) = in_flight.pop_front()
             {
                 heard(written).await?;
             }
@@ -320,21 +339,24 @@ async fn send_data(
     Ok(())
 }
 
+//RENAME ask call_core
 pub(crate) async fn ask(
     host: &Rc<CoreHost>,
     core: CoreId,
     message: impl FnOnce(Reply<Result<(), MoveError>>) -> Control,
 ) -> Result<(), MoveError> {
-    let (reply, answer) = reply();
+    let (reply, receiver) = reply();
     host.control(core, message(reply));
-    heard(answer).await
+    heard(receiver).await
 }
 
-async fn heard(answer: Answer<Result<(), MoveError>>) -> Result<(), MoveError> {
-    answer.wait().await.ok_or(MoveError::Closing)?
+//RENAME heard await_reply
+async fn heard(receiver: Answer<Result<(), MoveError>>) -> Result<(), MoveError> {
+    receiver.wait().await.ok_or(MoveError::Closing)?
 }
 
-/// Reads about [`PIECE_BYTES`] from `at` on; answers with the key to go on from, if there is more.
+/// Reads about [`CHUNK_BYTES`] starting at `at`. Also returns the key to continue from, if there is more.
+//RENAME read_piece read_chunk
 pub(crate) fn read_piece(
     snapshot: &EngineSnapshot,
     cf: Cf,
@@ -356,22 +378,22 @@ pub(crate) fn read_piece(
     Ok((entries, None))
 }
 
-/// At the target: empties the range that `region` is about to come to, and keeps it free for it.
+/// At the target: reserves and clears the range for `region`.
 ///
 /// # Errors
-/// [`MoveError::Failed`] if another region has keys there or is coming there, or the engine failed.
+/// [`MigrationError::Failed`] if another region holds or has reserved part of the range, or the engine fails.
 pub async fn prepare(shard: &Rc<Shard>, region: RegionId, start: Bytes, end: Bytes) -> Result<(), MoveError> {
     if shard.awaits_other(region, &start, &end) || has_keys_of(shard, &start, &end) {
-        return Err(MoveError::Failed("the range is not free at the target".into()));
+        return Err(MoveError::Failed("the range overlaps another region at the target".into()));
     }
     shard.arrivals.borrow_mut().insert(region, (start.clone(), end.clone()));
     erase(shard, &start, &end).await
 }
 
-/// At the target: `region` does not come after all, and what has come of it is removed. Nothing happens if it is here.
+/// At the target: erases the data of a cancelled migration. Does nothing if the region is already installed.
 ///
 /// # Errors
-/// [`MoveError::Failed`] if the engine failed.
+/// [`MigrationError::Failed`] if the engine fails.
 pub async fn cancel(shard: &Rc<Shard>, region: RegionId) -> Result<(), MoveError> {
     let Some((start, end)) = shard.arrivals.borrow().get(&region).cloned() else { return Ok(()) };
     let erased = if has_keys_of(shard, &start, &end) { Ok(()) } else { erase(shard, &start, &end).await };
@@ -380,16 +402,16 @@ pub async fn cancel(shard: &Rc<Shard>, region: RegionId) -> Result<(), MoveError
 }
 
 impl Shard {
-    /// Whether a region other than `region` is being copied into `[start, end)`: what is split off while its region is copied may
-    /// be on its way, too.
+    /// Returns whether another region, such as a child split off during a pre-copy, has reserved `[start, end)`.
+    //RENAME awaits_other is_reserved_by_other
     pub(crate) fn awaits_other(&self, region: RegionId, start: &[u8], end: &[u8]) -> bool {
-        let arrivals = self.arrivals.borrow();
-        let mut others = arrivals.iter().filter(|(other, _)| **other != region);
+        let incoming = self.arrivals.borrow();
+        let mut others = incoming.iter().filter(|(other, _)| **other != region);
         others.any(|(_, range)| base::keys::overlaps(&range.0, &range.1, start, end))
     }
 }
 
-/// Whether a region of `shard` has keys of `[start, end)`.
+//RENAME has_keys_of overlaps_region
 fn has_keys_of(shard: &Shard, start: &[u8], end: &[u8]) -> bool {
     let peers = shard.peers.borrow();
     let mut regions = peers.values().map(|peer| &peer.meta.region);
@@ -402,65 +424,65 @@ async fn erase(shard: &Rc<Shard>, start: &[u8], end: &[u8]) -> Result<(), MoveEr
     write(shard, batch).await
 }
 
-/// At the target: writes a piece of the region's data.
+/// At the target: writes one chunk.
 ///
 /// # Errors
-/// [`MoveError::Failed`] if the engine failed.
+/// [`MigrationError::Failed`] if the engine fails.
 pub async fn receive(shard: &Rc<Shard>, changes: &EncodedBatch) -> Result<(), MoveError> {
     let mut batch = shard.engine.batch();
     changes.ops().for_each(|change| batch.add(change));
     write(shard, batch).await
 }
 
-/// At the target: makes durable what has come.
+/// At the target: makes the received data durable.
 ///
 /// # Errors
-/// [`MoveError::Failed`] if the engine failed.
+/// [`MigrationError::Failed`] if the engine fails.
 pub async fn flush(shard: &Rc<Shard>) -> Result<(), MoveError> {
     let engine = shard.engine.clone();
     let flushed = executor::blocking(Class::Background, move || engine.flush()).await;
     flushed.map_err(|error| MoveError::Failed(error.to_string()))
 }
 
-/// At the target: makes the data durable and takes the peer over, asleep. It last heard of a leader at `led_at`.
+/// At the target: makes the data durable and creates the peer, inactive.
 ///
 /// # Errors
-/// [`MoveError`] if the engine failed or the shard has the region already.
+/// [`MigrationError`] if the engine fails or the shard already has the region.
 pub async fn install(
     shard: &Rc<Shard>,
-    home: Box<HomeRecord>,
+    record: Box<HomeRecord>,
     tail: Vec<LogEntry>,
-    led_at: Instant,
+    leader_seen_at: Instant,
 ) -> Result<(), MoveError> {
-    shard.adopt_gc_horizon(&home).await.map_err(|error| MoveError::Failed(error.to_string()))?;
+    shard.adopt_gc_horizon(&record).await.map_err(|error| MoveError::Failed(error.to_string()))?;
     flush(shard).await?;
-    let region = super::lifecycle::region_of(&home);
-    let (reply, answer) = oneshot::channel();
-    shard.push(Input::Install { home, tail, led_at, reply });
-    answer.await.map_err(|_| MoveError::Closing)??;
+    let region = super::lifecycle::region_of(&record);
+    let (reply, receiver) = oneshot::channel();
+    shard.push(Input::Install { home: record, tail, led_at: leader_seen_at, reply });
+    receiver.await.map_err(|_| MoveError::Closing)??;
     shard.arrivals.borrow_mut().remove(&region);
     Ok(())
 }
 
-/// At the target: the source has let go. `led`: the peer led its group before it moved.
-pub fn activate(shard: &Shard, region: RegionId, led: bool) {
+/// At the target: activates the peer after the source has released it.
+pub fn activate(shard: &Shard, region: RegionId, was_leader: bool) {
     shard.push(Input::Campaign(region));
-    if led {
+    if was_leader {
         shard.push(Input::Reclaim(region));
     }
 }
 
-/// Writes from a helper, since neither side's data may hold a core.
+/// Writes on the blocking pool, so that migrations do not block the core.
 async fn write(shard: &Rc<Shard>, batch: EncodedBatch) -> Result<(), MoveError> {
     let engine = shard.engine.clone();
     let result = executor::blocking(Class::Background, move || engine.write(batch, WriteMode::Helper)).await;
     result.map_err(|error| match error {
-        WriteError::Incomplete(_) => MoveError::Failed("the engine has no room".into()),
+        WriteError::Incomplete(_) => MoveError::Failed("the engine refused the write".into()),
         WriteError::Failed(error) => MoveError::Failed(error.to_string()),
     })
 }
 
-/// What one core does with the letters of a move, and with the order to move.
+/// Handles a migration message in the background.
 pub fn handle(host: &Rc<CoreHost>, control: Control) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
@@ -497,21 +519,21 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
                 };
                 reply.send(result);
             }
-            Control::MoveInstall { shard, home, tail, led_at, reply } => {
-                let region = super::lifecycle::region_of(&home);
+            Control::MoveInstall { shard, home: record, tail, led_at: leader_seen_at, reply } => {
+                let region = super::lifecycle::region_of(&record);
                 let result = match find(&host, shard) {
-                    Ok(shard) => install(&shard, home, tail, led_at).await,
+                    Ok(shard) => install(&shard, record, tail, leader_seen_at).await,
                     Err(error) => Err(error),
                 };
                 if result.is_ok() {
-                    // What the source sends on must not come back to it.
+                    // Update the route first, so that requests forwarded by the source do not bounce back.
                     host.update_routes(&[(region, Some(shard))]);
                 }
                 reply.send(result);
             }
-            Control::MoveActivate { shard, region, led } => {
+            Control::MoveActivate { shard, region, led: was_leader } => {
                 if let Ok(found) = find(&host, shard) {
-                    activate(&found, region, led);
+                    activate(&found, region, was_leader);
                 }
             }
             _ => {}
@@ -528,21 +550,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_region_keeps_its_leader_and_its_quorum() {
+    fn migration_preserves_leader_and_quorum() {
         assert_eq!(next_step(Standing::Leads(Some(PeerId(7))), false, false), Step::HandOver(PeerId(7)));
         assert_eq!(next_step(Standing::Leads(None), false, false), Step::Wait);
-        assert_eq!(next_step(Standing::Leaderless, true, false), Step::Wait, "for its heir");
+        assert_eq!(next_step(Standing::Leaderless, true, false), Step::Wait, "waits for the transferee");
         assert_eq!(next_step(Standing::Follows, true, false), Step::AskForLeave);
         assert_eq!(next_step(Standing::Leaderless, false, false), Step::Stay);
         assert_eq!(next_step(Standing::Alone, false, false), Step::Go);
     }
 
-    /// Its target waited three seconds for it, and served nothing where it had just been made leader.
+    /// The target serves nothing while it waits for its source.
     #[test]
-    fn the_source_of_a_merge_waits_for_nobody() {
-        for standing in [Standing::Follows, Standing::Leaderless] {
-            for led in [true, false] {
-                assert_eq!(next_step(standing, led, true), Step::Go, "{standing:?}, led: {led}");
+    fn merge_source_needs_no_leader_or_permit() {
+        for role in [Standing::Follows, Standing::Leaderless] {
+            for was_leader in [true, false] {
+                assert_eq!(next_step(role, was_leader, true), Step::Go, "{role:?}, was leader: {was_leader}");
             }
         }
         assert_eq!(next_step(Standing::Leads(Some(PeerId(7))), false, true), Step::HandOver(PeerId(7)));

@@ -1,7 +1,7 @@
-//! What the placement driver asks of a region that leads on this core.
+//! Executes PD's operators on the regions whose leader is on this core.
 //!
-//! An order may come late, twice, or for a region that has left: then nothing happens, and the placement driver, which
-//! looks at the region's next report, asks again if it still wants to.
+//! An operator may arrive late, twice, or after its region has left. It then has no effect, and PD sends it again after
+//! the next region heartbeat if it still applies.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,82 +17,87 @@ use super::host::{CoreHost, SplitError, split_at};
 use super::shard::Shard;
 use super::split::{cuts_inside, middle};
 
-/// What the placement driver can ask of a region.
+/// A scheduling command from PD.
 #[derive(Clone, Debug)]
+//RENAME Order Operator
 pub enum Order {
-    /// Split it.
+    /// Splits the region.
     Split(SplitOrder),
-    /// Change its members.
+    /// Changes the region's peers.
+    //RENAME Peers ChangePeers
     Peers {
-        /// Which.
+        /// The region.
         region: RegionId,
-        /// The epoch that the placement driver knew; with other members the order is void.
+        /// The epoch known to PD. The operator is ignored if `conf_ver` differs.
         epoch: metapb::RegionEpoch,
-        /// One is a simple change, several go through a joint configuration, none leaves it.
+        /// One change is a simple conf change, several enter a joint configuration, and none leaves it.
         changes: Vec<raft_cmdpb::ChangePeerRequest>,
     },
-    /// Merge it into a neighbour.
+    /// Merges the region into a neighbour.
     Merge {
-        /// Which.
+        /// The source region.
         region: RegionId,
-        /// The epoch that the placement driver knew; with another one the order is void.
+        /// The epoch known to PD. The operator is ignored if it differs.
         epoch: metapb::RegionEpoch,
-        /// The neighbour, as the placement driver knew it.
+        /// The target region as known to PD.
         target: Box<metapb::Region>,
     },
-    /// Hand its leadership over.
+    /// Transfers the region's leadership.
+    //RENAME Transfer TransferLeader
     Transfer {
-        /// Which.
+        /// The region.
         region: RegionId,
-        /// To the best of these peers.
+        /// The candidates. The most up-to-date one is chosen.
         to: Vec<PeerId>,
     },
 }
 
-/// An order to split a region.
+/// An operator that splits a region.
 #[derive(Clone, Debug)]
+//RENAME SplitOrder SplitOperator
 pub struct SplitOrder {
-    /// Which.
+    /// The region.
     pub region: RegionId,
-    /// The epoch that the placement driver knew; with another version the order is void.
+    /// The epoch known to PD. The operator is ignored if the version differs.
     pub epoch: metapb::RegionEpoch,
-    /// At the keys that it names, or in the middle. Both ways of finding the middle read the region: a size that is
-    /// only estimated would not be cheaper here.
+    /// Split at `keys`, or in the middle. `Approximate` scans like `Scan`, because an estimate would cost as much.
     pub policy: pdpb::CheckPolicy,
-    /// The keys, encoded as in the region's bounds.
+    /// The split keys, encoded like the region's bounds.
     pub keys: Vec<Bytes>,
 }
 
-/// Why an order was not carried out.
+/// Why an operator failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
+//RENAME OrderError OperatorError
 pub enum OrderError {
-    /// The region does not take it.
+    /// The region rejected the operator.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// The split did not come about.
+    /// The split failed.
     #[error(transparent)]
     Split(#[from] SplitError),
-    /// The region cannot be cut where it was asked to be, or has too few keys to be cut at all.
+    /// No split key is inside the region, or the region has too few keys.
     #[error("region {0} has no key to split at")]
     NoKey(RegionId),
-    /// The region is being measured already.
+    /// A size scan of the region is already running.
     #[error("region {0} is being measured")]
     Measuring(RegionId),
     /// The engine could not be read.
-    #[error("region {0} cannot be measured: {1}")]
+    #[error("failed to scan region {0}: {1}")]
     Engine(RegionId, String),
 }
 
-/// Carries an order out in the background.
-pub fn begin(host: &Rc<CoreHost>, order: Order) {
+/// Executes an operator in the background.
+//RENAME begin spawn
+pub fn begin(host: &Rc<CoreHost>, operator: Order) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
-        match order {
-            Order::Split(order) => {
-                let region = order.region;
-                match split(&host, order).await {
-                    Ok(regions) => tracing::debug!(%region, into = regions.len(), "region was split as ordered"),
-                    Err(error) => tracing::debug!(%region, %error, "region was not split as ordered"),
+        match operator {
+            Order::Split(operator) => {
+                let region = operator.region;
+                match split(&host, operator).await {
+                    Ok(regions) => tracing::debug!(%region, into = regions.len(), "split operator finished"),
+                    Err(error) => tracing::debug!(%region, %error, "split operator failed"),
                 }
             }
             Order::Peers { region, epoch, changes } => {
@@ -101,7 +106,7 @@ pub fn begin(host: &Rc<CoreHost>, order: Order) {
                     Err(error) => Err(error),
                 };
                 if let Err(error) = result {
-                    tracing::debug!(%region, %error, "members were not changed as ordered");
+                    tracing::debug!(%region, %error, "conf change operator failed");
                 }
             }
             Order::Merge { region, epoch, target } => {
@@ -110,7 +115,7 @@ pub fn begin(host: &Rc<CoreHost>, order: Order) {
                     Err(error) => Err(error),
                 };
                 if let Err(error) = result {
-                    tracing::debug!(%region, %error, "region was not merged as ordered");
+                    tracing::debug!(%region, %error, "merge operator failed");
                 }
             }
             Order::Transfer { region, to } => {
@@ -124,31 +129,32 @@ pub fn begin(host: &Rc<CoreHost>, order: Order) {
     });
 }
 
-/// Splits a region as ordered, on the same way as a client's request does.
+/// Executes a split operator, by the same path as a client's split request.
 ///
 /// # Errors
-/// See [`OrderError`]; nothing happened then, except that a [`RegionError::Undetermined`] leaves it open.
-pub async fn split(host: &Rc<CoreHost>, order: SplitOrder) -> Result<Vec<metapb::Region>, OrderError> {
-    let shard = host.local(order.region)?;
-    let region = shard.leading(order.region, &order.epoch)?;
-    let keys = match order.policy {
+/// See [`OperatorError`]. The region is unchanged, except that [`RegionError::Undetermined`] leaves the outcome open.
+pub async fn split(host: &Rc<CoreHost>, operator: SplitOrder) -> Result<Vec<metapb::Region>, OrderError> {
+    let shard = host.local(operator.region)?;
+    let region = shard.leading(operator.region, &operator.epoch)?;
+    let keys = match operator.policy {
         pdpb::CheckPolicy::Usekey => {
-            let keys = order.keys.iter().map(|key| key.to_vec()).collect();
+            let keys = operator.keys.iter().map(|key| key.to_vec()).collect();
             let bounds = shard.safe_bounds(host.node.api, &region, keys).await;
-            cuts_inside(&region, bounds.map_err(|why| OrderError::Engine(order.region, why))?)
+            cuts_inside(&region, bounds.map_err(|why| OrderError::Engine(operator.region, why))?)
         }
         pdpb::CheckPolicy::Scan | pdpb::CheckPolicy::Approximate => {
             shard.measure_middle(&region).await?.into_iter().collect()
         }
     };
     if keys.is_empty() {
-        return Err(OrderError::NoKey(order.region));
+        return Err(OrderError::NoKey(operator.region));
     }
     Ok(split_at(host, shard.id, (*region).clone(), keys).await?)
 }
 
 impl Shard {
-    /// A region that leads here, if its version is that of `epoch`.
+    /// Returns `region` if the local peer is its leader and its version matches `epoch`.
+    //RENAME leading leader_region
     fn leading(&self, region: RegionId, epoch: &metapb::RegionEpoch) -> Result<Arc<metapb::Region>, RegionError> {
         let peers = self.peers.borrow();
         let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
@@ -161,17 +167,18 @@ impl Shard {
         Ok(peer.meta.region.clone())
     }
 
-    /// Who among `candidates` could lead a region that leads here at once, with the most of its log; among equals the first.
+    /// Returns the candidate with the longest log among those that can take over at once. Ties go to the first.
+    //RENAME best_heir best_transferee
     fn best_heir(&self, region: RegionId, candidates: &[PeerId]) -> Option<PeerId> {
         let peers = self.peers.borrow();
         let raft = &peers.get(&region)?.raft;
         let followers = raft.followers();
         let matched = |to: &PeerId| followers.iter().find(|(id, _)| id == to).map(|(_, matched)| *matched);
-        // Of several greatest ones `max_by_key` takes the last.
+        // `max_by_key` returns the last of equal maxima.
         candidates.iter().rev().filter(|to| raft.can_take_over(**to)).max_by_key(|to| matched(to)).copied()
     }
 
-    /// Finds the middle of a region on a helper; at most one walk over a region goes on at a time.
+    /// Finds a region's middle key on the blocking pool. At most one size scan runs per region.
     async fn measure_middle(&self, region: &Arc<metapb::Region>) -> Result<Option<Vec<u8>>, OrderError> {
         let id = RegionId(region.id);
         match self.peers.borrow_mut().get_mut(&id) {

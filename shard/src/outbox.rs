@@ -1,11 +1,11 @@
-//! The way from a core to the mailbox of another one, or to its own: letters arrive in the order in which they were sent.
+//! Ordered delivery from a core to one mailbox, which may be its own.
 //!
-//! Mailboxes fill, since raft messages between cores are letters, too. What is sent waits here for room then, and all that is sent
-//! later goes behind it, or is refused. What may be lost waits as well, up to a bound: the heartbeats of a tick come at once and always
-//! in the same order, so that a mailbox that is full for a moment would cost the same regions theirs each time.
+//! Raft messages between cores can fill a mailbox. Messages then queue in the outbox, and later ones queue behind them
+//! or are rejected. Droppable messages queue too, up to a limit: a tick's heartbeats arrive in one burst and in a fixed
+//! order, so a briefly full mailbox would always drop those of the same regions.
 //!
-//! Clients' requests and their answers gather until the tasks that are runnable have had their turn, and then share a letter: to wake
-//! another core costs more than to serve a get.
+//! Client requests and responses are batched into one message until the runnable tasks have run, because waking another
+//! core costs more than serving a get.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -16,50 +16,64 @@ use executor::{Class, MailSender};
 
 use super::mail::{Answered, CoreMail, RemoteRequest};
 
-/// Requests or answers in one letter at most: the other core serves them without a break.
+/// Maximum requests or responses per message. The receiving core handles them without yielding.
+//RENAME GATHERED_MAX BATCH_LEN_MAX
 const GATHERED_MAX: usize = 128;
-/// Letters behind which none waits that may be lost: some megabytes of heartbeats, more than a core can serve in a tick.
+/// Queue length at which droppable messages are dropped: megabytes of heartbeats, more than a core handles per tick.
+//RENAME WAITING_MAX QUEUE_LEN_MAX
 const WAITING_MAX: usize = 16_384;
 
-/// One core's way to one mailbox.
+/// One core's sending end of one mailbox.
 pub(crate) struct Outbox {
     from: CoreId,
+    //RENAME mail mailbox
     mail: MailSender<CoreMail>,
     requests: RefCell<Vec<RemoteRequest>>,
     replies: RefCell<Vec<(u64, Answered)>>,
-    /// A task is about to send those.
+    /// A task is scheduled to send `requests` and `replies`.
+    //RENAME is_gathering is_batching
     is_gathering: Cell<bool>,
-    /// What waits for room. What has to arrive has no bound but that of what there is to say: one letter of requests, answers
-    /// to those that were taken in, and news and orders of the node's regions.
+    /// Messages that wait for space in the mailbox. Reliable ones are bounded only by their sources: one batch of
+    /// requests, the responses to admitted requests, and the events and operators of the node's regions.
+    //RENAME waiting queue
     waiting: RefCell<VecDeque<CoreMail>>,
-    /// A task sends what waits, and may hold the first of it.
+    /// A task is draining the queue, and may hold its first message.
     is_sending: Cell<bool>,
 }
 
 impl Outbox {
-    pub(crate) fn new(from: CoreId, mail: MailSender<CoreMail>) -> Rc<Outbox> {
-        let (requests, replies, is_gathering, waiting, is_sending) = Default::default();
-        Rc::new(Outbox { from, mail, requests, replies, is_gathering, waiting, is_sending })
+    pub(crate) fn new(from: CoreId, mailbox: MailSender<CoreMail>) -> Rc<Outbox> {
+        let (requests, replies, is_batching, queue, is_sending) = Default::default();
+        Rc::new(Outbox {
+            from,
+            mail: mailbox,
+            requests,
+            replies,
+            is_gathering: is_batching,
+            waiting: queue,
+            is_sending,
+        })
     }
 
-    /// Whether requests are welcome: the core is there, and nothing waits for room.
+    /// Returns whether requests may be sent: the receiving core is running and no message is queued.
     pub(crate) fn is_open(&self) -> bool {
         !self.is_sending.get() && !self.mail.is_closed()
     }
 
-    /// Sends a request with the next others. The caller has seen that the way [is open](Self::is_open).
+    /// Adds a request to the next batch. The caller has checked [`is_open`](Self::is_open).
     pub(crate) fn request(self: &Rc<Self>, request: RemoteRequest) {
         self.gather(&self.requests, request);
     }
 
-    /// Sends an answer with the next others.
-    pub(crate) fn reply(self: &Rc<Self>, token: u64, answer: Answered) {
-        self.gather(&self.replies, (token, answer));
+    /// Adds a response to the next batch.
+    pub(crate) fn reply(self: &Rc<Self>, token: u64, response: Answered) {
+        self.gather(&self.replies, (token, response));
     }
 
-    fn gather<T>(self: &Rc<Self>, gathered: &RefCell<Vec<T>>, one: T) {
-        gathered.borrow_mut().push(one);
-        if gathered.borrow().len() >= GATHERED_MAX {
+    //RENAME gather add_to_batch
+    fn gather<T>(self: &Rc<Self>, batch: &RefCell<Vec<T>>, item: T) {
+        batch.borrow_mut().push(item);
+        if batch.borrow().len() >= GATHERED_MAX {
             self.send_gathered();
         } else if !self.is_gathering.replace(true) {
             let outbox = self.clone();
@@ -70,7 +84,7 @@ impl Outbox {
         }
     }
 
-    /// Sends the requests and answers that there are.
+    //RENAME send_gathered flush_batches
     fn send_gathered(self: &Rc<Self>) {
         let (replies, requests) = (self.replies.take(), self.requests.take());
         if !replies.is_empty() {
@@ -81,37 +95,40 @@ impl Outbox {
         }
     }
 
-    /// As [`send`](Self::send), unless very many wait already: then `letter` is lost.
-    pub(crate) fn offer(self: &Rc<Self>, letter: CoreMail) {
+    /// Like [`send`](Self::send), but drops `message` if the queue is full.
+    //RENAME offer send_lossy
+    pub(crate) fn offer(self: &Rc<Self>, message: CoreMail) {
         if self.waiting.borrow().len() < WAITING_MAX {
-            self.send(letter);
+            self.send(message);
         }
     }
 
-    /// Sends `letter` as soon as there is room.
-    pub(crate) fn send(self: &Rc<Self>, letter: CoreMail) {
+    /// Sends `message` as soon as the mailbox has space.
+    pub(crate) fn send(self: &Rc<Self>, message: CoreMail) {
         self.send_gathered();
-        self.post(letter);
+        self.post(message);
     }
 
-    fn try_post(&self, letter: CoreMail) -> Result<(), CoreMail> {
+    //RENAME try_post try_deliver
+    fn try_post(&self, message: CoreMail) -> Result<(), CoreMail> {
         if self.is_sending.get() {
-            return Err(letter);
+            return Err(message);
         }
-        self.mail.try_send(letter).map_err(|full| full.0)
+        self.mail.try_send(message).map_err(|full| full.0)
     }
 
-    fn post(self: &Rc<Self>, letter: CoreMail) {
-        let Err(letter) = self.try_post(letter) else { return };
-        self.waiting.borrow_mut().push_back(letter);
+    //RENAME post deliver
+    fn post(self: &Rc<Self>, message: CoreMail) {
+        let Err(message) = self.try_post(message) else { return };
+        self.waiting.borrow_mut().push_back(message);
         if self.is_sending.replace(true) {
             return;
         }
         let outbox = self.clone();
         executor::spawn_local(Class::Foreground, async move {
-            while let Some(letter) = { outbox.waiting.borrow_mut().pop_front() } {
-                if outbox.mail.send(letter).await.is_err() {
-                    // A core that is gone takes no more mail. Whoever waits for an answer learns that there is none.
+            while let Some(message) = { outbox.waiting.borrow_mut().pop_front() } {
+                if outbox.mail.send(message).await.is_err() {
+                    // The core has exited. Dropping the messages closes their reply channels.
                     drop(outbox.waiting.take());
                 }
             }

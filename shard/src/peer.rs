@@ -1,4 +1,4 @@
-//! One region's peer on its shard: raft, what was applied, and who waits for what.
+//! The in-memory state of a peer: its Raft node, applied state and pending requests.
 
 use std::collections::BTreeMap;
 
@@ -25,69 +25,75 @@ use super::replication::Contacts;
 use super::undecided::StalledProposals;
 use super::work::Work;
 
-/// A follower is reported as down after so long without a word (`raftstore.max-peer-down-duration`).
+/// A follower that is silent for this long is reported as down (`raftstore.max-peer-down-duration`).
 const PEER_DOWN_AFTER: std::time::Duration = std::time::Duration::from_secs(600);
 
-/// A follower that was heard of within this time is alive and not on its way to another shard: it answers every heartbeat.
+/// A follower that responded within this window is alive and not migrating, as it responds to every heartbeat.
+//RENAME HEARD_LATELY LIVENESS_WINDOW
 pub(crate) const HEARD_LATELY: std::time::Duration = std::time::Duration::from_millis(300);
 
-/// A group that has heard of no leader for longer has no quorum, or this peer is cut off from it: who asks here is better off
-/// with another member. A leader is missed after at most 1.2 s, and the first election may come to nothing.
+/// How long requests are held for an election. After that the region has no quorum or this peer is partitioned, and
+/// clients should try another peer. A lost leader is detected within 1.2 s, and the first election may fail.
+//RENAME ELECTION_LASTS ELECTION_WAIT_MAX
 const ELECTION_LASTS: std::time::Duration = std::time::Duration::from_millis(2500);
 
-/// What a peer may do at the moment.
+/// A peer's lifecycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Everything.
+    /// Fully operational.
     Serving,
-    /// It hands its region to another shard: it reads, and refuses writes.
+    /// Migrating to another shard: serves reads and rejects writes.
     Frozen,
-    /// It arrived from another shard, whose copy still reads: it does nothing until it is told to serve.
+    /// Migrated in, while the source copy still serves reads: inactive until it is activated.
+    //RENAME Asleep Inactive
     Asleep,
-    /// Its end is under way, or files are about to replace its data: it does nothing any more.
+    /// Being destroyed, or about to be replaced by a snapshot: permanently inactive.
     Stopped,
-    /// Its part of the log is damaged: it does nothing, and keeps its term and vote.
+    /// Its log is corrupt: inactive, but keeps its term and vote.
+    //RENAME Damaged Corrupt
     Damaged,
-    /// Its data differ from what most others have: it does nothing any more, and is replaced.
+    /// Its data differs from the majority's: inactive until it is replaced.
     Diverged,
 }
 
-/// The answer to a write or a split that was applied.
+/// The response to an applied write or split.
 #[derive(Clone, Debug, Default)]
+//RENAME Done WriteResponse
 pub struct Done {
-    /// Index of its entry.
+    /// Index of the entry.
     pub index: u64,
-    /// When the turn took it up.
+    /// When the Raft loop proposed the entry.
     pub proposed: Instant,
-    /// When its entry was durable.
+    /// When the entry became durable.
     pub persisted: Instant,
-    /// When its effects were in the engine.
+    /// When the entry was applied to the engine.
     pub applied: Instant,
     /// The resulting regions in key order, if it was a split.
     pub regions: Vec<metapb::Region>,
 }
 
-/// Somebody who waits for an entry.
+/// A pending proposal.
 pub(crate) struct Waiter {
     pub(crate) proposed: Instant,
     pub(crate) index: u64,
     /// The entry's term; `None` if Raft has refused the proposal.
     pub(crate) term: Option<u64>,
-    /// The entry may change the region: what was proposed for the old one is refused behind it.
+    /// The entry may change the region, in which case later entries for the old epoch fail at apply.
     pub(crate) is_admin: bool,
     pub(crate) replies: Replies,
 }
 
 impl Waiter {
+    //RENAME answer respond
     pub(crate) fn answer(self, result: Result<Done, RegionError>) {
         self.replies.answer(result);
     }
 }
 
-/// Counts since the last report to PD.
+/// Traffic since the last report to PD.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
-    /// When they began, in seconds since the epoch.
+    /// Start of the interval, in Unix seconds.
     pub(crate) since: u64,
     pub(crate) bytes_written: u64,
     pub(crate) keys_written: u64,
@@ -101,21 +107,24 @@ pub(crate) struct PeerState {
     pub(crate) phase: Phase,
     pub(crate) term: u64,
     pub(crate) leader: Option<u64>,
-    /// True once this leader has applied an entry of its own term: only then does it know all that was committed.
+    /// This leader has applied an entry of its own term, and with it everything committed by earlier leaders.
     pub(crate) readable: bool,
-    /// Proposals given to raft and not answered, by the id that raft knows them by.
+    /// Pending proposals by id.
     pub(crate) waiting: BTreeMap<u64, Waiter>,
-    /// When it ceased to lead, while writes from then wait.
+    /// When the peer lost its leadership. Set while proposals of that term are pending.
+    //RENAME deposed deposed_at
     pub(crate) deposed: Option<Instant>,
-    /// A write has reached its deadline since this peer last knew a leader. Requests are not held for an election here.
+    /// A write has timed out since this peer last knew a leader, so requests are not held for an election.
+    //RENAME is_cut_off is_isolated
     pub(crate) is_cut_off: bool,
-    /// The proposals that waited when it gave up its leadership outside of the turn.
+    /// The proposals that were pending when the peer resigned outside the Raft loop.
     pub(crate) stalled_proposals: Option<Box<StalledProposals>>,
-    /// Term and last index of the log when those who waited were told that their results are not known. They hold no
-    /// latches and no locks in memory any more, so nothing is served in that term before all of it is applied.
+    /// Term and last log index at the time when pending requests were abandoned. Those released their latches and
+    /// in-memory locks, so the peer serves nothing in that term until it has applied up to that index.
+    //RENAME unsettled abandoned_up_to
     unsettled: Option<(u64, u64)>,
     pub(crate) traffic: Traffic,
-    /// What it has cost this core.
+    //RENAME work load
     pub(crate) work: Work,
     /// Bytes and keys written since the size was measured.
     pub(crate) unmeasured: (u64, u64),
@@ -124,49 +133,62 @@ pub(crate) struct PeerState {
     pub(crate) checks: PeerChecks,
     pub(crate) repair: PeerRepair,
     pub(crate) contacts: Contacts,
-    /// When a leader was heard of, or missed, last.
+    /// When the peer last heard from a leader, or last reported that it has none.
+    //RENAME led_at leader_seen_at
     pub(crate) led_at: Instant,
-    /// Before then it votes in transfers of leadership alone: it may have confirmed a lease before it moved here.
+    /// Until then the peer votes only in leader transfers, because it may have confirmed a lease before it migrated.
+    //RENAME quiet_until no_vote_until
     pub(crate) quiet_until: Instant,
+    //RENAME marks hash_checkpoints
     pub(crate) marks: Marks,
-    /// What others have said of their chains since this peer leads.
+    /// The apply hashes that other peers have reported to this leader.
+    //RENAME opinions peer_hashes
     pub(crate) opinions: Opinions,
-    /// What the last full comparison found here.
+    /// The result of the last consistency check.
     pub(crate) hashed: Option<Box<RegionHash>>,
-    /// The index of the comparison that goes on.
+    /// The index of the running consistency check.
     pub(crate) hashing: Option<u64>,
     pub(crate) lease: Lease,
-    /// Followers that get a snapshot, and until when no other one is begun.
+    /// For each follower that is sent a snapshot, the earliest time for the next one.
     pub(crate) snapshots: BTreeMap<u64, Instant>,
-    /// How many followers that had nothing the last report named.
+    /// The number of pending peers in the last report to PD.
     pub(crate) reported_pending: usize,
-    /// A committed entry removes this peer: it applies nothing more, and ends. See [`super::removal`].
+    /// A committed entry removes this peer, so it applies nothing more and waits to be destroyed.
+    //RENAME leaving pending_remove
     pub(crate) leaving: bool,
-    /// Ticks after which a peer that leaves asks again whether it may go.
+    /// Ticks until a removed peer asks again whether it may destroy itself.
+    //RENAME asks_in removal_probe_ticks
     pub(crate) asks_in: u32,
-    /// Whether a restart finds the last change of members committed.
+    /// The log durably records that the last conf change is committed.
+    //RENAME members_durable conf_change_durable
     pub(crate) members_durable: bool,
-    /// Ticks after which a peer that led before it moved asks for the leadership back; 0: it does not.
+    /// Ticks until a peer that was the leader before its migration requests the leadership back; 0 for never.
+    //RENAME reclaims_in reclaim_ticks
     pub(crate) reclaims_in: u32,
     pub(crate) merging: Merging,
-    /// The `start_ts` of the last flashback whose end was applied here.
+    /// The `start_ts` of the last finished flashback.
+    //RENAME flashed_back last_flashback_ts
     pub(crate) flashed_back: u64,
-    /// Pessimistic locks that this leader has not stored.
+    //RENAME held pessimistic_locks
     pub(crate) held: HeldLocks,
-    /// Removals of ranges, which take locks along without a word to those who wait for them.
+    /// Counts range deletions, which remove locks without waking their waiters.
+    //RENAME erasures range_deletions
     pub(crate) erasures: u64,
+    //RENAME away permits
     pub(crate) away: Away,
-    /// Up to which timestamp it may serve reads alone while the region has this version.
+    /// The region version, and the timestamp up to which stale reads are safe at that version.
     pub(crate) safe_ts: Option<(u64, TimeStamp)>,
-    /// Up to which one nothing commits any more, likewise. A safe one may be above locks, this one is not.
+    /// The region version, and the timestamp up to which nothing can commit. Unlike `safe_ts`, it never passes a lock.
     pub(crate) resolved_ts: Option<(u64, TimeStamp)>,
-    /// What was written since its data began to be copied to another shard.
+    /// The writes since the pre-copy started.
+    //RENAME noted delta
     pub(crate) noted: Noted,
-    /// What the last split here made of the region, this peer's part left out: for clients with the epoch of before.
+    /// The other regions that the last split produced, for EpochNotMatch responses to the pre-split epoch.
     split_off: Vec<metapb::Region>,
 }
 
 impl Traffic {
+    //RENAME begin start
     fn begin() -> Traffic {
         Traffic { since: executor::unix_time().seconds(), ..Traffic::default() }
     }
@@ -219,17 +241,18 @@ impl PeerState {
         }
     }
 
-    /// Remembers the results of a split that was applied here. What was copied of the region is another one's now in part.
+    /// Records the regions of an applied split. Cancels a running pre-copy, whose range is out of date.
+    //RENAME note_split record_split
     pub(crate) fn note_split(&mut self, regions: &[metapb::Region]) {
         self.noted = None;
         let own = self.meta.region.id;
         self.split_off = regions.iter().filter(|region| region.id != own).cloned().collect();
     }
 
-    /// The error for a request of epoch `version`, with all regions that its keys may be in, as far as they are known.
+    /// Builds the error for a request with epoch `version`, listing the known regions that may contain its keys.
     fn epoch_not_match(&self, version: u64) -> RegionError {
         let mut current = vec![(*self.meta.region).clone()];
-        // A client that is further behind, or ahead, would get neighbours that it did not ask for.
+        // For any other version, the client would get neighbours that it did not ask for.
         let before = self.meta.version().saturating_sub(self.split_off.len() as u64);
         if version == before {
             current.extend(self.split_off.iter().cloned());
@@ -237,38 +260,40 @@ impl PeerState {
         epoch_not_match(&self.meta, current)
     }
 
+    //RENAME leads is_leader
     pub(crate) fn leads(&self) -> bool {
         self.leader == Some(self.meta.peer.id)
     }
 
-    /// Whether it leads and knows all that was promised to clients, by others before it and by itself.
+    /// Returns whether this peer is the leader and has applied every write that a client may have seen succeed.
+    //RENAME serves can_serve
     pub(crate) fn serves(&self) -> bool {
         let is_settled = |(term, index): (u64, u64)| term != self.term || self.raft.applied() >= index;
         self.leads() && self.readable && self.unsettled.is_none_or(is_settled)
     }
 
-    /// The leader as clients are told.
+    /// Returns the leader hint for clients.
     pub(crate) fn leader_peer(&self) -> Option<metapb::Peer> {
         let leader = self.leader?;
         self.meta.region.peers.iter().find(|peer| peer.id == leader).cloned()
     }
 
-    /// What a request is told that only the leader serves, and that this peer cannot serve now. While the group elects one, it
-    /// waits for the name of that, instead of coming again, with growing pauses, to members that know no more than this one.
+    /// Returns the error for a leader-only request that this peer cannot serve. During an election the error makes the
+    /// node hold the request; otherwise the client would back off between peers that know no leader either.
     pub(crate) fn not_leader(&self) -> RegionError {
         let region = self.meta.region_id();
-        let elects = || {
+        let is_electing = || {
             let is_member = self.phase == Phase::Serving && !self.leaving && !self.is_cut_off;
             self.leader.is_none() && is_member && executor::now().since(self.led_at) < ELECTION_LASTS
         };
-        // One that leads has just been elected, or applies what it had given up: it serves in a moment.
-        if self.leads() || elects() {
+        // A leader that was just elected, or is applying abandoned proposals, serves shortly.
+        if self.leads() || is_electing() {
             return RegionError::Moving(region);
         }
         RegionError::NotLeader { region, leader: self.leader_peer() }
     }
 
-    /// The checks that every request passes that only a leader serves, in the order of `compat/4-store.md` 4.1.
+    /// Checks a leader-only request in TiKV's order: store, peer, leadership, term, epoch.
     pub(crate) fn check(&self, store: StoreId, context: &kvrpcpb::Context) -> Result<(), RegionError> {
         self.check_here(store, context)?;
         if !self.serves() {
@@ -277,12 +302,13 @@ impl PeerState {
         self.check_age(context)
     }
 
-    /// Of those checks, what comes before the question who leads.
+    /// Runs the checks that precede the leadership check.
+    //RENAME check_here check_peer
     pub(crate) fn check_here(&self, store: StoreId, context: &kvrpcpb::Context) -> Result<(), RegionError> {
         let region = self.meta.region_id();
-        let asked = context.peer.as_ref();
+        let requested = context.peer.as_ref();
         check_store(store, context)?;
-        if let Some(peer) = asked.filter(|peer| peer.id != self.meta.peer.id) {
+        if let Some(peer) = requested.filter(|peer| peer.id != self.meta.peer.id) {
             let (request, actual) = (peer.id.into(), self.meta.peer_id());
             return Err(RegionError::MismatchPeerId { region, request, actual });
         }
@@ -294,13 +320,14 @@ impl PeerState {
             Phase::Serving | Phase::Frozen => {}
         }
         if self.raft.is_sole_voter() && !(self.leads() && self.readable) {
-            // Just born, or just arrived: it will lead in a moment, and nobody else can.
+            // A sole voter that was just created or migrated is about to become the leader.
             return Err(RegionError::Moving(region));
         }
         Ok(())
     }
 
-    /// And what comes after it.
+    /// Runs the checks that follow the leadership check.
+    //RENAME check_age check_term_and_epoch
     pub(crate) fn check_age(&self, context: &kvrpcpb::Context) -> Result<(), RegionError> {
         if context.term != 0 && self.term > context.term.saturating_add(1) {
             return Err(RegionError::StaleCommand);
@@ -315,7 +342,7 @@ impl PeerState {
         Ok(())
     }
 
-    /// What PD is told; the traffic counts start again at zero.
+    /// Builds the region's report to PD, and resets the traffic counters.
     pub(crate) fn report(&mut self, shard: base::ShardId, approximate_bytes: u64) -> RegionReport {
         let pending = self.pending_peers();
         self.reported_pending = pending.len();
@@ -328,7 +355,7 @@ impl PeerState {
             pending,
             down: self.down_peers(),
             approximate_bytes,
-            // PD takes 0 for unknown here too.
+            // PD treats 0 as unknown for keys too.
             approximate_keys: if approximate_bytes == 0 { 0 } else { self.meta.approximate_keys.max(1) },
             bytes_written: traffic.bytes_written,
             keys_written: traffic.keys_written,
@@ -338,29 +365,31 @@ impl PeerState {
         }
     }
 
-    /// Who leads best instead of this leader: the voter that has most of the log, if one was heard of lately.
+    /// Returns the best target for a leader transfer: the live voter with the longest log.
+    //RENAME heir transferee
     pub(crate) fn heir(&self) -> Option<base::PeerId> {
         self.heir_of(executor::now())
     }
 
-    /// As [`heir`](Self::heir), with what is known since `now`, which may be the past: a turn that stands still hears nobody.
+    /// Like [`transferee`](Self::transferee), but as of `now`, which is in the past if the loop is stalled.
+    //RENAME heir_of transferee_at
     pub(crate) fn heir_of(&self, now: base::Instant) -> Option<base::PeerId> {
         let is_voter =
             |id: u64| self.meta.region.peers.iter().any(|peer| peer.id == id && peer.role() == metapb::PeerRole::Voter);
         let followers = self.raft.followers().into_iter();
-        let is_here = |id: u64| self.contacts.heard_within(id, now, HEARD_LATELY) && !self.away.is(id, executor::now());
-        let candidates = followers.filter(|(id, _)| is_voter(id.0) && is_here(id.0));
+        let is_live = |id: u64| self.contacts.heard_within(id, now, HEARD_LATELY) && !self.away.is(id, executor::now());
+        let candidates = followers.filter(|(id, _)| is_voter(id.0) && is_live(id.0));
         candidates.max_by_key(|(_, matched)| *matched).map(|(id, _)| id)
     }
 
-    /// Followers that have nothing yet.
+    /// Returns the followers that have not acknowledged any entry.
     pub(crate) fn pending_peers(&self) -> Vec<metapb::Peer> {
         let behind: Vec<u64> =
             self.raft.followers().into_iter().filter(|(_, matched)| *matched == 0).map(|(peer, _)| peer.0).collect();
         self.meta.region.peers.iter().filter(|peer| behind.contains(&peer.id)).copied().collect()
     }
 
-    /// Followers that were not heard of for long, with the seconds since.
+    /// Returns the followers that are down, each with the seconds since its last message.
     fn down_peers(&mut self) -> Vec<(metapb::Peer, u64)> {
         let now = executor::now();
         let others = self.meta.region.peers.iter().filter(|peer| peer.id != self.meta.peer.id);
@@ -391,26 +420,27 @@ impl PeerState {
         }
     }
 
-    /// Fails the reads and the requests that can be retried, although this peer may yet apply their entries.
+    /// Fails pending reads and retryable requests, although this peer may still apply their entries.
+    //RENAME give_waiters_up abandon_waiters
     pub(crate) fn give_waiters_up(&mut self) {
         self.unsettled = Some((self.term, self.raft.last_index()));
         self.lease.end(&RegionError::NotLeader { region: self.meta.region_id(), leader: None });
         self.abandon_writes(executor::now(), true);
     }
 
-    /// Everybody who waits is told `error`.
+    /// Fails all pending requests with `error`.
     pub(crate) fn fail_waiters(&mut self, error: &RegionError) {
-        // A read that was not answered was surely not done.
-        let is_open = *error == RegionError::Undetermined;
+        // A read has no effect, so it is never undetermined.
+        let is_undetermined = *error == RegionError::Undetermined;
         let refused = RegionError::NotLeader { region: self.meta.region_id(), leader: None };
-        self.lease.end(if is_open { &refused } else { error });
+        self.lease.end(if is_undetermined { &refused } else { error });
         for waiter in std::mem::take(&mut self.waiting).into_values() {
             waiter.answer(Err(error.clone()));
         }
     }
 }
 
-/// The first check of all: the request is for this store.
+/// Checks that the request is addressed to this store.
 pub fn check_store(store: StoreId, context: &kvrpcpb::Context) -> Result<(), RegionError> {
     match &context.peer {
         Some(peer) if peer.store_id != store.0 => {

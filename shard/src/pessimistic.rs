@@ -1,28 +1,26 @@
-//! Pessimistic locks that stay in their leader's memory, and how they leave it.
+//! In-memory pessimistic locks, and how they are persisted.
 //!
 //! ```text
-//!  lock ───▶ memory ───▶ prewrite: its entry replaces it
+//!  lock ───▶ memory ───▶ prewrite: its entry replaces the lock
 //!              │
-//!              └───────▶ the region is about to change hands: an entry stores what is there
+//!              └───────▶ before the region or its leader changes: an entry persists the lock
 //! ```
 //!
-//! Such a lock costs no entry and no disk. Clients may lose it: by a crash of the leader, or an election. The prewrite looks for
-//! it, and goes on without it if nobody else has written since its transaction began (`compat/6-transactions.md`, 6.3); a
-//! transaction that has written nothing yet loses nothing else.
+//! An in-memory lock costs no Raft entry or disk write, but a leader crash or an election loses it. As in TiKV, the
+//! prewrite then proceeds if the key has had no write since the transaction started. The transaction loses no data.
 //!
-//! Why nobody takes a lock for another one, or for none:
-//! - Memory and log are looked at and changed under the latch of the key, by one core, and a lock is in one of them only
-//!   ([`PessimisticLocks`]). So every command sees what it would see if all locks were stored.
-//! - What replaces or removes a lock by an entry forgets it here when the entry is applied, and also when nobody knows whether it
-//!   will be: the lock is lost then. It stays if there was surely no entry.
-//! - A lock is granted here after the checks of a write, in the term in which the key was looked at. With the term it goes.
-//! - Before a region is split, merged, flashed back, moved to another shard, or handed to another leader, all of its locks are
-//!   stored, each under its latch, as a command of its own would. From before the first of them memory takes no new ones for a
-//!   while, so that there is an end. Should that while be over too soon, locks are lost, and nothing else.
-//! - A lock that stands behind a split or a merge in the log is refused when it is applied, since it was meant for the region of
-//!   before. So its request is not answered before that, though it be `pipelined` ([`Shard::surely_applies`]).
+//! Invariants:
+//! - One core reads and changes both memory and log under the key's latch, and a lock is in only one of them
+//!   ([`LockTable`]). Every command therefore sees the same locks as if all were persisted.
+//! - An entry that replaces or removes a lock drops it from memory when it is applied. An undetermined entry does too,
+//!   which may lose the lock. The lock stays if the entry definitely failed.
+//! - A lock is granted after the write checks, in the term in which its key was read. A new term drops all locks.
+//! - A split, merge, flashback, migration or leader transfer first persists all locks, each under its latch. Memory
+//!   accepts no new locks for a while, so that this terminates. If that time is too short, only locks are lost.
+//! - A lock entry behind a split or merge fails at apply because its epoch is stale. Its request therefore waits for
+//!   the apply even if `pipelined` is set ([`Shard::will_apply`]).
 //!
-//! Reads do not care: no pessimistic lock stops one.
+//! Reads are unaffected, because pessimistic locks never block them.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,7 +30,7 @@ use std::time::Duration;
 use base::{Instant, PeerId, RegionId};
 use bytes::Bytes;
 use executor::Class;
-use mvcc::txn::{LocksByKey, PessimisticLocks, to_store};
+use mvcc::txn::{LocksByKey, PessimisticLocks as LockTable, to_store};
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
 
@@ -41,46 +39,49 @@ use super::peer::{PeerState, Phase};
 use super::proposal::Retry;
 use super::shard::{Input, Shard};
 
-/// For how long a region whose locks were stored has new ones stored as well. What they were stored for takes less.
+/// How long new locks bypass memory after a region's locks are persisted. The operation that follows takes less time.
+//RENAME CLOSED_FOR SUSPEND_DURATION
 const CLOSED_FOR: Duration = Duration::from_secs(3);
 
-/// Locks that one entry stores.
+//RENAME LOCKS_AT_ONCE LOCKS_PER_ENTRY
 const LOCKS_AT_ONCE: usize = 256;
 
-/// What a store does with pessimistic locks.
+/// Settings for pessimistic locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PessimisticConfig {
-    /// A request is answered once its locks are in the leader's log, and not only when they are applied
-    /// (`pessimistic-txn.pipelined`).
+    /// Respond once the locks are in the leader's log, without waiting for the apply (`pessimistic-txn.pipelined`).
     pub pipelined: bool,
-    /// Locks stay in memory where there is room, if they are `pipelined` (`pessimistic-txn.in-memory`).
+    /// Keep locks in memory within the limits below. Requires `pipelined` (`pessimistic-txn.in-memory`).
     pub in_memory: bool,
-    /// What those of a region may take (`pessimistic-txn.in-memory-peer-size-limit`).
+    /// Memory limit per region (`pessimistic-txn.in-memory-peer-size-limit`).
     pub region_bytes_max: usize,
-    /// What those of all regions of the node may take (`pessimistic-txn.in-memory-instance-size-limit`).
+    /// Memory limit per node (`pessimistic-txn.in-memory-instance-size-limit`).
     pub node_bytes_max: usize,
 }
 
 impl Default for PessimisticConfig {
-    /// As TiKV's.
+    /// TiKV's defaults.
     fn default() -> Self {
         PessimisticConfig { pipelined: true, in_memory: true, region_bytes_max: 512 << 10, node_bytes_max: 100 << 20 }
     }
 }
 
-/// One region's locks in memory.
+/// One region's in-memory locks.
 #[derive(Default)]
+//RENAME HeldLocks PessimisticLocks
 pub(crate) struct HeldLocks {
-    locks: PessimisticLocks,
-    /// What those of all regions take, these included.
+    locks: LockTable,
+    /// The node's total, including these locks.
     node_bytes: Option<Arc<AtomicUsize>>,
+    //RENAME closed_until suspended_until
     closed_until: Option<Instant>,
-    /// They are being stored so that another peer can lead.
+    /// The locks are being persisted for a leader transfer.
+    //RENAME is_leaving is_transferring
     is_leaving: bool,
 }
 
 impl HeldLocks {
-    fn change<T>(&mut self, change: impl FnOnce(&mut PessimisticLocks) -> T) -> T {
+    fn change<T>(&mut self, change: impl FnOnce(&mut LockTable) -> T) -> T {
         let before = self.locks.bytes();
         let out = change(&mut self.locks);
         if let Some(node_bytes) = &self.node_bytes {
@@ -89,13 +90,15 @@ impl HeldLocks {
         out
     }
 
-    /// Loses all: another term has begun, or nobody knows any more.
+    /// Drops all locks, as after a term change.
+    //RENAME lose clear
     pub(crate) fn lose(&mut self) {
-        self.change(|locks| *locks = PessimisticLocks::default());
+        self.change(|locks| *locks = LockTable::default());
         self.closed_until = None;
     }
 
-    /// Loses those outside of `region`, which was split.
+    /// Drops the locks outside `region` after a split.
+    //RENAME keep_inside retain_in_region
     pub(crate) fn keep_inside(&mut self, region: &metapb::Region) {
         self.change(|locks| {
             let is_outside = |key: &Bytes| !base::keys::contains(&region.start_key, &region.end_key, key);
@@ -104,7 +107,8 @@ impl HeldLocks {
         });
     }
 
-    /// Forgets those on `[start, end)`, from which everything has been removed.
+    /// Drops the locks in `[start, end)` after a range deletion.
+    //RENAME forget_range remove_range
     pub(crate) fn forget_range(&mut self, start: &Bytes, end: &Bytes) {
         let removal = Modify::DeleteRange { cf: Cf::Lock, start: start.clone(), end: end.clone() };
         self.change(|locks| locks.forget(&locks.replaced_by(&[removal])));
@@ -112,15 +116,16 @@ impl HeldLocks {
 }
 
 impl PeerState {
-    /// Whether a change of the region may be in the log that is not applied yet.
+    /// Returns whether an admin command is proposed and not yet applied.
+    //RENAME is_changing has_pending_admin
     pub(crate) fn is_changing(&self) -> bool {
         self.waiting.values().any(|waiter| waiter.is_admin)
     }
 
-    /// Whether new locks may stay in memory.
+    //RENAME takes_locks accepts_memory_locks
     fn takes_locks(&mut self) -> bool {
         let Some(until) = self.held.closed_until else { return true };
-        // On a slow disk a split takes longer than it should, and loses the locks that it cuts off.
+        // On a slow disk a split can outlast the suspension, and would lose its children's locks.
         if executor::now() < until || self.is_changing() {
             return false;
         }
@@ -136,24 +141,25 @@ impl Drop for HeldLocks {
 }
 
 impl Shard {
-    /// Looks at the locks of `region` that are in memory only. For a command, in the moment of its snapshot.
-    pub fn look_beside<T>(&self, region: RegionId, look: impl FnOnce(&PessimisticLocks) -> T) -> T {
+    /// Calls `inspect` with the in-memory locks of `region`. A command does this together with taking its snapshot.
+    //RENAME look_beside with_memory_locks
+    pub fn look_beside<T>(&self, region: RegionId, inspect: impl FnOnce(&LockTable) -> T) -> T {
         match self.peers.borrow().get(&region) {
-            Some(peer) => look(&peer.held.locks),
-            None => look(&PessimisticLocks::default()),
+            Some(peer) => inspect(&peer.held.locks),
+            None => inspect(&LockTable::default()),
         }
     }
 
-    /// What the locks take that are in memory only.
+    /// Returns the bytes used by in-memory locks.
     pub fn lock_memory_bytes(&self) -> usize {
         self.peers.borrow().values().map(|peer| peer.held.locks.bytes()).sum()
     }
 
-    /// Carries out a command's changes in memory, if they are about pessimistic locks there alone. The command has met no
-    /// stored lock, and holds the latches of its keys. False: they need an entry.
+    /// Applies a command's changes in memory if they affect only in-memory pessimistic locks. Returns false if they
+    /// need a Raft entry. The caller holds the keys' latches and has found no persisted lock.
     ///
     /// # Errors
-    /// As a write in `term`.
+    /// Those of a write in `term`.
     pub fn keep_in_memory(
         &self,
         term: Option<u64>,
@@ -171,35 +177,38 @@ impl Shard {
         if peer.phase != Phase::Serving || !peer.takes_locks() || peer.lease.is_handed_over() {
             return Ok(false);
         }
-        let taken = peer.held.node_bytes.get_or_insert_with(|| self.outlet.lock_bytes()).load(Ordering::Relaxed);
-        let room = region_bytes_max.saturating_sub(peer.held.locks.bytes()).min(node_bytes_max.saturating_sub(taken));
-        Ok(peer.held.change(|locks| locks.take(changes, room)))
+        let node_bytes = peer.held.node_bytes.get_or_insert_with(|| self.outlet.lock_bytes()).load(Ordering::Relaxed);
+        let quota =
+            region_bytes_max.saturating_sub(peer.held.locks.bytes()).min(node_bytes_max.saturating_sub(node_bytes));
+        Ok(peer.held.change(|locks| locks.take(changes, quota)))
     }
 
-    /// Whether a write of `context` that raft has taken is carried out unless this leader falls: nothing before it in the log
-    /// changes the region, and nobody was told to lead instead.
+    /// Returns whether a proposed write of `context` will be applied unless this leader fails: no earlier entry changes
+    /// the region, and no leader transfer has started.
     ///
-    /// Cost: a look at each proposal of the region that is not applied.
+    /// Takes time linear in the region's pending proposals.
+    //RENAME surely_applies will_apply
     pub fn surely_applies(&self, context: &kvrpcpb::Context) -> bool {
         let peers = self.peers.borrow();
         let version = context.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
         let peer = peers.get(&RegionId(context.region_id));
-        let takes_it = |peer: &PeerState| peer.meta.version() == version && !peer.meta.region.is_in_flashback;
-        peer.is_some_and(|peer| takes_it(peer) && !peer.is_changing() && !peer.lease.is_handed_over())
+        let accepts = |peer: &PeerState| peer.meta.version() == version && !peer.meta.region.is_in_flashback;
+        peer.is_some_and(|peer| accepts(peer) && !peer.is_changing() && !peer.lease.is_handed_over())
     }
 
-    /// The locks of these keys in memory count no more.
+    /// Removes the in-memory locks of `keys`.
+    //RENAME forget_locks remove_memory_locks
     pub fn forget_locks(&self, region: RegionId, keys: &[Bytes]) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region).filter(|_| !keys.is_empty()) {
             peer.held.change(|locks| locks.forget(keys));
         }
     }
 
-    /// Stores the locks of `region` that are in memory only, and has new ones stored at once for a while: it is about to change
-    /// hands.
+    /// Persists the in-memory locks of `region` before it or its leader changes, and suspends in-memory locking.
     ///
     /// # Errors
-    /// As a write. Some may be stored then.
+    /// Those of a write. Some locks may have been persisted.
+    //RENAME store_locks persist_locks
     pub(crate) async fn store_locks(&self, region: RegionId) -> Result<(), RegionError> {
         let latches = self.outlet.latches();
         loop {
@@ -213,16 +222,17 @@ impl Shard {
                 return Ok(());
             }
             let _latched = latches.lock(keys.iter().map(|key| &key[..])).await;
-            // Their transactions may have gone on meanwhile.
+            // Their transactions may have released some locks during the wait.
             let locks = self.look_beside(region, |locks| locks.of(&keys));
             self.store_some(region, &locks).await?;
         }
     }
 
+    //RENAME store_some persist_lock_batch
     async fn store_some(&self, region: RegionId, locks: &LocksByKey) -> Result<(), RegionError> {
         let term = self.peers.borrow().get(&region).map(|peer| peer.term);
         let Some((mut context, _)) = self.context_of(region).filter(|_| !locks.is_empty()) else { return Ok(()) };
-        // They take no more than the transactions that wait behind them free.
+        // Allowed on a full disk: the locks take no more space than the transactions behind them free.
         context.set_disk_full_opt(kvrpcpb::DiskFullOpt::AllowedOnAlreadyFull);
         let stored = self.write_in(term, &context, to_store(locks), true, None, Retry::Safe).await;
         if matches!(stored, Ok(_) | Err(RegionError::Undetermined)) {
@@ -232,19 +242,21 @@ impl Shard {
         stored.map(drop)
     }
 
-    /// Stores the locks of regions that nobody else can lead: they are there again after a restart.
+    /// Persists the locks of sole voters, so that they survive a restart.
+    //RENAME store_locks_of_the_lonely persist_sole_voter_locks
     pub(crate) async fn store_locks_of_the_lonely(&self) {
-        let is_lonely = |peer: &PeerState| peer.raft.is_sole_voter() && !peer.held.locks.is_empty();
-        let lonely: Vec<RegionId> =
-            self.peers.borrow().iter().filter(|(_, peer)| is_lonely(peer)).map(|(region, _)| *region).collect();
-        for region in lonely {
+        let needs_persist = |peer: &PeerState| peer.raft.is_sole_voter() && !peer.held.locks.is_empty();
+        let regions: Vec<RegionId> =
+            self.peers.borrow().iter().filter(|(_, peer)| needs_persist(peer)).map(|(region, _)| *region).collect();
+        for region in regions {
             if let Err(error) = self.store_locks(region).await {
-                tracing::debug!(%region, %error, "locks are lost with the process");
+                tracing::debug!(%region, %error, "failed to persist pessimistic locks at shutdown");
             }
         }
     }
 
-    /// Has `to` lead `region` once the locks in memory are stored; false if there are none.
+    /// Persists the in-memory locks and then transfers the leadership to `to`. Returns false if there are no locks.
+    //RENAME store_before_transfer persist_locks_before_transfer
     pub(crate) fn store_before_transfer(self: &Rc<Self>, region: RegionId, to: PeerId) -> bool {
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(&region).filter(|peer| !peer.held.locks.is_empty()) else { return false };
@@ -257,8 +269,8 @@ impl Shard {
                 }
                 match stored {
                     Ok(()) => shard.push(Input::Transfer { region, to }),
-                    // Whoever wants another leader asks again.
-                    Err(error) => tracing::debug!(%region, %error, "locks cannot be stored for the next leader"),
+                    // The requester retries the transfer.
+                    Err(error) => tracing::debug!(%region, %error, "failed to persist locks for a leader transfer"),
                 }
             });
         }

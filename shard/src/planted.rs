@@ -1,141 +1,142 @@
-//! Faults that are built in and off. Tests switch one on to show that they would find it; nothing else does.
+//! Built-in bugs that are off by default. Only tests enable one, to prove that they detect it.
 
 use std::str::FromStr;
 
-/// A mistake that a storage server could make.
+/// A bug that can be injected into a node or PD. Command-line options accept the variants' names, so those are stable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+//RENAME PlantedFault InjectedBug
 pub enum PlantedFault {
-    /// Writes are applied and answered, and then logged.
+    /// Writes are applied and acknowledged before they are logged.
     AnswerBeforeLog,
-    /// The log's writes are never synced.
+    /// Log writes are never synced.
     NoSync,
-    /// Recovery forgets the last entry of each log.
+    /// Recovery drops the last entry of each peer's log.
     ForgetTail,
-    /// Recovery passes over the records of splits.
+    /// Recovery skips split records.
     ForgetSplit,
     /// A split's children reach the engine before its record is in the log.
     SplitBeforeRecord,
-    /// A region goes on writing while it is copied to another shard.
+    /// A region accepts writes while it is copied to another shard.
     MoveUnfrozen,
-    /// The log is told of flushes that did not happen.
+    /// The log records flushes that did not happen.
     FlushUnfinished,
     /// A new leader serves reads before it has applied what was committed.
     ReadTooEarly,
     /// Compare-and-swap reads and writes without a latch.
     NoLatches,
-    /// The effects of an event are written before its record is durable.
+    /// A lifecycle event reaches the engine before its record is durable.
     EngineBeforeRecord,
     /// A peer is destroyed without the flush before its record.
     EndWithoutFlush,
-    /// Recovery does not erase the data of a peer that ended.
+    /// Recovery does not erase the data of a destroyed or migrated peer.
     EndKeepsData,
-    /// Recovery goes on with a peer behind the record of its end.
+    /// Recovery keeps a peer after the record that destroys or migrates it.
     ReplayPastEnd,
-    /// Recovery does not ingest files again.
+    /// Recovery does not redo SST ingestions.
     NoRedo,
-    /// A follower reads what it has, without asking its leader.
+    /// A follower serves replica reads without a ReadIndex.
     ReplicaReadUnasked,
-    /// A follower applies some entries with a value of one byte more.
+    /// A follower applies some entries with an extra byte in a value.
     ApplyOtherwise,
-    /// A leader does so.
+    /// A leader applies some entries with an extra byte in a value.
     LeadOtherwise,
     /// Followers acknowledge entries that are not in their logs yet.
     AckBeforeSync,
-    /// Votes leave before they are in the log.
+    /// Votes are sent before they are logged.
     VoteBeforePersist,
     /// Terms and votes are not logged.
     HardStateLost,
-    /// Terms and votes go with the log's oldest file when that is written over.
+    /// Terms and votes are lost when the oldest log file is recycled.
     HardStateRecycled,
-    /// Leaders answer writes once their own logs have them.
+    /// A leader acknowledges writes once its own log has them.
     AnswerBeforeCommit,
-    /// Peers vote straight after their start, though they may have granted a lease before it.
+    /// A peer votes right after a restart, although it may have confirmed a lease before.
     VoteAtOnce,
-    /// A lease counts from the answers instead of the question.
+    /// A lease starts at the quorum's responses instead of at the request.
     LeaseFromReceipt,
-    /// A lease lasts as long as the longest election time-out.
+    /// A lease lasts as long as the maximum election timeout.
     LeaseTooLong,
-    /// A lease is measured by a clock that stands still while the machine is suspended.
+    /// A lease uses only a clock that stops while the machine is suspended.
     LeaseByOneClock,
-    /// Whoever was made leader reads until it hears of another one.
+    /// A leader serves reads without a lease until it learns of a new leader.
     LeaseUnchecked,
-    /// A leader keeps its lease while it hands over.
+    /// A leader keeps its lease during a leader transfer.
     TransferKeepsLease,
-    /// Followers read as leaders do.
+    /// Followers serve leader reads.
     FollowerReads,
-    /// Compare-and-swap writes though another one led since it read.
+    /// Compare-and-swap writes although the term has changed since its read.
     SwapAcrossTerms,
-    /// Writes go by any epoch, and to keys that are not the region's any more.
+    /// Writes skip the epoch and key range checks.
     EpochUnchecked,
-    /// The last file of a snapshot is not ingested.
+    /// The last SST of a snapshot is not ingested.
     SnapshotHalfApplied,
-    /// The files of a snapshot go, and its peer serves, before the engine holds the peer's state durably.
+    /// A snapshot's SSTs are removed, and its peer serves, before the peer's state is flushed.
     IngestWithoutFlush,
-    /// A region ends in a merge though some members lack entries of it.
+    /// A merge proceeds although some peers of the source lack entries.
     MergeWithoutCatchUp,
-    /// A snapshot holds all keys from the region's first one on, and nobody compares them with its range.
+    /// A snapshot includes all keys after the region's end, and the receiver does not check the range.
     SnapshotTooWide,
-    /// A region arrives on its new shard without a record of it.
+    /// The target of a migration logs no record of the peer.
     MoveWithoutHome,
-    /// A region leaves the entries that it has not applied behind when it moves to another shard.
+    /// A migration drops the peer's unapplied entries.
     MoveWithoutTail,
-    /// Followers do not tell raft of changes of members.
+    /// Followers do not pass conf changes to Raft.
     MembersForgotten,
-    /// Peers that are no members any more stay.
+    /// Removed peers are not destroyed.
     StalePeerStays,
-    /// The bound of the placement driver's timestamps is not saved.
+    /// PD does not persist the TSO upper bound.
     TimestampsFromClock,
-    /// Writes leave the rows of their keys that were read before.
+    /// Writes do not invalidate the row cache.
     RowsKeepOld,
-    /// Garbage collection spares only the newest version of a key.
+    /// GC keeps only the newest version of a key.
     GcDropsLive,
-    /// Reads of transactions do not raise `max_ts`.
+    /// Transactional reads do not raise `max_ts`.
     ReadsLeaveMaxTs,
-    /// Transactions read at any peer, without asking its leader.
+    /// Any peer serves transactional reads without a ReadIndex.
     TxnReadUnasked,
-    /// Commands of transactions take no latches.
+    /// Transactional commands take no latches.
     TxnNoLatches,
-    /// A new leader takes no fresh timestamp before it picks commit timestamps.
+    /// A new leader does not sync `max_ts` with PD before it picks commit timestamps.
     MaxTsNotSynced,
-    /// Async commit picks timestamps without regard for reads.
+    /// Async commit ignores `max_ts` when it picks a timestamp.
     AsyncCommitBelowReads,
-    /// One-phase commit picks timestamps without regard for reads.
+    /// One-phase commit ignores `max_ts` when it picks a timestamp.
     OnePcBelowReads,
-    /// Locks on their way are not in memory.
+    /// In-flight prewrites hold no memory locks.
     MemoryLocksUnheld,
-    /// Commands of transactions write though another one led since they read.
+    /// Transactional commands write although the term has changed since their read.
     TxnAcrossTerms,
-    /// Changes of one command are applied in several entries if they are large.
+    /// A large transactional command is split into several entries.
     TxnCutApart,
     /// Rollbacks leave no record.
     RollbackForgotten,
-    /// The last record of a command that commits several keys is lost.
+    /// A commit of several keys loses its last write record.
     CommitLosesARecord,
-    /// A transaction is said to be pushed beyond its reader, and is not.
+    /// A transaction's `min_commit_ts` is reported as pushed, but is not.
     PushForgotten,
-    /// A secondary that was found missing may yet be prewritten.
+    /// A secondary that was found missing can still be prewritten.
     MissingSecondaryMayCome,
-    /// Optimistic prewrites do not look for newer commits.
+    /// Optimistic prewrites skip the write conflict check.
     ConflictsUnseen,
-    /// Pessimistic prewrites do not look whether their locks are still there.
+    /// Pessimistic prewrites do not check that their locks still exist.
     LostLockUnseen,
-    /// Inserts do not look whether there is something.
+    /// Inserts do not check whether the key exists.
     InsertUnchecked,
     /// Locks of committed transactions are rolled back when they are resolved.
     ResolvedByWrongStatus,
-    /// A silent async commit is rolled back without asking its secondaries.
+    /// An expired async commit is rolled back without checking its secondaries.
     AsyncCommitTakenForOrdinary,
-    /// A rollback of what is committed is said to be done.
+    /// A rollback of a committed transaction reports success.
     RollbackOfCommittedGranted,
-    /// A commit below `min_commit_ts` is moved there, and its client is not told.
+    /// A commit below `min_commit_ts` silently commits at `min_commit_ts`.
     CommitAtAnotherTs,
-    /// Primaries of async commits do not know their secondaries.
+    /// Async commit primaries do not list their secondaries.
     SecondariesForgotten,
-    /// A replica reads what it counts as applied though the engine has yet to write it.
+    /// A replica reads at an applied index that has not reached the engine yet.
     ReadBeforeWritten,
-    /// A pessimistic lock in memory is remembered though a stored one has taken its place.
+    /// An in-memory pessimistic lock stays after a persisted lock replaces it.
     ReplacedLockRemembered,
-    /// A follower takes its leader's resolved timestamp over before it has applied as much.
+    /// A follower adopts its leader's resolved ts before it has applied the matching index.
     SafeBeforeApplied,
     /// A deposed leader fails its undecided proposals with StaleCommand, which clients retry.
     UndecidedWriteRetried,
@@ -150,7 +151,7 @@ pub enum PlantedFault {
 }
 
 impl PlantedFault {
-    /// All of them.
+    /// All variants.
     pub const ALL: [PlantedFault; 71] = [
         PlantedFault::AnswerBeforeLog,
         PlantedFault::NoSync,
@@ -229,9 +230,9 @@ impl PlantedFault {
 impl FromStr for PlantedFault {
     type Err = String;
 
-    /// By the name of the variant, as its `Debug` prints it.
+    /// Parses a variant's name as `Debug` prints it.
     fn from_str(name: &str) -> Result<PlantedFault, String> {
-        let found = PlantedFault::ALL.into_iter().find(|fault| format!("{fault:?}") == name);
-        found.ok_or_else(|| format!("no planted fault is called {name}"))
+        let found = PlantedFault::ALL.into_iter().find(|bug| format!("{bug:?}") == name);
+        found.ok_or_else(|| format!("unknown injected bug: {name}"))
     }
 }

@@ -1,7 +1,7 @@
-//! What is proposed to raft, and who waits for it.
+//! Raft proposals and the requests that wait for them.
 //!
-//! Writes to one region that wait for the same turn travel in one entry: an entry costs raft, the log and each replica more
-//! than a small write in it does. They stay what they are by themselves: all of them pass the checks, or none is joined.
+//! Writes to one region in the same turn share an entry, because an entry's overhead exceeds the cost of a small write.
+//! Only writes that pass the apply checks are batched, so one cannot make another fail.
 
 use base::Instant;
 use futures_channel::oneshot;
@@ -11,18 +11,22 @@ use raftstore::eraftpb::ConfChangeV2;
 use super::error::RegionError;
 use super::peer::Done;
 
-/// What goes into an entry.
+/// The payload of a proposal.
+//RENAME Body Proposal
 pub(crate) enum Body {
-    /// Changes of data. `is_sound`: for the region as it is now, they pass the checks that an entry meets when it is applied.
-    Write { data: EncodedWrite, is_sound: bool },
-    /// A change of the region itself.
+    /// Data changes. `is_valid` means that they pass the apply checks for the region's current state.
+    //RENAME is_sound is_valid
+    Write {
+        data: EncodedWrite,
+        is_sound: bool,
+    },
+    /// An encoded admin command.
     Admin(bytes::Bytes),
-    /// A change of its members.
     ConfChange(ConfChangeV2),
 }
 
 impl Body {
-    /// What it counts for while it waits, in bytes.
+    /// Returns the bytes that this proposal counts for in the inbox.
     pub(crate) fn len(&self) -> usize {
         match self {
             Body::Write { data, .. } => data.len(),
@@ -31,8 +35,8 @@ impl Body {
         }
     }
 
-    /// Adds `later` to this one if both are writes for the same state of the region, in the same term, and have at most
-    /// `bytes_max` together. Answers with what this one counts for more than before: the header is there once.
+    /// Appends `later` if both are valid writes with the same epoch and term, and total at most `bytes_max`. Returns
+    /// the number of bytes added, which excludes the shared header.
     pub(crate) fn join(&mut self, later: &Body, bytes_max: usize) -> Option<usize> {
         let before = self.len();
         let is_joined = match (&mut *self, later) {
@@ -48,11 +52,11 @@ impl Body {
 /// What a client may do when it does not learn the outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Send it again: the command recognises its own earlier attempt, as the commands of transactions do.
+    /// Retry it: the command recognises its own earlier attempt, as transactional commands do.
     Safe,
-    /// Nothing: a second attempt could overwrite a later write, or end in a false failure. It waits until the log decides it.
+    /// Do not retry: that could overwrite a later write or report a false failure. The request waits for the outcome.
     Unsafe {
-        /// When it stops waiting for a peer that has lost its leadership.
+        /// When the request stops waiting on a deposed leader.
         until: Instant,
     },
 }
@@ -67,7 +71,7 @@ pub(crate) struct Reply {
 pub(crate) struct Replies {
     first: Reply,
     joined: Vec<Reply>,
-    /// The region version at which the entry passes the checks of the apply. `None` if it fails them or is no write.
+    /// The region version at which the entry passes the apply checks. `None` if it fails them or is not a write.
     pub(crate) valid_at: Option<u64>,
 }
 
@@ -76,12 +80,12 @@ impl Replies {
         Replies { first, joined: Vec::new(), valid_at }
     }
 
-    /// One more.
     pub(crate) fn add(&mut self, reply: Reply) {
         self.joined.push(reply);
     }
 
-    /// Tells all of them. Some may have given up waiting.
+    /// Sends `result` to every request that is still waiting.
+    //RENAME answer respond
     pub(crate) fn answer(self, result: Result<Done, RegionError>) {
         for reply in self.joined {
             let _ = reply.sender.send(result.clone());
@@ -89,12 +93,12 @@ impl Replies {
         let _ = self.first.sender.send(result);
     }
 
-    /// Whether one of the requests cannot be retried.
+    /// Returns whether any request is unsafe to retry.
     pub(crate) fn has_unsafe(&self) -> bool {
         std::iter::once(&self.first).chain(&self.joined).any(|reply| reply.retry != Retry::Safe)
     }
 
-    /// Whether one of the requests that cannot be retried has waited until its deadline.
+    /// Returns whether any request that is unsafe to retry has reached its deadline.
     pub(crate) fn has_expired(&self, now: Instant) -> bool {
         let is_expired = |reply: &Reply| matches!(reply.retry, Retry::Unsafe { until } if now >= until);
         std::iter::once(&self.first).chain(&self.joined).any(is_expired)
@@ -117,23 +121,23 @@ mod tests {
 
     use super::*;
 
-    fn write(term: u64, bytes: usize, is_sound: bool) -> Body {
+    fn write(term: u64, bytes: usize, is_valid: bool) -> Body {
         let op: WriteOp = WriteOp::Put { cf: CfName::Default, key: "k".into(), value: vec![7; bytes].into() };
-        Body::Write { data: EncodedWrite::new(&Header { term, ..Header::default() }, &[op]), is_sound }
+        Body::Write { data: EncodedWrite::new(&Header { term, ..Header::default() }, &[op]), is_sound: is_valid }
     }
 
     #[test]
-    fn only_sound_writes_of_one_term_share_an_entry() {
+    fn only_valid_writes_of_one_term_share_an_entry() {
         let joins = |mut one: Body, other: Body| {
             let before = one.len();
-            let more = one.join(&other, 500);
-            // What is counted in is what is counted out when the entry is proposed.
-            assert_eq!(one.len(), before + more.unwrap_or(0));
-            more.is_some()
+            let added = one.join(&other, 500);
+            // The inbox must add the same bytes that it subtracts when the entry is proposed.
+            assert_eq!(one.len(), before + added.unwrap_or(0));
+            added.is_some()
         };
         assert!(joins(write(5, 10, true), write(5, 20, true)));
         assert!(!joins(write(5, 10, true), write(6, 20, true)), "another term");
-        assert!(!joins(write(5, 10, true), write(5, 20, false)), "its refusal would be that of both");
+        assert!(!joins(write(5, 10, true), write(5, 20, false)), "an invalid write would fail both");
         assert!(!joins(write(5, 10, false), write(5, 20, true)));
         assert!(!joins(write(5, 10, true), write(5, 500, true)), "too long");
         assert!(!joins(write(5, 10, true), Body::Admin(bytes::Bytes::new())));
@@ -141,14 +145,14 @@ mod tests {
     }
 
     #[test]
-    fn all_who_wait_for_an_entry_are_told() {
+    fn every_request_of_an_entry_gets_the_result() {
         let (first, mut one) = oneshot::channel();
         let (second, mut other) = oneshot::channel();
         let mut replies = Replies::new(Reply { sender: first, retry: Retry::Safe }, None);
         replies.add(Reply { sender: second, retry: Retry::Safe });
         replies.answer(Err(RegionError::StaleCommand));
-        for answer in [&mut one, &mut other] {
-            assert!(matches!(answer.try_recv(), Ok(Some(Err(RegionError::StaleCommand)))));
+        for receiver in [&mut one, &mut other] {
+            assert!(matches!(receiver.try_recv(), Ok(Some(Err(RegionError::StaleCommand)))));
         }
     }
 
@@ -159,7 +163,7 @@ mod tests {
         let mut replies = Replies::new(Reply { sender: first, retry: Retry::Safe }, Some(1));
         assert!(!replies.has_unsafe());
         replies.add(Reply { sender: second, retry: Retry::Unsafe { until: Instant::default() } });
-        let left = replies.abandon(|retry| retry == Retry::Safe).expect("the raw write waits on");
+        let left = replies.abandon(|retry| retry == Retry::Safe).expect("the raw write keeps waiting");
         assert!(matches!(safe.try_recv(), Ok(Some(Err(RegionError::Undetermined)))));
         assert!(matches!(raw.try_recv(), Ok(None)) && left.has_unsafe());
         assert!(left.abandon(|_| true).is_none());

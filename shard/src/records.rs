@@ -1,4 +1,4 @@
-//! Payloads of lifecycle records, and the engine's records of a peer that are ours alone. See docs/formats.md.
+//! Payloads of lifecycle records, and the Raft CF records that TiKV does not have. See docs/reference/formats.md.
 
 use base::RegionId;
 use bytes::Bytes;
@@ -7,25 +7,27 @@ use proto::{metapb, raft_serverpb};
 pub use super::chain::ChainRecord;
 use engine::HorizonRecord;
 
-/// Payload of `Home`: all that a shard needs to take a peer over, once the data is durable in its engine.
+/// The state from which a shard creates a peer whose data is in its engine. Payload of `Home` and `Created`.
 #[derive(Clone, PartialEq, prost::Message)]
+//RENAME HomeRecord PeerRecord
 pub struct HomeRecord {
-    /// The region as it was when its writes were stopped.
+    /// The region at the applied index.
     #[prost(message, optional, tag = "1")]
     pub region: Option<metapb::Region>,
-    /// Our peer's id.
+    /// The local peer's id.
     #[prost(uint64, tag = "2")]
     pub peer_id: u64,
-    /// Number of this move; the copy with the highest wins.
+    /// The migration number. Of two copies, the one with the higher number wins.
     #[prost(uint64, tag = "3")]
+    //RENAME move_number migration_number
     pub move_number: u64,
-    /// Raft's term at the source.
+    /// The Raft term.
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// Raft's vote in that term.
+    /// The vote in that term.
     #[prost(uint64, tag = "5")]
     pub vote: u64,
-    /// Index of the last entry that is applied. Those after it are in the record's log effect.
+    /// Index of the last applied entry. Later entries are in the record's log effect.
     #[prost(uint64, tag = "6")]
     pub applied_index: u64,
     /// Term of that entry.
@@ -37,32 +39,33 @@ pub struct HomeRecord {
     /// Estimated number of keys.
     #[prost(uint64, tag = "9")]
     pub approximate_keys: u64,
-    /// The region's version when this copy began to follow the log; 0 if it begins with this record.
+    /// The region's version when this replica was created; 0 if this record creates it.
     #[prost(uint64, tag = "10")]
     pub began_version: u64,
-    /// Set if the region has prepared to merge.
+    /// Set if the region has applied PrepareMerge.
     #[prost(message, optional, tag = "11")]
     pub merge: Option<raft_serverpb::MergeState>,
-    /// The consistency chain at that entry; unknown if there is none.
+    /// The apply hash at the applied index; `None` if unknown.
     #[prost(message, optional, tag = "12")]
+    //RENAME chain apply_hash
     pub chain: Option<ChainRecord>,
     /// The GC horizon of the copied data. The engine persists it before this record is written.
     #[prost(message, optional, tag = "13")]
     pub gc_horizon: Option<HorizonRecord>,
 }
 
-/// Payload of `Split`: the entry that made the children, so that a replay makes them before anything of theirs.
+/// Payload of `Split`. Lets recovery create the children before it replays their entries and events.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SplitRecord {
     /// Index of the parent's entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// The regions that the split made, the parent's remainder included.
+    /// The resulting regions, including the parent.
     #[prost(message, repeated, tag = "2")]
     pub regions: Vec<metapb::Region>,
 }
 
-/// Payload of `CommitMerge`: the entry by which a region took over a neighbour's range, whose peer on this shard ended.
+/// Payload of `CommitMerge`: the target has absorbed the source's range, and the source's peer is destroyed.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MergeRecord {
     /// Index of the target's entry.
@@ -71,16 +74,16 @@ pub struct MergeRecord {
     /// Its term.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// The region that ended.
+    /// The source region's id.
     #[prost(uint64, tag = "3")]
     pub source: u64,
-    /// Our peer of it.
+    /// The id of the source's local peer.
     #[prost(uint64, tag = "4")]
     pub source_peer: u64,
     /// The target with its new range.
     #[prost(message, optional, tag = "5")]
     pub region: Option<metapb::Region>,
-    /// Index of the source's last entry that counts, its PrepareMerge.
+    /// Index of the source's PrepareMerge entry. Later entries have no effect.
     #[prost(uint64, tag = "6")]
     pub commit: u64,
 }
@@ -88,51 +91,53 @@ pub struct MergeRecord {
 /// Payload of `MovedAway` and `Destroyed`: the peer's last applied entry and the range to erase.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EndRecord {
-    /// Entries up to here were applied before the end.
+    /// Index of the last applied entry.
     #[prost(uint64, tag = "1")]
     pub applied_index: u64,
     /// First key of the range, inclusive.
     #[prost(bytes = "bytes", tag = "2")]
     pub start: Bytes,
-    /// Last key, exclusive; empty is infinity.
+    /// End key, exclusive; empty means unbounded.
     #[prost(bytes = "bytes", tag = "3")]
     pub end: Bytes,
-    /// The move number of the copy that ends here.
+    /// The migration number of the erased copy.
     #[prost(uint64, tag = "4")]
+    //RENAME move_number migration_number
     pub move_number: u64,
 }
 
-/// Payload of `DestroyRange`: a store-wide removal that is no raft entry.
+/// Payload of `DestroyRange`: a store-wide range deletion that bypasses Raft.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DestroyRangeRecord {
     /// First key, inclusive.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: Bytes,
-    /// Last key, exclusive; empty is infinity.
+    /// End key, exclusive; empty means unbounded.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: Bytes,
 }
 
-/// Payload of `Applying`: a region's data that comes at once instead of in entries, to be applied as a redo: as files, or,
-/// if there are none, in the record.
+/// Payload of `Applying`: a snapshot to install, as SSTs or inline. Recovery redoes the installation from it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ApplyingRecord {
-    /// What the peer is once the files are in.
+    /// The peer's state after the installation.
     #[prost(message, optional, tag = "1")]
+    //RENAME home peer
     pub home: Option<HomeRecord>,
-    /// File names below the shard's `snap` folder, whose extensions name their families; in key order within a family.
+    /// SST names in the shard's `snap` directory, in key order within each CF. The extension is the CF's name.
     #[prost(string, repeated, tag = "2")]
     pub files: Vec<String>,
-    /// All data of the region, if it comes without files: engine keys, each behind the number of its family.
+    /// The region's data if there are no SSTs. Each key is an engine key, prefixed with the index of its CF.
     #[prost(message, repeated, tag = "3")]
     pub pairs: Vec<raft_serverpb::KeyValue>,
 }
 
-/// Engine record of a peer beside TiKV's two: what only Basalt keeps. Key: [`peer_extra_key`].
+/// A peer's state beyond TiKV's region state and apply state. Stored under [`peer_extra_key`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PeerExtra {
-    /// Number of the last move between shards.
+    /// Number of the last migration.
     #[prost(uint64, tag = "1")]
+    //RENAME move_number migration_number
     pub move_number: u64,
     /// Estimated size in bytes when the record was written.
     #[prost(uint64, tag = "2")]
@@ -140,12 +145,12 @@ pub struct PeerExtra {
     /// Estimated number of keys when the record was written.
     #[prost(uint64, tag = "3")]
     pub approximate_keys: u64,
-    /// The region's version when this copy began to follow the log.
+    /// The region's version when this replica was created.
     #[prost(uint64, tag = "4")]
     pub began_version: u64,
 }
 
-/// Engine record of the shard: the last lifecycle event whose effects are in the engine. Key: [`SHARD_STATE_KEY`].
+/// The last lifecycle event whose effects are in the engine. Stored under [`SHARD_STATE_KEY`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ShardState {
     /// Event number.
@@ -153,17 +158,17 @@ pub struct ShardState {
     pub last_event: u64,
 }
 
-/// Key of [`ShardState`], in family `raft`.
+/// Key of [`ShardState`] in the Raft CF.
 pub const SHARD_STATE_KEY: &[u8] = &[0x01, 0x04];
 
-/// Key of a region's [`PeerExtra`], in family `raft`.
+/// Returns the key of a region's [`PeerExtra`] in the Raft CF.
 pub fn peer_extra_key(region: RegionId) -> [u8; 11] {
     let mut key = base::keys::region_state(region);
     key[1] = 0x05;
     key
 }
 
-/// The apply state of a peer that has applied the entry (`index`, `term`) and keeps no entry below it.
+/// Returns the apply state of a peer whose log is applied and truncated up to (`index`, `term`).
 pub fn apply_state(index: u64, term: u64) -> raft_serverpb::RaftApplyState {
     raft_serverpb::RaftApplyState {
         applied_index: index,

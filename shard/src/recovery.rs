@@ -1,10 +1,9 @@
-//! Opening a shard: what the engine holds, what the log says beyond it, and peers that go on from there.
+//! Opens a shard: loads the engine's state, replays the log on top of it, and restores the peers.
 //!
-//! The engine's durable state is a prefix of the shard's apply order. Recovery replays the rest: it takes the
-//! lifecycle events that the engine does not contain in their order, and before each one the entries of its region
-//! up to it. So a parent's split comes before its children, a peer's end before the next owner of its range, and
-//! nothing of a peer is replayed past its end. What remains of the entries goes through raft like any other.
-//! It may be stopped anywhere and begun again.
+//! The engine's durable state is a prefix of the shard's apply order. Recovery replays the missing lifecycle events in
+//! order, each after its region's entries up to that event. A split therefore precedes its children's entries, a peer
+//! is destroyed before its range is reused, and none of its later entries is replayed. The remaining entries are
+//! replayed if committed, and otherwise left to Raft. Recovery can be interrupted at any point and run again.
 
 mod accept;
 
@@ -56,75 +55,77 @@ pub enum OpenError {
     /// The engine could not be read or written.
     #[error("engine of shard {shard}: {why}")]
     Engine {
-        /// Which.
+        /// The shard.
         shard: ShardId,
-        /// What it said.
+        /// The engine's error.
         why: String,
     },
     /// The log could not be opened.
     #[error("raft log of shard {shard}: {why}")]
     Log {
-        /// Which.
+        /// The shard.
         shard: ShardId,
-        /// What it said.
+        /// The log's error.
         why: String,
     },
-    /// Engine and log contradict each other.
+    /// The engine and the log contradict each other.
     #[error("shard {shard} is inconsistent: {why}")]
     Inconsistent {
-        /// Which.
+        /// The shard.
         shard: ShardId,
-        /// How.
+        /// The contradiction.
         why: String,
     },
 }
 
-/// A shard that was opened and serves nothing yet.
+/// A recovered shard that does not serve yet.
 pub struct Opened {
-    /// The shard; its peers are asleep until [`Opened::start`].
+    /// The shard. Its peers are inactive until [`Opened::start`].
     pub shard: Rc<Shard>,
-    /// What it could serve, for the directory.
+    /// The regions that it holds, for the region map.
     pub claims: Vec<Claim>,
-    /// The last peer of each region that ended here, for the directory.
+    /// Its tombstones, for the region map.
+    //RENAME buried tombstones
     pub buried: Tombstones,
-    /// What is wrong with its log, if anything.
+    /// The corruption found in its log, if any.
+    //RENAME damage corruption
     pub damage: Option<Damage>,
-    /// Peers that only the damaged log knows. What they have promised may be lost, so none of them may begin anew.
+    /// Peers that only the corrupt log knows. Their votes and entries may be lost, so they must not be recreated.
     pub lost: Vec<(RegionId, PeerId)>,
-    /// Entries that were replayed.
+    /// Number of replayed entries.
     pub replayed: u64,
     log: RaftLog,
 }
 
 impl Opened {
-    /// Erases the copies that the directory gave to other shards, and whatever else lies outside of all regions;
-    /// then runs the shard's turn and lets its peers campaign.
+    /// Erases the regions in `erase`, which the region map assigned to other shards, and all data outside any region.
+    /// Then starts the Raft loop and the background tasks, and activates the peers.
     ///
     /// # Errors
     /// [`OpenError::Engine`] if the engine fails.
     pub fn start(self, erase: &[RegionId]) -> LocalBoxFuture<'_, Result<Rc<Shard>, OpenError>> {
         Box::pin(async move {
-            let Opened { shard, log, damage, .. } = self;
+            let Opened { shard, log, damage: corruption, .. } = self;
             let engine_failed = |error: EngineError| OpenError::Engine { shard: shard.id, why: error.to_string() };
             let mut batch = shard.engine.batch();
-            let gone: Vec<PeerState> =
+            let removed: Vec<PeerState> =
                 erase.iter().filter_map(|region| shard.peers.borrow_mut().remove(region)).collect();
-            if damage.is_some() {
+            if corruption.is_some() {
                 executor::spawn_local(executor::Class::Raft, shard.clone().run(log));
                 return Ok(shard);
             }
-            if !gone.is_empty() {
-                // As at the end of a move: what the log is about to forget must be durable in the engine.
+            if !removed.is_empty() {
+                // As after a migration, the engine must be flushed before the log drops the entries.
                 let engine = shard.engine.clone();
                 with_room(move || engine.flush()).await.map_err(engine_failed)?;
-                for peer in &gone {
+                for peer in &removed {
                     let record = end_event(shard.next_event(), LifecycleKind::MovedAway, &peer.meta);
                     log.append(record).map_err(|error| log_failed(shard.id, &error))?;
                 }
                 log.commit().await.map_err(|error| log_failed(shard.id, &error))?;
                 put_event(&mut batch, shard.last_event.get());
             }
-            gone.iter().for_each(|peer| peer.meta.erase(&mut batch));
+            removed.iter().for_each(|peer| peer.meta.erase(&mut batch));
             erase_gaps(&shard, &mut batch);
             if batch.count() > 0 {
                 let engine = shard.engine.clone();
@@ -149,7 +150,7 @@ impl Opened {
     }
 }
 
-/// Deletes data outside of all regions: what a move left behind that did not complete.
+/// Deletes data outside all regions, which an incomplete migration leaves behind.
 fn erase_gaps(shard: &Shard, batch: &mut EncodedBatch) {
     let snapshot = shard.engine.snapshot();
     for (start, end) in shard.gaps() {
@@ -162,11 +163,13 @@ fn erase_gaps(shard: &Shard, batch: &mut EncodedBatch) {
     }
 }
 
-/// A peer while its shard is being recovered: no raft yet, only what was durable.
+/// A peer's durable state during recovery, before it has a Raft node.
+//RENAME Recovering RecoveringPeer
 struct Recovering {
     meta: PeerMeta,
     entries: VecDeque<Entry>,
     hard_state: HardState,
+    //RENAME damaged is_corrupt
     damaged: bool,
 }
 
@@ -174,26 +177,25 @@ impl Recovering {
     fn new(meta: PeerMeta, logged: Option<RecoveredPeer>) -> Recovering {
         let mut hard_state = HardState { term: meta.applied_term, vote: 0, commit: meta.applied_index };
         let mut entries = VecDeque::new();
-        let mut damaged = false;
+        let mut is_corrupt = false;
         if let Some(logged) = logged.filter(|logged| logged.peer == meta.peer_id()) {
             if let Some(state) = logged.hard_state {
                 hard_state.term = hard_state.term.max(state.term);
                 hard_state.vote = state.vote;
                 hard_state.commit = hard_state.commit.max(state.commit);
             }
-            damaged = logged.damaged;
+            is_corrupt = logged.damaged;
             entries = decode_entries(logged.entries).filter(|entry| entry.index > meta.applied_index).collect();
         }
         if entries.front().is_some_and(|first| first.index != meta.applied_index + 1) {
-            damaged = true;
+            is_corrupt = true;
             entries.clear();
         }
-        Recovering { meta, entries, hard_state, damaged }
+        Recovering { meta, entries, hard_state, damaged: is_corrupt }
     }
 
-    /// `index`, or the one before the first entry up to it that is an event of its own: a split or a merge whose record
-    /// is not in the log, or the removal of this very peer. Those are not replayed: raft commits them again, and the turn writes
-    /// the record first.
+    /// Caps `index` below the first split, merge or removal of this peer. Such an entry has no lifecycle record yet, so
+    /// recovery must not replay it: Raft commits it again, and the Raft loop logs the record first.
     fn before_event(&self, index: u64) -> u64 {
         let is_event = |entry: &&Entry| is_split_or_merge(entry) || removes_own(&self.meta, entry);
         let event = self.entries.iter().take_while(|entry| entry.index <= index).find(is_event);
@@ -201,7 +203,7 @@ impl Recovering {
     }
 }
 
-/// Other tasks of the core get their turn after so much of it.
+/// Replay yields to the core's other tasks after this many bytes.
 const SLICE_BYTES: usize = 1 << 20;
 
 struct Replay<'a> {
@@ -212,8 +214,8 @@ struct Replay<'a> {
     peers: BTreeMap<RegionId, Recovering>,
     tombstones: Tombstones,
     logged: BTreeMap<RegionId, RecoveredPeer>,
-    /// The last event that begins each region's log anew. What the log holds of the region is of the peer that began
-    /// there, not of one before it.
+    /// The last event that restarts each region's log. The logged entries belong to the peer that it created.
+    //RENAME begins last_starts
     begins: BTreeMap<RegionId, u64>,
     /// The last event whose effects are in the engine.
     last_event: u64,
@@ -221,27 +223,28 @@ struct Replay<'a> {
     batch: EncodedBatch,
     /// See [`ShardConfig::replay_batch_bytes`].
     batch_bytes: usize,
-    /// The write before `batch`, which a helper may still be at.
+    /// The previous batch's write, which may still be running on the blocking pool.
     writing: Option<executor::Task<Result<(), String>>>,
-    /// Bytes of `batch` when other tasks last had their turn.
+    /// Size of `batch` at the last yield.
     yielded_at: usize,
-    /// Durable records are missing.
+    /// The log has lost durable records.
+    //RENAME damaged is_corrupt
     damaged: bool,
-    /// Everything that can be read is to be taken, and the rest to be given up. See [`accept`].
+    /// Replay everything readable and discard the rest. See [`accept`].
     accepting: bool,
     /// See [`Acceptance::shared`].
     shared: Vec<(Bytes, Bytes)>,
+    //RENAME planted injected_bug
     planted: Option<PlantedFault>,
 }
 
-/// Opens shard `id` of `store` on `engine`, its log in `log_dir` and files of snapshots in `snap_dir`.
+/// Opens shard `id` of `store` on `engine`, with its log in `log_dir` and its snapshot SSTs in `snap_dir`.
 ///
-/// Nothing of a shard whose log is damaged changes: its peers are what the engine holds, and serve nobody. See
-/// [`examine`].
+/// A corrupt log leaves the shard unmodified, with the engine's peers closed. See [`inspect_corruption`].
 ///
 /// # Errors
 /// See [`OpenError`].
-#[allow(clippy::too_many_arguments, reason = "everything that a shard is made of, once")]
+#[allow(clippy::too_many_arguments, reason = "the parts of a shard, passed once")]
 pub fn open<'a>(
     id: ShardId,
     store: StoreId,
@@ -254,25 +257,25 @@ pub fn open<'a>(
     seed: u64,
 ) -> LocalBoxFuture<'a, Result<Opened, OpenError>> {
     Box::pin(async move {
-        let Found { log, mut replay, lifecycle, last_logged, damage } =
+        let Found { log, mut replay, lifecycle, last_logged, damage: corruption } =
             find(id, store, &engine, log_dir, snap_dir, log_config, config.planted).await?;
         replay.batch_bytes = config.replay_batch_bytes;
-        if damage.is_none() {
+        if corruption.is_none() {
             replay.run(lifecycle).await?;
             remove_tables(id, &engine, snap_dir).await?;
         }
         let Replay { peers, tombstones, last_event, replayed, logged, .. } = replay;
-        let lost = match damage {
+        let lost = match corruption {
             Some(_) => logged.iter().map(|(region, peer)| (*region, peer.peer)).collect(),
             None => Vec::new(),
         };
         let claims = peers.values().map(|peer| claim(id, &peer.meta)).collect();
-        let mut revived = BTreeMap::new();
+        let mut restored = BTreeMap::new();
         for (region, peer) in peers {
-            let peer = Recovering { damaged: peer.damaged || damage.is_some(), ..peer };
+            let peer = Recovering { damaged: peer.damaged || corruption.is_some(), ..peer };
             let peer = revive(peer, &config, seed)
                 .map_err(|error| OpenError::Inconsistent { shard: id, why: format!("region {region}: {error}") })?;
-            revived.insert(region, peer);
+            restored.insert(region, peer);
         }
         let rows = Rows::new(config.row_bytes, config.versioned_raw_keys, seed);
         let shard = Rc::new(Shard {
@@ -283,7 +286,7 @@ pub fn open<'a>(
             config,
             snap_dir: snap_dir.to_owned(),
             metrics: ShardMetrics::default(),
-            peers: RefCell::new(revived),
+            peers: RefCell::new(restored),
             tombstones: RefCell::new(tombstones.clone()),
             arrivals: RefCell::default(),
             full_stores: RefCell::default(),
@@ -304,28 +307,31 @@ pub fn open<'a>(
             scrub_wake: executor::Notify::new(),
             bystanders: Default::default(),
             last_event: Cell::new(last_event.max(last_logged)),
-            is_damaged: damage.is_some(),
+            is_damaged: corruption.is_some(),
             sending: Cell::new(0),
             closing: Cell::new(false),
             finished: Cell::new(false),
             seed,
         });
-        Ok(Opened { shard, claims, buried: tombstones, damage, lost, replayed, log })
+        Ok(Opened { shard, claims, buried: tombstones, damage: corruption, lost, replayed, log })
     })
 }
 
-/// What there is of a shard before anything is replayed.
+/// A shard's state before replay.
+//RENAME Found Loaded
 struct Found<'a> {
     log: RaftLog,
     replay: Replay<'a>,
-    /// The events that the log knows and the engine may not contain.
+    /// The logged events that the engine may not contain.
     lifecycle: Vec<Lifecycle>,
     /// The highest event number in the log.
     last_logged: u64,
+    //RENAME damage corruption
     damage: Option<Damage>,
 }
 
-/// Reads engine and log.
+/// Reads the engine's peers and opens the log.
+//RENAME find load_shard
 async fn find<'a>(
     id: ShardId,
     store: StoreId,
@@ -333,7 +339,7 @@ async fn find<'a>(
     log_dir: &Path,
     snap_dir: &'a Path,
     log_config: LogConfig,
-    planted: Option<PlantedFault>,
+    injected_bug: Option<PlantedFault>,
 ) -> Result<Found<'a>, OpenError> {
     let Stored { metas, tombstones, last_event } = {
         let engine = engine.clone();
@@ -347,8 +353,8 @@ async fn find<'a>(
     };
     let (log, recovered) =
         RaftLog::open(log_dir, id, log_config, &state).await.map_err(|error| log_failed(id, &error))?;
-    let Recovered { peers: mut logged, lifecycle, last_event: last_logged, damage, .. } = recovered;
-    if planted == Some(PlantedFault::ForgetTail) {
+    let Recovered { peers: mut logged, lifecycle, last_event: last_logged, damage: corruption, .. } = recovered;
+    if injected_bug == Some(PlantedFault::ForgetTail) {
         for peer in logged.values_mut() {
             peer.entries.pop();
             let last = peer.first_index + peer.entries.len() as u64 - 1;
@@ -370,23 +376,24 @@ async fn find<'a>(
         batch_bytes: ShardConfig::default().replay_batch_bytes,
         writing: None,
         yielded_at: 0,
-        damaged: damage.is_some(),
+        damaged: corruption.is_some(),
         accepting: false,
         shared: Vec::new(),
-        planted,
+        planted: injected_bug,
     };
     for meta in metas {
         let recovering = replay.recovering(meta, 0);
         replay.peers.insert(recovering.meta.region_id(), recovering);
     }
-    Ok(Found { log, replay, lifecycle, last_logged, damage })
+    Ok(Found { log, replay, lifecycle, last_logged, damage: corruption })
 }
 
 fn log_failed(shard: ShardId, error: &dyn std::fmt::Display) -> OpenError {
     OpenError::Log { shard, why: error.to_string() }
 }
 
-/// The last event of each region that begins its log anew.
+/// Returns the last event that restarts each region's log.
+//RENAME begins last_log_starts
 fn begins(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, u64> {
     let effects = lifecycle.iter().flat_map(|event| event.effects.iter().map(|effect| (event.event, effect)));
     effects
@@ -397,10 +404,11 @@ fn begins(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, u64> {
         .collect()
 }
 
-/// Files that were to be ingested: what needed them is durable in the engine by now, and nothing else knows of them.
-async fn remove_tables(shard: ShardId, engine: &Engine, folder: &Path) -> Result<(), OpenError> {
-    let (engine, folder) = (engine.clone(), folder.to_owned());
-    let work = move || engine.tables(&folder)?.iter().try_for_each(|table| engine.remove_table(table));
+/// Removes leftover snapshot SSTs. After the replay, every ingestion that needed them is durable.
+//RENAME remove_tables remove_snapshot_ssts
+async fn remove_tables(shard: ShardId, engine: &Engine, dir: &Path) -> Result<(), OpenError> {
+    let (engine, dir) = (engine.clone(), dir.to_owned());
+    let work = move || engine.tables(&dir)?.iter().try_for_each(|sst| engine.remove_table(sst));
     executor::blocking(executor::Class::Background, work)
         .await
         .map_err(|error: EngineError| OpenError::Engine { shard, why: error.to_string() })
@@ -421,9 +429,10 @@ fn claim(shard: ShardId, meta: &PeerMeta) -> Claim {
     }
 }
 
-/// Gives a recovered peer its raft. Entries that were not replayed are committed again by raft itself.
+/// Creates the Raft node of a recovered peer. Raft commits the entries that were not replayed again.
+//RENAME revive restore_peer
 fn revive(recovering: Recovering, config: &ShardConfig, seed: u64) -> Result<PeerState, InitError> {
-    let Recovering { meta, entries, hard_state, damaged } = recovering;
+    let Recovering { meta, entries, hard_state, damaged: is_corrupt } = recovering;
     let applied = LogPosition { index: meta.applied_index, term: meta.applied_term };
     let mut init = PeerInit {
         seed,
@@ -434,28 +443,28 @@ fn revive(recovering: Recovering, config: &ShardConfig, seed: u64) -> Result<Pee
         quiet_ticks: quiet_ticks(config),
         ..PeerInit::first((*meta.region).clone(), meta.peer)
     };
-    if damaged {
-        // What it keeps is its term and vote. It does nothing with them.
+    if is_corrupt {
+        // A corrupt peer keeps only its term and vote.
         init.entries.clear();
         init.hard_state.commit = meta.applied_index;
     }
     let raft = raftstore::Peer::new(init, &config.raft)?;
-    Ok(PeerState::new(meta, raft, if damaged { Phase::Damaged } else { Phase::Serving }))
+    Ok(PeerState::new(meta, raft, if is_corrupt { Phase::Damaged } else { Phase::Serving }))
 }
 
-/// The entries of a log record, as raft takes them.
+/// Decodes logged entries into Raft entries.
 pub(crate) fn decode_entries(logged: Vec<LogEntry>) -> impl Iterator<Item = Entry> {
-    logged.into_iter().map(|entry| Entry::decode(entry.data).expect("a record whose checksum is right holds an entry"))
+    logged.into_iter().map(|entry| Entry::decode(entry.data).expect("a record with a valid checksum holds an entry"))
 }
 
-/// What the engine holds.
+/// The contents of the Raft CF.
 pub(crate) struct Stored {
     pub(crate) metas: Vec<PeerMeta>,
     tombstones: Tombstones,
     last_event: u64,
 }
 
-/// Reads all peers, tombstones and the last event out of family `raft`.
+/// Reads all peers, the tombstones and the last event number from the Raft CF.
 pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<Stored, String> {
     let snapshot = engine.snapshot();
     let get = |key: &[u8]| snapshot.get(Cf::Raft, key, Tier::Disk).map_err(|error| error.to_string());
@@ -471,8 +480,8 @@ pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<Stored, String> {
         if let Some(region) = base::keys::decode_region_state(key) {
             let state = raft_serverpb::RegionLocalState::decode(value).map_err(|error| error.to_string())?;
             if state.state() == raft_serverpb::PeerState::Tombstone {
-                let buried = state.region.and_then(|region| PeerMeta::first(region, store));
-                let peer = buried.ok_or("a tombstone names no peer on this store")?.peer_id();
+                let destroyed = state.region.and_then(|region| PeerMeta::first(region, store));
+                let peer = destroyed.ok_or("a tombstone has no peer on this store")?.peer_id();
                 let extra = get(&peer_extra_key(region))?.map(PeerExtra::decode);
                 let extra = extra.transpose().map_err(|error| error.to_string())?;
                 let target = state.merge_state.and_then(|merge| merge.target);
@@ -496,15 +505,15 @@ fn load_meta(
     extra: &[u8],
     store: StoreId,
 ) -> Result<PeerMeta, String> {
-    let region = state.region.ok_or("a region state names no region")?;
+    let region = state.region.ok_or("a region state has no region")?;
     let merge = state.merge_state;
-    let ApplyExtra { chain, stats } = ApplyExtra::decode(applied).map_err(|error| error.to_string())?;
+    let ApplyExtra { chain: apply_hash, stats } = ApplyExtra::decode(applied).map_err(|error| error.to_string())?;
     let applied = raft_serverpb::RaftApplyState::decode(applied).map_err(|error| error.to_string())?;
     let extra = PeerExtra::decode(extra).map_err(|error| error.to_string())?;
     let mut meta = PeerMeta::first(region, store).ok_or("a region has no peer on this store")?;
     meta.applied_index = applied.applied_index;
     meta.applied_term = applied.commit_term;
-    meta.chain = Chain::of_record(chain, meta.region_id(), applied.applied_index);
+    meta.chain = Chain::of_record(apply_hash, meta.region_id(), applied.applied_index);
     meta.move_number = extra.move_number;
     meta.approximate_bytes = extra.approximate_bytes;
     meta.approximate_keys = extra.approximate_keys;
@@ -541,7 +550,8 @@ impl Replay<'_> {
         self.settle().await
     }
 
-    /// A peer as `event` finds it, 0 being the engine: with what the log holds of it, unless that is of a later one.
+    /// Pairs `meta`, as of `event` (0 for the engine's state), with its log, unless a later event restarts that log.
+    //RENAME recovering attach_log
     fn recovering(&mut self, meta: PeerMeta, event: u64) -> Recovering {
         let region = meta.region_id();
         let later = self.begins.get(&region).is_some_and(|last| *last > event);
@@ -577,13 +587,14 @@ impl Replay<'_> {
             }
             LifecycleKind::Applying => {
                 let record: ApplyingRecord = self.decode(payload)?;
-                let home = record.home.clone().ok_or_else(|| self.inconsistent("a snapshot names no peer"))?;
-                self.redo_ingest(&record, &home).await?;
-                self.settle_home(&home, region, peer, number)?;
+                let peer_record =
+                    record.home.clone().ok_or_else(|| self.inconsistent("a snapshot record has no peer"))?;
+                self.redo_ingest(&record, &peer_record).await?;
+                self.settle_home(&peer_record, region, peer, number)?;
                 put_event(&mut self.batch, number);
                 self.write().await?;
                 if !record.files.is_empty() {
-                    // They are about to go.
+                    // The SSTs are removed after the replay.
                     self.flush().await?;
                 }
             }
@@ -592,57 +603,67 @@ impl Replay<'_> {
                 let record: MergeRecord = self.decode(payload)?;
                 self.merge(region, &record).await?;
             }
-            other => return Err(self.inconsistent(&format!("events of kind {other:?} come with a later version"))),
+            other => {
+                return Err(self.inconsistent(&format!("unsupported lifecycle event {other:?} of a later version")));
+            }
         }
         self.last_event = self.last_event.max(number);
         put_event(&mut self.batch, self.last_event);
         self.write().await
     }
 
-    /// The engine was flushed before the record: it has source and target up to the merge.
+    /// Replays a merge. The engine was flushed before its record, so it holds both regions up to the merge.
     async fn merge(&mut self, target: RegionId, record: &MergeRecord) -> Result<(), OpenError> {
         self.replay_through(target, record.index.saturating_sub(1), 0).await?;
         let source = RegionId(record.source);
-        let gone = self.peers.remove(&source).filter(|gone| gone.meta.peer.id == record.source_peer);
-        let mut ended = Tombstone::of(PeerId(record.source_peer));
+        let removed = self.peers.remove(&source).filter(|removed| removed.meta.peer.id == record.source_peer);
+        let mut tombstone = Tombstone::of(PeerId(record.source_peer));
         let Some(mut peer) = self.peers.remove(&target) else {
-            bury(&mut self.tombstones, &Tombstones::from([(source, ended)]));
+            bury(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
             return Ok(());
         };
-        ended.merged = gone.as_ref().map(|gone| merged_away(gone.meta.began_version, &peer.meta.region));
-        bury(&mut self.tombstones, &Tombstones::from([(source, ended)]));
+        tombstone.merged = removed.as_ref().map(|removed| merged_away(removed.meta.began_version, &peer.meta.region));
+        bury(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
         peer.entries.retain(|entry| entry.index > record.index);
-        apply_merge(&mut peer.meta, gone.as_ref().map(|gone| &gone.meta), record, &mut self.batch)
+        apply_merge(&mut peer.meta, removed.as_ref().map(|removed| &removed.meta), record, &mut self.batch)
             .map_err(|why| self.inconsistent(&why))?;
         peer.hard_state.commit = peer.hard_state.commit.max(record.index);
         self.peers.insert(target, peer);
         Ok(())
     }
 
-    /// Erases what is left of a peer that ended.
+    /// Erases a peer that was destroyed or has migrated away.
+    //RENAME end remove_peer
     fn end(&mut self, region: RegionId, peer: PeerId, kind: LifecycleKind) {
         if self.planted == Some(PlantedFault::ReplayPastEnd) {
             return;
         }
-        let gone = self.peers.remove(&region);
+        let removed = self.peers.remove(&region);
         if self.planted == Some(PlantedFault::EndKeepsData) {
             return;
         }
         if kind == LifecycleKind::Destroyed {
-            if let Some(gone) = gone {
-                gone.meta.bury(&mut self.batch);
+            if let Some(removed) = removed {
+                removed.meta.bury(&mut self.batch);
             }
             self.tombstones.insert(region, Tombstone::of(peer));
-        } else if let Some(gone) = gone {
-            gone.meta.erase(&mut self.batch);
+        } else if let Some(removed) = removed {
+            removed.meta.erase(&mut self.batch);
         }
     }
 
-    fn settle_home(&mut self, home: &HomeRecord, region: RegionId, peer: PeerId, event: u64) -> Result<(), OpenError> {
-        let meta =
-            home_meta(home, self.store).ok_or_else(|| self.inconsistent("a home record names no peer of ours"))?;
+    //RENAME settle_home create_peer
+    fn settle_home(
+        &mut self,
+        record: &HomeRecord,
+        region: RegionId,
+        peer: PeerId,
+        event: u64,
+    ) -> Result<(), OpenError> {
+        let meta = home_meta(record, self.store)
+            .ok_or_else(|| self.inconsistent("a peer record has no peer on this store"))?;
         if meta.peer_id() != peer || meta.region_id() != region {
-            return Err(self.inconsistent("a home record names another peer than its event"));
+            return Err(self.inconsistent("a peer record and its event name different peers"));
         }
         if self.accepting {
             self.make_room(region, &meta.region.start_key, &meta.region.end_key);
@@ -653,14 +674,14 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Redoes what an `Applying` record began: the range is emptied and the data comes in again.
-    async fn redo_ingest(&mut self, record: &ApplyingRecord, home: &HomeRecord) -> Result<(), OpenError> {
+    /// Redoes an `Applying` record: clears the range and loads the data again.
+    async fn redo_ingest(&mut self, record: &ApplyingRecord, peer_record: &HomeRecord) -> Result<(), OpenError> {
         self.write().await?;
         self.settle().await?;
         if self.planted == Some(PlantedFault::NoRedo) {
             return Ok(());
         }
-        let region = home.region.clone().unwrap_or_default();
+        let region = peer_record.region.clone().unwrap_or_default();
         let replaced = self.peers.get(&RegionId(region.id)).map(|peer| range_of(&peer.meta));
         let ranges: Vec<_> = replaced.into_iter().chain([(region.start_key, region.end_key)]).collect();
         if record.files.is_empty() {
@@ -670,8 +691,8 @@ impl Replay<'_> {
         ingested.map_err(|error| self.engine_failed(error.to_string()))
     }
 
-    /// Applies the entries of `region` up to `index` that the engine does not contain. A split among them is the one of
-    /// `event`: those of earlier events were replayed with them, and one without a record is left to raft.
+    /// Applies the entries of `region` up to `index` that the engine lacks. A split among them belongs to `event`:
+    /// earlier events have replayed theirs, and a split without a record is left to Raft.
     async fn replay_through(&mut self, region: RegionId, index: u64, event: u64) -> Result<(), OpenError> {
         let replayed = self.replayed;
         while let Some(peer) = self.peers.get_mut(&region) {
@@ -713,14 +734,15 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// What the batch has of `region` goes together with how far that is.
+    /// Adds the apply state of `region` to the batch that holds its data.
     fn put_applied(&mut self, region: RegionId) {
         if let Some(peer) = self.peers.get(&region) {
             peer.meta.put_applied(&mut self.batch);
         }
     }
 
-    /// The children of a split, as `event` finds them.
+    /// Adds the children of the split `event`.
+    //RENAME bear add_children
     fn bear(&mut self, children: Vec<PeerMeta>, event: u64) {
         for child in children {
             let child = self.recovering(child, event);
@@ -728,7 +750,7 @@ impl Replay<'_> {
         }
     }
 
-    /// Has a helper write the batch, after the one before. The next one may be made meanwhile: see [`settle`](Self::settle).
+    /// Starts writing the batch on the blocking pool after the previous one. Replay fills the next batch meanwhile.
     async fn write(&mut self) -> Result<(), OpenError> {
         let batch = std::mem::replace(&mut self.batch, self.engine.batch());
         self.yielded_at = 0;
@@ -747,7 +769,8 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Waits until the engine has all that was written.
+    /// Waits for the running write.
+    //RENAME settle wait_for_write
     async fn settle(&mut self) -> Result<(), OpenError> {
         match self.writing.take() {
             Some(writing) => writing.await.map_err(|why| self.engine_failed(why)),

@@ -1,15 +1,14 @@
-//! How a removed peer ends: not before a member knows durably that it was removed.
+//! Peer removal. A removed voter is destroyed only after a remaining peer has durably recorded the removal.
 //!
-//! That an entry is committed is known from messages, and is forgotten with a crash until the next entry is logged. The
-//! members then go by the old configuration, and may need the removed peer's vote to commit its removal again: of two voters
-//! each does. So
+//! A crash loses the commit index until the next entry is logged. The remaining peers then use the old configuration,
+//! and may need the removed peer's vote to commit its removal again; with two voters they always do. Therefore:
 //!
-//! - whoever applies a change of members logs right behind it that it is committed, and tells nobody before, nor the placement
-//!   driver;
-//! - a voter that has seen its removal committed applies nothing more and never campaigns, but votes and acknowledges until it
-//!   is told to go: by the leader once it knows durably, or by any voter that it asks, as one asks who is away for long.
+//! - A peer that applies a conf change logs the commit index at once, and informs neither peers nor PD before that.
+//! - A voter that sees its own removal committed stops applying and never campaigns. It keeps voting and acknowledging
+//!   until it gets a tombstone message, from the leader or from any voter that it probes.
 //!
-//! A learner's voice counts nowhere: it goes at once, and tells nobody to. What it knows helps no voter that has forgotten it.
+//! A learner counts in no quorum, so it is destroyed at once. It sends no tombstone messages, because its knowledge
+//! does not help a voter that has lost the commit index.
 
 use base::{PeerId, RegionId, StoreId};
 use proto::metapb;
@@ -23,7 +22,8 @@ use super::turn::Turn;
 use raftlog::{HardState, Record};
 
 impl Shard {
-    /// A committed entry removes `peer`.
+    /// Handles a committed entry that removes `peer`.
+    //RENAME begin_to_leave start_removal
     pub(crate) fn begin_to_leave(&self, region: RegionId, peer: &mut PeerState) {
         peer.leaving = true;
         peer.raft.handle(RaftInput::Retire);
@@ -32,7 +32,8 @@ impl Shard {
         }
     }
 
-    /// A tick of a peer that leaves: asks the others every now and then whether it may go.
+    /// Ticks a removed peer, which probes the others once per election timeout.
+    //RENAME ask_to_leave tick_removal
     pub(crate) fn ask_to_leave(&self, peer: &mut PeerState) {
         peer.asks_in = peer.asks_in.saturating_sub(1);
         if peer.asks_in > 0 {
@@ -42,25 +43,27 @@ impl Shard {
         self.ask_members(peer);
     }
 
-    /// Asks the others whether this peer, and its region, is still there. The question is one for a vote that nobody gives,
-    /// since the log that it names is empty; who knows better answers as to any stranger.
+    /// Asks the other peers whether this peer and its region still exist. The probe is a pre-vote with an empty log,
+    /// which no peer grants. A peer with a newer configuration responds with a tombstone message.
+    //RENAME ask_members probe_peers
     pub(crate) fn ask_members(&self, peer: &PeerState) {
         let own = peer.meta.peer.id;
-        for member in peer.meta.region.peers.iter().filter(|member| member.id != own) {
-            let question = Message {
+        for other in peer.meta.region.peers.iter().filter(|other| other.id != own) {
+            let probe = Message {
                 msg_type: MessageType::MsgRequestPreVote as i32,
                 from: own,
-                to: member.id,
+                to: other.id,
                 term: peer.term + 1,
                 ..Message::default()
             };
-            if let Some((to, letter)) = peer.letter(&question) {
-                self.outlet.send_raft(to, letter);
+            if let Some((to, message)) = peer.letter(&probe) {
+                self.outlet.send_raft(to, message);
             }
         }
     }
 
-    /// `peer` has just taken over its region's new members, from `before`, by the entry of `index`.
+    /// Logs the commit index of the conf change that `peer` has just applied at `index`. `before` is the old region.
+    //RENAME log_members log_conf_change
     pub(crate) fn log_members(
         &self,
         region: RegionId,
@@ -75,35 +78,35 @@ impl Shard {
             turn.records.push(Record::HardState { region, peer: peer.meta.peer_id(), state });
         }
         peer.members_durable = false;
-        let is_gone = |member: &&metapb::Peer| peer.meta.region.peers.iter().all(|held| held.id != member.id);
-        let gone = before.peers.iter().filter(is_gone).copied().collect();
-        turn.members_changed.push((region, gone));
+        let is_removed = |other: &&metapb::Peer| peer.meta.region.peers.iter().all(|current| current.id != other.id);
+        let removed = before.peers.iter().filter(is_removed).copied().collect();
+        turn.members_changed.push((region, removed));
         if peer.raft.is_sole_voter() && !peer.leads() {
-            // No tick would make it campaign.
+            // A sole voter gets no ticks, so it would never campaign.
             self.push(Input::Lead(region));
         }
     }
 
-    /// Tells the placement driver of a region that leads here, unless its members are news that a crash could take back: it
-    /// tells those who ask that they are no members any more.
+    /// Reports a region to PD once its last conf change is durable, because peers that PD omits destroy themselves.
     pub(crate) fn report(&self, peer: &mut PeerState) {
         if peer.members_durable {
             self.outlet.report(peer.report(self.id, self.reported_bytes(peer)));
         }
     }
 
-    /// The log write is durable: those who were removed may go.
+    /// Reports the conf changes that the log write made durable, and sends tombstone messages to the removed peers.
+    //RENAME members_logged conf_changes_logged
     pub(crate) fn members_logged(&self, turn: &mut Turn) {
-        for (region, gone) in turn.members_changed.drain(..) {
+        for (region, removed) in turn.members_changed.drain(..) {
             let mut peers = self.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region) else { continue };
             peer.members_durable = true;
             if peer.leads() {
                 self.report(peer);
             }
-            for member in gone.into_iter().filter(|_| peer.leads()) {
-                tracing::debug!(%region, peer = %PeerId(member.id), "a removed peer is told to go");
-                self.outlet.send_raft(StoreId(member.store_id), peer.tombstone_letter(member));
+            for other in removed.into_iter().filter(|_| peer.leads()) {
+                tracing::debug!(%region, peer = %PeerId(other.id), "sending a tombstone message to a removed peer");
+                self.outlet.send_raft(StoreId(other.store_id), peer.tombstone_letter(other));
             }
         }
     }

@@ -5,9 +5,9 @@
 //!    ─▶ each requests a Raft snapshot, which rewrites its range ─▶ the SST holds only dead data ─▶ it is dropped
 //! ```
 //!
-//! Applying reads nothing, so a peer with corrupt data stays a full member: it votes, appends and applies. Nothing is removed
-//! before its replacement is durable, so a repair has no state on disk; after a restart the corruption is found again. A region
-//! without another replica keeps the SST, and only reads of the corrupt block fail.
+//! Applying does not read, so a peer with corrupt data keeps voting, appending and applying. Nothing is removed before
+//! its replacement is durable, so a repair keeps no state on disk: after a restart the corruption is found again. A
+//! region without another replica keeps the SST, and only reads of the corrupt block fail.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ use super::shard::{Input, Shard, add};
 use super::turn::{ShardFailure, Turn};
 use engine::{CorruptionReports, EncodedBatch, EngineError, SstFile};
 
-/// Peers of a shard that wait for a snapshot at a time. Each is a lagging follower meanwhile.
+/// Maximum peers per shard that wait for a snapshot. Each lags behind its leader meanwhile.
 const REQUESTS_MAX: usize = 2;
 /// Time between two requests for a snapshot.
 const REQUEST_PAUSE: Duration = Duration::from_millis(300);
@@ -38,9 +38,11 @@ const WAIT_MIN: Duration = Duration::from_secs(5);
 const SLOWEST_SNAPSHOT: u64 = 4 << 20;
 /// A peer stops waiting if the leader commits nothing without it for this long.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
-/// The first and the longest pause after a failed attempt. Every replica may be corrupt.
+/// Initial and maximum backoff after a failed attempt. Every replica may be corrupt.
+//RENAME PAUSES BACKOFF
 const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
-/// Time between two checks whether a compaction has replaced a corrupt SST by itself.
+/// Interval between checks whether a compaction has already replaced a corrupt SST.
+//RENAME RELIST RELIST_INTERVAL
 const RELIST: Duration = Duration::from_secs(5);
 
 struct CorruptFile {
@@ -75,7 +77,7 @@ impl Repairs {
         !self.files.borrow().is_empty()
     }
 
-    /// A range that is erased from now on has no live data in the corrupt SSTs up to this generation.
+    /// Returns the current generation. A range erased after this call has no live data in corrupt SSTs up to it.
     pub(crate) fn generation(&self) -> u64 {
         self.generation.get()
     }
@@ -84,27 +86,27 @@ impl Repairs {
         self.files.borrow().values().any(|corrupt| corrupt.file.first < *end && *start <= corrupt.file.last)
     }
 
-    /// The generation of the newest corrupt SST in the peer's range.
+    /// Returns the generation of the newest corrupt SST in the peer's range.
     fn newest_in(&self, peer: &PeerState) -> Option<u64> {
         let (files, region) = (self.files.borrow(), &peer.meta.region);
         let overlapping = files.values().filter(|corrupt| corrupt.file.overlaps(&region.start_key, &region.end_key));
         overlapping.map(|corrupt| corrupt.generation).max()
     }
 
-    /// Whether the peer may have live data in a corrupt SST.
+    /// Returns whether the peer may have live data in a corrupt SST.
     pub(crate) fn needs_snapshot(&self, peer: &PeerState) -> bool {
         self.newest_in(peer).is_some_and(|generation| generation > peer.repair.rewritten)
     }
 }
 
-/// A peer's part in a repair.
+/// A peer's repair state.
 #[derive(Debug, Default)]
 pub(crate) struct PeerRepair {
     /// The generation at which a snapshot last rewrote its range.
     pub(crate) rewritten: u64,
-    /// Until when it waits for a snapshot.
+    /// The deadline of its snapshot request.
     waits_until: Option<Instant>,
-    /// Since when the leader has entries that it cannot commit without this peer.
+    /// Since when the leader has had entries that it cannot commit without this peer.
     needed_since: Option<Instant>,
     next_request: Instant,
     next_transfer: Instant,
@@ -112,6 +114,7 @@ pub(crate) struct PeerRepair {
     transfers: u32,
 }
 
+//RENAME pause next_backoff
 fn pause(attempts: &mut u32) -> Duration {
     *attempts += 1;
     PAUSES.0.saturating_mul(1 << (*attempts - 1).min(16)).min(PAUSES.1)
@@ -125,8 +128,8 @@ impl PeerRepair {
 }
 
 impl PeerState {
-    /// Whether the peer ignores this append. It cannot install a snapshot that is older than what it has applied, so it stands
-    /// still while it waits for one, unless the quorum needs it.
+    /// Returns whether the peer ignores `append`. It cannot install a snapshot older than its applied index, so it
+    /// stops appending while it waits for one, unless the quorum needs it.
     pub(crate) fn skips_for_repair(&mut self, append: &Message) -> bool {
         if self.repair.waits_until.is_none() {
             return false;
@@ -143,18 +146,19 @@ impl PeerState {
 }
 
 impl Shard {
-    /// Corrupt SSTs that are not repaired yet.
+    /// Returns the number of corrupt SSTs that are not repaired yet.
     pub fn corrupt_files(&self) -> usize {
         self.repairs.files.borrow().len()
     }
 
-    /// A read of `region` has met corruption. Handles it without waiting for the next tick; false if no other voter could serve it.
+    /// Starts a repair at once after a read of `region` hit corruption. Returns false if there is no other voter.
+    //RENAME begin_repair start_repair
     pub fn begin_repair(self: &Rc<Self>, region: RegionId) -> bool {
         self.list_corrupt_files();
         self.peers.borrow().get(&region).is_some_and(|peer| !peer.raft.is_sole_voter())
     }
 
-    /// Takes the next steps of all repairs.
+    /// Advances all repairs.
     pub(crate) fn tick_repairs(self: &Rc<Self>, turn: &mut Turn) {
         self.list_corrupt_files();
         if !self.repairs.has_corrupt_files() {
@@ -202,6 +206,7 @@ impl Shard {
         });
     }
 
+    //RENAME note_corrupt record_corrupt
     fn note_corrupt(&self, file: SstFile) {
         let peers = self.peers.borrow();
         let affected =
@@ -224,7 +229,7 @@ impl Shard {
             .insert(file.number, CorruptFile { file, generation: self.repairs.generation() });
     }
 
-    /// Transfers the leadership of a region with a corrupt SST in its range: reads may meet it even after a snapshot.
+    /// Transfers the leadership of a region with a corrupt SST in its range: reads may hit it even after a snapshot.
     fn stop_leading_corrupt(&self, region: RegionId, peer: &mut PeerState) {
         let now = executor::now();
         if !peer.leads() || now < peer.repair.next_transfer || self.repairs.newest_in(peer).is_none() {
@@ -236,7 +241,7 @@ impl Shard {
         }
     }
 
-    /// Asks the leader for a snapshot if that is due. True if it did.
+    /// Requests a snapshot from the leader if a request is due. Returns whether it sent one.
     fn request_snapshot(&self, peer: &mut PeerState) -> bool {
         let now = executor::now();
         if peer.repair.waits_until.is_some_and(|until| now >= until) {
@@ -252,7 +257,7 @@ impl Shard {
         true
     }
 
-    /// Begins to drop the corrupt SSTs that hold no live data any more. The turn applies nothing until that is done.
+    /// Starts dropping the corrupt SSTs that hold no live data. The Raft loop applies nothing until that is done.
     fn drop_dead_files(self: &Rc<Self>, turn: &mut Turn) {
         if turn.is_engine_busy() || executor::now() < self.repairs.next_drop.get() || !self.is_running() {
             return;
@@ -263,7 +268,7 @@ impl Shard {
             if file.cf == Cf::Raft {
                 self.rewrite_raft_cf(&mut batch);
             }
-            // The file's tombstones may hide the data of peers that have left.
+            // The file's tombstones may hide the data of removed peers.
             for (start, end) in self.gaps().iter().filter(|(start, end)| file.first < *end && *start <= file.last) {
                 batch.delete_range(file.cf, start, end);
             }
@@ -288,7 +293,7 @@ impl Shard {
             && !self.arrivals.borrow().values().any(|(start, end)| file.overlaps(start, end))
     }
 
-    /// Writes the whole Raft CF again: the shard has all of it in memory.
+    /// Rewrites the whole Raft CF from the shard's in-memory state.
     fn rewrite_raft_cf(&self, batch: &mut EncodedBatch) {
         batch.delete_range(Cf::Raft, &[0x01, 0x02], &[0x01, 0x06]);
         let peers = self.peers.borrow();
@@ -299,10 +304,10 @@ impl Shard {
         put_event(batch, self.last_event.get());
     }
 
-    /// The engine has dropped these SSTs, or has failed to.
+    /// Handles the result of dropping the SSTs `numbers`.
     pub(crate) fn files_dropped(&self, numbers: &[u64], result: Result<(), EngineError>) -> Result<(), ShardFailure> {
         if let Err(EngineError::NoSpace(why)) = &result {
-            tracing::warn!(shard = self.id.0, %why, "corrupt SSTs stay until the disk has space for a flush");
+            tracing::warn!(shard = self.id.0, %why, "failed to drop corrupt SSTs: no disk space for a flush");
             self.repairs.next_drop.set(executor::now() + RELIST);
             return Ok(());
         }
@@ -310,7 +315,7 @@ impl Shard {
         self.release_snapshot();
         self.repairs.files.borrow_mut().retain(|number, _| !numbers.contains(number));
         add(&self.metrics.repairs_total, numbers.len() as u64);
-        tracing::info!(shard = self.id.0, files = ?numbers, "corrupt SSTs are repaired");
+        tracing::info!(shard = self.id.0, files = ?numbers, "repaired corrupt SSTs");
         Ok(())
     }
 }

@@ -1,9 +1,9 @@
-//! Raft messages of a shard's peers: out to other stores, in from them, and what is done with those for nobody.
+//! Sends and receives the Raft messages of a shard's peers.
 //!
-//! A message that promises something leaves once the log write that holds the promise is durable; all others leave
-//! before that write begins, so that followers write beside the leader.
+//! Votes and acknowledgements are sent after the log write that makes them durable. All other messages are sent before
+//! it, so that followers write in parallel with the leader.
 //!
-//! What is for a peer that is not here yet is answered in its name: see `absent.rs`.
+//! Messages for uninitialized peers do not reach a shard. Core 0 responds to them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,10 +23,11 @@ use super::shard::{Input, Shard, add};
 use super::turn::Turn;
 use raftlog::RaftLog;
 
-/// Senders that are no members of the region whose stores a peer remembers, so that it can answer them.
+/// Maximum senders outside the region's configuration that a peer remembers in order to respond to them.
+//RENAME STRANGERS_MAX PEER_CACHE_MAX
 const STRANGERS_MAX: usize = 16;
 
-/// Entries that are read from the log for a follower.
+/// A log read for a lagging follower.
 pub(crate) struct Fetch {
     pub(crate) region: RegionId,
     pub(crate) low: u64,
@@ -34,18 +35,21 @@ pub(crate) struct Fetch {
     pub(crate) max_bytes: u64,
 }
 
-/// What a peer knows of those that it talks to.
+/// A peer's knowledge of the peers that it exchanges messages with.
 #[derive(Debug, Default)]
 pub(crate) struct Contacts {
-    /// Senders that the region does not list, by their ids: candidates that were removed, or members to come.
+    /// Senders that the region does not list, by id: removed candidates, or peers whose addition is not applied yet.
+    //RENAME strangers peer_cache
     strangers: BTreeMap<u64, metapb::Peer>,
-    /// When each other member was heard of last.
+    /// When each peer's last message arrived.
+    //RENAME heard last_seen
     heard: BTreeMap<u64, base::Instant>,
-    /// The `conf_ver` of the members whose stores' addresses were asked for.
+    /// The `conf_ver` for which store addresses were last prefetched.
     prefetched_conf_ver: u64,
 }
 
 impl Contacts {
+    //RENAME note record
     fn note(&mut self, region: &metapb::Region, from: metapb::Peer) {
         self.heard.insert(from.id, executor::now());
         self.heard.retain(|id, _| *id == from.id || region.peers.iter().any(|peer| peer.id == *id));
@@ -59,33 +63,37 @@ impl Contacts {
         }
     }
 
-    /// When `peer` was heard of last; if it never was, it counts from `now` on.
+    /// Returns when the last message of `peer` arrived. If none has, records and returns `now`.
+    //RENAME heard_or last_seen_or
     pub(crate) fn heard_or(&mut self, peer: u64, now: base::Instant) -> base::Instant {
         *self.heard.entry(peer).or_insert(now)
     }
 
-    /// Whether `peer` was heard of no longer ago than `limit`.
+    /// Returns whether a message of `peer` arrived within `limit` before `now`.
+    //RENAME heard_within seen_within
     pub(crate) fn heard_within(&self, peer: u64, now: base::Instant, limit: std::time::Duration) -> bool {
-        self.heard.get(&peer).is_some_and(|heard| now.since(*heard) <= limit)
+        self.heard.get(&peer).is_some_and(|seen| now.since(*seen) <= limit)
     }
 
-    /// A new leader begins to count from now on.
+    /// Resets the arrival times after a leader change.
+    //RENAME forget reset
     pub(crate) fn forget(&mut self) {
         self.heard.clear();
     }
 }
 
 impl PeerState {
-    /// A letter of this peer; `None` if the receiver's store is unknown.
+    /// Wraps `message` for the transport. Returns `None` if the recipient's store is unknown.
+    //RENAME letter envelope
     pub(crate) fn letter(&self, message: &Message) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
         let region = &self.meta.region;
-        let member = region.peers.iter().find(|peer| peer.id == message.to);
-        let to = *member.or_else(|| self.contacts.strangers.get(&message.to))?;
+        let listed = region.peers.iter().find(|peer| peer.id == message.to);
+        let to = *listed.or_else(|| self.contacts.strangers.get(&message.to))?;
         let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        // Whoever lacks the peer must know whether a split may yet bring it.
+        // A store without this peer needs the range to tell whether a pending split will create it.
         let range = is_vote.then(|| (region.start_key.clone(), region.end_key.clone()));
         let (start_key, end_key) = range.unwrap_or_default();
-        let letter = raft_serverpb::RaftMessage {
+        let envelope = raft_serverpb::RaftMessage {
             region_id: region.id,
             from_peer: Some(self.meta.peer),
             to_peer: Some(to),
@@ -99,10 +107,10 @@ impl PeerState {
             },
             ..Default::default()
         };
-        Some((StoreId(to.store_id), letter))
+        Some((StoreId(to.store_id), envelope))
     }
 
-    /// Asks the leader for a snapshot: this peer has the log, and cannot apply it.
+    /// Builds a snapshot request to the leader, for a peer that has the log but cannot use it.
     pub(crate) fn snapshot_request(&self) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
         let leader = self.leader_peer()?;
         let last = self.raft.last_index();
@@ -119,7 +127,8 @@ impl PeerState {
         })
     }
 
-    /// Tells a peer that is no member any more that it is none.
+    /// Builds the message that tells a removed peer to destroy itself.
+    //RENAME tombstone_letter tombstone_message
     pub(crate) fn tombstone_letter(&self, to: metapb::Peer) -> raft_serverpb::RaftMessage {
         raft_serverpb::RaftMessage {
             region_id: self.meta.region.id,
@@ -133,106 +142,109 @@ impl PeerState {
 }
 
 impl Shard {
-    /// Sends messages of `peer`, now or after the turn's log write.
+    /// Sends messages of `peer`, immediately or after the turn's log write.
+    //RENAME post send_messages
     pub(crate) fn post(&self, peer: &PeerState, messages: &[Message], after_log: bool, turn: &mut Turn) {
-        let letters = messages.iter().filter_map(|message| peer.letter(message));
+        let envelopes = messages.iter().filter_map(|message| peer.letter(message));
         let disk_usage = self.disk_for_letters();
-        for (to, letter) in letters {
-            let letter = raft_serverpb::RaftMessage { disk_usage, ..letter };
-            if after_log && !self.leaves_early(&letter) {
-                turn.after_log.push((to, letter));
+        for (to, envelope) in envelopes {
+            let envelope = raft_serverpb::RaftMessage { disk_usage, ..envelope };
+            if after_log && !self.leaves_early(&envelope) {
+                turn.after_log.push((to, envelope));
             } else {
                 add(&self.metrics.raft_sent_total, 1);
-                self.outlet.send_raft(to, letter);
+                self.outlet.send_raft(to, envelope);
             }
         }
     }
 
-    /// A planted fault: a promise that leaves before it can be kept.
-    fn leaves_early(&self, letter: &raft_serverpb::RaftMessage) -> bool {
+    /// Returns whether an injected bug sends this message before it is durable.
+    //RENAME leaves_early is_sent_early
+    fn leaves_early(&self, envelope: &raft_serverpb::RaftMessage) -> bool {
         let kind = match self.config.planted {
             Some(PlantedFault::AckBeforeSync) => MessageType::MsgAppendResponse,
             Some(PlantedFault::VoteBeforePersist) => MessageType::MsgRequestVoteResponse,
             _ => return false,
         };
-        Message::decode(letter.message.clone()).is_ok_and(|message| message.msg_type() == kind)
+        Message::decode(envelope.message.clone()).is_ok_and(|message| message.msg_type() == kind)
     }
 
-    /// The turn's log write is durable: what promised its contents may leave.
+    /// Sends the messages and vote replies that waited for the log write.
+    //RENAME post_promises send_persisted_messages
     pub(crate) fn post_promises(&self, turn: &mut Turn) {
-        for (to, letter) in turn.after_log.drain(..) {
+        for (to, envelope) in turn.after_log.drain(..) {
             add(&self.metrics.raft_sent_total, 1);
-            self.outlet.send_raft(to, letter);
+            self.outlet.send_raft(to, envelope);
         }
         for vote in turn.votes.drain(..) {
-            // Whoever asked may have given up.
+            // The caller may have dropped its receiver.
             let _ = vote.send(true);
         }
     }
 
-    /// Takes a message in. What is not for the peer that is here is dropped, or says that one of both is gone.
-    pub(crate) fn step_raft(&self, letter: &raft_serverpb::RaftMessage, turn: &mut Turn) {
-        let region = RegionId(letter.region_id);
-        let (Some(from), Some(to)) = (letter.from_peer, letter.to_peer) else { return };
+    /// Handles an incoming Raft message. One for another peer id is dropped, or shows that the local peer is stale.
+    pub(crate) fn step_raft(&self, envelope: &raft_serverpb::RaftMessage, turn: &mut Turn) {
+        let region = RegionId(envelope.region_id);
+        let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return };
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(&region) else { return };
         let own = peer.meta.peer;
-        let conf_ver = letter.region_epoch.as_ref().map_or(0, |epoch| epoch.conf_ver);
-        // A shard whose log takes no records cannot end a peer either; one whose damage was accepted can.
+        let conf_ver = envelope.region_epoch.as_ref().map_or(0, |epoch| epoch.conf_ver);
+        // A shard with a corrupt log cannot log a peer's destruction until the corruption is accepted.
         if to.store_id != self.store.0 || (peer.phase == Phase::Damaged && self.is_damaged) {
             return;
         }
-        if let Some(target) = &letter.merge_target {
+        if let Some(target) = &envelope.merge_target {
             if to.id == own.id {
                 self.outlet.left_behind(self.id, region, PeerId(own.id), target.clone());
             }
             return;
         }
-        // The others know a later peer of this store, or know that this one has left. Either took a change of members,
-        // which a sole voter would have had to agree to, and may have lost if it is broken.
-        let is_named = to.id > own.id || (letter.is_tombstone && to.id == own.id);
-        if is_named && self.config.is_planted(PlantedFault::StalePeerStays) {
+        // The sender knows a newer peer on this store, or that this one was removed. Both need a conf change, which a
+        // sole voter would have committed itself. It ignores the claim unless it is broken and may have lost it.
+        let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
+        if is_superseded && self.config.is_planted(PlantedFault::StalePeerStays) {
             return;
         }
-        if is_named && conf_ver > peer.meta.conf_ver() && (peer.is_broken() || !peer.raft.is_sole_voter()) {
-            tracing::info!(%region, peer = own.id, "this peer is no member any more");
+        if is_superseded && conf_ver > peer.meta.conf_ver() && (peer.is_broken() || !peer.raft.is_sole_voter()) {
+            tracing::info!(%region, peer = own.id, "peer was removed from its region, destroying it");
             self.push(Input::Leave { region, peer: PeerId(own.id) });
             return;
         }
-        if to.id != own.id || letter.is_tombstone {
+        if to.id != own.id || envelope.is_tombstone {
             return;
         }
-        if letter.message.is_empty() {
-            return self.step_away(peer, from, &letter.extra_ctx);
+        if envelope.message.is_empty() {
+            return self.step_away(peer, from, &envelope.extra_ctx);
         }
-        let Ok(message) = Message::decode(letter.message.clone()) else {
-            tracing::warn!(%region, "a raft message cannot be read");
+        let Ok(message) = Message::decode(envelope.message.clone()) else {
+            tracing::warn!(%region, "failed to decode a Raft message");
             return;
         };
         let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        let is_member = peer.meta.region.peers.iter().any(|member| member.id == from.id);
-        if is_vote && !is_member && conf_ver < peer.meta.conf_ver() {
+        let is_listed = peer.meta.region.peers.iter().any(|other| other.id == from.id);
+        if is_vote && !is_listed && conf_ver < peer.meta.conf_ver() {
             if peer.members_durable && peer.meta.peer.role() != metapb::PeerRole::Learner {
                 self.outlet.send_raft(StoreId(from.store_id), peer.tombstone_letter(from));
             }
             return;
         }
-        // A frozen peer's entries are on their way to another shard; an ended one has none. Who is alone in its region
-        // hears from nobody: a stray message of a higher term would end a leadership that no tick brings back.
+        // A frozen peer's log is migrating, and a stopped peer has none. A region's only peer ignores all messages: it
+        // gets no ticks, so it would never campaign again after a stray message with a higher term.
         if peer.phase != Phase::Serving || message.from != from.id || peer.meta.region.peers.len() == 1 {
             return;
         }
-        let is_leaders = matches!(message.msg_type(), MessageType::MsgHeartbeat | MessageType::MsgAppend);
-        if is_leaders && message.term >= peer.term {
+        let is_from_leader = matches!(message.msg_type(), MessageType::MsgHeartbeat | MessageType::MsgAppend);
+        if is_from_leader && message.term >= peer.term {
             peer.led_at = executor::now();
         }
         add(&self.metrics.raft_received_total, 1);
-        self.note_disk(StoreId(from.store_id), letter.disk_usage());
+        self.note_disk(StoreId(from.store_id), envelope.disk_usage());
         if message.msg_type() == MessageType::MsgAppend
             && !message.entries.is_empty()
             && self.outlet.disk() == DiskUsage::Exhausted
         {
-            // As if it were lost: the leader sends it again, and goes on with those that have room.
+            // Drop the append. The leader retransmits it, and proceeds with the peers that have space.
             add(&self.metrics.disk_refused_total, 1);
             return;
         }
@@ -242,7 +254,7 @@ impl Shard {
             && message.term == peer.term
             && (peer.skips_for_repair(&message) || (!message.entries.is_empty() && self.is_flush_behind()))
         {
-            // The leader sends it again.
+            // The leader retransmits it.
             return;
         }
         if message.request_snapshot > 0 {
@@ -250,43 +262,44 @@ impl Shard {
             return;
         }
         if message.msg_type() == MessageType::MsgTransferLeader {
-            // Its lease is to end first.
+            // The transfer must revoke the lease first.
             self.push(Input::Transfer { region, to: PeerId(from.id) });
             return;
         }
-        // What another leader has said comes late.
-        let may_go_on = match message.msg_type() {
+        // A message of an earlier term carries an outdated apply hash, so it goes straight to Raft.
+        let should_step = match message.msg_type() {
             _ if message.term < peer.term => true,
-            MessageType::MsgHeartbeat => self.agrees(peer, from.id, &letter.extra_ctx),
-            MessageType::MsgHeartbeatResponse => self.is_backed(peer, from.id, &letter.extra_ctx),
+            MessageType::MsgHeartbeat => self.agrees(peer, from.id, &envelope.extra_ctx),
+            MessageType::MsgHeartbeatResponse => self.is_backed(peer, from.id, &envelope.extra_ctx),
             _ if is_vote => executor::now() >= peer.quiet_until || raftstore::is_transfer(&message),
             _ => true,
         };
-        if !may_go_on {
+        if !should_step {
             return;
         }
         peer.raft.handle(RaftInput::Step(message));
         turn.dirty.insert(region);
     }
 
-    /// Has the node look up the stores of new members. A follower sends to the other followers only when it campaigns.
+    /// Prefetches the store addresses of new peers. A follower contacts other followers only when it campaigns.
     fn prefetch_addresses(&self, peer: &mut PeerState) {
         let conf_ver = peer.meta.conf_ver();
         if std::mem::replace(&mut peer.contacts.prefetched_conf_ver, conf_ver) != conf_ver {
-            for member in peer.meta.region.peers.iter().filter(|member| member.store_id != self.store.0) {
-                self.outlet.prefetch_address(StoreId(member.store_id));
+            for other in peer.meta.region.peers.iter().filter(|other| other.store_id != self.store.0) {
+                self.outlet.prefetch_address(StoreId(other.store_id));
             }
         }
     }
 
-    /// A peer that led before it moved here is to ask for that back once it may vote again.
+    /// Schedules a migrated former leader to request its leadership back once it may vote again.
     pub(crate) fn step_reclaim(&self, region: RegionId) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region).filter(|peer| !peer.raft.is_sole_voter()) {
             peer.reclaims_in = quiet_ticks(&self.config) + 2;
         }
     }
 
-    /// A tick of a peer that counts down to ask its leader for the leadership.
+    /// Counts down `reclaim_ticks`, and requests a leader transfer at zero.
+    //RENAME reclaim tick_reclaim
     pub(crate) fn reclaim(&self, peer: &mut PeerState) {
         peer.reclaims_in -= 1;
         let leader = peer.leader_peer().filter(|leader| leader.id != peer.meta.peer.id);
@@ -298,12 +311,12 @@ impl Shard {
             term: peer.term,
             ..Message::default()
         };
-        if let Some((to, letter)) = peer.letter(&message) {
-            self.outlet.send_raft(to, letter);
+        if let Some((to, envelope)) = peer.letter(&message) {
+            self.outlet.send_raft(to, envelope);
         }
     }
 
-    /// Reads what followers need from the log, beside the turns.
+    /// Starts the log reads for lagging followers. They run concurrently with the Raft loop.
     pub(crate) fn fetch(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) {
         for fetch in turn.fetches.drain(..) {
             let (shard, log) = (self.clone(), log.clone());
@@ -316,7 +329,7 @@ impl Shard {
         }
     }
 
-    /// What the log had for a follower. What it no longer has is compacted for raft, too, and calls for a snapshot.
+    /// Passes fetched entries to Raft. If the log no longer has them, Raft falls back to a snapshot.
     pub(crate) fn step_fetched(
         &self,
         region: RegionId,
@@ -338,13 +351,14 @@ impl Shard {
     }
 }
 
-/// The answer to a member of a region that has ended here in `target`, as that was before: it is told so.
-pub fn answer_merged(letter: &raft_serverpb::RaftMessage, target: &metapb::Region) -> raft_serverpb::RaftMessage {
+/// Builds the response that tells a peer that its region has merged into `target`, given in its pre-merge state.
+//RENAME answer_merged merged_response
+pub fn answer_merged(envelope: &raft_serverpb::RaftMessage, target: &metapb::Region) -> raft_serverpb::RaftMessage {
     raft_serverpb::RaftMessage {
-        region_id: letter.region_id,
-        from_peer: letter.to_peer,
-        to_peer: letter.from_peer,
-        region_epoch: letter.region_epoch,
+        region_id: envelope.region_id,
+        from_peer: envelope.to_peer,
+        to_peer: envelope.from_peer,
+        region_epoch: envelope.region_epoch,
         merge_target: Some(target.clone()),
         ..Default::default()
     }

@@ -1,12 +1,11 @@
-//! Rows that were read lately: whoever asks for one again costs no search in the engine.
+//! The row cache, which serves repeated point reads without an engine lookup.
 //!
-//! A row is what a read of one key found: the value of a raw key, or the newest committed value of a transaction's key that
-//! nobody had locked. Keys that do not exist have none.
+//! A row is a raw key's value, or an unlocked transactional key's newest committed value. Missing keys are not cached.
 //!
-//! The engine numbers its changes, and all rows here belong to the state after the change `sequence`: only reads of exactly
-//! this state find rows, or add any. A core's write takes the rows of its keys out first, and moves the number on by its
-//! changes. If the engine has gone further than that, a helper has written, and no row counts any more. Files that come in
-//! may leave the number as it is; but their range was emptied before, which moves it, and is not read until they are there.
+//! All rows belong to one engine sequence number, and only reads at exactly that number hit or fill the cache. A write
+//! from the core first invalidates its keys, and then advances the number by its count of changes. If the engine is
+//! further ahead, the blocking pool has written, and all rows are invalidated. An SST ingestion may not advance the
+//! number, but the range deletion before it does, and the range is not read until the ingestion has finished.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::rc::Rc;
@@ -21,67 +20,74 @@ use super::planted::PlantedFault;
 use super::shard::{RegionRead, Shard, add};
 use engine::{BatchOp, EncodedBatch, WriteError, WriteMode};
 
-/// Longer values stay in the engine: to copy one takes as long as to find it.
+/// Longer values are not cached, because copying one takes as long as the lookup.
 const VALUE_BYTES_MAX: usize = 16 << 10;
-/// Of so many rows that reads have found in the engine one is kept, once others have to go for it.
+/// When the cache is nearly full, one in this many misses is admitted.
+//RENAME KEPT_ONE_IN ADMIT_ONE_IN
 const KEPT_ONE_IN: u64 = 4;
-/// What a row takes besides key and value: an allocation, and its place in the cache.
+/// Overhead per row: an allocation and a cache slot.
+//RENAME ROW_BYTES ROW_OVERHEAD_BYTES
 const ROW_BYTES: usize = 192;
-/// Length of the timestamp behind a key that has versions.
+/// Length of a versioned key's timestamp suffix.
 const VERSION_BYTES: usize = 8;
 
-/// Whose key it is. The same bytes may be a raw key and one of a transaction.
+/// The API that a key belongs to. The same bytes can be both a raw and a transactional key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {
-    /// Of the raw commands, as it is stored in the default family, without its version.
+    /// A raw key as stored in the default CF, without its version.
     Raw,
-    /// Of a transaction, encoded.
+    /// An encoded transactional key.
     Txn,
 }
 
-/// What a read found.
+/// A cached read result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row<B = Bytes> {
     /// The value.
     pub value: B,
-    /// Of a raw key: when it expires, in Unix seconds, or 0. Of a transaction's: its commit timestamp.
+    /// For a raw key, its expiry in Unix seconds, or 0. For a transactional key, its commit timestamp.
     pub time: u64,
 }
 
-/// The rows of one shard.
+/// The row cache of one shard.
+//RENAME Rows RowCache
 pub(crate) struct Rows {
     cache: Cache<Name, Entry, Weight, Seeded, DefaultLifecycle<Name, Entry>>,
-    /// The engine's last change that they know of.
+    /// The engine sequence number at which the rows are valid.
     sequence: u64,
-    /// Rows of earlier eras do not count; their room is taken by later ones.
+    /// Rows of earlier generations are invalid, and are evicted over time.
+    //RENAME era generation
     era: u64,
     versioned_raw_keys: bool,
 }
 
 struct Entry {
+    //RENAME era generation
     era: u64,
     time: u64,
-    /// The key and then the value, shared with the [`Name`]: who has compared the one has the other in the processor's cache.
+    /// The key and then the value, shared with the [`CacheKey`], so a key comparison also prefetches the value.
     pair: Rc<[u8]>,
 }
 
 impl Rows {
-    /// Rows that take up to about `bytes_max` in memory; 0 keeps none. Equal seeds evict the same rows.
+    /// Creates a cache of about `bytes_max`; 0 disables it. Eviction is deterministic for a given `seed`.
     pub(crate) fn new(bytes_max: u64, versioned_raw_keys: bool, seed: u64) -> Rows {
         let cache = Cache::with(bytes_max, Weight, Seeded(seed), DefaultLifecycle::default());
         Rows { cache, sequence: 0, era: 0, versioned_raw_keys }
     }
 
-    /// What they take, those that do not count any more included.
+    /// Returns the memory in use, including invalidated rows.
     pub(crate) fn bytes(&self) -> u64 {
         self.cache.weight()
     }
 
-    /// Whether rows can be added without pushing any out. The last eighth is left to those that are asked for often.
+    /// Returns whether every miss is admitted. The last eighth of the capacity is reserved for frequently read keys.
+    //RENAME has_room has_space
     fn has_room(&self) -> bool {
         self.bytes() < self.cache.capacity() / 8 * 7
     }
 
+    //RENAME find get
     fn find(&self, sequence: u64, kind: KeyKind, key: &[u8]) -> Option<Row<&[u8]>> {
         if sequence != self.sequence {
             return None;
@@ -90,6 +96,7 @@ impl Rows {
         Some(Row { value: &entry.pair[key.len()..], time: entry.time })
     }
 
+    //RENAME keep insert
     fn keep(&mut self, sequence: u64, kind: KeyKind, key: &[u8], row: &Row) {
         if sequence < self.sequence || row.value.len() > VALUE_BYTES_MAX || self.cache.capacity() == 0 {
             return;
@@ -97,13 +104,14 @@ impl Rows {
         if sequence > self.sequence {
             self.written(0, sequence);
         }
-        // Copies: what was read may hold a block of the engine's cache.
+        // Copy the value, because it may pin a block of the engine's block cache.
         let pair: Rc<[u8]> = [key, &row.value].concat().into();
-        let name = Name { kind, key_len: key.len() as u32, pair: pair.clone() };
-        self.cache.insert(name, Entry { era: self.era, time: row.time, pair });
+        let cache_key = Name { kind, key_len: key.len() as u32, pair: pair.clone() };
+        self.cache.insert(cache_key, Entry { era: self.era, time: row.time, pair });
     }
 
-    /// Takes out what `batch` is about to change.
+    /// Removes the rows that `batch` is about to change.
+    //RENAME forget invalidate
     fn forget(&mut self, batch: &EncodedBatch) {
         if self.cache.is_empty() {
             return;
@@ -129,7 +137,8 @@ impl Rows {
         }
     }
 
-    /// `count` changes were written whose rows are gone, and the engine's last change is `sequence`.
+    /// Advances to `sequence` after `count` invalidated changes. Any other change in between invalidates all rows.
+    //RENAME written advance
     fn written(&mut self, count: u64, sequence: u64) {
         if self.sequence + count != sequence {
             self.era += 1;
@@ -143,17 +152,17 @@ fn without_version(key: &[u8]) -> &[u8] {
 }
 
 impl Shard {
-    /// What the rows take that are kept in memory.
+    /// Returns the memory that the row cache uses.
     pub fn row_bytes(&self) -> u64 {
         self.rows.borrow().bytes()
     }
 
-    /// The row of a key of the region, if it is known to be what `read`, which is of this shard, would find.
+    /// Returns the cached row of `key` if it is valid for the snapshot of `read`.
     pub fn find_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8]) -> Option<Row> {
         self.with_row(read, kind, key, |row| Row { value: Bytes::copy_from_slice(row.value), time: row.time })
     }
 
-    /// As [`find_row`](Self::find_row), for who needs no copy.
+    /// Like [`find_row`](Self::find_row), but passes the row to `take` without copying it.
     pub fn with_row<T>(
         &self,
         read: &RegionRead,
@@ -167,21 +176,22 @@ impl Shard {
         Some(taken)
     }
 
-    /// Keeps what `read` has found for the next one. Without room only some of the times: a key that is asked for once should cost
-    /// little, and one that is asked for often is found soon all the same.
+    /// Caches a row that `read` found in the engine. A nearly full cache admits only a sample, which keeps one-off
+    /// reads cheap and still admits hot keys soon.
+    //RENAME keep_row cache_row
     pub fn keep_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row) {
         add(&self.metrics.row_misses_total, 1);
         let mut rows = self.rows.borrow_mut();
-        let is_kept = rows.has_room() || self.metrics.row_misses_total.get().is_multiple_of(KEPT_ONE_IN);
-        if read.shard == self.id && is_kept {
+        let is_admitted = rows.has_room() || self.metrics.row_misses_total.get().is_multiple_of(KEPT_ONE_IN);
+        if read.shard == self.id && is_admitted {
             rows.keep(read.snapshot.sequence(), kind, key, row);
         }
     }
 
-    /// Writes `batch` from this core, as all writes of cores must go.
+    /// Writes `batch` on this core and invalidates its rows. Every engine write from a core must use this.
     ///
     /// # Errors
-    /// As [`Engine::write`] with [`WriteMode::Core`].
+    /// Those of a non-blocking [`Engine::write`](engine::Engine::write).
     pub(crate) fn write_now(&self, batch: EncodedBatch) -> Result<(), WriteError> {
         let count = batch.count() as u64;
         let mut rows = self.rows.borrow_mut();
@@ -194,19 +204,22 @@ impl Shard {
     }
 }
 
+//RENAME Name CacheKey
 struct Name {
     kind: KeyKind,
     key_len: u32,
     pair: Rc<[u8]>,
 }
 
-/// A [`Name`] that is looked for.
+/// A borrowed [`CacheKey`] for lookups.
+//RENAME Wanted KeyRef
 struct Wanted<'a> {
     kind: KeyKind,
     key: &'a [u8],
 }
 
 impl Name {
+    //RENAME wanted key_ref
     fn wanted(&self) -> Wanted<'_> {
         Wanted { kind: self.kind, key: &self.pair[..self.key_len as usize] }
     }
@@ -248,8 +261,9 @@ impl Weighter<Name, Entry> for Weight {
     }
 }
 
-/// The project's hash, since the standard library's differs from process to process, and with it what is evicted.
+/// A seeded hasher. The standard one differs between processes, which would make eviction nondeterministic.
 #[derive(Clone)]
+//RENAME Seeded SeededState
 struct Seeded(u64);
 
 impl BuildHasher for Seeded {
@@ -260,6 +274,7 @@ impl BuildHasher for Seeded {
     }
 }
 
+//RENAME Folding FoldHasher
 struct Folding(u64);
 
 impl Hasher for Folding {
@@ -285,7 +300,7 @@ mod tests {
         Row { value: value.into(), time: 0 }
     }
 
-    /// Rows `a` and `b` of both kinds, in the state after change 10.
+    /// Returns a cache with rows `a` and `b` of both kinds, at sequence number 10.
     fn filled() -> Rows {
         let mut rows = Rows::new(1 << 20, false, 1);
         for kind in [KeyKind::Raw, KeyKind::Txn] {
@@ -306,14 +321,14 @@ mod tests {
     }
 
     #[test]
-    fn reads_of_another_state_find_nothing() {
+    fn reads_at_another_sequence_number_miss() {
         let rows = filled();
         assert_eq!(rows.find(10, KeyKind::Raw, b"a"), Some(Row { value: &b"one"[..], time: 0 }));
         assert_eq!((found(&rows, 9), found(&rows, 10), found(&rows, 11)), ([false; 4], [true; 4], [false; 4]));
     }
 
     #[test]
-    fn a_write_takes_the_rows_of_its_keys() {
+    fn write_invalidates_its_keys() {
         let mut rows = filled();
         let mut batch = EncodedBatch::new();
         batch.put_data(Cf::Default, b"a", b"three");
@@ -338,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_of_others_and_of_ranges_leave_no_row() {
+    fn untracked_writes_and_range_deletions_invalidate_all_rows() {
         let mut batch = EncodedBatch::new();
         batch.put_data(Cf::Default, b"c", b"three");
         let mut rows = filled();
@@ -358,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_before_a_write_is_not_kept_after_it() {
+    fn row_read_before_a_write_is_not_cached_after_it() {
         let mut rows = filled();
         let mut batch = EncodedBatch::new();
         batch.put_data(Cf::Default, b"a", b"three");
@@ -368,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_bounded() {
+    fn memory_is_bounded() {
         let mut rows = Rows::new(10_000, false, 1);
         assert!(rows.has_room());
         for key in 0..1000_u32 {

@@ -1,4 +1,4 @@
-//! Verifies all SSTs in the background, at a bounded rate, so that corruption is found while the other replicas are still good.
+//! Verifies all SSTs in the background at a bounded rate, to find corruption while other replicas are still intact.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use engine::{ScrubCursor, SstFile};
 
 const SLICE_BYTES: u64 = 256 << 10;
 const POLL: Duration = Duration::from_secs(1);
-/// The first pass begins this long after a start at the latest, so that a node that restarts often is scrubbed too.
+/// Maximum delay of the first pass, so that a node that restarts often is scrubbed too.
 const FIRST_PASS: Duration = Duration::from_secs(600);
-/// Least time between two passes that errors have asked for.
+/// Minimum interval between passes that read errors trigger.
 const REQUESTED_PAUSE: Duration = Duration::from_secs(5);
 
 impl Shard {
-    /// Runs until the shard closes. With the scrub off it makes only the passes that errors ask for.
+    /// Runs until the shard closes. If periodic scrubbing is off, only errors trigger a pass.
     pub(crate) async fn run_scrub(self: Rc<Self>) {
         let (config, reports) = (self.config.maintenance, self.engine.corruption());
         let is_on = config.scrub_bytes_per_second > 0;
@@ -44,7 +44,7 @@ impl Shard {
     async fn scrub_all(&self, bandwidth: &TokenBucket) {
         let engine = self.engine.clone();
         let Ok(mut files) = executor::blocking(Class::Background, move || engine.sst_files()).await else { return };
-        // A pass starts at a random file, so restarts do not favour any. The Raft CF goes first: a start needs all of it.
+        // Start at a random file, so that restarts favour none. The Raft CF goes first: recovery reads all of it.
         files.sort_by_key(|file| file.number);
         let first = executor::with_rng(|rng| rng.below(files.len().max(1) as u64));
         files.rotate_left(first as usize);

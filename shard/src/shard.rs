@@ -1,13 +1,13 @@
-//! One shard at work: the turn, and what others may ask of it.
+//! A shard's shared state, its inputs, and the API that request handlers call.
 //!
 //! ```text
-//!  inbox ─▶ step all ─▶ one log write ─▶ persisted ─▶ apply to the engine ─▶ answers
+//!  inbox ─▶ step all ─▶ one log write ─▶ persisted ─▶ apply to the engine ─▶ responses
 //!    ▲                     (awaits)                      (awaits if refused)     │
-//!    └──────────── meanwhile new inputs gather: the next turn takes them all ◀───┘
+//!    └──────── new inputs queue up meanwhile; the next turn takes them all ◀─────┘
 //! ```
 //!
-//! The turn is one task and owns the raft log. Reads do not pass through it: they look at the peer's state, take an
-//! engine snapshot and go. No borrow of `peers` is held across an await.
+//! The Raft loop is one task and owns the Raft log. Reads bypass it: they check the peer's state and take an engine
+//! snapshot. No borrow of `peers` is held across an await.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -51,126 +51,136 @@ use super::work::RegionWork;
 use engine::{Engine, EngineError, EngineSnapshot, Garbage};
 use raftlog::{HardState, LogEntry};
 
-/// Inputs that may wait before raft messages are dropped. The bytes of each are bounded by
-/// [`raftstore::RaftConfig::message_bytes_max`] and those in flight per follower.
+/// Inbox length at which appends are dropped; other Raft messages are dropped at twice this length.
+/// [`raftstore::RaftConfig::message_bytes_max`] and the in-flight limit per follower bound their bytes.
 const RAFT_INBOX_MAX: usize = 8192;
 
-/// Upper bounds of what an entry takes besides keys and values: for each change, and once.
+/// Upper bounds on an entry's encoding overhead: per operation, and for the header.
 const OP_OVERHEAD_BYTES: usize = 32;
 const HEADER_BYTES_MAX: usize = 128;
 
-/// What a shard tells its core.
+/// A shard's interface to its core: event callbacks and shared resources.
 pub trait Outlet {
-    /// A leader reports its region.
+    /// Reports a region to PD. Only its leader does this.
     fn report(&self, report: RegionReport);
-    /// A split was applied; all resulting regions in key order. `leads`: here is the leader, who tells PD.
-    fn split(&self, shard: ShardId, leads: bool, regions: Vec<metapb::Region>, bytes: u64);
-    /// `region` is too large: it should be split at `keys`.
+    /// A split was applied, producing `regions` in key order. If `is_leader`, this node reports them to PD.
+    fn split(&self, shard: ShardId, is_leader: bool, regions: Vec<metapb::Region>, bytes: u64);
+    /// `region` is too large and should be split at `keys`.
     fn split_due(&self, shard: ShardId, region: metapb::Region, keys: Vec<Vec<u8>>);
-    /// The shard cannot go on; the process must end without acknowledging anything more.
+    /// The shard has failed. The process must exit without acknowledging anything more.
     fn failed(&self, shard: ShardId, why: String);
-    /// A peer here has begun to lead.
+    /// A local peer has won an election.
+    //RENAME leads became_leader
     fn leads(&self, _region: RegionId, _peer: PeerId, _term: u64) {}
-    /// A raft message leaves for another store. It may be lost on its way.
-    fn send_raft(&self, _to: StoreId, _letter: raft_serverpb::RaftMessage) {}
-    /// The way to another store, for small requests; nothing if the store is unknown.
+    /// Sends a Raft message to another store. The message may be lost.
+    fn send_raft(&self, _to: StoreId, _message: raft_serverpb::RaftMessage) {}
+    /// Returns a channel to `store` for small RPCs, or `None` if the store is unknown.
     fn channel(&self, _store: StoreId) -> LocalFuture<Option<net::Channel>> {
         Box::pin(std::future::ready(None))
     }
-    /// A connection to another store for one snapshot; nothing if the store is unknown.
+    /// Returns a dedicated connection to `store` for one snapshot, or `None` if the store is unknown.
     fn snapshot_channel(&self, _store: StoreId) -> LocalFuture<Option<net::Channel>> {
         Box::pin(std::future::ready(None))
     }
-    /// A region here has a peer on `store`, whose address may be needed while PD is down.
+    /// Resolves the address of `store` in advance, because it may be needed while PD is down.
     fn prefetch_address(&self, _store: StoreId) {}
-    /// The bandwidth that all snapshots of the node share.
+    /// Returns the rate limiter that all snapshots of the node share.
     fn snapshot_io(&self) -> Arc<TokenBucket> {
         Arc::new(TokenBucket::unbounded())
     }
-    /// The bandwidth that the node's garbage collection has.
+    /// Returns the node's GC rate limiter.
     fn gc_io(&self) -> Arc<TokenBucket> {
         Arc::new(TokenBucket::unbounded())
     }
-    /// The node's storage figures.
+    /// Returns the node's storage statistics.
     fn storage(&self) -> Arc<StorageGauge> {
         Arc::default()
     }
-    /// The latches of the core's transactions.
+    /// Returns the core's transaction latches.
     fn latches(&self) -> Rc<Latches> {
         Rc::default()
     }
-    /// What pessimistic locks take that are in the node's memory only.
+    /// Returns the node's counter of bytes used by in-memory pessimistic locks.
     fn lock_bytes(&self) -> Arc<AtomicUsize> {
         Arc::default()
     }
-    /// How full the node's disk is.
+    /// Returns how full the node's disk is.
     fn disk(&self) -> DiskUsage {
         DiskUsage::Normal
     }
-    /// A shard's log does not answer, or does so again.
+    /// The shard's Raft log has stalled, or has recovered from a stall.
     fn stalled(&self, _is_stalled: bool) {}
-    /// A leader is about to serve its region.
+    /// A new leader has applied an entry of its term and is about to serve requests.
+    //RENAME begins_to_lead leader_ready
     fn begins_to_lead(&self, _region: RegionId) {}
-    /// A peer has heard of no leader for long.
+    /// A peer has had no leader for a long time.
     fn leaderless(&self, _shard: ShardId, _peer: PeerView) {}
-    /// A source and its target, which had this version when the merge was prepared, are to be on one shard.
+    /// Asks the node to put a merge's source on its target's shard. `version` is the target's at PrepareMerge.
+    //RENAME bring_together colocate
     fn bring_together(&self, _source: RegionId, _target: RegionId, _version: u64) {}
-    /// Another member of a region here tells that the region has merged into `target`, as that was before.
+    /// A remote peer reports that `region` has merged into `target`, which is given in its pre-merge state.
+    //RENAME left_behind merged_remotely
     fn left_behind(&self, _shard: ShardId, _region: RegionId, _peer: PeerId, _target: metapb::Region) {}
-    /// A merge, or a step of one, gave a region another range or version.
+    /// A merge step has changed a region's range or version.
+    //RENAME reranged range_changed
     fn reranged(&self, _shard: ShardId, _region: metapb::Region, _bytes: u64) {}
-    /// A peer ended, durably.
+    /// A peer was destroyed durably.
+    //RENAME ended peer_destroyed
     fn ended(&self, _shard: ShardId, _region: RegionId, _tombstone: Tombstone) {}
 }
 
-/// A region's data at one moment, for a read.
+/// A point-in-time view of a region for one read.
 pub struct RegionRead {
-    /// The shard that the region was on.
+    /// The shard that held the region.
     pub shard: ShardId,
     /// The region.
     pub region: Arc<metapb::Region>,
-    /// The engine at this moment.
+    /// The engine snapshot.
     pub snapshot: EngineSnapshot,
-    /// What garbage collection has removed from the engine.
+    /// The engine's GC state.
     pub garbage: Arc<Garbage>,
     /// Index of the last entry that the snapshot contains.
     pub applied_index: u64,
-    /// The term in which this peer led.
+    /// The peer's term when the view was taken.
     pub term: u64,
-    /// Whether the client lets a short scan leave what it reads from disk in the block cache (`Context.not_fill_cache`).
+    /// Whether a short scan may fill the block cache (the inverse of `Context.not_fill_cache`).
     pub fills_cache: bool,
 }
 
-/// Entries that were proposed and not answered.
+/// A write whose entries are proposed and not yet applied.
+//RENAME Writing PendingWrite
 pub struct Writing {
+    //RENAME answers receivers
     answers: Vec<oneshot::Receiver<Result<Done, RegionError>>>,
-    /// Why the next one of the same write was not proposed.
+    /// The error that kept the rest of the write from being proposed.
     refused: Option<RegionError>,
 }
 
 impl Writing {
-    /// Waits until all are applied.
+    /// Waits until all entries are applied.
     ///
     /// # Errors
-    /// That of the first one that is not, if surely none is; [`RegionError::Undetermined`] if some may be.
+    /// The first error if no entry was applied; [`RegionError::Undetermined`] if some may have been.
+    //RENAME done wait
     pub async fn done(self) -> Result<Done, RegionError> {
-        let mut ends = Vec::with_capacity(self.answers.len() + 1);
-        for answer in self.answers {
-            ends.push(answer.await.unwrap_or(Err(RegionError::Undetermined)));
+        let mut results = Vec::with_capacity(self.answers.len() + 1);
+        for receiver in self.answers {
+            results.push(receiver.await.unwrap_or(Err(RegionError::Undetermined)));
         }
-        ends.extend(self.refused.map(Err));
-        together(ends)
+        results.extend(self.refused.map(Err));
+        together(results)
     }
 }
 
-/// What has come of a write of several entries. Whoever hears that it surely was not done may do it again, a core of this node
-/// included, and what had been applied of it would be applied twice.
-fn together(ends: Vec<Result<Done, RegionError>>) -> Result<Done, RegionError> {
-    let is_open = |end: &Result<Done, RegionError>| matches!(end, Ok(_) | Err(RegionError::Undetermined));
-    let some_may_be = ends.iter().any(is_open);
+/// Combines the results of a write's entries. A partial write is undetermined: any other error lets the client or
+/// another core retry, which would apply some entries twice.
+//RENAME together combine_results
+fn together(results: Vec<Result<Done, RegionError>>) -> Result<Done, RegionError> {
+    let may_be_applied = |result: &Result<Done, RegionError>| matches!(result, Ok(_) | Err(RegionError::Undetermined));
+    let is_undetermined = results.iter().any(may_be_applied);
     let mut done = Done::default();
-    for end in ends {
-        done = end.map_err(|error| if some_may_be { RegionError::Undetermined } else { error })?;
+    for result in results {
+        done = result.map_err(|error| if is_undetermined { RegionError::Undetermined } else { error })?;
     }
     Ok(done)
 }
@@ -178,7 +188,7 @@ fn together(ends: Vec<Result<Done, RegionError>>) -> Result<Done, RegionError> {
 /// Counters of one shard.
 #[derive(Debug, Default)]
 pub struct ShardMetrics {
-    /// Turns that had something to do.
+    /// Turns that had at least one input.
     pub turns_total: Cell<u64>,
     /// Entries proposed.
     pub proposals_total: Cell<u64>,
@@ -186,51 +196,51 @@ pub struct ShardMetrics {
     pub applied_total: Cell<u64>,
     /// Log commits, each one durable write.
     pub log_commits_total: Cell<u64>,
-    /// Engine writes that were refused for lack of room and tried again.
+    /// Engine writes that were refused because they would block, and retried.
     pub engine_refusals_total: Cell<u64>,
-    /// Flushes that the shard asked for.
+    /// Flushes that the shard requested.
     pub flushes_total: Cell<u64>,
-    /// Of those, flushes that the disk had no room for. They are tried again.
+    /// Flushes that failed for lack of disk space. They are retried.
     pub flushes_refused_total: Cell<u64>,
     /// Splits applied.
     pub splits_total: Cell<u64>,
-    /// Regions that arrived from another shard.
+    /// Regions that migrated in from another shard.
     pub moves_in_total: Cell<u64>,
-    /// Regions that took over a neighbour's range.
+    /// Merges committed.
     pub merges_total: Cell<u64>,
-    /// Merges that were taken back.
+    /// Merges rolled back.
     pub merge_rollbacks_total: Cell<u64>,
-    /// Reads of a key that needed no search in the engine.
+    /// Point reads served from the row cache.
     pub row_hits_total: Cell<u64>,
-    /// Those that have found their key by one.
+    /// Point reads that missed the row cache and found their key in the engine.
     pub row_misses_total: Cell<u64>,
-    /// Regions whose data came at once: as files, or in its record.
+    /// Snapshots installed, from SSTs or from inline data.
     pub ingests_total: Cell<u64>,
     /// Raft messages that were sent.
     pub raft_sent_total: Cell<u64>,
-    /// Raft messages that came in for a peer that is here.
+    /// Raft messages received for a local peer.
     pub raft_received_total: Cell<u64>,
-    /// Raft messages that were dropped because too much waited.
+    /// Raft messages dropped because the inbox was full.
     pub raft_dropped_total: Cell<u64>,
-    /// Times that a leader without a lease, or a follower for a read, asked a quorum.
+    /// ReadIndex requests by leaders without a lease, and by followers.
     pub read_index_total: Cell<u64>,
-    /// Members that asked this leader for leave to be away, and got it.
+    /// Migration permits granted.
     pub leave_granted_total: Cell<u64>,
-    /// Members that asked for it, and were needed.
+    /// Migration permits refused because the quorum needs the peer.
     pub leave_refused_total: Cell<u64>,
-    /// Replicas that were closed since they differ from most others.
+    /// Replicas closed because they diverged from the majority.
     pub divergence_total: Cell<u64>,
-    /// Snapshots that were begun.
+    /// Snapshot transfers started.
     pub snapshots_sent_total: Cell<u64>,
-    /// Bytes of keys and values that were read for them, each when its part of the node's bandwidth came.
+    /// Bytes of keys and values read for snapshots, counted once the rate limiter admits them.
     pub snapshot_read_bytes_total: Cell<u64>,
-    /// Write records that garbage collection looked at.
+    /// Write records that GC scanned.
     pub gc_scanned_total: Cell<u64>,
-    /// Write records that it removed, with their values; what compactions dropped is counted by the engine.
+    /// Write records that GC deleted, with their values. The engine counts those that compactions drop.
     pub gc_deleted_total: Cell<u64>,
-    /// Walks through a region that it finished.
+    /// Region sweeps that GC completed.
     pub gc_regions_total: Cell<u64>,
-    /// Bytes of keys and values that scans for a region's size have found.
+    /// Bytes of keys and values found by region size scans.
     pub measured_bytes_total: Cell<u64>,
     /// Ranges that were compacted for their dead data.
     pub compactions_total: Cell<u64>,
@@ -244,15 +254,15 @@ pub struct ShardMetrics {
     pub corruptions_total: Cell<u64>,
     /// Corrupt SSTs that were dropped after their data had been replaced.
     pub repairs_total: Cell<u64>,
-    /// Entries of other leaders that were not taken because the disk is exhausted.
+    /// Appends dropped because the disk is exhausted.
     pub disk_refused_total: Cell<u64>,
-    /// Times that the log took too long for its leaders to stay.
+    /// Log writes that took longer than `log_stall`.
     pub log_stalls_total: Cell<u64>,
     /// Bytes of log on disk.
     pub log_bytes: Cell<u64>,
     /// Bytes of log that a restart would replay.
     pub log_unflushed_bytes: Cell<u64>,
-    /// Bytes of proposals that wait for the turn.
+    /// Bytes of proposals in the inbox.
     pub inbox_bytes: Cell<u64>,
 }
 
@@ -261,23 +271,28 @@ pub(crate) fn add(cell: &Cell<u64>, by: u64) {
     cell.set(cell.get() + by);
 }
 
+/// An input to the Raft loop.
 pub(crate) enum Input {
     Propose {
         region: RegionId,
         body: Body,
         replies: Replies,
     },
-    /// Somebody asks whether what was proposed before has been taken or refused.
+    /// Replies once Raft has accepted or rejected all earlier proposals.
+    //RENAME Taken Barrier
     Taken {
         reply: oneshot::Sender<()>,
     },
     Tick,
-    /// A peer that is alone in its group leads it.
+    /// Lets a peer serve. It campaigns if it is the sole voter.
+    //RENAME Campaign Activate
     Campaign(RegionId),
-    /// A region was split off one that leads here: its peer is to lead as well.
+    /// Like `Activate`, but always campaigns, as the child of a split does if its parent is the leader.
+    //RENAME Lead ForceCampaign
     Lead(RegionId),
     Raft(Box<raft_serverpb::RaftMessage>),
-    /// A peer that is not here is to vote.
+    /// Persists the vote of an uninitialized peer.
+    //RENAME NoteVote RecordVote
     NoteVote {
         vote: AbsentVote,
         reply: oneshot::Sender<bool>,
@@ -295,18 +310,20 @@ pub(crate) enum Input {
         region: RegionId,
         reply: ReadReply,
     },
+    //RENAME Transfer TransferLeader
     Transfer {
         region: RegionId,
         to: PeerId,
     },
-    /// The log takes no more records.
+    /// The log accepts no more records.
     LogFailed(String),
-    /// Letters to a peer on another store got lost.
+    /// Messages to a peer on another store were lost.
     Unreachable {
         region: RegionId,
         peer: PeerId,
     },
-    /// The peer is no member any more.
+    /// Destroys a peer that was removed from its region.
+    //RENAME Leave RemovePeer
     Leave {
         region: RegionId,
         peer: PeerId,
@@ -315,29 +332,36 @@ pub(crate) enum Input {
         region: RegionId,
         reply: oneshot::Sender<Result<Departure, RegionError>>,
     },
-    /// A peer that was to move stays, or does not go yet.
+    /// Resumes a peer whose migration was cancelled or postponed.
     Unfreeze(RegionId),
-    /// The data of a region are to be copied while it is written to.
+    /// Starts recording a region's writes, so that its data can be pre-copied while it serves.
+    //RENAME CopyAhead Precopy
     CopyAhead {
         region: RegionId,
         reply: oneshot::Sender<Option<Arc<metapb::Region>>>,
     },
-    /// A source whose merge is prepared is to be looked at.
+    /// Checks the progress of a merge source that has applied PrepareMerge.
+    //RENAME LookAtMerge CheckMerge
     LookAtMerge(RegionId),
-    /// A step of a source's merge that was proposed here is over.
+    /// A merge step that was proposed for this source has finished.
+    //RENAME MergeTried MergeStepFinished
     MergeTried(RegionId),
-    /// A peer that led before it moved here is to ask for that back.
+    /// Schedules a peer that was the leader before its migration to request the leadership back.
+    //RENAME Reclaim ReclaimLeadership
     Reclaim(RegionId),
     Create {
         region: Box<metapb::Region>,
         reply: oneshot::Sender<Result<(), RegionError>>,
     },
     Install {
+        //RENAME home record
         home: Box<HomeRecord>,
         tail: Vec<LogEntry>,
+        //RENAME led_at leader_seen_at
         led_at: Instant,
         reply: oneshot::Sender<Result<(), RegionError>>,
     },
+    //RENAME End MigrateOut
     End {
         region: RegionId,
         reply: oneshot::Sender<Result<(), RegionError>>,
@@ -358,9 +382,10 @@ pub(crate) enum Input {
     },
     /// A region's statistics have changed without an apply.
     SaveStats(RegionId),
-    /// With the bytes that the engine has in files then.
+    /// A flush has finished. Carries the total size of the engine's SSTs.
     Flushed(Result<u64, EngineError>),
-    /// The engine has ingested the files of a peer, or has dropped corrupt SSTs.
+    /// The engine has ingested a peer's SSTs, or has dropped corrupt ones.
+    //RENAME FilesTaken SstOpFinished
     FilesTaken(Result<(), EngineError>),
     Flush {
         reply: oneshot::Sender<()>,
@@ -371,7 +396,7 @@ pub(crate) enum Input {
 }
 
 impl Input {
-    /// Whether it begins or ends a peer here. Such events take effect in their order.
+    /// Returns whether this input creates or destroys a peer. Such lifecycle events take effect in order.
     pub(crate) fn is_event(&self) -> bool {
         matches!(
             self,
@@ -385,69 +410,76 @@ impl Input {
     }
 }
 
-/// The last input of the inbox but for writes to other regions, if it is a write to `region`.
+/// Returns the last queued write to `region`, provided that only writes to other regions follow it.
 fn last_write(inbox: &mut VecDeque<Input>, region: RegionId) -> Option<(&mut Body, &mut Replies)> {
-    /// Where more regions than these are written at once, few writes of a turn have one in common.
+    /// With more active regions than this, few writes of a turn share a region.
+    //RENAME LOOKS_BACK LOOKBACK_MAX
     const LOOKS_BACK: usize = 32;
     let mut writes = inbox.iter_mut().rev().take(LOOKS_BACK).map_while(|input| match input {
         Input::Propose { region, body: body @ Body::Write { .. }, replies } => Some((*region, body, replies)),
         _ => None,
     });
-    writes.find(|(of, ..)| *of == region).map(|(_, body, replies)| (body, replies))
+    writes.find(|(target, ..)| *target == region).map(|(_, body, replies)| (body, replies))
 }
 
-/// One RocksDB, one raft log, and the peers in them. See the module's text.
+/// One RocksDB instance, one Raft log, and the peers that they store.
 pub struct Shard {
-    /// Which.
+    /// The shard's id within the node.
     pub id: ShardId,
     /// The node's store id.
     pub store: StoreId,
-    /// Its engine.
+    /// The storage engine.
     pub engine: Engine,
     /// Settings.
     pub config: ShardConfig,
-    /// Where table files lie that are to be ingested. All that lies there at an open is removed.
+    /// Directory of the SSTs that wait to be ingested. Opening the shard empties it.
     pub snap_dir: PathBuf,
     /// Counters.
     pub metrics: ShardMetrics,
     pub(crate) peers: RefCell<BTreeMap<RegionId, PeerState>>,
-    /// The highest peer of each region that was destroyed here.
+    /// The highest destroyed peer of each region.
     pub(crate) tombstones: RefCell<Tombstones>,
-    /// Ranges that regions of other shards are being copied to.
+    /// Key ranges reserved for incoming migrations.
+    //RENAME arrivals incoming_ranges
     pub(crate) arrivals: RefCell<BTreeMap<RegionId, (Bytes, Bytes)>>,
-    /// Other stores that are full, as their letters say.
+    /// Other stores whose Raft messages report a full disk.
     pub(crate) full_stores: RefCell<FullStores>,
     pub(crate) inbox: RefCell<VecDeque<Input>>,
     pub(crate) inbox_bytes: Cell<usize>,
-    /// Rows that were read lately.
     pub(crate) rows: RefCell<Rows>,
-    /// What the last read saw.
+    /// The engine snapshot of the last read.
+    //RENAME held cached_snapshot
     pub(crate) held: RefCell<Option<EngineSnapshot>>,
-    /// The engine ingests files, and refuses writes during each one.
+    /// The engine is ingesting SSTs, and refuses writes during each ingestion.
+    //RENAME takes_files is_ingesting
     pub(crate) takes_files: Cell<bool>,
     pub(crate) wake: executor::Notify,
-    /// The connection to its core.
+    /// The interface to the shard's core.
     pub outlet: Rc<dyn Outlet>,
+    //RENAME collector gc_worker
     pub(crate) collector: Collector,
     pub(crate) maintenance: Maintenance,
     pub(crate) flow: FlowControl,
     pub(crate) repairs: Repairs,
     /// Ends the scrub's pause when the shard has finished.
     pub(crate) scrub_wake: executor::Notify,
-    /// Those who wait for something else while a region stands as it does.
+    //RENAME bystanders watchers
     pub(crate) bystanders: Bystanders,
     pub(crate) last_event: Cell<u64>,
-    /// Its log lost durable records and takes no more.
+    /// The log has lost durable records and accepts no more.
+    //RENAME is_damaged is_log_corrupt
     pub(crate) is_damaged: bool,
-    /// Snapshots that are being sent.
+    /// Number of snapshots being sent.
+    //RENAME sending snapshots_sending
     pub(crate) sending: Cell<usize>,
     /// A tick is in the inbox.
+    //RENAME tick_waits tick_pending
     pub(crate) tick_waits: Cell<bool>,
-    /// Since when the turn has waited for the log.
+    /// When the pending log operation started.
     pub(crate) log_busy_since: Cell<Option<Instant>>,
-    /// Ticks in that time.
+    /// Ticks since then.
     pub(crate) log_busy_ticks: Cell<u32>,
-    /// It has waited too long.
+    /// The pending log operation has exceeded `log_stall`.
     pub(crate) stalled: Cell<bool>,
     pub(crate) closing: Cell<bool>,
     /// True after the last turn.
@@ -456,10 +488,9 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Puts `input` into the next turn.
+    /// Queues `input` for the next turn.
     ///
-    /// After the last turn it is dropped, and with it the place of its answer: whoever waits there learns that the shard
-    /// is closed.
+    /// After the last turn the input is dropped, and its closed reply channel notifies the caller.
     pub(crate) fn push(&self, input: Input) {
         if self.finished.get() {
             return;
@@ -468,45 +499,45 @@ impl Shard {
         self.wake.notify();
     }
 
-    /// The engine as it is now, for a read. Those that no write parts share one snapshot: each costs RocksDB two rounds of its
-    /// lock, and a set of options.
+    /// Returns a current engine snapshot. Reads with no write between them share one, because each new snapshot takes
+    /// RocksDB's mutex twice and allocates read options.
     pub(crate) fn snapshot(&self) -> EngineSnapshot {
-        let mut held = self.held.borrow_mut();
-        match &*held {
+        let mut cached = self.held.borrow_mut();
+        match &*cached {
             Some(snapshot) if snapshot.sequence() == self.engine.last_sequence() => snapshot.clone(),
-            _ => held.insert(self.engine.snapshot()).clone(),
+            _ => cached.insert(self.engine.snapshot()).clone(),
         }
     }
 
-    /// Lets go of what the last read saw: while somebody holds it, compactions keep what was overwritten since.
+    /// Drops the cached snapshot, which keeps compactions from discarding overwritten data.
     pub(crate) fn release_snapshot(&self) {
         drop(self.held.take());
     }
 
-    /// The regions that have a peer here.
+    /// Returns the regions that have a peer on this shard.
     pub fn region_ids(&self) -> Vec<RegionId> {
         self.peers.borrow().keys().copied().collect()
     }
 
-    /// Whether the peer of `region` here is its leader.
+    /// Returns whether the local peer of `region` is its leader.
     pub fn is_leader(&self, region: RegionId) -> bool {
         self.peers.borrow().get(&region).is_some_and(|peer| peer.leads())
     }
 
-    /// Number of regions here.
+    /// Returns the number of regions on this shard.
     pub fn regions(&self) -> usize {
         self.peers.borrow().len()
     }
 
-    /// Checks `context` and gives a view of its region for a read at `ts`, which is [`TimeStamp::MAX`] if it has no place in time.
-    /// The caller looks the region up on another core if the error is [`RegionError::Moving`] or [`RegionError::RegionNotFound`].
+    /// Checks `context` and returns a view of its region for a read at `ts`, or [`TimeStamp::MAX`] for the latest data.
+    /// On [`RegionError::Migrating`] or [`RegionError::RegionNotFound`] the caller routes the request again.
     ///
     /// # Errors
-    /// Every [`RegionError`] that the checks of a read can meet.
+    /// Any [`RegionError`] of the read checks.
     pub fn read(&self, context: &kvrpcpb::Context, ts: TimeStamp) -> Result<RegionRead, RegionError> {
         check_store(self.store, context)?;
         if self.finished.get() {
-            // Nobody hears here any more who leads.
+            // A stopped shard no longer learns of leader changes.
             return Err(RegionError::Closing);
         }
         let region = RegionId(context.region_id);
@@ -530,7 +561,8 @@ impl Shard {
         })
     }
 
-    /// Notes what a read returned, for PD's picture of the load.
+    /// Records the size of a read, for PD's statistics and for load balancing.
+    //RENAME note_read record_read
     pub fn note_read(&self, region: RegionId, keys: u64, bytes: u64) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
             peer.traffic.keys_read += keys;
@@ -539,18 +571,19 @@ impl Shard {
         }
     }
 
-    /// Notes that so many more requests were answered from the view of one [`read`](Self::read): each counts for the core's load.
+    /// Counts `requests` more requests towards the core's load. They shared the view of one [`read`](Self::read).
+    //RENAME note_shared record_shared_reads
     pub fn note_shared(&self, region: RegionId, requests: u64) {
         if let Some(peer) = self.peers.borrow().get(&region) {
             peer.work.share(requests);
         }
     }
 
-    /// Replicates `changes` and applies them; answers when they are in the engine. They become one entry if they
-    /// fit into `entry_cut_bytes` or must be `atomic`, else several in order.
+    /// Replicates `changes` and returns once they are applied. They form one entry if they fit into `entry_cut_bytes`
+    /// or are `atomic`, and several consecutive entries otherwise.
     ///
     /// # Errors
-    /// Every [`RegionError`] that the checks can meet. [`RegionError::Undetermined`] if the shard closed meanwhile.
+    /// Any [`RegionError`] of the write checks. [`RegionError::Undetermined`] if the shard closed meanwhile.
     pub async fn write(
         &self,
         context: &kvrpcpb::Context,
@@ -561,11 +594,12 @@ impl Shard {
         self.write_in(None, context, changes, atomic, deadline, Retry::Safe).await
     }
 
-    /// As [`write`](Self::write), if this peer has led without a break since `term`: what was read then still holds but
-    /// for what this peer wrote itself.
+    /// Like [`write`](Self::write), but only if this peer is still the leader of `term`. Data read in that term can
+    /// then have changed only by this peer's own writes.
     ///
     /// # Errors
-    /// As [`write`](Self::write), and [`RegionError::NotLeader`] in another term.
+    /// Those of [`write`](Self::write), and [`RegionError::NotLeader`] if the term has changed.
+    //RENAME write_in write_in_term
     pub async fn write_in(
         &self,
         term: Option<u64>,
@@ -578,10 +612,11 @@ impl Shard {
         self.begin_write_in(term, context, changes, atomic, deadline, retry).await?.done().await
     }
 
-    /// As [`write_in`](Self::write_in), up to where the changes are proposed.
+    /// Like [`write_in`](Self::write_in), but returns as soon as the changes are proposed.
     ///
     /// # Errors
-    /// As a write; nothing is proposed then.
+    /// Those of [`write_in`](Self::write_in). Nothing is proposed on error.
+    //RENAME begin_write_in start_write
     pub async fn begin_write_in(
         &self,
         term: Option<u64>,
@@ -594,31 +629,33 @@ impl Shard {
         self.throttle(|| changes.iter().map(Modify::data_bytes).sum(), deadline).await?;
         let entries = self.cut(RegionId(context.region_id), changes, atomic)?;
         self.wait_for_room(deadline).await?;
-        let mut answers = Vec::with_capacity(entries.len());
+        let mut receivers = Vec::with_capacity(entries.len());
         for ops in &entries {
             match self.propose_write(term, context, ops, retry) {
-                Ok(answer) => answers.push(answer),
-                Err(error) if answers.is_empty() => return Err(error),
-                Err(error) => return Ok(Writing { answers, refused: Some(error) }),
+                Ok(receiver) => receivers.push(receiver),
+                Err(error) if receivers.is_empty() => return Err(error),
+                Err(error) => return Ok(Writing { answers: receivers, refused: Some(error) }),
             }
         }
-        Ok(Writing { answers, refused: None })
+        Ok(Writing { answers: receivers, refused: None })
     }
 
-    /// Waits until raft has taken, or refused, all that was proposed before.
+    /// Waits until Raft has accepted or rejected all earlier proposals.
+    //RENAME taken proposal_barrier
     pub async fn taken(&self) {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.push(Input::Taken { reply });
-        // A shard that is closed takes nothing, and says so to those who wait for their entries.
-        let _ = answer.await;
+        // A closed shard accepts nothing, and fails the proposals themselves.
+        let _ = receiver.await;
     }
 
-    /// Whether `changes` can be written atomically.
+    /// Returns whether `changes` can be written atomically.
     pub fn fits_one_entry(&self, changes: &[Modify]) -> bool {
         let bytes: usize = changes.iter().map(|change| change.data_bytes() + OP_OVERHEAD_BYTES).sum();
         (bytes + HEADER_BYTES_MAX) as u64 <= self.config.entry_max_bytes
     }
 
+    //RENAME cut split_into_entries
     pub(crate) fn cut(
         &self,
         region: RegionId,
@@ -644,6 +681,7 @@ impl Shard {
         Ok(entries)
     }
 
+    //RENAME wait_for_room wait_for_capacity
     pub(crate) async fn wait_for_room(&self, deadline: Option<Instant>) -> Result<(), RegionError> {
         let started = executor::now();
         while self.inbox_bytes.get() > self.config.inbox_max_bytes || self.is_flush_behind() {
@@ -673,9 +711,9 @@ impl Shard {
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
             self.check_write(term, peer, context)?;
             let header = header(peer);
-            let is_sound = check_changes(&peer.meta, &header, ops).is_ok();
-            let data = Body::Write { data: command::EncodedWrite::new(&header, ops), is_sound };
-            (data, is_sound.then(|| peer.meta.version()))
+            let is_valid = check_changes(&peer.meta, &header, ops).is_ok();
+            let data = Body::Write { data: command::EncodedWrite::new(&header, ops), is_sound: is_valid };
+            (data, is_valid.then(|| peer.meta.version()))
         };
         if data.len() as u64 > self.config.entry_max_bytes {
             return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
@@ -683,16 +721,16 @@ impl Shard {
         Ok(self.enqueue(region, data, retry, valid_at))
     }
 
-    /// Whether `peer` takes a client's write, in `term` only if there is one.
+    /// Checks that `peer` can accept a client's write, and that its term is `term` if one is given.
     pub(crate) fn check_write(
         &self,
         term: Option<u64>,
         peer: &PeerState,
         context: &kvrpcpb::Context,
     ) -> Result<(), RegionError> {
-        let is_old = |error: &RegionError| matches!(error, RegionError::EpochNotMatch { .. });
+        let is_stale_epoch = |error: &RegionError| matches!(error, RegionError::EpochNotMatch { .. });
         match peer.check(self.store, context) {
-            Err(error) if is_old(&error) && self.config.is_planted(PlantedFault::EpochUnchecked) => {}
+            Err(error) if is_stale_epoch(&error) && self.config.is_planted(PlantedFault::EpochUnchecked) => {}
             checked => checked?,
         }
         self.check_writable(peer)?;
@@ -726,26 +764,26 @@ impl Shard {
         retry: Retry,
         valid_at: Option<u64>,
     ) -> oneshot::Receiver<Result<Done, RegionError>> {
-        let (sender, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let reply = Reply { sender, retry };
         let count = |bytes| self.inbox_bytes.set(self.inbox_bytes.get() + bytes);
         if let Some((waiting, replies)) = last_write(&mut self.inbox.borrow_mut(), region)
-            // A quarter of what is written to the engine at a time: the first of them does not wait for long.
-            && let Some(more) = waiting.join(&body, self.config.entry_cut_bytes / 4)
+            // A quarter of an apply batch keeps the latency of the entry's first write low.
+            && let Some(added_bytes) = waiting.join(&body, self.config.entry_cut_bytes / 4)
         {
-            count(more);
+            count(added_bytes);
             replies.add(reply);
-            return answer;
+            return receiver;
         }
         count(body.len());
         self.push(Input::Propose { region, body, replies: Replies::new(reply, valid_at) });
-        answer
+        receiver
     }
 
-    /// Splits the region of `context` at `requests`' keys; answers with all resulting regions in key order.
+    /// Splits `region` at the keys of `requests`. Returns all resulting regions in key order.
     ///
     /// # Errors
-    /// Every [`RegionError`] that the checks can meet.
+    /// Any [`RegionError`] of the write checks.
     pub async fn split(
         &self,
         region: &metapb::Region,
@@ -772,113 +810,111 @@ impl Shard {
         Ok(done.regions)
     }
 
-    /// The region of `context` as it is now, after the checks of a write.
+    /// Returns the current metadata of the region of `context`.
     ///
     /// # Errors
-    /// Every [`RegionError`] that the checks can meet.
+    /// Those of [`read`](Self::read).
     pub fn region(&self, context: &kvrpcpb::Context) -> Result<Arc<metapb::Region>, RegionError> {
         self.read(context, TimeStamp::MAX).map(|read| read.region)
     }
 
-    /// Makes a region's first peer here: the first region of a cluster.
+    /// Creates the local peer of the cluster's first region.
     ///
     /// # Errors
-    /// [`RegionError::StaleCommand`] if the region has no peer on this store or exists here already.
+    /// [`RegionError::StaleCommand`] if the region has no peer on this store, or already exists on this shard.
     pub async fn create(&self, region: metapb::Region) -> Result<(), RegionError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.push(Input::Create { region: Box::new(region), reply });
-        answer.await.map_err(|_| RegionError::Closing)?
+        receiver.await.map_err(|_| RegionError::Closing)?
     }
 
-    /// Destroys a peer: its data, its log, its state. When this returns, no restart brings any of it back, and no peer
-    /// of the region with its id or a lower one can begin here.
+    /// Destroys a peer with its data, log and state. Once this returns, no restart restores the peer, and no peer of
+    /// the region with the same or a lower id can be created on this shard.
     ///
-    /// Cost: a flush, shared by all who wait for one, and a durable write. From the call on the peer takes, applies and
-    /// answers nothing; what was proposed and is unanswered becomes [`RegionError::Undetermined`].
+    /// Costs one shared flush and one durable write. The peer stops accepting, applying and responding at once. Its
+    /// pending proposals fail with [`RegionError::Undetermined`].
     ///
     /// # Errors
-    /// [`RegionError::RegionNotFound`], [`RegionError::MismatchPeerId`] if the region's peer here is another one,
-    /// [`RegionError::ServerIsBusy`] while it moves or its end is under way. [`RegionError::Closing`]: it may or may not
-    /// be destroyed.
+    /// [`RegionError::RegionNotFound`]; [`RegionError::MismatchPeerId`]; [`RegionError::ServerIsBusy`] while the peer
+    /// migrates or is being destroyed. After [`RegionError::Closing`] the outcome is unknown.
     pub async fn destroy(&self, region: RegionId, peer: PeerId) -> Result<(), RegionError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.push(Input::Destroy { region, peer, reply });
-        answer.await.map_err(|_| RegionError::Closing)?
+        receiver.await.map_err(|_| RegionError::Closing)?
     }
 
-    /// Installs a peer whose data comes as table files in [`Shard::snap_dir`] or, small, in the record itself, as a raft
-    /// snapshot does: a new peer, or a later state of one that is here. When this returns the peer serves, and the files
-    /// are removed.
+    /// Installs a Raft snapshot, creating or advancing the peer. The data is in SSTs in [`Shard::snap_dir`] or, if
+    /// small, inline in the record. When this returns, the peer serves and the SSTs are removed.
     ///
-    /// The caller has written the files and synced them, and has the range reserved. They hold engine keys (with `z`)
-    /// of the region's range, all of its data. Whatever else is in the range is erased. From the record on it is done
-    /// again after every crash, until it is durable. Cost: two flushes, shared, and one more of little; three durable
-    /// writes; splits and merges of other regions wait for it. Without files: a durable write and an engine write of
-    /// the data, and a shared flush if a peer is replaced; a core does it, so it should be at most 256 KiB.
+    /// The caller has synced the SSTs and reserved the range. The SSTs hold all of the region's data, as engine keys
+    /// (prefix `z`); other data in the range is erased. Once the record is logged, recovery redoes the ingestion until
+    /// it is durable. SSTs cost two shared flushes, one small flush and three durable writes, and delay other regions'
+    /// splits and merges. Inline data costs one durable write, one engine write, and a shared flush if it replaces a
+    /// peer. The core writes inline data itself, so it should not exceed 256 KiB.
     ///
     /// # Errors
-    /// [`RegionError::StaleCommand`] if the region has no such peer on this store, another region here has keys of the
-    /// range, the peer is not above the region's highest destroyed one, or what is here is as new.
-    /// [`RegionError::ServerIsBusy`] while the peer moves or ends, or files for the range are under way.
-    /// [`RegionError::Closing`]: it may or may not be installed.
+    /// [`RegionError::StaleCommand`] if the region has no such peer on this store, another local region overlaps it,
+    /// the peer id is not above the region's tombstone, or the local state is at least as new.
+    /// [`RegionError::ServerIsBusy`] while the peer migrates or is being destroyed, or SSTs for the range are pending.
+    /// After [`RegionError::Closing`] the outcome is unknown.
     pub async fn ingest(&self, record: ApplyingRecord) -> Result<(), RegionError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.push(Input::Ingest { record: Box::new(record), reply });
-        answer.await.map_err(|_| RegionError::Closing)?
+        receiver.await.map_err(|_| RegionError::Closing)?
     }
 
-    /// The highest peer of a region that was destroyed here, unless a newer one has lived here since.
+    /// Returns the highest peer of `region` destroyed on this shard, unless a newer peer has existed since.
+    //RENAME buried tombstone_peer
     pub fn buried(&self, region: RegionId) -> Option<PeerId> {
         self.tombstones.borrow().get(&region).map(|tombstone| tombstone.peer)
     }
 
-    /// What a region's peer has promised: its term, whom it voted for, and up to where it knows entries to be committed.
-    /// The log may be a write behind.
+    /// Returns the term, vote and commit index of the peer of `region`. The log may be one write behind.
     pub fn hard_state(&self, region: RegionId) -> Option<HardState> {
         let peers = self.peers.borrow();
         let state = peers.get(&region)?.raft.hard_state();
         Some(HardState { term: state.term, vote: state.vote, commit: state.commit })
     }
 
-    /// Takes a raft message into the next turn, or loses it if too many wait: raft sends it again.
-    pub fn push_raft(&self, letter: Box<raft_serverpb::RaftMessage>) {
+    /// Queues a Raft message for the next turn. Drops it if the inbox is full; Raft retransmits.
+    pub fn push_raft(&self, message: Box<raft_serverpb::RaftMessage>) {
         if self.stalled.get() {
-            self.observe_stalled(&letter);
+            self.observe_stalled(&message);
         }
-        // Heartbeats and votes are taken when appends are dropped already.
-        let limit = if super::lines::is_append(&letter) { RAFT_INBOX_MAX } else { 2 * RAFT_INBOX_MAX };
+        // Heartbeats and votes have a higher limit than appends.
+        let limit = if super::lines::is_append(&message) { RAFT_INBOX_MAX } else { 2 * RAFT_INBOX_MAX };
         if self.inbox.borrow().len() >= limit {
             add(&self.metrics.raft_dropped_total, 1);
             return;
         }
-        self.push(Input::Raft(letter));
+        self.push(Input::Raft(message));
     }
 
-    /// Messages to `peer` of `region` were lost.
+    /// Reports that messages to `peer` of `region` were lost.
     pub fn unreachable(&self, region: RegionId, peer: PeerId) {
         self.push(Input::Unreachable { region, peer });
     }
 
-    /// Whether a peer here has others in its group. Raft counts ticks for their sake.
+    /// Returns whether any region has more than one peer. Only such regions need Raft ticks.
     pub fn needs_ticks(&self) -> bool {
         self.peers.borrow().values().any(|peer| peer.meta.region.peers.len() > 1)
     }
 
-    /// Gives raft its sense of time, and has the shard look after flushes and its log.
+    /// Queues a tick, which advances Raft's clock and triggers flush and log maintenance.
     ///
-    /// A turn that stood still gets one tick for all that it missed: time in which it heard nobody is no silence of others.
+    /// Ticks missed while the loop is blocked collapse into one, so a local stall does not look like remote silence.
     pub fn tick(&self) {
         if !self.tick_waits.replace(true) {
             self.push(Input::Tick);
         }
     }
 
-    /// A region's meta, whoever leads it.
+    /// Returns a region's metadata, whether or not the local peer is its leader.
     pub fn region_by_id(&self, region: RegionId) -> Option<Arc<metapb::Region>> {
         self.peers.borrow().get(&region).map(|peer| peer.meta.region.clone())
     }
 
-    /// What the peer of `region` here knows of it.
+    /// Returns the local peer's view of `region`.
     pub fn peer_of(&self, region: RegionId) -> Option<PeerView> {
         let peers = self.peers.borrow();
         let peer = peers.get(&region)?;
@@ -887,17 +923,18 @@ impl Shard {
         Some(view)
     }
 
-    /// Reports of those that lead among the `limit` regions from `from` on, whose traffic counts start again; and the
-    /// region to go on from, if there is one.
+    /// Returns reports for the leaders among the `limit` regions starting at `from`, and the region to continue from.
+    /// Resets the traffic counters of the reported regions.
     pub fn reports(&self, from: RegionId, limit: usize) -> (Vec<RegionReport>, Option<RegionId>) {
         let mut peers = self.peers.borrow_mut();
         let mut rest = peers.range_mut(from..);
-        let some = rest.by_ref().take(limit).filter(|(_, peer)| peer.leads() && peer.members_durable);
-        let reports = some.map(|(_, peer)| peer.report(self.id, self.reported_bytes(peer))).collect();
+        let leaders = rest.by_ref().take(limit).filter(|(_, peer)| peer.leads() && peer.members_durable);
+        let reports = leaders.map(|(_, peer)| peer.report(self.id, self.reported_bytes(peer))).collect();
         (reports, rest.next().map(|(region, _)| *region))
     }
 
-    /// What each region here has cost since the last call, those left out that cost nothing.
+    /// Returns and resets the load of each region. Omits regions without load.
+    //RENAME take_work take_load
     pub fn take_work(&self) -> Vec<RegionWork> {
         let peers = self.peers.borrow();
         let work =
@@ -905,31 +942,31 @@ impl Shard {
         work.filter(|counted| counted.work > 0).collect()
     }
 
-    /// Estimated bytes of each region that is here and does not lead.
+    /// Returns the approximate size of each region whose local peer is not the leader.
     pub fn follower_sizes(&self) -> Vec<(RegionId, u64)> {
         let peers = self.peers.borrow();
         let followers = peers.iter().filter(|(_, peer)| !peer.leads());
         followers.map(|(region, peer)| (*region, peer.meta.approximate_bytes)).collect()
     }
 
-    /// Flushes the engine and waits until the log knows it.
+    /// Flushes the engine and waits until the flush is recorded in the log.
     pub async fn flush(&self) -> Result<(), RegionError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.push(Input::Flush { reply });
-        answer.await.map_err(|_| RegionError::Closing)
+        receiver.await.map_err(|_| RegionError::Closing)
     }
 
-    /// Ends the shard's work: no more writes; what was proposed is applied; the engine is flushed and the log sealed.
+    /// Closes the shard: rejects new writes, applies pending proposals, flushes the engine and seals the log.
     pub async fn close(&self) {
         self.store_locks_of_the_lonely().await;
         self.closing.set(true);
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.push(Input::Close { reply });
-        // A turn that is gone has nothing left to close.
-        let _ = answer.await;
+        // If the Raft loop has already exited, there is nothing to close.
+        let _ = receiver.await;
     }
 
-    /// For the status page.
+    /// Describes the shard for the status page.
     pub fn describe(&self, core: base::CoreId) -> ShardDescription {
         ShardDescription {
             shard: self.id.0,
@@ -958,8 +995,8 @@ fn write_op(change: Modify) -> command::WriteOp {
     match change {
         Modify::Put { cf, key, value } => command::WriteOp::Put { cf: cf_name(cf), key, value },
         Modify::Delete { cf, key } => command::WriteOp::Delete { cf: cf_name(cf), key },
-        Modify::DeleteRange { cf, start, end } => {
-            command::WriteOp::DeleteRange { cf: cf_name(cf), start, end, notify_only: false }
+        Modify::DeleteRange { cf, start, end: result } => {
+            command::WriteOp::DeleteRange { cf: cf_name(cf), start, end: result, notify_only: false }
         }
     }
 }
@@ -969,7 +1006,7 @@ fn cf_name(cf: mvcc::Cf) -> command::CfName {
         mvcc::Cf::Default => command::CfName::Default,
         mvcc::Cf::Lock => command::CfName::Lock,
         mvcc::Cf::Write => command::CfName::Write,
-        mvcc::Cf::Raft => unreachable!("no command plans changes of the node's own records"),
+        mvcc::Cf::Raft => unreachable!("no command writes to the Raft CF"),
     }
 }
 
@@ -978,13 +1015,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_of_which_some_is_done_is_not_called_undone() {
+    fn partially_applied_write_is_undetermined() {
         let moving = || Err(RegionError::Moving(RegionId(7)));
-        let outcome = |ends| together(ends).map(drop);
+        let outcome = |results| together(results).map(drop);
         assert_eq!(outcome(vec![Ok(Done::default()), Ok(Done::default())]), Ok(()));
-        assert_eq!(outcome(vec![moving(), Err(RegionError::StaleCommand)]), moving().map(drop), "surely nothing is");
-        for ends in [vec![Ok(Done::default()), moving()], vec![moving(), Ok(Done::default())]] {
-            assert_eq!(outcome(ends), Err(RegionError::Undetermined));
+        assert_eq!(outcome(vec![moving(), Err(RegionError::StaleCommand)]), moving().map(drop), "none applied");
+        for results in [vec![Ok(Done::default()), moving()], vec![moving(), Ok(Done::default())]] {
+            assert_eq!(outcome(results), Err(RegionError::Undetermined));
         }
         assert_eq!(outcome(vec![Err(RegionError::Undetermined), moving()]), Err(RegionError::Undetermined));
     }

@@ -1,24 +1,23 @@
-//! Raft snapshots: all of a region's data on its way to a peer that has none of it, or too little.
+//! Sends and receives Raft snapshots.
 //!
 //! ```text
-//!  leader's core                            connection's core                 core of the new peer
-//!  engine snapshot, pieces by a helper
-//!  ── SnapshotChunk: who, and where ─────▶  reserve a shard (core 0)
-//!  ── SnapshotChunk: entries … ──────────▶  gather ─── a table's worth ─────▶  table file, synced
-//!  ── SnapshotChunk: sums ───────────────▶  compare ── record ──────────────▶  ingest (redo), peer serves
+//!  leader's core                            connection's core                 new peer's core
+//!  engine snapshot, read in chunks
+//!  ── SnapshotChunk: header ─────────────▶  reserve a shard (core 0)
+//!  ── SnapshotChunk: pairs … ────────────▶  buffer ─── one SST of data ─────▶  build and sync the SST
+//!  ── SnapshotChunk: checksums ──────────▶  verify ─── record ──────────────▶  ingest (redo), peer serves
 //!  ◀── Done ────────────────────────────────────────────────────────────────
 //! ```
 //!
-//! The first chunk's message is what TiKV's is: a `MsgSnapshot` with its metadata and `RaftSnapshotData`. The entries
-//! travel as `RaftSnapshotData.data`, family by family in key order, with the family's number in front of the key. The
-//! last chunk has the sums of each family (`SnapshotMeta.cf_files`). Whatever does not add up is discarded whole: tables
-//! are nothing before their record. Small data makes no tables: the record has them itself. A sender that is kept waiting sends
-//! empty chunks: one that falls silent is gone, and its snapshot with it.
+//! As in TiKV, the first chunk holds a `MsgSnapshot` with its metadata and `RaftSnapshotData`. The key-value pairs
+//! follow in `RaftSnapshotData.data`, CF by CF in key order, each key prefixed with its CF's index. The last chunk
+//! holds each CF's size and checksum (`SnapshotMeta.cf_files`). On a mismatch the whole snapshot is discarded; SSTs
+//! have no effect before their record is logged. A small snapshot is stored inline in the record. A waiting sender
+//! sends empty chunks as keepalives, and the receiver aborts if they stop.
 //!
-//! What bounds them, so that those who wait for answers notice little: they run in class background, whose helpers are at
-//! most half of all; what is read for one, and what is written of one, is taken out of the node's bandwidth for snapshots
-//! ([`NodeShared::snapshot_io`](super::NodeShared)), before it is sent and before it is written, and it is their own tasks
-//! that wait; a shard sends `SENDING_MAX` at a time, a node takes in as many as its directory lets in.
+//! Three limits protect foreground requests. Snapshots run in the background class, which gets at most half of the
+//! blocking pool. Their tasks wait for the node's [rate limiter](super::NodeShared::snapshot_io) before sending or
+//! writing data. A shard sends at most `SENDING_MAX` at a time, and the region map bounds how many a node receives.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -47,58 +46,66 @@ use super::shard::{Input, Shard, add};
 use super::turn::Turn;
 use engine::{EngineSnapshot, HorizonRecord, data_range};
 
-/// How long one may take where nothing but the network holds it back. Slow ones move a region of usual size within minutes.
+/// Send timeout without rate limiting. Even a slow network transfers a typical region within minutes.
+//RENAME SEND_LIMIT SEND_TIMEOUT
 const SEND_LIMIT: Duration = Duration::from_secs(600);
-/// A receiver that has room gives one up of which it has heard nothing for so long: its sender is gone, and the range is to be free
-/// for the next one. Part of a chunk counts as a sign of life.
+/// The receiver aborts and frees the range after waiting this long without any data, even part of a chunk.
+//RENAME SILENCE_MAX IDLE_TIMEOUT
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How often a sender says that it is there while it waits for its disk, or for its part of the bandwidth.
+/// Interval of the sender's keepalives while it waits for the disk or the rate limiter.
+//RENAME SIGN_EVERY KEEPALIVE_INTERVAL
 const SIGN_EVERY: Duration = Duration::from_secs(1);
-/// The wait before the next one to the same follower: the leader hears of this one's arrival by raft.
+/// Delay before another snapshot to the same follower, during which its acknowledgement can reach the leader.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Keys and values of one table file.
+/// Bytes of keys and values per SST.
+//RENAME TABLE_BYTES SST_BYTES
 const TABLE_BYTES: usize = 8 << 20;
-/// Snapshots that a shard sends at a time; others wait for the next time that raft asks.
+/// Maximum concurrent snapshots that a shard sends. Others wait until Raft requests them again.
 const SENDING_MAX: usize = 4;
 
-/// Why a snapshot did not get through.
+/// Why sending a snapshot failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
-    #[error("store {0} cannot be reached")]
+    #[error("store {0} is unreachable")]
+    //RENAME NoWay Unreachable
     NoWay(StoreId),
     #[error("engine: {0}")]
     Engine(String),
     #[error(transparent)]
+    //RENAME Call Rpc
     Call(#[from] Status),
 }
 
-/// What the last chunk has beside TiKV's fields. Release 0.1.0 neither sends nor reads it.
+/// Basalt's extension of the last chunk. Release 0.1.0 neither sends nor reads it.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct SnapshotExtra {
     #[prost(message, optional, tag = "1000")]
     gc_horizon: Option<HorizonRecord>,
 }
 
-/// One that is to be sent.
+/// A snapshot to send.
+//RENAME Job SendJob
 struct Job {
     meta: PeerMeta,
     to: metapb::Peer,
     term: u64,
     snapshot: EngineSnapshot,
-    /// How long it may take.
+    //RENAME limit timeout
     limit: Duration,
 }
 
-/// How long a snapshot of `bytes` may take: as many others as are sent at a time may have their part of the node's
-/// bandwidth, `rate` bytes per second. The receiver's is taken for the same.
+/// Returns the timeout for a snapshot of `bytes`, assuming that it shares `rate` bytes per second with the maximum
+/// number of concurrent snapshots, and that the receiver has the same rate.
+//RENAME send_limit send_timeout
 fn send_limit(bytes: u64, rate: u64) -> Duration {
-    let together = (SENDING_MAX * executor::cores()) as u64;
-    let in_turn = bytes.saturating_mul(together).checked_div(rate).unwrap_or(0);
-    SEND_LIMIT.saturating_add(Duration::from_secs(in_turn))
+    let concurrent = (SENDING_MAX * executor::cores()) as u64;
+    let throttled_seconds = bytes.saturating_mul(concurrent).checked_div(rate).unwrap_or(0);
+    SEND_LIMIT.saturating_add(Duration::from_secs(throttled_seconds))
 }
 
-/// Waits until some of the node's bandwidth for snapshots is left, and takes `bytes` out of it. Whoever gives up meanwhile has taken
-/// nothing: a snapshot that is refused again and again would leave none to the one that it waits for.
+/// Waits until the rate limiter has tokens, then takes `bytes`. A caller that is cancelled while waiting takes none.
+/// Otherwise a repeatedly rejected snapshot would starve the one that blocks it.
+//RENAME take_share acquire_bandwidth
 async fn take_share(io: &TokenBucket, bytes: usize) {
     loop {
         let wait = io.take(executor::now(), 0);
@@ -111,7 +118,8 @@ async fn take_share(io: &TokenBucket, bytes: usize) {
 }
 
 impl Shard {
-    /// Begins the snapshots that raft asked for in this turn. All that is applied is in the engine at this point.
+    /// Starts the snapshots that Raft requested in this turn. All applied entries are in the engine at this point.
+    //RENAME begin_snapshots start_snapshots
     pub(crate) fn begin_snapshots(self: &Rc<Self>, turn: &mut Turn) {
         for (region, to) in std::mem::take(&mut turn.snapshots) {
             let now = executor::now();
@@ -121,26 +129,31 @@ impl Shard {
                 continue;
             };
             if peer.meta.merge.is_some() {
-                // Its members had all of its log; who lacks the rest gets that from the target.
+                // All peers had the log at PrepareMerge. One that lacks the rest catches up through the target.
                 continue;
             }
-            let member = peer.meta.region.peers.iter().find(|member| member.id == to.0).copied();
-            let Some(member) = member else { continue };
+            let recipient = peer.meta.region.peers.iter().find(|recipient| recipient.id == to.0).copied();
+            let Some(recipient) = recipient else { continue };
             let is_busy = peer.snapshots.get(&to.0).is_some_and(|until| now < *until);
             if is_busy || sending >= SENDING_MAX {
                 continue;
             }
-            let limit = send_limit(peer.meta.approximate_bytes, self.outlet.snapshot_io().rate());
-            peer.snapshots.insert(to.0, now + limit);
+            let timeout = send_limit(peer.meta.approximate_bytes, self.outlet.snapshot_io().rate());
+            peer.snapshots.insert(to.0, now + timeout);
             self.sending.set(sending + 1);
             add(&self.metrics.snapshots_sent_total, 1);
-            let job =
-                Job { meta: peer.meta.clone(), to: member, term: peer.term, snapshot: self.engine.snapshot(), limit };
+            let job = Job {
+                meta: peer.meta.clone(),
+                to: recipient,
+                term: peer.term,
+                snapshot: self.engine.snapshot(),
+                limit: timeout,
+            };
             let shard = self.clone();
             executor::spawn_local(Class::Background, async move {
                 let result = shard.send_snapshot(job).await;
                 if let Err(error) = &result {
-                    tracing::debug!(%region, to = member.id, %error, "a snapshot did not get through");
+                    tracing::debug!(%region, to = recipient.id, %error, "failed to send a snapshot");
                 }
                 shard.sending.set(shard.sending.get() - 1);
                 shard.push(Input::SnapshotSent { region, to });
@@ -148,36 +161,36 @@ impl Shard {
         }
     }
 
-    /// One is over. Raft asks again if it is still needed.
+    /// Records that a transfer has finished or failed. Raft requests another snapshot if it still needs one.
     pub(crate) fn step_snapshot_sent(&self, region: RegionId, to: PeerId) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
             peer.snapshots.insert(to.0, executor::now() + RETRY_PAUSE);
         }
     }
 
-    /// Tells the leader of `region` up to where its peer here has the log: what a raft of its own would say after a
-    /// snapshot. Until then the leader takes the peer for empty.
+    /// Acknowledges a snapshot with an append response, as Raft would. Until then the leader considers the peer empty.
+    //RENAME announce acknowledge_snapshot
     fn announce(&self, region: RegionId, leader: metapb::Peer, term: u64) {
         let peers = self.peers.borrow();
         let Some(peer) = peers.get(&region).filter(|peer| peer.phase != Phase::Stopped) else { return };
-        let answer = Message {
+        let response = Message {
             msg_type: MessageType::MsgAppendResponse as i32,
             from: peer.meta.peer.id,
             to: leader.id,
-            // It may have voted in a later term, before it was here.
+            // The peer may have voted in a later term while it was uninitialized.
             term: term.max(peer.raft.term()),
             index: peer.meta.applied_index,
             ..Message::default()
         };
-        let letter = raft_serverpb::RaftMessage {
+        let envelope = raft_serverpb::RaftMessage {
             region_id: region.0,
             from_peer: Some(peer.meta.peer),
             to_peer: Some(leader),
-            message: answer.encode_to_vec().into(),
+            message: response.encode_to_vec().into(),
             region_epoch: peer.meta.region.region_epoch,
             ..Default::default()
         };
-        self.outlet.send_raft(StoreId(leader.store_id), letter);
+        self.outlet.send_raft(StoreId(leader.store_id), envelope);
     }
 
     async fn send_snapshot(&self, job: Job) -> Result<(), SnapshotError> {
@@ -188,7 +201,7 @@ impl Shard {
         let (chunks, done) = tikvpb::TikvClient::new(channel).snapshot(context).await?;
         match self.send_chunks(&job, &io, &chunks).await {
             Ok(()) => chunks.close(),
-            // Whoever refuses it ends the stream, and says why.
+            // The receiver closed the stream. Its status, read below, has the reason.
             Err(SnapshotError::Call(_)) => {}
             Err(error) => return Err(error),
         }
@@ -223,14 +236,14 @@ impl Shard {
                 };
                 let (entries, next, bytes) = with_signs(chunks, read).await?.map_err(SnapshotError::Engine)?;
                 from = next;
-                let mut piece = raft_serverpb::RaftSnapshotData::default();
+                let mut chunk = raft_serverpb::RaftSnapshotData::default();
                 add(&self.metrics.snapshot_read_bytes_total, bytes as u64);
                 for (cf, key, value) in entries {
                     sum.take(&key, &value);
-                    piece.data.push(raft_serverpb::KeyValue { key: named(cf.index(), &key), value });
+                    chunk.data.push(raft_serverpb::KeyValue { key: with_cf_prefix(cf.index(), &key), value });
                 }
-                if !piece.data.is_empty() {
-                    let data = piece.encode_to_vec().into();
+                if !chunk.data.is_empty() {
+                    let data = chunk.encode_to_vec().into();
                     chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
                 }
             }
@@ -238,7 +251,7 @@ impl Shard {
         }
         let meta = raft_serverpb::SnapshotMeta { cf_files: sums, ..Default::default() };
         let last = raft_serverpb::RaftSnapshotData { meta: Some(meta), ..Default::default() };
-        // Only now: a compaction filter may have dropped versions while they were read.
+        // Read the GC horizon last, because a compaction filter may have dropped versions during the scan.
         let extra = SnapshotExtra { gc_horizon: Some(self.gc_horizon(&region).into()) };
         let data = [last.encode_to_vec(), extra.encode_to_vec()].concat().into();
         chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
@@ -246,7 +259,8 @@ impl Shard {
     }
 }
 
-/// Does `work`, and sends empty chunks meanwhile.
+/// Awaits `work`, and sends empty chunks as keepalives meanwhile.
+//RENAME with_signs with_keepalives
 async fn with_signs<T>(
     chunks: &Outbound<raft_serverpb::SnapshotChunk>,
     work: impl Future<Output = T>,
@@ -260,6 +274,7 @@ async fn with_signs<T>(
     }
 }
 
+//RENAME head header_message
 fn head(job: &Job) -> raft_serverpb::RaftMessage {
     let region = &job.meta.region;
     let data = raft_serverpb::RaftSnapshotData { region: Some((**region).clone()), version: 2, ..Default::default() };
@@ -287,14 +302,16 @@ fn head(job: &Job) -> raft_serverpb::RaftMessage {
     }
 }
 
-/// What a family's entries add up to.
+/// The size and checksum of one CF's pairs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+//RENAME Sum CfChecksum
 struct Sum {
     bytes: u64,
     checksum: u32,
 }
 
 impl Sum {
+    //RENAME take update
     fn take(&mut self, key: &[u8], value: &[u8]) {
         self.bytes += (key.len() + value.len()) as u64;
         let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes).concat();
@@ -308,8 +325,8 @@ impl Sum {
     }
 }
 
-/// A range that is kept free for a region on one shard, and the files that are meant for it. Dropping it gives both
-/// up, also when a connection breaks and takes its handler along.
+/// A key range reserved on a shard, and the SSTs built for it. Dropping it releases both, which covers a handler that
+/// is cancelled by a broken connection.
 struct Reservation {
     host: Rc<CoreHost>,
     region: RegionId,
@@ -327,90 +344,97 @@ impl Drop for Reservation {
     }
 }
 
-/// One that is being received.
+/// A snapshot being received.
+//RENAME Receiving IncomingSnapshot
 struct Receiving {
+    //RENAME place reservation
     place: Reservation,
-    /// Who sends it, and in which term.
+    /// The sender and its term.
     leader: metapb::Peer,
     term: u64,
+    //RENAME home record
     home: HomeRecord,
     prefix: String,
-    /// Where it is: the family, and its entries that are in no table yet.
+    /// The current CF, and its pairs that are not in an SST yet.
     cf: usize,
+    //RENAME table buffer
     table: Vec<(Bytes, Bytes)>,
+    //RENAME table_bytes buffer_bytes
     table_bytes: usize,
-    /// Entries of families that are complete, as long as all of it may be small.
+    /// The pairs of finished CFs, while the snapshot may still be small enough to be inline.
+    //RENAME small inline
     small: Vec<(usize, Vec<(Bytes, Bytes)>)>,
     sums: [Sum; 3],
     last_key: Bytes,
 }
 
-/// Receives a snapshot on the core of its connection; when this returns, the peer serves.
+/// Receives a snapshot on its connection's core. When this returns, the peer serves.
 ///
 /// # Errors
-/// What was wrong with it, or why it cannot be taken now. Nothing of it stays then.
+/// The snapshot is invalid or cannot be accepted now. None of its data remains.
 pub async fn receive(
     host: &Rc<CoreHost>,
     mut chunks: Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<raft_serverpb::Done, Status> {
     let first = next_chunk(&mut chunks).await?.and_then(|chunk| chunk.message);
-    let first = first.ok_or_else(|| Status::invalid_argument("a snapshot without its message"))?;
-    let mut receiving = begin(host, &first).await?;
-    take_all(host, &mut receiving, &mut chunks).await?;
-    // A task of its own: once the peer begins, the directory must hear of it, even if the sender is gone by then.
-    executor::spawn_local(Class::Background, install(host.clone(), receiving)).await?;
+    let first = first.ok_or_else(|| Status::invalid_argument("the first snapshot chunk has no Raft message"))?;
+    let mut incoming = begin(host, &first).await?;
+    take_all(host, &mut incoming, &mut chunks).await?;
+    // Spawned, because the region map must learn of the new peer even if the sender disconnects.
+    executor::spawn_local(Class::Background, install(host.clone(), incoming)).await?;
     Ok(raft_serverpb::Done::default())
 }
 
-async fn install(host: Rc<CoreHost>, mut receiving: Receiving) -> Result<(), Status> {
-    let (shard, leader, term) = (receiving.place.shard, receiving.leader, receiving.term);
-    // From here on they are the shard's: if it closes now, its log may have a record that needs them at the next start.
-    let files = std::mem::take(&mut receiving.place.files);
-    let pairs = std::mem::take(&mut receiving.small).into_iter().flat_map(|(cf, entries)| {
-        entries.into_iter().map(move |(key, value)| raft_serverpb::KeyValue { key: named(cf, &key), value })
+async fn install(host: Rc<CoreHost>, mut incoming: Receiving) -> Result<(), Status> {
+    let (shard, leader, term) = (incoming.place.shard, incoming.leader, incoming.term);
+    // The shard owns the SSTs from this point. If it closes, its log may hold a record that needs them in recovery.
+    let files = std::mem::take(&mut incoming.place.files);
+    let pairs = std::mem::take(&mut incoming.small).into_iter().flat_map(|(cf, entries)| {
+        entries.into_iter().map(move |(key, value)| raft_serverpb::KeyValue { key: with_cf_prefix(cf, &key), value })
     });
-    let record = Box::new(ApplyingRecord { home: Some(receiving.home.clone()), files, pairs: pairs.collect() });
+    let record = Box::new(ApplyingRecord { home: Some(incoming.home.clone()), files, pairs: pairs.collect() });
     ask(&host, shard, |reply| Control::SnapshotInstall { shard, record, leader, term, reply }).await?;
-    let region = receiving.home.region.clone().unwrap_or_default();
-    let bytes = receiving.sums.iter().map(|sum| sum.bytes).sum();
+    let region = incoming.home.region.clone().unwrap_or_default();
+    let bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
     host.update_routes(&[(RegionId(region.id), Some(shard))]);
     host.control(base::CoreId(0), Control::Born { shard, region, bytes });
     Ok(())
 }
 
-async fn begin(host: &Rc<CoreHost>, letter: &raft_serverpb::RaftMessage) -> Result<Receiving, Status> {
-    let bad = || Status::invalid_argument("not a snapshot");
+//RENAME begin start_receiving
+async fn begin(host: &Rc<CoreHost>, envelope: &raft_serverpb::RaftMessage) -> Result<Receiving, Status> {
+    let invalid = || Status::invalid_argument("invalid snapshot header");
     if host.node.disk.usage() == DiskUsage::Exhausted {
         return Err(Status::unavailable("the disk is full"));
     }
-    let message = Message::decode(letter.message.clone()).map_err(|_| bad())?;
-    let snapshot = message.snapshot.ok_or_else(bad)?;
-    let metadata = snapshot.metadata.ok_or_else(bad)?;
-    let data = raft_serverpb::RaftSnapshotData::decode(snapshot.data).map_err(|_| bad())?;
-    let region = data.region.ok_or_else(bad)?;
-    let to = letter.to_peer.ok_or_else(bad)?;
-    let is_member = region.peers.iter().any(|peer| peer.id == to.id && peer.store_id == host.node.store.0);
-    if !is_member || region.id != letter.region_id || metadata.index == 0 || metadata.term == 0 {
-        return Err(bad());
+    let message = Message::decode(envelope.message.clone()).map_err(|_| invalid())?;
+    let snapshot = message.snapshot.ok_or_else(invalid)?;
+    let metadata = snapshot.metadata.ok_or_else(invalid)?;
+    let data = raft_serverpb::RaftSnapshotData::decode(snapshot.data).map_err(|_| invalid())?;
+    let region = data.region.ok_or_else(invalid)?;
+    let to = envelope.to_peer.ok_or_else(invalid)?;
+    let is_listed = region.peers.iter().any(|peer| peer.id == to.id && peer.store_id == host.node.store.0);
+    if !is_listed || region.id != envelope.region_id || metadata.index == 0 || metadata.term == 0 {
+        return Err(invalid());
     }
-    // A task of its own: if the connection breaks meanwhile, the place is given back when its answer has come.
+    // Spawned, so that the reservation is released even if the connection breaks before core 0 replies.
     let reserved = reserve(host.clone(), region.clone(), PeerId(to.id), message.term);
-    let place = executor::spawn_local(Class::Background, reserved).await?;
-    let home = HomeRecord {
+    let reservation = executor::spawn_local(Class::Background, reserved).await?;
+    let record = HomeRecord {
         region: Some(region),
         peer_id: to.id,
         term: message.term,
         applied_index: metadata.index,
         applied_term: metadata.term,
-        chain: claimed_at(&letter.extra_ctx, metadata.index),
+        chain: claimed_at(&envelope.extra_ctx, metadata.index),
         ..Default::default()
     };
     Ok(Receiving {
-        place,
-        leader: letter.from_peer.ok_or_else(bad)?,
+        place: reservation,
+        leader: envelope.from_peer.ok_or_else(invalid)?,
         term: message.term,
-        prefix: format!("{}-{}-{}-{}", letter.region_id, to.id, metadata.index, host.next_name()),
-        home,
+        prefix: format!("{}-{}-{}-{}", envelope.region_id, to.id, metadata.index, host.next_name()),
+        home: record,
         cf: 0,
         table: Vec::new(),
         table_bytes: 0,
@@ -420,67 +444,69 @@ async fn begin(host: &Rc<CoreHost>, letter: &raft_serverpb::RaftMessage) -> Resu
     })
 }
 
-/// Asks core 0 for a place.
+/// Asks core 0 to reserve the region's range on a shard.
 async fn reserve(host: Rc<CoreHost>, region: metapb::Region, peer: PeerId, term: u64) -> Result<Reservation, Status> {
     let id = RegionId(region.id);
-    let (reply, answer) = reply();
+    let (reply, receiver) = reply();
     host.control(base::CoreId(0), Control::Reserve { region, peer, term, reply });
     let closing = || Status::unavailable("the node is closing");
-    let shard = answer.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)?;
+    let shard = receiver.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)?;
     Ok(Reservation { host, region: id, shard, files: Vec::new() })
 }
 
-/// The next chunk, of a sender that is there.
+/// Returns the next chunk, or fails after `IDLE_TIMEOUT` without data.
 pub(super) async fn next_chunk(
     chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<Option<raft_serverpb::SnapshotChunk>, Status> {
-    let (mut arrived, mut silence) = (0, Duration::ZERO);
-    while silence < SILENCE_MAX {
+    let (mut arrived, mut idle) = (0, Duration::ZERO);
+    while idle < SILENCE_MAX {
         if let Ok(next) = executor::timeout(SIGN_EVERY, chunks.next()).await {
             return next;
         }
         let before = std::mem::replace(&mut arrived, chunks.partial_bytes());
-        silence = if arrived > before { Duration::ZERO } else { silence + SIGN_EVERY };
+        idle = if arrived > before { Duration::ZERO } else { idle + SIGN_EVERY };
     }
-    Err(Status::deadline_exceeded("the sender has fallen silent"))
+    Err(Status::deadline_exceeded("timed out waiting for snapshot data"))
 }
 
+//RENAME take_all receive_chunks
 async fn take_all(
     host: &Rc<CoreHost>,
-    receiving: &mut Receiving,
+    incoming: &mut Receiving,
     chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<(), Status> {
     let mut last = None;
     while let Some(chunk) = next_chunk(chunks).await? {
-        let bad = |_| Status::invalid_argument("a chunk cannot be read");
-        let data = raft_serverpb::RaftSnapshotData::decode(chunk.data.clone()).map_err(bad)?;
+        let invalid = |_| Status::invalid_argument("failed to decode a snapshot chunk");
+        let data = raft_serverpb::RaftSnapshotData::decode(chunk.data.clone()).map_err(invalid)?;
         if data.meta.is_some() {
-            receiving.home.gc_horizon = SnapshotExtra::decode(chunk.data).map_err(bad)?.gc_horizon;
+            incoming.home.gc_horizon = SnapshotExtra::decode(chunk.data).map_err(invalid)?.gc_horizon;
         }
         for pair in data.data {
-            receiving.take(host, pair).await?;
+            incoming.take(host, pair).await?;
         }
         last = data.meta;
     }
-    receiving.finish_family(host).await?;
-    let sums = Cf::DATA.into_iter().zip(receiving.sums).map(|(cf, sum)| sum.file(cf)).collect::<Vec<_>>();
+    incoming.finish_family(host).await?;
+    let sums = Cf::DATA.into_iter().zip(incoming.sums).map(|(cf, sum)| sum.file(cf)).collect::<Vec<_>>();
     if last.is_none_or(|meta| meta.cf_files != sums) {
-        return Err(Status::data_loss("the snapshot does not add up"));
+        return Err(Status::data_loss("snapshot size or checksum mismatch"));
     }
-    receiving.home.approximate_bytes = receiving.sums.iter().map(|sum| sum.bytes).sum();
-    // What is in tables has had its share.
-    let small = receiving.small.iter().flat_map(|(_, entries)| entries);
-    take_share(&host.node.snapshot_io, small.map(|(key, value)| key.len() + value.len()).sum()).await;
+    incoming.home.approximate_bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
+    // Data in SSTs has already passed the rate limiter.
+    let inline = incoming.small.iter().flat_map(|(_, entries)| entries);
+    take_share(&host.node.snapshot_io, inline.map(|(key, value)| key.len() + value.len()).sum()).await;
     Ok(())
 }
 
 impl Receiving {
+    //RENAME take add_pair
     async fn take(&mut self, host: &Rc<CoreHost>, pair: raft_serverpb::KeyValue) -> Result<(), Status> {
-        let bad = || Status::invalid_argument("a pair of no family, out of order, or of another region");
-        let (&cf, _) = pair.key.split_first().ok_or_else(bad)?;
+        let invalid = || Status::invalid_argument("snapshot key is out of order, out of range, or in no known CF");
+        let (&cf, _) = pair.key.split_first().ok_or_else(invalid)?;
         let (cf, key) = (usize::from(cf), pair.key.slice(1..));
-        // What lies outside of the region belongs to others, who are here.
-        let region = self.home.region.as_ref().ok_or_else(bad)?;
+        // Keys outside the region would overwrite other local regions.
+        let region = self.home.region.as_ref().ok_or_else(invalid)?;
         let (lower, mut upper) = data_range(&region.start_key, &region.end_key);
         let shards = host.shards();
         if shards.iter().any(|shard| shard.config.is_planted(PlantedFault::SnapshotTooWide)) {
@@ -492,7 +518,7 @@ impl Receiving {
             || cf < self.cf
             || (cf == self.cf && key <= self.last_key)
         {
-            return Err(bad());
+            return Err(invalid());
         }
         if cf != self.cf {
             self.finish_family(host).await?;
@@ -507,7 +533,8 @@ impl Receiving {
         Ok(())
     }
 
-    /// The family's entries are complete. They become tables unless all of the snapshot may be small.
+    /// Finishes the current CF. Its pairs become SSTs unless the snapshot may still be inline.
+    //RENAME finish_family finish_cf
     async fn finish_family(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
         let bytes: u64 = self.sums.iter().map(|sum| sum.bytes).sum();
         if !self.place.files.is_empty() || bytes > host.node.small_snapshot_bytes {
@@ -518,12 +545,13 @@ impl Receiving {
         Ok(())
     }
 
-    /// Builds tables of all entries that are here.
+    /// Builds SSTs from all buffered pairs.
+    //RENAME build_all build_ssts
     async fn build_all(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
-        let mut families = std::mem::take(&mut self.small);
-        families.push((self.cf, std::mem::take(&mut self.table)));
+        let mut cfs = std::mem::take(&mut self.small);
+        cfs.push((self.cf, std::mem::take(&mut self.table)));
         self.table_bytes = 0;
-        for (cf, entries) in families.into_iter().filter(|(_, entries)| !entries.is_empty()) {
+        for (cf, entries) in cfs.into_iter().filter(|(_, entries)| !entries.is_empty()) {
             take_share(&host.node.snapshot_io, entries.iter().map(|(key, value)| key.len() + value.len()).sum()).await;
             let cf = Cf::DATA[cf];
             let name = format!("{}-{}.{}", self.prefix, self.place.files.len(), cf.name());
@@ -535,36 +563,37 @@ impl Receiving {
     }
 }
 
-/// A key as it travels: behind the number of its family.
-fn named(cf: usize, key: &[u8]) -> Bytes {
-    let mut named = BytesMut::with_capacity(key.len() + 1);
-    named.put_u8(cf as u8);
-    named.extend_from_slice(key);
-    named.freeze()
+/// Returns `key` prefixed with the index of its CF.
+fn with_cf_prefix(cf: usize, key: &[u8]) -> Bytes {
+    let mut prefixed = BytesMut::with_capacity(key.len() + 1);
+    prefixed.put_u8(cf as u8);
+    prefixed.extend_from_slice(key);
+    prefixed.freeze()
 }
 
+//RENAME ask call_shard
 async fn ask(
     host: &Rc<CoreHost>,
     shard: ShardId,
-    letter: impl FnOnce(Reply<Result<(), String>>) -> Control,
+    message: impl FnOnce(Reply<Result<(), String>>) -> Control,
 ) -> Result<(), Status> {
-    let (reply, answer) = reply();
-    host.control(host.core_of(shard), letter(reply));
+    let (reply, receiver) = reply();
+    host.control(host.core_of(shard), message(reply));
     let closing = || Status::unavailable("the node is closing");
-    answer.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)
+    receiver.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)
 }
 
-/// Removes files that no record needs.
+/// Removes snapshot SSTs that no record refers to.
 pub(crate) async fn remove_files(shard: &Shard, files: Vec<String>) {
-    let (engine, folder) = (shard.engine.clone(), shard.snap_dir.clone());
+    let (engine, dir) = (shard.engine.clone(), shard.snap_dir.clone());
     let mut files = files.into_iter().filter(|name| !name.is_empty());
-    let remove = move || files.try_for_each(|name| engine.remove_table(&folder.join(name)));
+    let remove = move || files.try_for_each(|name| engine.remove_table(&dir.join(name)));
     if let Err(error) = executor::blocking(Class::Background, remove).await {
-        tracing::warn!(%error, "files of a snapshot stay until the next start");
+        tracing::warn!(%error, "failed to remove snapshot SSTs; the next start removes them");
     }
 }
 
-/// At the core of the new peer: what the receiving core asks for.
+/// On the new peer's core: handles a message from the core that receives the snapshot.
 pub fn handle(host: &Rc<CoreHost>, control: Control) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
@@ -595,7 +624,7 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
                             remove_files(&shard, files).await;
                         }
                         let result = result.map_err(|error| error.to_string());
-                        // Also if it has come before: then the leader did not hear of it.
+                        // Acknowledge a duplicate too: the leader has missed the first acknowledgement.
                         shard.announce(region, leader, term);
                         result
                     }

@@ -1,4 +1,4 @@
-//! Where to cut a region that has grown too large, or that is to be halved.
+//! Scans a region to find its size and its split keys.
 
 use std::collections::BTreeMap;
 
@@ -8,41 +8,43 @@ use proto::metapb;
 use super::config::ShardConfig;
 use engine::{EngineSnapshot, Tier, TtlFilter, data_range};
 
-/// What a walk over a region found.
+/// The result of a size scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Measured {
     /// Bytes of keys and values in all data CFs, without expired raw values.
     pub bytes: u64,
-    /// Entries in all data CFs, without those.
+    /// Entries in all data CFs, without expired raw values.
     pub entries: u64,
-    /// Entries of the write CF: what `region-max-keys` counts.
+    /// Entries of the write CF, which `region-max-keys` limits.
     pub write_records: u64,
     /// Bytes of expired raw values.
     pub expired_bytes: u64,
     /// When a sixteenth of `bytes` will have expired, in Unix seconds.
     pub expires_at: Option<u64>,
-    /// Where to cut, ascending; empty if the region is not too large.
+    /// Split keys in ascending order; empty unless the region is too large.
     pub split_keys: Vec<Vec<u8>>,
 }
 
 #[derive(Default)]
+//RENAME FamilyMeasure CfSize
 struct FamilyMeasure {
     bytes: u64,
     keys: u64,
     expired_bytes: u64,
     /// Bytes by the time of their expiry, rounded up.
     expiring: BTreeMap<u64, u64>,
+    //RENAME cuts split_keys
     cuts: Vec<Vec<u8>>,
 }
 
-/// Walks over the region's data. Helpers only: it reads every block of the region once.
+/// Scans a region. Reads every block once, so it must run on the blocking pool.
 ///
-/// The cuts come from the CF with the most bytes, one after every `region_split_bytes`; or, with too many write records, from the
-/// write CF, also after every `region_split_keys`. There are at most `batch_split_limit`; a last piece of less than half the size
-/// stays with its neighbour.
+/// Split keys come from the largest CF, one per `region_split_bytes`. With too many write records they come from the
+/// write CF, also one per `region_split_keys`. There are at most `batch_split_limit`. A last part of less than half the
+/// size stays with its neighbour.
 ///
 /// # Errors
-/// What the engine said.
+/// The engine's read error.
 pub(crate) fn measure(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,
@@ -71,39 +73,42 @@ pub(crate) fn measure(
         () if bytes < config.region_max_bytes => None,
         () => [(Cf::Write, write), (Cf::Lock, lock), (Cf::Default, default)]
             .into_iter()
-            .max_by_key(|(_, family)| family.bytes),
+            .max_by_key(|(_, cf_size)| cf_size.bytes),
     };
-    if let Some((cf, family)) = source {
-        let mut cuts: Vec<Vec<u8>> = family.cuts;
+    if let Some((cf, cf_size)) = source {
+        let mut split_keys: Vec<Vec<u8>> = cf_size.cuts;
         if is_versioned(cf, transactional, config) {
-            cuts.iter_mut().for_each(|key| key.truncate(key.len().saturating_sub(8)));
+            split_keys.iter_mut().for_each(|key| key.truncate(key.len().saturating_sub(8)));
         }
-        cuts.dedup();
-        cuts.retain(|key| *key > region.start_key && base::keys::contains(&region.start_key, &region.end_key, key));
-        cuts.truncate(config.batch_split_limit);
-        total.split_keys = cuts;
+        split_keys.dedup();
+        split_keys
+            .retain(|key| *key > region.start_key && base::keys::contains(&region.start_key, &region.end_key, key));
+        split_keys.truncate(config.batch_split_limit);
+        total.split_keys = split_keys;
     }
     Ok(total)
 }
 
-/// Whether the family's keys end in a timestamp, which a cut must not have.
+/// Returns whether the CF's keys end in a timestamp, which a split key must not include.
 fn is_versioned(cf: Cf, transactional: bool, config: &ShardConfig) -> bool {
     cf == Cf::Write || (cf == Cf::Default && (transactional || config.versioned_raw_keys))
 }
 
-/// The keys among `asked` at which `region` can be cut, ascending: its start key is none of them.
-pub fn cuts_inside(region: &metapb::Region, mut asked: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    asked.sort();
-    asked.dedup();
-    asked.retain(|key| key[..] > region.start_key[..] && base::keys::contains(&region.start_key, &region.end_key, key));
-    asked
+/// Returns the `keys` that are strictly inside `region`, sorted and deduplicated.
+//RENAME cuts_inside split_keys_inside
+pub fn cuts_inside(region: &metapb::Region, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    keys.sort();
+    keys.dedup();
+    keys.retain(|key| key[..] > region.start_key[..] && base::keys::contains(&region.start_key, &region.end_key, key));
+    keys
 }
 
-/// The key that halves the region's bytes, however small it is; `None` if it has fewer than two keys. Helpers only: it
-/// reads every block of the region once.
+/// Returns the key that halves the region's bytes, or `None` if it has fewer than two keys. Reads every block once, so
+/// it must run on the blocking pool.
 ///
 /// # Errors
-/// What the engine said.
+/// The engine's read error.
+//RENAME middle middle_key
 pub(crate) fn middle(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,
@@ -121,7 +126,7 @@ pub(crate) fn middle(
             at = iter.next().map_err(|error| error.to_string())?;
         }
         transactional |= cf != Cf::Default && sample.entries > 0;
-        if largest.as_ref().is_none_or(|(_, held)| sample.bytes > held.bytes) {
+        if largest.as_ref().is_none_or(|(_, best)| sample.bytes > best.bytes) {
             largest = Some((cf, sample));
         }
     }
@@ -130,23 +135,25 @@ pub(crate) fn middle(
     Ok(sample.middle(suffix).filter(|key| !cuts_inside(region, vec![key.clone()]).is_empty()))
 }
 
-/// Keys of a walk with how many bytes lay in front of each, evenly thinned out so that they stay few.
+/// A bounded, evenly spaced sample of a scan's keys, each with the number of bytes before it.
 struct Sample {
     keys: Vec<(u64, Vec<u8>)>,
-    /// Every so many entries one is kept.
+    /// The sampling interval, in entries.
+    //RENAME every stride
     every: u64,
     entries: u64,
     bytes: u64,
 }
 
 impl Sample {
-    /// Most keys that are held: the middle is found to within a 512th of the entries.
+    /// Maximum sample size. The middle is accurate to 1/512 of the entries.
     const KEYS_MAX: usize = 1024;
 
     fn new() -> Sample {
         Sample { keys: Vec::new(), every: 1, entries: 0, bytes: 0 }
     }
 
+    //RENAME take add
     fn take(&mut self, key: &[u8], size: u64) {
         if self.entries.is_multiple_of(self.every) {
             if self.keys.len() == Self::KEYS_MAX {
@@ -165,7 +172,7 @@ impl Sample {
         self.bytes += size;
     }
 
-    /// The key nearest to the middle that has others in front of it, without the last `suffix` bytes.
+    /// Returns the key nearest to the middle, other than the first key, without its last `suffix` bytes.
     fn middle(self, suffix: usize) -> Option<Vec<u8>> {
         let half = self.bytes / 2;
         let mut keys = self.keys.into_iter().map(|(before, mut key)| {
@@ -177,6 +184,7 @@ impl Sample {
     }
 }
 
+//RENAME measure_family measure_cf
 fn measure_family(
     snapshot: &EngineSnapshot,
     cf: Cf,
@@ -186,36 +194,36 @@ fn measure_family(
 ) -> Result<FamilyMeasure, String> {
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
-    let mut family = FamilyMeasure::default();
+    let mut cf_size = FamilyMeasure::default();
     let split_keys = if cf == Cf::Write { config.region_split_keys } else { u64::MAX };
-    let (mut piece_bytes, mut piece_keys, now) = (0, 0, ttl.map_or(0, TtlFilter::now));
+    let (mut part_bytes, mut part_keys, now) = (0, 0, ttl.map_or(0, TtlFilter::now));
     let mut at = iter.seek(&lower).map_err(|error| error.to_string())?;
     while let Some((key, value)) = at {
         let size = (key.len() - 1 + value.len()) as u64;
         let expiry = ttl.and_then(|ttl| ttl.expiry(key, value));
         if expiry.is_some_and(|expiry| expiry <= now) {
-            family.expired_bytes += size;
+            cf_size.expired_bytes += size;
         } else {
             if let Some(expiry) = expiry {
                 // Steps of at most an eighth of the time left keep the map small.
                 let step = 1 << (expiry - now).ilog2().saturating_sub(3);
-                *family.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += size;
+                *cf_size.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += size;
             }
-            if piece_bytes >= config.region_split_bytes || piece_keys >= split_keys {
-                family.cuts.push(key[1..].to_vec());
-                (piece_bytes, piece_keys) = (0, 0);
+            if part_bytes >= config.region_split_bytes || part_keys >= split_keys {
+                cf_size.cuts.push(key[1..].to_vec());
+                (part_bytes, part_keys) = (0, 0);
             }
-            family.bytes += size;
-            family.keys += 1;
-            piece_bytes += size;
-            piece_keys += 1;
+            cf_size.bytes += size;
+            cf_size.keys += 1;
+            part_bytes += size;
+            part_keys += 1;
         }
         at = iter.next().map_err(|error| error.to_string())?;
     }
-    if piece_bytes < config.region_split_bytes / 2 && piece_keys < split_keys / 2 && family.cuts.len() > 1 {
-        family.cuts.pop();
+    if part_bytes < config.region_split_bytes / 2 && part_keys < split_keys / 2 && cf_size.cuts.len() > 1 {
+        cf_size.cuts.pop();
     }
-    Ok(family)
+    Ok(cf_size)
 }
 
 #[cfg(test)]
@@ -229,10 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn the_middle_halves_bytes_and_not_keys() {
+    fn middle_key_halves_bytes_not_keys() {
         let sizes = [10, 10, 10, 10, 1000, 10];
         let found = sample(sizes.iter().enumerate().map(|(at, size)| (vec![at as u8], *size)));
-        assert_eq!(found.middle(0), Some(vec![4]), "40 bytes in front of it, 1010 behind");
+        assert_eq!(found.middle(0), Some(vec![4]), "40 bytes before it, 1010 from it on");
         let found = sample((0..100_000_u32).map(|at| (at.to_be_bytes().to_vec(), 7)));
         assert!(found.keys.len() <= Sample::KEYS_MAX);
         let middle = found.middle(0).map(|key| u32::from_be_bytes(key.try_into().expect("four bytes")));
@@ -243,14 +251,14 @@ mod tests {
     fn versions_of_one_key_stay_together() {
         let versions = |keys: &[u8]| sample(keys.iter().map(|key| (vec![*key, 0, 0, 0, 0, 0, 0, 0, 1], 10)));
         assert_eq!(versions(b"aaaaaaaaab").middle(8), Some(b"b".to_vec()));
-        assert_eq!(versions(b"aaaa").middle(8), None, "one key cannot be cut");
+        assert_eq!(versions(b"aaaa").middle(8), None, "a single key cannot be split");
         assert_eq!(versions(b"").middle(8), None);
     }
 
     #[test]
-    fn a_cut_lies_inside_and_never_at_the_start() {
+    fn split_keys_are_strictly_inside_the_region() {
         let region = metapb::Region { start_key: "b".into(), end_key: "f".into(), ..Default::default() };
-        let asked = ["f", "d", "b", "a", "d", "c"].map(|key| key.as_bytes().to_vec()).to_vec();
-        assert_eq!(cuts_inside(&region, asked), [b"c".to_vec(), b"d".to_vec()]);
+        let keys = ["f", "d", "b", "a", "d", "c"].map(|key| key.as_bytes().to_vec()).to_vec();
+        assert_eq!(cuts_inside(&region, keys), [b"c".to_vec(), b"d".to_vec()]);
     }
 }

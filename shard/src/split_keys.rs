@@ -1,4 +1,4 @@
-//! Which requested split keys may become region bounds.
+//! Converts requested split keys into valid region bounds.
 //!
 //! Transactional and API V2 clients decode every bound, and a bound with a timestamp would separate the versions of a
 //! key. Only raw API V1 data can be split at any bytes.
@@ -13,11 +13,11 @@ use super::shard::Shard;
 use engine::{Tier, data_range};
 
 impl Shard {
-    /// The bounds for a split of `region` at `keys`. Where bounds must be encoded, an encoded key loses whatever
-    /// follows it, and any other key is encoded.
+    /// Returns the bounds for a split of `region` at `keys`. Where bounds must be encoded, an encoded key is stripped
+    /// of its suffix, and any other key is encoded.
     ///
     /// # Errors
-    /// What the engine said.
+    /// The engine's read error.
     pub async fn safe_bounds(
         &self,
         api: ApiMode,

@@ -1,7 +1,7 @@
-//! What a peer knows about the amount of its data and garbage. It is stored with the apply state, so a restart scans nothing.
+//! A region's size and garbage estimates. They are stored with the apply state, so a restart scans nothing.
 //!
-//! A scan measures the size. Between scans puts are added to it, and `drift_bytes` bounds the error that overwrites and deletes
-//! may have caused. `maintenance.rs` scans again when that error matters.
+//! A scan measures the size. Between scans puts are added to it, and `drift_bytes` bounds the error that overwrites and
+//! deletes may have caused. The maintenance task scans again when that error is significant.
 
 use mvcc::txn::key;
 use mvcc::{Cf, GarbageForecast, GarbageSpan};
@@ -9,13 +9,14 @@ use mvcc::{Cf, GarbageForecast, GarbageSpan};
 use super::meta::PeerMeta;
 use super::split::Measured;
 
-/// Deleted ranges that are remembered one by one. More are joined.
+/// Maximum deleted ranges that are tracked separately. Further ones are merged.
 const DELETED_RANGES_MAX: usize = 16;
 
-/// What one entry wrote.
+/// The statistics of one entry's writes.
 #[derive(Clone, Debug, Default)]
+//RENAME Written WriteStats
 pub(crate) struct Written {
-    /// Bytes and number of puts outside of the lock CF. Locks come and go, so only a scan counts them.
+    /// Bytes and number of puts outside the lock CF. Locks are short-lived, so only a scan counts them.
     bytes: u64,
     entries: u64,
     write_records: u64,
@@ -50,13 +51,13 @@ impl Written {
         self.deletes += u64::from(cf != Cf::Lock);
     }
 
-    /// With engine keys.
+    /// Takes engine keys.
     pub(crate) fn delete_range(&mut self, start: Vec<u8>, end: Vec<u8>) {
         self.deleted_ranges.push((start, end));
     }
 }
 
-/// See the module's text.
+/// The statistics behind a region's approximate size and its GC forecast.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegionStats {
     /// The size at the last scan; `None` if this range has not been scanned.
@@ -68,13 +69,13 @@ pub(crate) struct RegionStats {
     pub(crate) deleted_ranges: Vec<(Vec<u8>, Vec<u8>)>,
     /// When enough raw values will have expired for another scan, in Unix seconds.
     pub(crate) expires_at: Option<u64>,
-    /// `None` if only a sweep can tell.
+    /// `None` if unknown until the next GC sweep.
     pub(crate) garbage: Option<GarbageForecast>,
-    /// A sweep runs, so `garbage` has only the writes since its start.
+    /// A GC sweep is running, so `garbage` covers only the writes since its start.
     pub(crate) is_sweeping: bool,
 }
 
-/// [`RegionStats`] in the apply state. See docs/formats.md.
+/// [`RegionStats`] as stored in the apply state. See docs/reference/formats.md.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct StatsRecord {
     #[prost(uint64, tag = "1")]
@@ -98,17 +99,17 @@ pub(crate) struct StatsRecord {
 }
 
 impl RegionStats {
-    /// The share of one of `pieces` equal parts: a guess until it is scanned.
-    pub(crate) fn split(&self, pieces: u64) -> RegionStats {
+    /// Returns the estimate for one of `parts` equal parts, which holds until that part is scanned.
+    pub(crate) fn split(&self, parts: u64) -> RegionStats {
         RegionStats {
-            entries: self.entries / pieces,
-            write_records: self.write_records / pieces,
+            entries: self.entries / parts,
+            write_records: self.write_records / parts,
             garbage: self.garbage.clone().filter(|_| !self.is_sweeping),
             ..RegionStats::default()
         }
     }
 
-    /// Adds the neighbour that a merge has absorbed.
+    /// Adds the statistics of a merge's source.
     pub(crate) fn merge(&mut self, source: &RegionStats) {
         self.measured_bytes = self.measured_bytes.zip(source.measured_bytes).map(|(own, other)| own + other);
         self.entries += source.entries;
@@ -119,26 +120,28 @@ impl RegionStats {
         (self.garbage, self.is_sweeping) = (None, false);
     }
 
+    //RENAME note_deleted_range record_deleted_range
     fn note_deleted_range(&mut self, (start, end): (Vec<u8>, Vec<u8>)) {
         let is_full = self.deleted_ranges.len() >= DELETED_RANGES_MAX;
-        let touches = |held: &(Vec<u8>, Vec<u8>)| held.0 <= end && start <= held.1;
+        let touches = |range: &(Vec<u8>, Vec<u8>)| range.0 <= end && start <= range.1;
         let at = self.deleted_ranges.iter().position(touches).or(is_full.then_some(0));
         match at.map(|at| &mut self.deleted_ranges[at]) {
-            Some(held) => *held = (start.min(std::mem::take(&mut held.0)), end.max(std::mem::take(&mut held.1))),
+            Some(range) => *range = (start.min(std::mem::take(&mut range.0)), end.max(std::mem::take(&mut range.1))),
             None => self.deleted_ranges.push((start, end)),
         }
     }
 }
 
 impl PeerMeta {
-    /// Average bytes of a row: a raw value, or a write record with its value.
+    /// Returns the average size of a row: a raw value, or a write record with its value.
     pub(crate) fn row_bytes(&self) -> u64 {
         (self.approximate_bytes / self.approximate_keys.max(1)).max(1)
     }
 
+    //RENAME note_written record_writes
     pub(crate) fn note_written(&mut self, written: Written) {
         if written.versions > 0 {
-            // A small deletion mark can free a large value.
+            // A small delete marker can free a large value.
             let bytes = written.version_span.bytes.max(written.versions.saturating_mul(self.row_bytes()));
             self.stats
                 .garbage
@@ -155,27 +158,29 @@ impl PeerMeta {
     }
 
     /// Counts deleted rows, whose sizes are not known.
+    //RENAME note_deleted record_deletes
     pub(crate) fn note_deleted(&mut self, rows: u64) {
         if rows > 0 {
             self.stats.drift_bytes = self.stats.drift_bytes.saturating_add(rows.saturating_mul(self.row_bytes()));
         }
     }
 
-    /// Takes the result of a scan that began when this was `before`.
+    /// Records the result of a scan. `before` is this peer's state at the start of the scan.
+    //RENAME note_measured record_scan
     pub(crate) fn note_measured(&mut self, measured: &Measured, before: &PeerMeta) {
         let stats = &mut self.stats;
         self.approximate_bytes = measured.bytes + self.approximate_bytes.saturating_sub(before.approximate_bytes);
         stats.entries = measured.entries + stats.entries.saturating_sub(before.stats.entries);
         stats.write_records = measured.write_records + stats.write_records.saturating_sub(before.stats.write_records);
         stats.drift_bytes = stats.drift_bytes.saturating_sub(before.stats.drift_bytes);
-        // A range that is deleted again had only what was put since the scan began, which is drift already.
+        // A range that was deleted again held only puts since the scan started, which count as drift already.
         stats.deleted_ranges.retain(|range| !before.stats.deleted_ranges.contains(range));
         stats.measured_bytes = Some(measured.bytes);
         stats.expires_at = measured.expires_at;
         self.count_keys();
     }
 
-    /// Write records, or the raw keys of a region without any.
+    /// Sets `approximate_keys` to the number of write records, or of raw keys if there are none.
     fn count_keys(&mut self) {
         self.approximate_keys =
             if self.stats.write_records > 0 { self.stats.write_records } else { self.stats.entries };

@@ -1,4 +1,4 @@
-//! The turn: one iteration of a shard's raft loop. See `shard` for the drawing.
+//! A shard's Raft loop. Each iteration, a turn, steps the inputs, writes the log once, applies and responds.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -30,17 +30,17 @@ use super::shard::{Input, Shard, add};
 use engine::{EncodedBatch, WriteError, WriteMode};
 use raftlog::{HardState, LifecycleKind, LogEntry, LogError, RaftLog, Record};
 
-/// Inputs taken into one turn at most, so that the first of them does not wait for the last.
+/// Maximum inputs per turn. Bounds the latency of the first one.
 const INPUTS_PER_TURN: usize = 4096;
 
-/// Bytes of entries that a peer takes along unapplied when it moves, or keeps behind a snapshot; with more it stays as it is,
-/// and applies them first. With their frames they fit into one record ([`RECORD_BYTES_MAX`](raftlog::RECORD_BYTES_MAX)).
+/// Maximum bytes of unapplied entries that a peer carries through a migration or keeps after a snapshot. A peer with
+/// more applies them first. With framing they fit into one [log record](raftlog::RECORD_BYTES_MAX).
 pub(crate) const TAIL_BYTES_MAX: usize = 8 << 20;
 
-/// What stops a shard for good.
+/// A fatal error of a shard.
 #[derive(Debug, thiserror::Error)]
 pub enum ShardFailure {
-    /// The raft log could not be written.
+    /// The Raft log could not be written.
     #[error("raft log: {0}")]
     Log(String),
     /// The engine could not be written or flushed.
@@ -48,69 +48,73 @@ pub enum ShardFailure {
     Engine(String),
 }
 
-/// A peer that hands its region over once all its proposals are applied.
+/// A frozen peer that migrates once all its proposals are applied.
 struct Freezing {
     region: RegionId,
     reply: oneshot::Sender<Result<Departure, RegionError>>,
 }
 
-/// The turn's own state: it outlives one iteration, and nobody else sees it.
+/// The state that the Raft loop keeps between turns. No other task accesses it.
 #[derive(Default)]
+//RENAME Turn RaftLoop
 pub(crate) struct Turn {
     pub(crate) dirty: BTreeSet<RegionId>,
     persisted: Vec<(RegionId, u64)>,
     pub(crate) committed: Vec<(RegionId, Vec<Committed>)>,
     freezing: Vec<Freezing>,
-    /// Who asks whether raft has taken what was proposed.
+    //RENAME asked_for_taken barriers
     asked_for_taken: Vec<oneshot::Sender<()>>,
-    /// What waits for the next flush, and what for the one that runs: a flush covers what came before its start.
+    /// Actions that wait for the next flush, and for the running one. A flush covers only writes before its start.
     pub(crate) after_flush: Vec<AfterFlush>,
     pub(super) after_running_flush: Vec<AfterFlush>,
-    /// What a flush has covered, and what waits for the files that the engine takes in.
+    /// Actions whose flush has finished, but that wait for the running ingestion.
     pub(super) flushed: VecDeque<AfterFlush>,
-    /// Those files. Until they are in, no peer begins or ends; all else goes on.
+    /// The running ingestion. It blocks lifecycle events only.
     pub(super) ingesting: Option<Box<Ingesting>>,
-    /// The corrupt SSTs that the engine drops. Until then no peer begins or ends, and nothing is applied.
+    /// The corrupt SSTs being dropped. This blocks lifecycle events and all applying.
     pub(super) dropping: Option<Vec<u64>>,
-    /// Committed entries that wait for one of these two.
+    /// Committed entries blocked by `ingesting` or `dropping`.
     pub(super) deferred: Vec<(RegionId, Vec<Committed>)>,
-    /// Beginnings and ends of peers that wait for them.
+    /// Lifecycle events blocked by `ingesting` or `dropping`.
+    //RENAME held_back deferred_events
     pub(super) held_back: Vec<Input>,
     close_waiters: Vec<oneshot::Sender<()>>,
     pub(super) flushing: bool,
-    /// What the engine had in files after the last flush; 0 before the first.
+    /// Total size of the SSTs after the last flush; 0 before the first.
     pub(super) file_bytes: u64,
-    /// Bytes of locks and write records that were applied since the last flush began.
+    /// Bytes of locks and write records applied since the last flush started.
     pub(super) txn_bytes: u64,
-    /// Names proposals and reads. See [`Shard::first_name`].
+    /// The last id allocated to a proposal or read.
     pub(crate) next_proposal: u64,
     pub(super) oldest_unflushed: Option<Instant>,
-    /// The disk had no room for the last flush: when the next one may begin.
+    /// When to retry a flush that failed for lack of disk space.
     pub(super) next_flush: Option<Instant>,
     pub(super) short_of_space_until: Instant,
     /// Records for the next log write.
     pub(crate) records: Vec<Record>,
-    /// Regions whose members changed, with those that were removed, until the log has it.
+    /// Regions with a conf change whose commit is not logged yet, each with its removed peers.
+    //RENAME members_changed conf_changed
     pub(crate) members_changed: Vec<(RegionId, Vec<proto::metapb::Peer>)>,
-    /// Messages that promise what the next log write makes durable.
+    /// Messages that may be sent only after the next log write.
     pub(crate) after_log: Vec<(StoreId, RaftMessage)>,
-    /// Targets whose sources are to be looked for now, and those with the next tick.
+    /// Merge targets that check for their source in this turn, and at the next tick.
     pub(crate) merging: BTreeSet<RegionId>,
     pub(crate) merging_later: BTreeSet<RegionId>,
-    /// Who waits for a vote to be durable that is in the log's next write.
+    /// Replies for the votes in the next log write.
     pub(crate) votes: Vec<oneshot::Sender<bool>>,
-    /// What followers need from the log.
+    /// Log reads for lagging followers.
     pub(crate) fetches: Vec<Fetch>,
     /// Followers that need a snapshot.
     pub(crate) snapshots: Vec<(RegionId, PeerId)>,
     log_written: Instant,
-    /// When the log was maintained last, and the work that this is.
+    /// When log maintenance last ran, and its task.
     pub(super) log_maintained: Instant,
     pub(super) log_maintenance: Option<Task<()>>,
 }
 
 impl Turn {
-    /// Whether lifecycle events have to wait. They take effect in their order, and the engine's work is not done.
+    /// Returns whether lifecycle events must wait for an SST operation, in order to take effect in sequence.
+    //RENAME holds_events defers_events
     pub(super) fn holds_events(&self) -> bool {
         self.ingesting.is_some() || self.dropping.is_some()
     }
@@ -123,18 +127,18 @@ impl Turn {
         self.dropping.is_some() || (self.ingesting.is_some() && has_event())
     }
 
-    /// All that waits for a flush.
+    /// Returns the actions that wait for a flush.
     pub(crate) fn waiting_for_flush(&self) -> impl Iterator<Item = &AfterFlush> {
         self.after_running_flush.iter().chain(&self.after_flush)
     }
 }
 
 impl Shard {
-    /// Runs the shard until it is closed or fails. The log comes from recovery, as do the peers.
+    /// Runs the Raft loop on the recovered `log` until the shard is closed or fails.
     pub(crate) async fn run(self: Rc<Self>, log: RaftLog) {
         let log = Rc::new(log);
         let mut turn = Turn {
-            // What recovery replayed is in memory only.
+            // Entries that recovery replayed are only in the memtables.
             oldest_unflushed: (log.unflushed_bytes() > 0).then(executor::now),
             next_proposal: self.first_name(),
             ..Turn::default()
@@ -144,13 +148,13 @@ impl Shard {
             Ok(()) => {}
             Err(failure) => {
                 self.closing.set(true);
-                tracing::error!(shard = self.id.0, %failure, "shard stops");
+                tracing::error!(shard = self.id.0, %failure, "shard failed, stopping");
                 self.give_leaders_up(executor::now());
                 self.outlet.failed(self.id, failure.to_string());
             }
         }
         self.finished.set(true);
-        // Whoever waits for that is to see that it is over.
+        // Unblock tasks that wait for an ingestion.
         self.takes_files.set(false);
         self.tell_bystanders();
         self.end_collector();
@@ -167,7 +171,6 @@ impl Shard {
             }
         }
         for waiter in turn.close_waiters.drain(..) {
-            // Whoever closes us may have given up.
             let _ = waiter.send(());
         }
     }
@@ -177,7 +180,7 @@ impl Shard {
             self.wait(log).await?;
             let inputs: Vec<Input> = {
                 let mut inbox = self.inbox.borrow_mut();
-                // What was held back for files returns to the inbox, and nothing behind them may overtake it.
+                // Deferred events return to the inbox when the SST operation ends. Later inputs must not overtake them.
                 let files = inbox.iter().take(INPUTS_PER_TURN).position(|input| matches!(input, Input::FilesTaken(_)));
                 let count = files.map_or(inbox.len().min(INPUTS_PER_TURN), |at| at + 1);
                 inbox.drain(..count).collect()
@@ -204,11 +207,12 @@ impl Shard {
         }
     }
 
-    /// The turns of a shard whose log takes no records: whoever asks for something is told.
+    /// Runs instead of the Raft loop if the log is corrupt, and rejects every request.
+    //RENAME refuse_all reject_all
     async fn refuse_all(&self) -> Result<(), ShardFailure> {
         loop {
             while let Some(input) = { self.inbox.borrow_mut().pop_front() } {
-                // Whoever asked may have gone.
+                // The caller may have dropped its receiver.
                 let _ = match input {
                     Input::Propose { region, replies, .. } => {
                         replies.answer(Err(RegionError::Damaged(region)));
@@ -218,8 +222,8 @@ impl Shard {
                     Input::Create { region, reply } => {
                         reply.send(Err(RegionError::Damaged(RegionId(region.id)))).is_ok()
                     }
-                    Input::Install { home, reply, .. } => {
-                        reply.send(Err(RegionError::Damaged(region_of(&home)))).is_ok()
+                    Input::Install { home: record, reply, .. } => {
+                        reply.send(Err(RegionError::Damaged(region_of(&record)))).is_ok()
                     }
                     Input::Ingest { record, reply } => {
                         let region = record.home.as_ref().map_or(RegionId(0), region_of);
@@ -260,7 +264,7 @@ impl Shard {
         }
     }
 
-    /// Waits for inputs; seals the log if none come.
+    /// Waits for inputs, and seals the log if none arrive in time.
     async fn wait(&self, log: &RaftLog) -> Result<(), ShardFailure> {
         loop {
             if !self.inbox.borrow().is_empty() {
@@ -301,15 +305,15 @@ impl Shard {
             }
             Input::Campaign(region) => self.step_campaign(region, false, turn),
             Input::Lead(region) => self.step_campaign(region, true, turn),
-            Input::Raft(letter) => self.step_raft(&letter, turn),
+            Input::Raft(message) => self.step_raft(&message, turn),
             Input::NoteVote { vote, reply } => self.step_vote(&vote, reply, turn, log)?,
             Input::Fetched { region, low, entries } => self.step_fetched(region, low, entries, turn),
             Input::SnapshotSent { region, to } => self.step_snapshot_sent(region, to),
             Input::Read { region, reply } => self.step_read(region, reply, turn),
             Input::Transfer { region, to } => self.step_transfer(region, to, turn),
             Input::Unreachable { region, peer } => {
-                if let Some(held) = self.peers.borrow_mut().get_mut(&region) {
-                    held.raft.handle(RaftInput::Unreachable { peer });
+                if let Some(local) = self.peers.borrow_mut().get_mut(&region) {
+                    local.raft.handle(RaftInput::Unreachable { peer });
                 }
             }
             Input::Leave { region, peer } => {
@@ -332,8 +336,8 @@ impl Shard {
                 let result = self.step_create(*region, log).await?;
                 let _ = reply.send(result);
             }
-            Input::Install { home, tail, led_at, reply } => {
-                let result = self.install(*home, tail, led_at, log).await?;
+            Input::Install { home: record, tail, led_at: leader_seen_at, reply } => {
+                let result = self.install(*record, tail, leader_seen_at, log).await?;
                 let _ = reply.send(result);
             }
             Input::End { region, reply } => {
@@ -343,7 +347,7 @@ impl Shard {
             Input::Measured { before, result, reply } => self.step_measured(&before, result, reply),
             Input::SaveStats(region) => self.save_stats(region),
             Input::Flushed(result) => self.step_flushed(result, turn, log).await?,
-            Input::FilesTaken(taken) => self.step_files_taken(taken, turn, log).await?,
+            Input::FilesTaken(result) => self.step_files_taken(result, turn, log).await?,
             Input::Destroy { region, peer, reply } => self.step_destroy(region, peer, reply, turn, log).await?,
             Input::Ingest { record, reply } => self.step_ingest(record, reply, turn, log).await?,
             Input::LogFailed(why) => return Err(ShardFailure::Log(why)),
@@ -356,7 +360,7 @@ impl Shard {
     fn step_propose(&self, region: RegionId, body: Body, replies: Replies, turn: &mut Turn) {
         self.inbox_bytes.set(self.inbox_bytes.get().saturating_sub(body.len()));
         let mut peers = self.peers.borrow_mut();
-        let refusal = match peers.get_mut(&region) {
+        let rejection = match peers.get_mut(&region) {
             None => Some(RegionError::RegionNotFound(region)),
             Some(peer) if peer.phase != Phase::Serving => Some(RegionError::Moving(region)),
             Some(peer) => {
@@ -380,7 +384,7 @@ impl Shard {
                 return;
             }
         };
-        if let Some(error) = refusal {
+        if let Some(error) = rejection {
             replies.answer(Err(error));
         }
     }
@@ -402,7 +406,7 @@ impl Shard {
                 self.ask_again(*region, peer, turn);
                 self.tick_undecided(peer);
                 peer.begin_chain();
-                // PD waits for those who catch up, also beside one that never will.
+                // Report a peer that has caught up at once, even if others are still pending: PD waits for it.
                 if peer.reported_pending > 0 && peer.leads() && peer.pending_peers().len() < peer.reported_pending {
                     self.report(peer);
                 }
@@ -410,12 +414,12 @@ impl Shard {
         }
     }
 
-    /// The shortest time without a leader after which raft's peers ask for an election.
+    /// Returns the minimum election timeout.
     pub fn election_timeout(&self) -> std::time::Duration {
         self.config.tick * self.config.raft.election_ticks
     }
 
-    fn step_campaign(&self, region: RegionId, leads: bool, turn: &mut Turn) {
+    fn step_campaign(&self, region: RegionId, force: bool, turn: &mut Turn) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region)
             && matches!(peer.phase, Phase::Serving | Phase::Asleep)
         {
@@ -424,12 +428,12 @@ impl Shard {
             if peer.meta.stats.measured_bytes.is_none() {
                 self.maintenance.wake();
             }
-            // It may be a source that was waited for, or have come to its target.
+            // The peer may be a merge source that its target is waiting for.
             turn.merging.append(&mut turn.merging_later);
             if peer.meta.merge.is_some() {
                 self.push(Input::LookAtMerge(region));
             }
-            if leads || peer.raft.is_sole_voter() {
+            if force || peer.raft.is_sole_voter() {
                 peer.raft.handle(RaftInput::Campaign);
             }
             turn.dirty.insert(region);
@@ -438,9 +442,9 @@ impl Shard {
 
     fn step_freeze(&self, region: RegionId, reply: oneshot::Sender<Result<Departure, RegionError>>, turn: &mut Turn) {
         let mut peers = self.peers.borrow_mut();
-        let refusal = match peers.get_mut(&region) {
+        let error = match peers.get_mut(&region) {
             None => RegionError::RegionNotFound(region),
-            // A leader that others count on hands over first: what they send is lost meanwhile.
+            // A leader with other voters must transfer its leadership first, because a frozen peer drops messages.
             Some(peer)
                 if peer.phase != Phase::Serving
                     || peer.leads() != peer.raft.is_sole_voter()
@@ -459,16 +463,17 @@ impl Shard {
                 return;
             }
         };
-        let _ = reply.send(Err(refusal));
+        let _ = reply.send(Err(error));
     }
 
-    /// Carries all peers' effects out until none is left: one log write, then one pass of applying, and again.
+    /// Executes the peers' Raft effects until none are left, alternating log writes and apply passes.
+    //RENAME settle drain_effects
     async fn settle(self: &Rc<Self>, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
         loop {
             self.collect_effects(turn);
-            for asker in turn.asked_for_taken.drain(..) {
-                // Whoever asked may have heard of a refusal.
-                let _ = asker.send(());
+            for barrier in turn.asked_for_taken.drain(..) {
+                // The caller may have left after a rejection.
+                let _ = barrier.send(());
             }
             if self.config.is_planted(PlantedFault::AnswerBeforeLog) {
                 self.persisted(turn);
@@ -489,7 +494,8 @@ impl Shard {
         }
     }
 
-    /// Tells the peers whose records were written.
+    /// Notifies the peers whose records have been persisted.
+    //RENAME persisted notify_persisted
     fn persisted(&self, turn: &mut Turn) {
         for (region, number) in std::mem::take(&mut turn.persisted) {
             if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
@@ -527,6 +533,7 @@ impl Shard {
         }
     }
 
+    //RENAME carry_out execute_effect
     fn carry_out(&self, region: RegionId, peer: &mut PeerState, effect: Effect, turn: &mut Turn) {
         match effect {
             Effect::Persist { number, hard_state, entries } => {
@@ -544,21 +551,21 @@ impl Shard {
             }
             Effect::Apply(entries) => turn.committed.push((region, entries)),
             Effect::Rejected { id, reason } => {
-                let why = rejection(peer, reason);
-                if !self.read_rejected(peer, id, &why)
+                let error = rejection(peer, reason);
+                if !self.read_rejected(peer, id, &error)
                     && let Some(waiter) = peer.waiting.remove(&id)
                 {
-                    waiter.answer(Err(why));
+                    waiter.answer(Err(error));
                 }
             }
             Effect::Role(role) => {
                 let leader = role.leader.map(|leader| leader.0);
                 let changed = peer.term != role.term || peer.leader != leader;
-                let (led, leads) = (peer.leads(), leader == Some(peer.meta.peer.id));
-                if led != leads {
-                    peer.deposed = led.then(executor::now);
-                    if led {
-                        tracing::debug!(%region, term = role.term, next = leader, "leads no more");
+                let (was_leader, is_leader) = (peer.leads(), leader == Some(peer.meta.peer.id));
+                if was_leader != is_leader {
+                    peer.deposed = was_leader.then(executor::now);
+                    if was_leader {
+                        tracing::debug!(%region, term = role.term, next = leader, "lost leadership");
                     }
                 }
                 peer.term = role.term;
@@ -587,8 +594,8 @@ impl Shard {
         }
     }
 
-    /// Applies what was committed: batches of at most `entry_cut_bytes`, each with the apply states of its peers. Raft takes
-    /// no more entries of a peer whose apply is deferred than [`raftstore::RaftConfig::applying_bytes_max`].
+    /// Applies the committed entries in batches of about `entry_cut_bytes`, each with its peers' apply states. While a
+    /// peer's apply is deferred, [`raftstore::RaftConfig::applying_bytes_max`] bounds its backlog.
     pub(super) async fn apply(self: &Rc<Self>, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
         let mut pass = Pass::new(self.engine.batch(), turn.log_written);
         for (region, entries) in std::mem::take(&mut turn.committed) {
@@ -607,7 +614,7 @@ impl Shard {
         self.write_pass(&mut pass, turn, log).await
     }
 
-    /// Applies entries of one region until the batch is full or they end.
+    /// Applies entries of one region until the batch is full or no entry is left.
     fn apply_some(
         &self,
         region: RegionId,
@@ -616,7 +623,7 @@ impl Shard {
         turn: &mut Turn,
     ) {
         let mut peers = self.peers.borrow_mut();
-        // A stopped peer applies nothing more: the flush that its end waits for would not contain it.
+        // A stopped peer applies nothing more, because the flush that it waits for would not cover it.
         let Some(peer) = peers.get_mut(&region).filter(|peer| peer.phase != Phase::Stopped && !peer.leaving) else {
             entries.by_ref().for_each(drop);
             return;
@@ -626,7 +633,7 @@ impl Shard {
             return;
         }
         pass.touched.insert(region);
-        // A hash is over what the engine holds, so its entry is the last one of a batch.
+        // A consistency check hashes the engine's contents, so its entry must be the last of a batch.
         while pass.batch.data_bytes() < self.config.entry_cut_bytes && pass.hashes.is_empty() {
             let Some(Committed { entry, proposal }) = entries.next() else { return };
             if removes_own(&peer.meta, &entry) {
@@ -678,17 +685,17 @@ impl Shard {
                     peer.raft.set_region((*peer.meta.region).clone());
                     peer.lease.revoke();
                     pass.members_changed.push(region);
-                    // The heartbeats of a version that the node does not know are held back.
+                    // The node withholds the region's heartbeats until it knows the new version.
                     self.outlet.reranged(self.id, (*peer.meta.region).clone(), peer.meta.approximate_bytes);
                     if frozen {
-                        tracing::info!(%region, leads = peer.leads(), "frozen until it is merged");
-                        // The followers are to know at once that it is committed, not with the next heartbeat.
+                        tracing::info!(%region, is_leader = peer.leads(), "merge prepared, region frozen");
+                        // Send the commit index to the followers without waiting for the next heartbeat.
                         peer.raft.handle(RaftInput::Ping);
                         self.push(Input::LookAtMerge(region));
                     }
                 }
                 Outcome::Flashback(next) => {
-                    tracing::info!(%region, start_ts = next.flashback_start_ts, begins = next.is_in_flashback, "flashback");
+                    tracing::info!(%region, start_ts = next.flashback_start_ts, active = next.is_in_flashback, "flashback");
                     if !next.is_in_flashback {
                         peer.flashed_back = peer.flashed_back.max(peer.meta.region.flashback_start_ts);
                     }
@@ -726,23 +733,23 @@ impl Shard {
         peer.raft.set_region((*peer.meta.region).clone());
         peer.note_split(&regions);
         peer.held.keep_inside(&peer.meta.region);
-        // The sooner the followers have the children, the sooner those have leaders.
+        // The children can elect leaders only after the followers have applied the split.
         peer.raft.handle(RaftInput::Ping);
         put_event(&mut pass.batch, event);
         add(&self.metrics.splits_total, 1);
         pass.splits.push((peer.leads(), regions, peer.meta.approximate_bytes));
-        let (leads, rewritten) = (peer.leads(), peer.repair.rewritten);
-        pass.children.extend(children.into_iter().map(|child| (child, leads, resolved_ts, rewritten)));
+        let (is_leader, rewritten) = (peer.leads(), peer.repair.rewritten);
+        pass.children.extend(children.into_iter().map(|child| (child, is_leader, resolved_ts, rewritten)));
         self.maintenance.wake();
     }
 
-    /// Writes the pass's batch, answers those who waited for it, and wakes the children of its splits.
+    /// Writes the pass's batch, responds to its proposals, and starts the children of its splits.
     ///
-    /// The engine may flush at any write. So the records of splits are durable before the batch that has their
-    /// children: an engine that knows a peer of which the log knows nothing is a log that has lost something.
+    /// The engine may flush after any write, so split records must be durable before the batch that creates the
+    /// children. Recovery treats a peer that is in the engine but not in the log as log corruption.
     async fn write_pass(self: &Rc<Self>, pass: &mut Pass, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
-        let planted = [PlantedFault::SplitBeforeRecord, PlantedFault::EngineBeforeRecord];
-        if !pass.splits.is_empty() && !planted.into_iter().any(|fault| self.config.is_planted(fault)) {
+        let bugs = [PlantedFault::SplitBeforeRecord, PlantedFault::EngineBeforeRecord];
+        if !pass.splits.is_empty() && !bugs.into_iter().any(|bug| self.config.is_planted(bug)) {
             self.write_log(turn, log).await?;
         }
         for region in &pass.touched {
@@ -763,7 +770,7 @@ impl Shard {
             turn.dirty.insert(region);
             if peer.leads() && !peer.readable && peer.meta.applied_term == peer.term {
                 peer.readable = true;
-                tracing::debug!(%region, term = peer.term, "leads");
+                tracing::debug!(%region, term = peer.term, "leader is ready");
                 self.outlet.begins_to_lead(region);
                 self.report(peer);
             }
@@ -780,22 +787,22 @@ impl Shard {
                 self.report(peer);
             }
         }
-        for (child, leads, resolved_ts, rewritten) in pass.children.drain(..) {
+        for (child, is_leader, resolved_ts, rewritten) in pass.children.drain(..) {
             let region = child.region_id();
             let mut child = self.fresh_peer(child, log);
             child.inherit(resolved_ts);
             child.repair.rewritten = rewritten;
-            tracing::debug!(%region, leads, "born of a split");
-            if leads && !child.raft.is_sole_voter() {
+            tracing::debug!(%region, is_leader, "peer created by a split");
+            if is_leader && !child.raft.is_sole_voter() {
                 self.campaign_again(&child);
             }
             peers.insert(region, child);
-            let next = if leads { Input::Lead(region) } else { Input::Campaign(region) };
+            let next = if is_leader { Input::Lead(region) } else { Input::Campaign(region) };
             self.inbox.borrow_mut().push_back(next);
         }
         drop(peers);
-        for (leads, regions, bytes) in pass.splits.drain(..) {
-            self.outlet.split(self.id, leads, regions, bytes);
+        for (is_leader, regions, bytes) in pass.splits.drain(..) {
+            self.outlet.split(self.id, is_leader, regions, bytes);
         }
         for (waiter, result) in pass.answers.drain(..) {
             let (proposed, persisted) = (waiter.proposed, pass.persisted);
@@ -804,13 +811,13 @@ impl Shard {
         Ok(())
     }
 
-    /// Writes `batch` without waiting inside the engine; if that has no room, waits here and tries again.
+    /// Writes `batch` without blocking inside the engine. Backs off and retries while the engine refuses it.
     pub(crate) async fn write_engine(&self, mut batch: EncodedBatch) -> Result<(), ShardFailure> {
         let is_large = batch.data_bytes() > self.config.entry_cut_bytes * 2;
         let mut pause = std::time::Duration::from_micros(200);
         loop {
             let written = if is_large {
-                // One large entry: it would hold the core, so a helper writes it.
+                // A large entry would block the core, so it is written on the blocking pool.
                 let engine = self.engine.clone();
                 executor::blocking(Class::Foreground, move || engine.write(batch, WriteMode::Helper)).await
             } else {
@@ -818,8 +825,8 @@ impl Shard {
             };
             match written {
                 Ok(()) => return Ok(()),
-                Err(WriteError::Incomplete(back)) => {
-                    batch = back;
+                Err(WriteError::Incomplete(refused)) => {
+                    batch = refused;
                     add(&self.metrics.engine_refusals_total, 1);
                     executor::sleep(pause).await;
                     // An ingest pauses briefly between its files.
@@ -831,18 +838,17 @@ impl Shard {
         }
     }
 
-    /// The first peer of a region, with what was promised in its name.
+    /// Creates a new region's peer, with any term and vote that were logged while it was uninitialized.
     pub(crate) fn fresh_peer(&self, meta: PeerMeta, log: &RaftLog) -> PeerState {
         let state = promised(log, meta.region_id(), first_state());
         let mut init = raftstore::PeerInit::first((*meta.region).clone(), meta.peer);
         init.seed = self.seed;
         (init.hard_state.term, init.hard_state.vote) = (state.term, state.vote);
-        let raft = raftstore::Peer::new(init, &self.config.raft).expect("the first state of a peer is sound");
+        let raft = raftstore::Peer::new(init, &self.config.raft).expect("the initial state of a peer is valid");
         PeerState::new(meta, raft, Phase::Serving)
     }
 
-    /// Makes durable what was appended to the log. Where the disk has no room for it the turn stands still, as it does when
-    /// the disk does not answer, until the log has freed some or others have.
+    /// Makes the appended records durable. On a full disk the loop stalls until the log or anything else frees space.
     pub(crate) async fn commit(&self, log: &RaftLog) -> Result<(), ShardFailure> {
         let committed = self.on_log(async {
             loop {
@@ -858,8 +864,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Answers those frozen peers' movers whose proposals are all applied. A follower has none: what it has not applied
-    /// goes with it.
+    /// Releases frozen peers to their migrations. A sole voter first applies its log; others take its tail along.
+    //RENAME hand_over finish_freezes
     fn hand_over(&self, turn: &mut Turn, log: &Rc<RaftLog>) {
         if turn.holds_events() {
             return;
@@ -875,12 +881,12 @@ impl Shard {
                         peer.refuse_writes(&RegionError::Moving(freezing.region));
                     }
                     if !peer.raft.is_sole_voter() || !peer.merging.parked.is_empty() {
-                        // What it proposed while it led is in other hands; a merge, and what is behind it, goes along.
+                        // Another leader decides its proposals. A parked merge migrates with the entries behind it.
                         peer.give_waiters_up();
                     }
                     if (is_drained || !peer.raft.is_sole_voter()) && peer.waiting.is_empty() {
-                        let is_left = self.config.is_planted(PlantedFault::MoveWithoutTail);
-                        depart(log.clone(), freezing, Departure::of(peer), if is_left { 0 } else { last - applied });
+                        let drops_tail = self.config.is_planted(PlantedFault::MoveWithoutTail);
+                        depart(log.clone(), freezing, Departure::of(peer), if drops_tail { 0 } else { last - applied });
                     } else {
                         waiting.push(freezing);
                     }
@@ -894,18 +900,21 @@ impl Shard {
     }
 }
 
-/// One pass of applying: a batch and what follows when it is written.
+/// One apply pass: a write batch, and the actions that follow its write.
+//RENAME Pass ApplyPass
 struct Pass {
     batch: EncodedBatch,
     persisted: Instant,
     touched: BTreeSet<RegionId>,
+    //RENAME answers responses
     answers: Vec<(Waiter, Result<Done, RegionError>)>,
-    /// With whether the parent leads, up to when it was resolved, and the generation at which it was rewritten.
+    /// Each child, with whether its parent is the leader, the parent's resolved ts, and its repair generation.
     children: Vec<(PeerMeta, bool, Option<TimeStamp>, u64)>,
+    //RENAME members_changed regions_to_report
     members_changed: Vec<RegionId>,
-    /// With the index of the entry that asks for it, its safe point and its expiry.
+    /// Consistency checks to start: region, entry index, safe point and expiry.
     hashes: Vec<(RegionId, u64, u64, u64)>,
-    /// With whether the parent leads.
+    /// Applied splits: whether the parent is the leader, the resulting regions, and the approximate bytes.
     splits: Vec<(bool, Vec<proto::metapb::Region>, u64)>,
 }
 
@@ -928,20 +937,20 @@ pub(crate) fn log_failed(error: raftlog::LogError) -> ShardFailure {
     ShardFailure::Log(error.to_string())
 }
 
-/// Reads the `count` entries that a frozen peer has not applied, and lets it go.
+/// Reads the `count` unapplied entries of a frozen peer, and sends them with its state to the migration task.
+//RENAME depart send_frozen_state
 fn depart(log: Rc<RaftLog>, freezing: Freezing, departure: Departure, count: u64) {
     let Freezing { region, reply } = freezing;
     if count == 0 {
-        // The mover may be gone.
+        // The migration may have been cancelled.
         drop(reply.send(Ok(departure)));
         return;
     }
     executor::spawn_local(Class::Raft, async move {
         let low = departure.home.applied_index + 1;
         let tail = log.entries(region, low, low + count, TAIL_BYTES_MAX).await.unwrap_or_default();
-        let is_whole = tail.len() as u64 == count;
-        let departure = if is_whole { Ok(Departure { tail, ..departure }) } else { Err(RegionError::StaleCommand) };
-        // The mover may be gone.
+        let is_complete = tail.len() as u64 == count;
+        let departure = if is_complete { Ok(Departure { tail, ..departure }) } else { Err(RegionError::StaleCommand) };
         drop(reply.send(departure));
     });
 }
@@ -953,7 +962,7 @@ fn rejection(peer: &PeerState, reason: RejectReason) -> RegionError {
         RejectReason::Stale => RegionError::StaleCommand,
         RejectReason::Busy => RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 },
         RejectReason::Unknown => RegionError::Undetermined,
-        // Over in a moment, most often: a client that was refused would pause for longer.
+        // These states are usually brief. Holding the request is faster than the client's backoff.
         RejectReason::Transferring | RejectReason::NotReady => RegionError::Moving(region),
         RejectReason::ConfChangeRefused => RegionError::NotLeader { region, leader: None },
     }

@@ -1,14 +1,14 @@
 //! Proposals of a leader that has lost its leadership or whose log is stalled.
 //!
-//! Clients take a region error to mean that nothing was written, and send the request again. So a proposal fails with one only when
-//! the log has decided against it. Until then:
+//! Clients take a region error to mean that nothing was written, and retry. A proposal therefore fails with one only
+//! once the log has decided against it. Until then:
 //!
-//! - A request with [`Retry::Safe`] is [`RegionError::Undetermined`] after an election timeout, or at once at a stall, so that its
-//!   client can try the next leader.
-//! - A request with [`Retry::Unsafe`] waits for the decision, and is undetermined only shortly before its deadline.
+//! - A [`Retry::Safe`] request fails with [`RegionError::Undetermined`] after an election timeout, or at once in a
+//!   stall, so that its client can try the next leader.
+//! - A [`Retry::Unsafe`] request waits for the outcome, and is undetermined only shortly before its deadline.
 //!
-//! A stalled shard cannot append or apply. It reads the decision from the next leader's messages instead: the first append shows
-//! how much of the old term that leader has, and a ReadIndex, which promises nothing, shows that this much is committed.
+//! A stalled shard cannot append or apply, so it infers the outcome from the next leader's messages. The first append
+//! shows how much of the old term that leader has, and a ReadIndex, which needs no disk, shows what is committed.
 
 use base::{Instant, RegionId};
 use prost::Message as _;
@@ -20,10 +20,10 @@ use super::peer::{Done, PeerState, Waiter};
 use super::proposal::Retry;
 use super::shard::{Input, Shard};
 
-/// What the messages of a later leader show of its log.
+/// The log of a later leader, as inferred from its messages.
 #[derive(Debug, Default)]
 struct SuccessorLog {
-    /// The term in which this peer led.
+    /// The term in which this peer was the leader.
     own_term: u64,
     /// The term of the leader that the other fields describe.
     term: u64,
@@ -39,7 +39,7 @@ impl SuccessorLog {
         SuccessorLog { own_term, term: own_term, ..SuccessorLog::default() }
     }
 
-    /// Takes a message in; false if it is not from the latest known successor.
+    /// Learns from `message`. Returns false unless it is from the latest known successor.
     fn observe(&mut self, message: &Message) -> bool {
         let commit = match message.msg_type() {
             MessageType::MsgAppend | MessageType::MsgHeartbeat => message.commit,
@@ -50,7 +50,7 @@ impl SuccessorLog {
             return false;
         }
         if message.term > self.term {
-            // This leader may have replaced entries of the one before.
+            // This leader may have replaced its predecessor's entries.
             *self = SuccessorLog { term: message.term, ..SuccessorLog::new(self.own_term) };
         }
         self.commit = self.commit.max(commit);
@@ -67,7 +67,7 @@ impl SuccessorLog {
         true
     }
 
-    /// Whether the entry that this peer appended at `index` is committed (true) or never will be (false), by log matching.
+    /// Returns, by log matching, whether this peer's entry at `index` is committed (true) or never will be (false).
     fn decision(&self, index: u64) -> Option<bool> {
         if index <= self.last_own.min(self.commit) {
             return Some(true);
@@ -80,12 +80,12 @@ impl SuccessorLog {
 #[derive(Debug)]
 pub(crate) struct StalledProposals {
     log: SuccessorLog,
-    /// Their ids, each with whether it is certain to pass the checks of the apply.
+    /// Their ids, each with whether it is certain to pass the apply checks.
     ids: Vec<(u64, bool)>,
 }
 
 impl PeerState {
-    /// Whether a write that cannot be retried waits for the log. The peer must stay on its shard to learn the outcome.
+    /// Returns whether a write that is unsafe to retry is pending. The peer must not migrate before it is decided.
     pub(crate) fn has_undecided_writes(&self) -> bool {
         self.waiting.values().any(|waiter| waiter.replies.has_unsafe())
     }
@@ -103,14 +103,14 @@ impl PeerState {
         }
     }
 
-    /// Fails the waiting writes with `error` because the region has changed before them, so that no replica applies them.
+    /// Fails the pending writes with `error`. An earlier entry has changed the region, so no replica applies them.
     pub(crate) fn refuse_writes(&mut self, error: &RegionError) {
         for (_, waiter) in self.waiting.extract_if(.., |_, waiter| !waiter.is_admin) {
             waiter.answer(Err(error.clone()));
         }
     }
 
-    /// Begins to look for the outcomes of this term's proposals in the next leader's messages.
+    /// Starts watching the next leader's messages for the outcomes of this term's proposals.
     pub(crate) fn watch_successor(&mut self) {
         let is_stable = self.serves() && !self.is_changing() && !self.meta.region.is_in_flashback;
         let version = Some(self.meta.version());
@@ -119,7 +119,7 @@ impl PeerState {
         self.stalled_proposals = Some(Box::new(StalledProposals { log: SuccessorLog::new(self.term), ids }));
     }
 
-    /// Answers the proposals that `message` decides. Returns a ReadIndex if others wait for its sender's commit index.
+    /// Responds to the proposals that `message` decides. Returns a ReadIndex request if others remain undecided.
     fn learn_from(&mut self, message: &Message) -> Option<Message> {
         let stalled = self.stalled_proposals.as_mut()?;
         if !stalled.log.observe(message) {
@@ -131,7 +131,7 @@ impl PeerState {
             let result = match log.decision(index) {
                 None => return true,
                 Some(true) if *applies => Ok(Done { index, proposed, persisted: now, applied: now, ..Done::default() }),
-                // Only this peer's own apply can tell.
+                // Only this peer's own apply can determine the result.
                 Some(true) => return false,
                 Some(false) => Err(RegionError::StaleCommand),
             };
@@ -139,8 +139,8 @@ impl PeerState {
             false
         });
         // A new leader drops a ReadIndex before its first commit, so each of its heartbeats prompts another.
-        let asks = !stalled.ids.is_empty() && message.msg_type() != MessageType::MsgReadIndexResp;
-        asks.then(|| Message {
+        let needs_read_index = !stalled.ids.is_empty() && message.msg_type() != MessageType::MsgReadIndexResp;
+        needs_read_index.then(|| Message {
             msg_type: MessageType::MsgReadIndex as i32,
             from: self.meta.peer.id,
             to: message.from,
@@ -152,7 +152,7 @@ impl PeerState {
 }
 
 impl Shard {
-    /// The tick of a deposed leader's proposals.
+    /// Expires the pending proposals of a deposed leader.
     pub(crate) fn tick_undecided(&self, peer: &mut PeerState) {
         let Some(since) = peer.deposed else { return };
         let now = executor::now();
@@ -164,7 +164,7 @@ impl Shard {
         }
     }
 
-    /// The same for all peers while the log is stalled and the turn does not tick.
+    /// Expires the pending proposals of all peers while a stall blocks the regular tick.
     pub(crate) fn tick_stalled_proposals(&self) {
         let now = executor::now();
         for peer in self.peers.borrow_mut().values_mut().filter(|peer| !peer.raft.is_sole_voter()) {
@@ -172,7 +172,7 @@ impl Shard {
         }
     }
 
-    /// Looks at the Raft messages that arrived before the stall was noticed.
+    /// Observes the Raft messages that were queued before the stall was detected.
     pub(crate) fn observe_inbox(&self) {
         for input in self.inbox.borrow().iter() {
             if let Input::Raft(envelope) = input {
@@ -181,7 +181,7 @@ impl Shard {
         }
     }
 
-    /// Looks at a Raft message that waits for the end of a stall.
+    /// Observes a Raft message that stays queued until the stall ends.
     pub(crate) fn observe_stalled(&self, envelope: &RaftMessage) {
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(&RegionId(envelope.region_id)) else { return };
@@ -199,7 +199,7 @@ impl Shard {
 mod tests {
     use super::*;
 
-    /// An append of the leader of `term` whose entries follow `after`, an index and a term.
+    /// Returns an append of the leader of `term` whose entries follow `after`, an index and a term.
     fn append(term: u64, after: (u64, u64), entry_terms: &[u64]) -> Message {
         let entry = |(index, term): (u64, &u64)| Entry { index, term: *term, ..Entry::default() };
         let entries = (after.0 + 1..).zip(entry_terms).map(entry).collect();
@@ -232,11 +232,11 @@ mod tests {
         assert!(!log.observe(&append(6, (10, 5), &[6])));
         assert_eq!(decisions(&log), [None; 4]);
         log.observe(&append(7, (11, 6), &[7]));
-        assert_eq!(decisions(&log), [None, None, Some(false), Some(false)], "term 6 may begin below 11");
+        assert_eq!(decisions(&log), [None, None, Some(false), Some(false)], "term 6 may start below 11");
     }
 
     #[test]
-    fn messages_of_the_own_term_and_of_candidates_decide_nothing() {
+    fn own_term_and_candidate_messages_decide_nothing() {
         let mut log = SuccessorLog::new(5);
         assert!(!log.observe(&read_index(5, 20)));
         let vote = Message { msg_type: MessageType::MsgRequestVote as i32, commit: 20, ..append(6, (10, 5), &[]) };

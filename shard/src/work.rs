@@ -1,36 +1,41 @@
-//! What a region costs its core, counted where it is spent.
+//! Counts the load that each region puts on its core.
 
 use std::cell::Cell;
 
 use base::{RegionId, ShardId};
 
-/// Keys of an answer or an entry that cost about what one more request does.
+/// The number of keys, and of bytes, that cost about as much as one request.
+//RENAME KEYS_OF_ONE KEYS_PER_UNIT
 const KEYS_OF_ONE: u64 = 16;
-/// Bytes that do.
+//RENAME BYTES_OF_ONE BYTES_PER_UNIT
 const BYTES_OF_ONE: u64 = 4096;
 
-/// What a peer has done since it was asked last, in units: a read that began, an entry that was applied, and what they
-/// carried. Followers count as leaders do: they apply the same.
+/// A peer's load since it was last taken: one unit per read or applied entry, plus units for their keys and bytes.
+/// Followers count too, because they apply the same entries.
 #[derive(Debug, Default)]
+//RENAME Work LoadCounter
 pub(crate) struct Work(Cell<u64>);
 
 impl Work {
-    /// A read begins, or an entry is applied.
+    /// Counts one read or applied entry.
+    //RENAME begin count_operation
     pub(crate) fn begin(&self) {
         self.add(1);
     }
 
-    /// It carried so much.
+    /// Counts an operation's keys and bytes.
+    //RENAME carry count_data
     pub(crate) fn carry(&self, keys: u64, bytes: u64) {
         self.add(keys / KEYS_OF_ONE + bytes / BYTES_OF_ONE);
     }
 
-    /// The units since the last call.
+    /// Returns and resets the load.
     pub(crate) fn take(&self) -> u64 {
         self.0.take()
     }
 
-    /// So many reads have shared the view of one that began.
+    /// Counts reads that shared another read's snapshot.
+    //RENAME share count_shared_reads
     pub(crate) fn share(&self, reads: u64) {
         self.add(reads);
     }
@@ -40,13 +45,15 @@ impl Work {
     }
 }
 
-/// The work of one region within one beat of [`Spread`](super::spread::Spread).
+/// The load of one region in one round of [`BalancePolicy`](super::spread::BalancePolicy).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME RegionWork RegionLoad
 pub struct RegionWork {
-    /// Where it was done.
+    /// The shard that served the region.
     pub shard: ShardId,
-    /// For which region.
+    /// The region.
     pub region: RegionId,
-    /// Units.
+    /// The load in units.
+    //RENAME work load
     pub work: u64,
 }
