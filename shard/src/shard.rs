@@ -530,7 +530,7 @@ impl Shard {
     }
 
     /// Checks `context` and returns a view of its region for a read at `ts`, or [`TimeStamp::MAX`] for the latest data.
-    /// On [`RegionError::Migrating`] or [`RegionError::RegionNotFound`] the caller routes the request again.
+    /// On [`RegionError::InTransition`] or [`RegionError::RegionNotFound`] the caller routes the request again.
     ///
     /// # Errors
     /// Any [`RegionError`] of the read checks.
