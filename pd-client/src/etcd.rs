@@ -6,7 +6,7 @@ use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{Compare, KvClient, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use proto::rpc::{CallContext, Code, Status};
 
-use super::{PdClient, PdClientError};
+use crate::{PdClient, PdClientError};
 
 /// Where TiDB keeps what it has in a placement driver from its first start on.
 const TIDB_KEYS: [&str; 3] = ["/tidb/ddl/", "/tidb/server/info/", "/keyspaces/tidb/"];

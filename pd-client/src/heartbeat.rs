@@ -12,7 +12,8 @@ use futures_util::future::select;
 use proto::pdpb::{RegionHeartbeatRequest, RegionHeartbeatResponse};
 use proto::rpc::{CallContext, Status};
 
-use super::{BACKOFF_MAX, Inner, Route};
+use crate::client::{BACKOFF_MAX, Inner};
+use crate::members::Route;
 
 /// Wait before the stream is opened again. It doubles up to [`BACKOFF_MAX`] while streams cannot be opened, or one member's end
 /// at once: each new one has every region reported.

@@ -18,7 +18,8 @@ use net::{Channel, ChannelConfig};
 use proto::pdpb::{self, GetMembersResponse};
 use proto::rpc::{CallContext, Status};
 
-use super::{BACKOFF_MAX, BACKOFF_MIN, CALL_TIMEOUT, PdClientError, Stub};
+use crate::PdClientError;
+use crate::client::{BACKOFF_MAX, BACKOFF_MIN, CALL_TIMEOUT, Stub};
 
 /// Metadata that tells a member to forward a call to the member with this URL.
 const FORWARDED_HOST: &str = "pd-forwarded-host";

@@ -9,7 +9,9 @@ use futures_channel::oneshot;
 use proto::pdpb::{TsoRequest, TsoResponse};
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
-use super::{BACKOFF_MIN, Inner, PdClientError, Route, TRIES, back_off};
+use crate::PdClientError;
+use crate::client::{BACKOFF_MIN, Inner, TRIES, back_off, check};
+use crate::members::Route;
 
 /// Most timestamps of one request, well under the 2^18 of one physical value.
 const BATCH_MAX: u32 = 65_536;
@@ -148,7 +150,7 @@ async fn fetch_once(inner: &Rc<Inner>, count: u32, kept: &mut Option<Stream>) ->
 }
 
 fn largest_of(answer: &TsoResponse, count: u32) -> Result<u64, PdClientError> {
-    super::check(answer.header.as_ref())?;
+    check(answer.header.as_ref())?;
     let timestamp = answer.timestamp.unwrap_or_default();
     let (physical, logical) = (timestamp.physical.unsigned_abs(), timestamp.logical.unsigned_abs());
     if answer.count != count || logical < u64::from(count) {

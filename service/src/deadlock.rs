@@ -9,7 +9,7 @@ use proto::deadlock::{
 };
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
-use super::waits;
+use crate::txn::waiter_manager;
 use shard::{Control, CoreHost, reply};
 
 /// The service on one core.
@@ -22,7 +22,7 @@ impl Deadlock for DeadlockHandle {
         _cx: CallContext,
         _request: WaitForEntriesRequest,
     ) -> Result<WaitForEntriesResponse, Status> {
-        let entries = waits::all(&self.0).await.map_err(Status::unavailable)?;
+        let entries = waiter_manager::all(&self.0).await.map_err(Status::unavailable)?;
         Ok(WaitForEntriesResponse { entries })
     }
 

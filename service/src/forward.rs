@@ -10,7 +10,7 @@ use bytes::Bytes;
 use proto::rpc::{CallContext, Channel as _, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};
 use proto::tikvpb;
 
-use super::{ServiceHandle, TikvService};
+use crate::{ServiceHandle, TikvService};
 use shard::{Control, reply};
 
 /// Names the store that a call is meant for, `host:port`.

@@ -14,8 +14,9 @@ use proto::kvrpcpb::RawPutResponse;
 use proto::rpc::Status;
 use proto::shallow::tag;
 
-use super::errors::region_error;
-use super::{command, refusal};
+use crate::command;
+use crate::errors::region_error;
+use crate::response::refusal;
 use shard::RegionError;
 
 const MESSAGE: &str = "result undetermined: the leader was lost before the write was decided, and it may or may not be applied; \

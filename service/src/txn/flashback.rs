@@ -16,8 +16,9 @@ use mvcc::txn::TimeStamp;
 use mvcc::txn::command::Flashback;
 use proto::kvrpcpb::{self as kv, Context};
 
-use super::write::awaited;
-use crate::raw::{Outcome, Request};
+use super::scheduler::awaited;
+use crate::request::Request;
+use crate::response::Outcome;
 
 impl Request {
     pub(super) async fn kv_prepare_flashback(
@@ -30,7 +31,7 @@ impl Request {
         // Before the region is closed. During a flashback this read is refused, and the first attempt has made the check.
         if let Ok((_, read)) = self.view_of_leader(&context).await {
             let range = (&read.region.start_key, &read.region.end_key);
-            super::horizon::check_read(&read, TimeStamp(message.version), [range])?;
+            super::gc_horizon::check_read(&read, TimeStamp(message.version), [range])?;
         }
         self.shard(&context)?.prepare_flashback(&context, start_ts).await?;
         self.flash_back(&context, start_ts, work).await?;

@@ -9,19 +9,23 @@
 //!
 //! Pessimistic locks stay in memory, most of the time (`core/pessimistic.rs`): then there is no entry.
 
-mod answers;
-mod change;
+mod commands;
+pub(crate) mod concurrency_manager;
+mod fault;
 mod flashback;
-mod horizon;
-mod pipelined;
-mod planted;
+mod gc_horizon;
+mod pessimistic_lock;
+mod pipelined_dml;
+mod propose;
 mod read;
-mod replica;
-mod resolved;
-mod stale;
-mod write;
+mod replica_read;
+mod resolved_ts;
+mod response;
+mod scheduler;
+mod stale_read;
+pub(crate) mod waiter_manager;
 
-pub(super) use stale::StaleReads;
+pub(super) use stale_read::StaleReads;
 
 use base::RegionId;
 use bytes::Bytes;
@@ -31,8 +35,9 @@ use proto::kvrpcpb::{self as kv, Context};
 use proto::rpc::LocalFuture;
 use proto::shallow::tag;
 
-use super::command as own;
-use super::raw::{self, Outcome, Refusal, Request};
+use crate::request::Request;
+use crate::response::{Outcome, Refusal};
+use crate::{command, raw};
 use engine::{RegionView, Tier};
 use shard::{Answered, ApiMode, PlantedFault, RegionError, RegionRead};
 
@@ -65,9 +70,9 @@ pub(super) fn execute(r: Request, number: u32, body: Bytes) -> LocalFuture<Answe
         tag::PREPARE_FLASHBACK_TO_VERSION => r.serve(number, body, async |r, m| r.kv_prepare_flashback(m).await),
         tag::FLASHBACK_TO_VERSION => r.serve(number, body, async |r, m| r.kv_flashback(m).await),
         tag::DELETE_RANGE => r.serve(number, body, async |r, m| r.kv_delete_range(m).await),
-        own::READ_INDEX => r.serve(number, body, async |r, m| r.read_index(m).await),
-        own::MVCC_GET_BY_KEY => r.serve(number, body, async |r, m| r.mvcc_get_by_key(m).await),
-        own::MVCC_GET_BY_START_TS => r.serve(number, body, async |r, m| r.mvcc_get_by_start_ts(m).await),
+        command::READ_INDEX => r.serve(number, body, async |r, m| r.read_index(m).await),
+        command::MVCC_GET_BY_KEY => r.serve(number, body, async |r, m| r.mvcc_get_by_key(m).await),
+        command::MVCC_GET_BY_START_TS => r.serve(number, body, async |r, m| r.mvcc_get_by_start_ts(m).await),
         _ => raw::execute(r, number, body),
     }
 }

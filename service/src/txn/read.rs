@@ -7,10 +7,11 @@ use mvcc::txn::command::{StartTsSearch, mvcc_by_key};
 use mvcc::txn::{self, Isolation, LockScan, ReadOptions, Scan, ScanRequest, TimeStamp, TxnError, Whose, key};
 use proto::kvrpcpb as kv;
 
-use super::answers::pair;
-use super::{encode_all, horizon, ranges_of, reader};
-use crate::raw::{Outcome, Request, check_answer};
-use crate::walk::TxnWalk;
+use super::response::pair;
+use super::{encode_all, gc_horizon, ranges_of, reader};
+use crate::request::Request;
+use crate::response::{Outcome, check_answer};
+use crate::scan::TxnWalk;
 use engine::RegionView;
 use shard::{KeyKind, RegionRead, Row};
 
@@ -42,7 +43,7 @@ impl Request {
                 found
             }
         };
-        horizon::check_read(&read, TimeStamp(message.version), horizon::ranges_of(&[encoded]))?;
+        gc_horizon::check_read(&read, TimeStamp(message.version), gc_horizon::ranges_of(&[encoded]))?;
         let commit_ts = if message.need_commit_ts { found.commit_ts.0 } else { 0 };
         Ok(match found.value {
             Some(value) => {
@@ -93,7 +94,7 @@ impl Request {
         let (found, stepped) = self.look(&read, names.len(), bytes, work).await?;
         self.ledger.stepped += stepped;
         self.note_stepped(&context, stepped, found.len() as u64);
-        horizon::check_read(&read, TimeStamp(message.version), horizon::ranges_of(&encoded))?;
+        gc_horizon::check_read(&read, TimeStamp(message.version), gc_horizon::ranges_of(&encoded))?;
         let mut pairs = Vec::with_capacity(found.len());
         for ((key, encoded), found) in names.into_iter().zip(encoded).zip(found) {
             if let Ok(found) = &found {
@@ -136,7 +137,7 @@ impl Request {
         self.service.memory.check_range(lower, upper, &options)?;
         let range = (lower.to_vec(), upper.to_vec());
         let walked = self.walk(&read, TxnWalk { scan, error: None }, 0).await?;
-        horizon::check_read(&read, options.ts, [range])?;
+        gc_horizon::check_read(&read, options.ts, [range])?;
         if let Some(error) = walked.error {
             return Err(error.into());
         }

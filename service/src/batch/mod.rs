@@ -5,8 +5,9 @@
 //! whose contexts are equal to the byte share all that. They stay what they are: whatever is not plain, and whatever is refused, is
 //! served by itself, and gets its answer from there.
 
-mod gets;
-mod puts;
+mod get;
+mod put;
+pub(crate) mod stream;
 
 use bytes::Bytes;
 use proto::shallow;

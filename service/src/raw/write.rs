@@ -9,7 +9,9 @@ use mvcc::Modify;
 use mvcc::raw::{RawMode, RawReader};
 use proto::kvrpcpb::{self as kv, Context};
 
-use super::raw::{Outcome, Refusal, Request, value_bytes};
+use super::read::value_bytes;
+use crate::request::Request;
+use crate::response::{Outcome, Refusal};
 use shard::{PlantedFault, RegionError, Retry};
 
 /// Longest key that is written, as the client sends it (`storage.max-key-size` of TiKV). A longer one is absent to reads.
@@ -20,7 +22,7 @@ const UNDECIDED_MAX: Duration = Duration::from_secs(60);
 
 impl Request {
     /// The checks of [`reader`](Self::reader), and the length of the keys.
-    pub(super) fn writer<'a>(
+    pub(crate) fn writer<'a>(
         &self,
         context: &Context,
         cf: &str,
@@ -32,7 +34,7 @@ impl Request {
     }
 
     /// Seconds from now on as the time of expiry.
-    pub(super) fn expires(&self, reader: RawReader, ttl: u64) -> Outcome<u64> {
+    pub(crate) fn expires(&self, reader: RawReader, ttl: u64) -> Outcome<u64> {
         match ttl {
             0 => Ok(0),
             _ if !reader.mode.has_ttl() => {
@@ -42,14 +44,14 @@ impl Request {
         }
     }
 
-    pub(super) async fn timestamp(&self, context: &Context, reader: RawReader) -> Outcome<u64> {
+    pub(crate) async fn timestamp(&self, context: &Context, reader: RawReader) -> Outcome<u64> {
         match reader.mode {
             RawMode::V2 => Ok(self.service.clock.next(&self.service.host, RegionId(context.region_id)).await?),
             _ => Ok(0),
         }
     }
 
-    pub(super) async fn write(&mut self, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
+    pub(crate) async fn write(&mut self, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
         self.write_in(None, context, changes).await
     }
 
@@ -70,7 +72,7 @@ impl Request {
 
     /// How long a write that must not be retried waits for a lost leader. Its client retries when the deadline passes, so the
     /// response leaves before that, by a tenth of the time and at least two ticks.
-    pub(super) fn no_retry(&self, context: &Context, tick: Duration) -> Retry {
+    pub(crate) fn no_retry(&self, context: &Context, tick: Duration) -> Retry {
         let arrived = self.ledger.arrived;
         let allowed = self.deadline_of(context).map_or(UNDECIDED_MAX, |deadline| deadline.since(arrived));
         Retry::Unsafe { until: arrived + allowed.saturating_sub((allowed / 10).max(tick * 2)) }
@@ -246,13 +248,13 @@ fn check_lengths<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
     }
 }
 
-pub(super) fn put_change(reader: RawReader, key: &Bytes, value: &Bytes, expires: u64, ts: u64) -> Modify {
+pub(crate) fn put_change(reader: RawReader, key: &Bytes, value: &Bytes, expires: u64, ts: u64) -> Modify {
     let RawReader { mode, cf, .. } = reader;
     Modify::Put { cf, key: stored_key(mode, key, ts), value: mode.encode_value(value, expires) }
 }
 
 /// The context of a request that frees space in the end, and is therefore accepted on a full disk.
-pub(super) fn frees(context: Option<Context>) -> Context {
+pub(crate) fn frees(context: Option<Context>) -> Context {
     let mut context = context.unwrap_or_default();
     context.set_disk_full_opt(kv::DiskFullOpt::AllowedOnAlreadyFull);
     context

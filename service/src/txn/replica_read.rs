@@ -20,7 +20,8 @@ use proto::metapb;
 use proto::rpc::{CallContext, Status};
 use proto::tikvpb::TikvClient;
 
-use crate::raw::{Outcome, Refusal, Request};
+use crate::request::Request;
+use crate::response::{Outcome, Refusal};
 use shard::{PlantedFault, RegionError, RegionRead, Shard};
 
 /// How long a read waits for its leader's answer.

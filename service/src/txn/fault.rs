@@ -5,7 +5,7 @@ use mvcc::txn::{Plan, Planned, TxnError, WriteKind, WriteRecord};
 use mvcc::{Cf, Modify};
 use proto::kvrpcpb::{self as kv, Context};
 
-use crate::raw::Request;
+use crate::request::Request;
 use shard::PlantedFault;
 
 impl Request {

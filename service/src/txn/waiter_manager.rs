@@ -22,7 +22,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use mvcc::txn::{LockWaits, Released, TimeStamp, TxnError, Wait, Waiter, WaiterId, WaitsFull, Woken, key_hash};
 use proto::{deadlock, kvrpcpb as kv};
 
-use super::deadlock::entry_of;
+use crate::deadlock::entry_of;
 use shard::{Answer, Control, CoreHost, reply};
 
 /// Requests of one core that wait at most.

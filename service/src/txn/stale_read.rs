@@ -22,9 +22,10 @@ use executor::Class;
 use mvcc::txn::{ReadOptions, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 
-use super::replica::ask_leader;
+use super::replica_read::ask_leader;
 use crate::TikvService;
-use crate::raw::{Outcome, Refusal, Request};
+use crate::request::Request;
+use crate::response::{Outcome, Refusal};
 use shard::{PlantedFault, RegionError, RegionRead, Shard};
 
 /// How often safe timestamps move on.

@@ -14,7 +14,7 @@ use base::{CoreId, Instant, RegionId};
 use bytes::Bytes;
 use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
-use super::TikvService;
+use crate::TikvService;
 use shard::{Control, CoreHost, PlantedFault, RegionError, Shard, reply};
 
 /// How long a transaction waits for the placement driver. One that restarts, or hands over, is back by then; and some
@@ -217,6 +217,6 @@ impl TikvService {
     }
 }
 
-pub(super) fn busy(why: String) -> RegionError {
+pub(crate) fn busy(why: String) -> RegionError {
     RegionError::ServerIsBusy { reason: format!("timestamps: {why}"), backoff_ms: 100 }
 }

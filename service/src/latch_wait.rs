@@ -7,7 +7,8 @@ use base::RegionId;
 use futures_util::FutureExt as _;
 use proto::kvrpcpb::Context;
 
-use super::raw::{Outcome, Request};
+use crate::request::Request;
+use crate::response::Outcome;
 use shard::Latched;
 
 impl Request {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mvcc::Horizon;
 use mvcc::txn::{TimeStamp, key};
 
-use crate::raw::{Outcome, Refusal};
+use crate::response::{Outcome, Refusal};
 use shard::RegionRead;
 
 /// Checks a read at `ts` of encoded ranges. It comes after the read: a compaction filter ignores engine snapshots.

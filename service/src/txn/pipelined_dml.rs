@@ -8,9 +8,10 @@ use bytes::Bytes;
 use mvcc::txn::{TimeStamp, command};
 use proto::kvrpcpb as kv;
 
-use super::write::Job;
+use super::scheduler::Job;
 use super::{encode_all, reader};
-use crate::raw::{Outcome, Request, check_answer};
+use crate::request::Request;
+use crate::response::{Outcome, check_answer};
 use engine::RegionView;
 use shard::Control;
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use executor::Class;
 use mvcc::ReadError;
 
-use super::raw::{Outcome, Request, region_view};
+use crate::request::{Request, region_view};
+use crate::response::Outcome;
 use engine::{RegionView, Tier};
 use shard::RegionRead;
 

@@ -24,9 +24,11 @@ use proto::rpc::{Code, RawInbound, RawOutbound, Status};
 use proto::shallow::{self, Command, tag};
 use proto::{kvrpcpb, tikvpb};
 
-use super::ledger::count;
-use super::together::{Together, gather};
-use super::{TikvService, command, errors, refusal, undetermined};
+use super::{Together, gather};
+use crate::metrics::count;
+use crate::response::refusal;
+use crate::router::region_of;
+use crate::{TikvService, command, errors, undetermined};
 use shard::{Answered, RegionError};
 
 /// Commands of one stream that may be in flight.
@@ -88,7 +90,7 @@ impl Stream {
 }
 
 /// Serves one stream until the client closes it and all answers have left.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     service: Rc<TikvService>,
     mut inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
@@ -162,7 +164,7 @@ fn start(stream: &Rc<Stream>, commands: Vec<Command>) -> Result<(), Status> {
             stream.answer(command.id, 0, Bytes::new());
             continue;
         }
-        let Ok(region) = super::region_of(&command.body) else {
+        let Ok(region) = region_of(&command.body) else {
             answer_malformed(stream, &command);
             continue;
         };
@@ -330,7 +332,7 @@ fn slow_score(service: &TikvService) -> i32 {
 }
 
 /// The store's health as clients are told.
-pub(super) fn health(service: &TikvService) -> kvrpcpb::HealthFeedback {
+pub(crate) fn health(service: &TikvService) -> kvrpcpb::HealthFeedback {
     kvrpcpb::HealthFeedback {
         store_id: service.host.node.store.0,
         feedback_seq_no: executor::unix_time().millis(),

@@ -2,7 +2,7 @@
 
 use proto::{errorpb, kvrpcpb as kv};
 
-use crate::raw::Refuse;
+use crate::response::Refuse;
 
 macro_rules! refuse {
     ($($answer:ty $(, $details:ident)?: $fill:expr;)+) => {$(

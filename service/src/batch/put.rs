@@ -10,9 +10,11 @@ use proto::shallow::tag;
 use proto::shallow::wire::Fields;
 
 use super::Together;
-use crate::ledger::{Ledger, count};
-use crate::raw::{Outcome, Refusal, Request};
-use crate::raw_write::put_change;
+use crate::metrics::count;
+use crate::raw::write::put_change;
+use crate::request::Request;
+use crate::response::{Outcome, Refusal};
+use crate::tracker::Ledger;
 use crate::{TikvService, undetermined};
 use shard::RegionError;
 

@@ -23,9 +23,10 @@ use proto::rpc::CallContext;
 use proto::tikvpb::TikvClient;
 
 use crate::TikvService;
-use crate::ledger::Ledger;
-use crate::raw::{Outcome, Request};
-use crate::walk::OldestLock;
+use crate::request::Request;
+use crate::response::Outcome;
+use crate::scan::OldestLock;
+use crate::tracker::Ledger;
 use shard::{PlantedFault, RegionRead, Resolved, Shard};
 
 /// Regions that are resolved together, and share a call to each store: some hundred microseconds of the core.

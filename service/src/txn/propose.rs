@@ -10,7 +10,8 @@ use mvcc::txn::Released;
 use mvcc::{Cf, Modify};
 use proto::kvrpcpb::Context;
 
-use crate::raw::{Outcome, Request};
+use crate::request::Request;
+use crate::response::Outcome;
 use shard::{Latched, PlantedFault, RegionError, Retry};
 
 /// What a command wants to have changed.

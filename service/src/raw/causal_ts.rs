@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::{CoreId, RegionId};
 
-use super::memory::busy;
+use crate::txn::concurrency_manager::busy;
 use shard::{Control, CoreHost, RegionError, reply};
 
 /// Timestamps fetched at once. An idle core keeps none longer than it needs: unused ones are simply skipped.

@@ -15,8 +15,9 @@ use proto::shallow::wire::{Fields, bytes_len, put_bytes};
 
 use super::Together;
 use crate::TikvService;
-use crate::ledger::Ledger;
-use crate::raw::{Request, keep_row, region_view};
+use crate::raw::read::keep_row;
+use crate::request::{Request, region_view};
+use crate::tracker::Ledger;
 use engine::{RegionView, Tier};
 use shard::{KeyKind, RegionRead, Row, Shard};
 

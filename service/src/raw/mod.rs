@@ -1,0 +1,125 @@
+//! RawKV commands: dispatch, and the checks that reads and writes share.
+
+pub(crate) mod causal_ts;
+pub(crate) mod read;
+pub(crate) mod write;
+
+use bytes::Bytes;
+use mvcc::Cf;
+use mvcc::raw::{RawMode, RawReader};
+use proto::kvrpcpb::{self as kv, Context};
+use proto::rpc::LocalFuture;
+use proto::shallow::tag;
+
+use crate::command;
+use crate::request::Request;
+use crate::response::{Outcome, Refusal};
+use shard::{Answered, ApiMode, RegionError, RegionRead};
+
+/// Serves one encoded request on this core.
+pub(crate) fn execute(request: Request, number: u32, body: Bytes) -> LocalFuture<Answered> {
+    match number {
+        tag::RAW_GET => request.serve(number, body, async |r, m: kv::RawGetRequest| r.get(m).await),
+        tag::RAW_BATCH_GET => request.serve(number, body, async |r, m| r.batch_get(m).await),
+        tag::RAW_PUT => request.serve(number, body, async |r, m| r.put(m).await),
+        tag::RAW_BATCH_PUT => request.serve(number, body, async |r, m| r.batch_put(m).await),
+        tag::RAW_DELETE => request.serve(number, body, async |r, m| r.delete(m).await),
+        tag::RAW_BATCH_DELETE => request.serve(number, body, async |r, m| r.batch_delete(m).await),
+        tag::RAW_SCAN => request.serve(number, body, async |r, m| r.scan(m).await),
+        tag::RAW_BATCH_SCAN => request.serve(number, body, async |r, m| r.batch_scan(m).await),
+        tag::RAW_DELETE_RANGE => request.serve(number, body, async |r, m| r.delete_range(m).await),
+        tag::RAW_COPROCESSOR => request.serve(number, body, async |r, m| r.coprocessor(m).await),
+        command::RAW_GET_KEY_TTL => request.serve(number, body, async |r, m| r.ttl(m).await),
+        command::RAW_COMPARE_AND_SWAP => request.serve(number, body, async |r, m| r.compare_and_swap(m).await),
+        command::RAW_CHECKSUM => request.serve(number, body, async |r, m| r.checksum(m).await),
+        command::SPLIT_REGION => request.serve(number, body, async |r, m| r.split_region(m).await),
+        other => Box::pin(std::future::ready(Answered::Malformed(format!("command {other} is not served")))),
+    }
+}
+
+impl Request {
+    pub(crate) fn mode(&self) -> RawMode {
+        match self.service.host.node.api {
+            ApiMode::V1 => RawMode::V1,
+            ApiMode::V1Ttl => RawMode::V1Ttl,
+            ApiMode::V2 => RawMode::V2,
+        }
+    }
+
+    /// The checks of `compat/4-store.md` 4.2: API version, family, and the mode byte of every key.
+    pub(crate) fn reader<'a>(
+        &self,
+        context: &Context,
+        cf: &str,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Outcome<RawReader> {
+        let mode = self.mode();
+        self.check_api(context)?;
+        let cf = match (mode, cf) {
+            (RawMode::V2, "") => Cf::Default,
+            (RawMode::V2, other) => {
+                return Err(Refusal::Request(format!("cf is deprecated in API V2, cf name: {other}")));
+            }
+            (_, name) => match Cf::from_name(name) {
+                Some(Cf::Raft) | None => return Err(Refusal::Request(format!("invalid cf name: {name}"))),
+                Some(cf) => cf,
+            },
+        };
+        for key in keys {
+            if mode == RawMode::V2 && key.first() != Some(&b'r') {
+                let (storage, key) = (self.storage_version(), shard::hex(key));
+                return Err(Refusal::Request(format!(
+                    "invalid key mode, command: raw, storage_api_version: {storage}, key: {key}"
+                )));
+            }
+        }
+        // Where nothing expires, nobody asks for the time.
+        let now = if mode.has_ttl() { executor::unix_time().seconds() } else { 0 };
+        Ok(RawReader { mode, cf, now })
+    }
+
+    fn check_api(&self, context: &Context) -> Outcome<()> {
+        let expected = match self.service.host.node.api {
+            ApiMode::V1 | ApiMode::V1Ttl => kv::ApiVersion::V1,
+            ApiMode::V2 => kv::ApiVersion::V2,
+        };
+        if context.api_version == expected as i32 {
+            return Ok(());
+        }
+        let asked = kv::ApiVersion::try_from(context.api_version).map_or("unknown", |version| version.as_str_name());
+        let storage = self.storage_version();
+        Err(Refusal::Request(format!(
+            "api version does not match, command: raw, storage_api_version: {storage}, req_api_version: {asked}"
+        )))
+    }
+
+    /// A range of API V2 must lie within the raw keys of one keyspace byte.
+    pub(crate) fn check_range(&self, start: &[u8], end: &[u8]) -> Outcome<()> {
+        let raw = |key: &[u8]| key.first() == Some(&b'r');
+        if self.mode() != RawMode::V2 || (raw(start) && (raw(end) || end == b"s")) {
+            return Ok(());
+        }
+        Err(Refusal::Request(format!(
+            "invalid key range mode, command: raw, storage_api_version: V2, range: ({}, {})",
+            shard::hex(start),
+            shard::hex(end)
+        )))
+    }
+
+    /// A client's keys as the region's bounds know them.
+    pub(crate) fn check_keys<'a>(&self, read: &RegionRead, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
+        let mode = self.mode();
+        for key in keys {
+            let (start, end) = (&read.region.start_key, &read.region.end_key);
+            let inside = match mode {
+                RawMode::V2 => base::keys::contains(start, end, &mode.prefix(key)),
+                _ => base::keys::contains(start, end, key),
+            };
+            if !inside {
+                let (key, region) = (key.to_vec(), Box::new((*read.region).clone()));
+                return Err(RegionError::KeyNotInRegion { key, region }.into());
+            }
+        }
+        Ok(())
+    }
+}
