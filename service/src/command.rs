@@ -1,26 +1,19 @@
-//! The commands that this release serves: their gRPC names and their numbers.
+//! The supported region commands: their gRPC method names and their tags.
 
 use proto::shallow::tag;
 
-/// Commands that are never in a batch have numbers of ours, above all numbers of the protocol.
-const OWN: u32 = 1000;
-/// `RawGetKeyTTL`.
-pub(crate) const RAW_GET_KEY_TTL: u32 = OWN;
-/// `RawCompareAndSwap`.
-pub(crate) const RAW_COMPARE_AND_SWAP: u32 = OWN + 1;
-/// `RawChecksum`.
-pub(crate) const RAW_CHECKSUM: u32 = OWN + 2;
-/// `SplitRegion`.
-pub(crate) const SPLIT_REGION: u32 = OWN + 3;
-/// `ReadIndex`.
-pub(crate) const READ_INDEX: u32 = OWN + 4;
+/// Commands that `BatchCommands` cannot carry get private tags, above all tags of the protocol.
+const PRIVATE_TAG_BASE: u32 = 1000;
+pub(crate) const RAW_GET_KEY_TTL: u32 = PRIVATE_TAG_BASE;
+pub(crate) const RAW_COMPARE_AND_SWAP: u32 = PRIVATE_TAG_BASE + 1;
+pub(crate) const RAW_CHECKSUM: u32 = PRIVATE_TAG_BASE + 2;
+pub(crate) const SPLIT_REGION: u32 = PRIVATE_TAG_BASE + 3;
+pub(crate) const READ_INDEX: u32 = PRIVATE_TAG_BASE + 4;
 
-/// `MvccGetByKey`.
-pub(crate) const MVCC_GET_BY_KEY: u32 = OWN + 5;
-/// `MvccGetByStartTs`.
-pub(crate) const MVCC_GET_BY_START_TS: u32 = OWN + 6;
+pub(crate) const MVCC_GET_BY_KEY: u32 = PRIVATE_TAG_BASE + 5;
+pub(crate) const MVCC_GET_BY_START_TS: u32 = PRIVATE_TAG_BASE + 6;
 
-/// Names and numbers of the unary commands that go to a region.
+/// Method names and tags of the unary commands that address a region.
 const COMMANDS: [(&str, u32); 37] = [
     ("RawGet", tag::RAW_GET),
     ("RawBatchGet", tag::RAW_BATCH_GET),
@@ -61,27 +54,26 @@ const COMMANDS: [(&str, u32); 37] = [
     ("MvccGetByStartTs", MVCC_GET_BY_START_TS),
 ];
 
-/// How many kinds of command there are, for tables with a row each.
-pub(crate) const KINDS: usize = COMMANDS.len();
+pub(crate) const COUNT: usize = COMMANDS.len();
 
-/// The number of a method.
+/// Returns the tag of a gRPC method.
 pub(crate) fn by_name(method: &str) -> Option<u32> {
     COMMANDS.iter().find(|(name, _)| *name == method).map(|(_, tag)| *tag)
 }
 
-/// The row of a command in tables of [`KINDS`] rows.
-pub(crate) fn row(tag: u32) -> Option<usize> {
-    COMMANDS.iter().position(|(_, number)| *number == tag)
+/// Returns the index of a command, which is below [`COUNT`].
+pub(crate) fn index(tag: u32) -> Option<usize> {
+    COMMANDS.iter().position(|(_, known)| *known == tag)
 }
 
-/// The names, by row.
+/// Returns the method names in index order.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     COMMANDS.iter().map(|(name, _)| *name)
 }
 
-/// True for commands of which a batch may bear the number and which this release serves.
-pub(crate) fn is_served(tag: u32) -> bool {
-    row(tag).is_some()
+/// Returns whether the command with this tag is supported.
+pub(crate) fn is_supported(tag: u32) -> bool {
+    index(tag).is_some()
 }
 
 #[cfg(test)]
@@ -91,9 +83,9 @@ mod tests {
     #[test]
     fn every_name_is_a_method_of_the_protocol() {
         use proto::rpc::Service as _;
-        struct Nothing;
-        impl proto::tikvpb::Tikv for Nothing {}
-        let tikv = proto::tikvpb::TikvService::new(std::rc::Rc::new(Nothing));
+        struct Unimplemented;
+        impl proto::tikvpb::Tikv for Unimplemented {}
+        let tikv = proto::tikvpb::TikvService::new(std::rc::Rc::new(Unimplemented));
         for name in names() {
             assert_eq!(tikv.shape(name), Some(proto::rpc::Shape::Unary), "{name}");
         }

@@ -1,4 +1,4 @@
-//! The service `deadlock.Deadlock`, which stores speak among themselves: core 0 answers.
+//! The `deadlock.Deadlock` service, which stores call on each other. Core 0 handles the requests.
 
 use std::rc::Rc;
 
@@ -12,11 +12,11 @@ use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use crate::txn::waiter_manager;
 use shard::{Control, CoreHost, reply};
 
-/// The service on one core.
+/// One core's handle to the deadlock service.
 pub struct DeadlockHandle(pub Rc<CoreHost>);
 
 impl Deadlock for DeadlockHandle {
-    /// Who waits for locks on this store.
+    /// Lists the lock waits on this store.
     async fn get_wait_for_entries(
         &self,
         _cx: CallContext,
@@ -26,27 +26,27 @@ impl Deadlock for DeadlockHandle {
         Ok(WaitForEntriesResponse { entries })
     }
 
-    /// Another store tells of its waits, and hears of those that close a circle. FAILED_PRECONDITION if this one does not
-    /// lead the first region.
+    /// Receives another store's waits, and responds to those that close a cycle. Fails with `FAILED_PRECONDITION` if
+    /// this store does not lead the first region.
     async fn detect(
         &self,
         _cx: CallContext,
         mut requests: Inbound<DeadlockRequest>,
-        answers: Outbound<DeadlockResponse>,
+        responses: Outbound<DeadlockResponse>,
     ) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
-            let (place, answer) = reply();
-            self.0.control(CoreId(0), Control::Detect { request: Box::new(request), reply: place });
-            let answer = answer.wait().await.ok_or_else(|| Status::unavailable("TiKV is Closing"))??;
-            if let Some(answer) = answer {
-                answers.send(&answer).await?;
+            let (reply, receiver) = reply();
+            self.0.control(CoreId(0), Control::Detect { request: Box::new(request), reply });
+            let response = receiver.wait().await.ok_or_else(|| Status::unavailable("TiKV is Closing"))??;
+            if let Some(response) = response {
+                responses.send(&response).await?;
             }
         }
         Ok(())
     }
 }
 
-/// A wait as it is told to others.
+/// Converts a wait to its protobuf form.
 pub fn entry_of(wait: &Wait) -> WaitForEntry {
     WaitForEntry {
         txn: wait.txn.0,
@@ -58,7 +58,7 @@ pub fn entry_of(wait: &Wait) -> WaitForEntry {
     }
 }
 
-/// And back.
+/// Converts a protobuf entry to a wait.
 pub fn wait_of(entry: &WaitForEntry) -> Wait {
     Wait {
         txn: TimeStamp(entry.txn),

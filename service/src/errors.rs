@@ -1,10 +1,10 @@
-//! The one place where our errors become `errorpb.Error`, with every field that clients look at.
+//! Converts region errors to `errorpb.Error`.
 
 use proto::errorpb;
 
 use shard::RegionError;
 
-/// `error` as clients are told. The texts are TiKV's where a client matches them (`compat/4-store.md`, 4.4).
+/// Sets every field that clients read. Texts that clients match are the same as TiKV's.
 pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
     let mut out = errorpb::Error { message: error.to_string(), ..Default::default() };
     match error {
@@ -26,7 +26,7 @@ pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
         RegionError::DataIsNotReady { region, peer } => {
             out.data_is_not_ready = Some(errorpb::DataIsNotReady { region_id: region.0, peer_id: peer.0, safe_ts: 0 });
         }
-        // Only for commands that are safe to retry: see `undetermined.rs`.
+        // Only for commands that are safe to retry; see the `undetermined` module.
         RegionError::StaleCommand | RegionError::Undetermined => out.stale_command = Some(errorpb::StaleCommand {}),
         RegionError::EpochNotMatch { current, .. } => {
             out.epoch_not_match = Some(errorpb::EpochNotMatch { current_regions: current });
@@ -53,7 +53,7 @@ pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
         }
         RegionError::DiskFull { stores } => {
             let store_id = stores.iter().map(|store| store.0).collect();
-            out.disk_full = Some(errorpb::DiskFull { store_id, reason: "the disk is full or nearly so".into() });
+            out.disk_full = Some(errorpb::DiskFull { store_id, reason: "the disk is full or almost full".into() });
         }
         RegionError::Merging(region) => {
             out.proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode { region_id: region.0 });
@@ -82,11 +82,11 @@ mod tests {
 
     const REGION: RegionId = RegionId(7);
 
-    /// Checks that clients are told `fields` and no others, and a text that has `text` in it.
+    /// Asserts that the converted error has exactly `fields`, and that its message contains `text`.
     fn check(error: RegionError, text: &str, fields: errorpb::Error) {
-        let told = region_error(error);
-        assert!(!told.message.is_empty() && told.message.contains(text), "{told:?}");
-        assert_eq!(errorpb::Error { message: String::new(), ..told }, fields);
+        let actual = region_error(error);
+        assert!(!actual.message.is_empty() && actual.message.contains(text), "{actual:?}");
+        assert_eq!(errorpb::Error { message: String::new(), ..actual }, fields);
     }
 
     fn region(id: u64, start_key: &'static str, end_key: &'static str) -> metapb::Region {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_at_the_wrong_place_is_told_the_right_one() {
+    fn routing_errors_name_the_right_target() {
         let not_found =
             errorpb::Error { region_not_found: Some(errorpb::RegionNotFound { region_id: 7 }), ..Default::default() };
         check(RegionError::RegionNotFound(REGION), "region 7 is not found", not_found.clone());
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_old_bounds_is_told_the_new_ones() {
+    fn stale_range_errors_carry_the_current_bounds() {
         let current = vec![region(7, "b", "d"), region(20, "a", "b")];
         let error = RegionError::EpochNotMatch { region: REGION, version: 3, conf_ver: 2, current: current.clone() };
         let epoch_not_match = Some(errorpb::EpochNotMatch { current_regions: current });
@@ -132,14 +132,14 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_at_the_wrong_time_is_told_what_to_wait_for() {
+    fn transient_errors_set_their_fields() {
         let busy = |reason: &str, backoff_ms| errorpb::Error {
             server_is_busy: Some(errorpb::ServerIsBusy { reason: reason.into(), backoff_ms, ..Default::default() }),
             ..Default::default()
         };
         let error = RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 50 };
         check(error, "raftstore is busy", busy("raftstore is busy", 50));
-        // Clients look for either text.
+        // Clients match either text.
         check(RegionError::DeadlineExceeded, "Deadline is exceeded", busy("deadline is exceeded", 0));
 
         let proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode { region_id: 7 });
@@ -169,19 +169,19 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_what_has_no_room_is_told_where() {
+    fn size_errors_name_the_region_or_the_stores() {
         let raft_entry_too_large = Some(errorpb::RaftEntryTooLarge { region_id: 7, entry_size: 9_000_000 });
         let fields = errorpb::Error { raft_entry_too_large, ..Default::default() };
         check(RegionError::EntryTooLarge { region: REGION, entry_bytes: 9_000_000 }, "", fields);
 
-        let reason = "the disk is full or nearly so".into();
+        let reason = "the disk is full or almost full".into();
         let disk_full = Some(errorpb::DiskFull { store_id: vec![1, 4], reason });
         let fields = errorpb::Error { disk_full, ..Default::default() };
         check(RegionError::DiskFull { stores: vec![StoreId(1), StoreId(4)] }, "", fields);
     }
 
     #[test]
-    fn errors_without_a_field_are_told_by_their_text() {
+    fn errors_without_a_field_have_only_a_message() {
         check(RegionError::Closing, "TiKV is Closing", errorpb::Error::default());
         check(RegionError::InvalidMaxTs(99), "invalid max_ts update", errorpb::Error::default());
         check(RegionError::Damaged(REGION), "region 7", errorpb::Error::default());

@@ -1,4 +1,4 @@
-//! Requests for another store: a client that cannot reach it sends them to one that it can reach, and names the other one.
+//! Request forwarding. A client that cannot reach a store uses another store as a proxy.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,52 +13,51 @@ use proto::tikvpb;
 use crate::{ServiceHandle, TikvService};
 use shard::{Control, reply};
 
-/// Names the store that a call is meant for, `host:port`.
+/// Metadata key with the target store's `host:port`.
 const FORWARDED_HOST: &str = "tikv-forwarded-host";
 
 static PATHS: OnceLock<net::Paths> = OnceLock::new();
 
-/// The service of one core as clients see it: what names another store of the cluster goes on to it as it is.
+/// Wraps one core's service. Calls that name another store of the cluster are forwarded unchanged.
 pub struct Forwarding {
-    here: ServiceHandle,
-    ways: Rc<Ways>,
+    local: ServiceHandle,
+    stores: Rc<StoreChannels>,
 }
 
-/// Connections to other stores, apart from those of raft.
-struct Ways {
+/// Connections to other stores, separate from the Raft connections.
+struct StoreChannels {
     service: Rc<TikvService>,
-    settings: net::ChannelConfig,
-    /// By address, which the placement driver has confirmed; `None` is this store itself.
-    known: RefCell<BTreeMap<String, Option<net::Channel>>>,
+    config: net::ChannelConfig,
+    /// Channels by store address, which PD has confirmed. `None` stands for this store.
+    channels: RefCell<BTreeMap<String, Option<net::Channel>>>,
 }
 
 impl Forwarding {
-    /// `service`, and the way to its like by connections with these settings.
-    pub fn new(service: Rc<TikvService>, settings: net::ChannelConfig) -> Forwarding {
-        let ways = Ways { service: service.clone(), settings, known: RefCell::default() };
-        Forwarding { here: ServiceHandle(service), ways: Rc::new(ways) }
+    /// Wraps `service`. Connections to other stores use `config`.
+    pub fn new(service: Rc<TikvService>, config: net::ChannelConfig) -> Forwarding {
+        let stores = StoreChannels { service: service.clone(), config, channels: RefCell::default() };
+        Forwarding { local: ServiceHandle(service), stores: Rc::new(stores) }
     }
 }
 
-impl Ways {
-    /// The way to the store at an address; `None` if that is this one.
-    async fn to(&self, address: &str) -> Result<Option<net::Channel>, Status> {
-        if let Some(way) = self.known.borrow().get(address) {
-            return Ok(way.clone());
+impl StoreChannels {
+    /// Returns the channel to the store at `address`, or `None` if that is this store.
+    async fn channel_to(&self, address: &str) -> Result<Option<net::Channel>, Status> {
+        if let Some(channel) = self.channels.borrow().get(address) {
+            return Ok(channel.clone());
         }
         let host = &self.service.host;
-        let (reply, answer) = reply();
+        let (reply, receiver) = reply();
         host.control(CoreId(0), Control::StoreAt { address: address.to_owned(), reply });
         let unknown = || Status::unavailable(format!("no store of this cluster is known at {address}"));
-        let store = answer.wait().await.flatten().ok_or_else(unknown)?;
-        let way = (store != host.node.store).then(|| net::Channel::new(address.to_owned(), self.settings.clone()));
-        self.known.borrow_mut().insert(address.to_owned(), way.clone());
-        Ok(way)
+        let store = receiver.wait().await.flatten().ok_or_else(unknown)?;
+        let channel = (store != host.node.store).then(|| net::Channel::new(address.to_owned(), self.config.clone()));
+        self.channels.borrow_mut().insert(address.to_owned(), channel.clone());
+        Ok(channel)
     }
 }
 
-/// The store that a call names.
-fn named(cx: &CallContext) -> Option<String> {
+fn forwarded_host(cx: &CallContext) -> Option<String> {
     cx.metadata.get_str(FORWARDED_HOST).filter(|address| !address.is_empty()).map(str::to_owned)
 }
 
@@ -69,20 +68,20 @@ fn path_of(method: &str) -> Result<&'static str, Status> {
 
 impl Service for Forwarding {
     fn name(&self) -> &'static str {
-        self.here.name()
+        self.local.name()
     }
 
     fn shape(&self, method: &str) -> Option<Shape> {
-        self.here.shape(method)
+        self.local.shape(method)
     }
 
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
-        let Some(address) = named(&cx) else { return self.here.unary(method, cx, request) };
-        let (ways, method) = (self.ways.clone(), method.to_owned());
+        let Some(address) = forwarded_host(&cx) else { return self.local.unary(method, cx, request) };
+        let (stores, method) = (self.stores.clone(), method.to_owned());
         Box::pin(async move {
-            match ways.to(&address).await? {
-                Some(way) => way.unary(path_of(&method)?, net::onward(&cx, FORWARDED_HOST), request).await,
-                None => ServiceHandle(ways.service.clone()).unary(&method, cx, request).await,
+            match stores.channel_to(&address).await? {
+                Some(channel) => channel.unary(path_of(&method)?, net::onward(&cx, FORWARDED_HOST), request).await,
+                None => ServiceHandle(stores.service.clone()).unary(&method, cx, request).await,
             }
         })
     }
@@ -94,15 +93,15 @@ impl Service for Forwarding {
         inbound: Box<dyn RawInbound>,
         outbound: Rc<dyn RawOutbound>,
     ) -> LocalFuture<Result<(), Status>> {
-        let Some(address) = named(&cx) else { return self.here.stream(method, cx, inbound, outbound) };
-        let (ways, method) = (self.ways.clone(), method.to_owned());
+        let Some(address) = forwarded_host(&cx) else { return self.local.stream(method, cx, inbound, outbound) };
+        let (stores, method) = (self.stores.clone(), method.to_owned());
         Box::pin(async move {
-            match ways.to(&address).await? {
-                Some(way) => {
-                    let streams = way.stream(path_of(&method)?, net::onward(&cx, FORWARDED_HOST)).await?;
+            match stores.channel_to(&address).await? {
+                Some(channel) => {
+                    let streams = channel.stream(path_of(&method)?, net::onward(&cx, FORWARDED_HOST)).await?;
                     net::relay(streams, inbound, outbound).await
                 }
-                None => ServiceHandle(ways.service.clone()).stream(&method, cx, inbound, outbound).await,
+                None => ServiceHandle(stores.service.clone()).stream(&method, cx, inbound, outbound).await,
             }
         })
     }

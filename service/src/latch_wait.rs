@@ -1,5 +1,5 @@
-//! Requests wait for each other only while their region stands as they have seen it: whoever holds what they wait for may not
-//! hear of its end here for a while, and they would serve nobody any more.
+//! Waiting for latches. A waiter checks its region again whenever the region's status changes, because the latch holder
+//! may stay blocked for a while after this peer has stopped serving.
 
 use std::pin::pin;
 
@@ -15,29 +15,29 @@ impl Request {
     /// Waits for the latches of `keys`.
     ///
     /// # Errors
-    /// What the checks of a read say, if they say so while others hold a latch.
+    /// The error of a leader read's checks, if they fail while another request holds a latch.
     pub(super) async fn latch<'k>(
         &mut self,
         context: &Context,
         keys: impl IntoIterator<Item = &'k [u8]>,
     ) -> Outcome<Latched> {
         let latches = self.service.host.latches.clone();
-        let mut turn = pin!(latches.lock(keys).fuse());
+        let mut acquire = pin!(latches.lock(keys).fuse());
         loop {
-            let mut leaves = pin!(self.leaves(context).fuse());
+            let mut region_changed = pin!(self.region_changed(context).fuse());
             futures_util::select_biased! {
-                latched = turn => return Ok(latched),
-                left = leaves => left?,
+                latched = acquire => return Ok(latched),
+                result = region_changed => result?,
             }
         }
     }
 
-    /// Waits until the region of `context`, if it is served here, stands otherwise.
-    async fn leaves(&mut self, context: &Context) -> Outcome<()> {
+    /// Checks that this peer serves the region of `context`, then waits until the region's status changes.
+    async fn region_changed(&mut self, context: &Context) -> Outcome<()> {
         let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
-        let seen = shard.standing(region);
-        self.view_of_leader(context).await?;
-        shard.stands_otherwise(region, seen).await;
+        let status = shard.standing(region);
+        self.leader_snapshot(context).await?;
+        shard.stands_otherwise(region, status).await;
         Ok(())
     }
 }

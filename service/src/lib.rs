@@ -5,7 +5,7 @@
 //! - `tikv` receives unary RPCs, and `batch` the `BatchCommands` stream. `forward` proxies calls for other stores.
 //! - `router` sends the request to the core of its region.
 //! - `request` decodes it, admits it under the `memory_quota`, and takes snapshots for it.
-//! - `raw`, `txn` or `split` executes it. They read through `point_read` and `scan`, and take latches through `latch_wait`.
+//! - `raw`, `txn` or `split` executes it, reading through `point_read` and `scan` and latching through `latch_wait`.
 //! - `response`, `errors` and `undetermined` encode its failures. `tracker` and `metrics` record its cost.
 //!
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector.

@@ -11,13 +11,13 @@ use crate::response::Outcome;
 use engine::{RegionView, Tier};
 use shard::RegionRead;
 
-/// The most keys of a read that shares a pool thread with others. A longer one would delay them.
+/// Maximum number of keys in a read that shares a pool job with other reads. A longer read would delay them.
 const BATCHED_KEYS_MAX: usize = 4;
 
-/// The recent share of a core's gets that missed the block cache.
+/// The fraction of a core's recent gets that missed the block cache.
 ///
-/// A lookup that misses has searched the memtables, filters and index in vain, since the pool searches them again. So while
-/// nearly all gets miss, they go straight to the pool, except for a sample that notices when the cache serves them again.
+/// A miss wastes the search of memtables, filters and index, because the pool repeats it. While nearly all gets miss,
+/// they go directly to the pool, except for a sample that detects when the cache hits again.
 #[derive(Debug, Default)]
 pub(super) struct MissRate {
     /// A moving average, in parts of [`MissRate::ALL`].
@@ -27,7 +27,7 @@ pub(super) struct MissRate {
 
 impl MissRate {
     const ALL: u32 = 1 << 16;
-    /// The number of lookups that the average follows.
+    /// The number of lookups that the average spans.
     const WINDOW: u32 = 32;
     const SKIP_ABOVE: u32 = MissRate::ALL / 4 * 3;
     const SAMPLE_ONE_IN: u32 = 16;
@@ -36,7 +36,7 @@ impl MissRate {
         self.average.get() > MissRate::SKIP_ABOVE
     }
 
-    /// Whether the next get is to be looked up on the core.
+    /// Returns whether the next get should try the cache on the core.
     fn tries_cache(&self) -> bool {
         let skipped = if self.is_high() { (self.skipped.get() + 1) % MissRate::SAMPLE_ONE_IN } else { 0 };
         self.skipped.set(skipped);
@@ -50,9 +50,9 @@ impl MissRate {
 }
 
 impl Request {
-    /// Reads `keys` keys on the core, from memory; if that does not suffice, once more in the pool, on the same snapshot. A
-    /// result that exceeds the memory quota (`bytes` tells its size) is dropped, and read again when the quota allows.
-    pub(super) async fn look<T: Send + 'static>(
+    /// Runs a read of `keys` keys on the core. After a cache miss, repeats it in the blocking pool on the same
+    /// snapshot. A result over the memory quota (`bytes` measures it) is dropped, and read again when the quota allows.
+    pub(super) async fn point_read<T: Send + 'static>(
         &mut self,
         read: &RegionRead,
         keys: usize,
@@ -64,8 +64,8 @@ impl Request {
         self.complete_lookup(view, cached, keys, bytes, work).await
     }
 
-    /// [`Request::look`] for a get, which skips the lookup on the core while that nearly always misses.
-    pub(super) async fn look_one<T: Send + 'static>(
+    /// Like [`Request::point_read`] for one key, but skips the attempt on the core while the miss rate is high.
+    pub(super) async fn point_get<T: Send + 'static>(
         &mut self,
         read: &RegionRead,
         bytes: fn(&T) -> usize,
@@ -89,31 +89,31 @@ impl Request {
         work: impl Fn(&RegionView) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Outcome<T> {
         // The size of the result, if that is known and exceeded the quota.
-        let mut wanted = 0;
+        let mut needed = 0;
         match cached {
-            Err(ReadError::NotCached) => self.missed(),
-            Ok(found) if !self.service.room.has_room(bytes(&found)) => wanted = bytes(&found),
+            Err(ReadError::NotCached) => self.record_cache_miss(),
+            Ok(found) if !self.service.response_quota.has_space(bytes(&found)) => needed = bytes(&found),
             other => return Ok(other?),
         }
         let (work, view) = (Arc::new(work), view.at(Tier::Disk));
         loop {
-            if wanted > 0 {
-                self.room().await?;
-                // Counted ahead: when the quota frees up, many requests wake at once.
-                self.service.room.count(&mut self.share, wanted as u64);
+            if needed > 0 {
+                self.wait_for_quota().await?;
+                // Reserve before reading: when the quota frees up, many requests wake at once.
+                self.service.response_quota.reserve(&mut self.reservation, needed as u64);
             }
-            let (again, view) = (work.clone(), view.clone());
-            let job = move || again(&view);
+            let (work_copy, view) = (work.clone(), view.clone());
+            let job = move || work_copy(&view);
             let found = if keys <= BATCHED_KEYS_MAX {
                 executor::blocking_read(job).await?
             } else {
                 executor::blocking(Class::Foreground, job).await?
             };
-            // The snapshot is the same, and so is the result: the second time it is counted.
-            if wanted > 0 || self.service.room.has_room(bytes(&found)) {
+            // A repeated read of the same snapshot has the same size, which is already reserved.
+            if needed > 0 || self.service.response_quota.has_space(bytes(&found)) {
                 return Ok(found);
             }
-            wanted = bytes(&found);
+            needed = bytes(&found);
         }
     }
 }
@@ -122,7 +122,7 @@ impl Request {
 mod tests {
     use super::*;
 
-    /// How many of `gets` are looked up on the core, if `misses` says by their number which of those lookups miss.
+    /// Returns how many of `gets` try the cache. `misses(n)` says whether the n-th attempt misses.
     fn lookups(rate: &MissRate, gets: u32, misses: impl Fn(u32) -> bool) -> u32 {
         let mut lookups = 0;
         for _ in 0..gets {

@@ -1,4 +1,4 @@
-//! What other stores send: raft messages and snapshots.
+//! Receives Raft messages and snapshots from other stores.
 
 use std::rc::Rc;
 
@@ -9,29 +9,29 @@ use proto::tikvpb::BatchRaftMessage;
 
 use shard::{CLUSTER, CoreHost, RECIPIENT, SMALL_BATCH_BYTES, snapshots};
 
-/// Messages that are taken in before other tasks get their turn.
+/// Messages to receive before yielding to other tasks.
 const MESSAGES_PER_PASS: usize = 256;
 
-/// Whether a store of another cluster calls: its address was once one of ours, or ours one of its.
-pub(super) fn is_of_another(cluster: ClusterId, cx: &CallContext) -> bool {
-    let Some(theirs) = cx.metadata.get_str(CLUSTER).filter(|theirs| *theirs != cluster.to_string()) else {
+/// Returns whether the caller is a store of another cluster. This happens when an address is reused.
+pub(super) fn is_from_other_cluster(cluster: ClusterId, cx: &CallContext) -> bool {
+    let Some(remote_cluster) = cx.metadata.get_str(CLUSTER).filter(|id| *id != cluster.to_string()) else {
         return false;
     };
-    tracing::warn!(peer = ?cx.peer, ours = %cluster, theirs, "a store of another cluster was refused");
+    tracing::warn!(peer = ?cx.peer, local_cluster = %cluster, remote_cluster, "rejected a store of another cluster");
     true
 }
 
-/// Whether the caller names another store than `store` as the recipient. Older nodes name none.
+/// Returns whether the caller names a recipient other than `store`. Older nodes name none.
 pub(super) fn is_misaddressed(store: StoreId, cx: &CallContext) -> bool {
     cx.metadata.get_str(RECIPIENT).is_some_and(|recipient| recipient != store.to_string())
 }
 
-/// The error for what is meant for another store. It ends the stream, after which the sender asks PD for the address again.
+/// The error for a misaddressed call. It closes the stream, and the sender then resolves the address with PD again.
 pub(super) fn wrong_store(store: StoreId) -> Status {
     Status::new(Code::FailedPrecondition, format!("this is store {store}, not the recipient; ask PD for its address"))
 }
 
-/// Serves one stream of another store. Streams of messages have no end of their own.
+/// Serves one stream from another store. A message stream stays open until the sender closes it or it fails.
 pub(super) async fn serve(
     host: Rc<CoreHost>,
     method: String,
@@ -42,29 +42,29 @@ pub(super) async fn serve(
         inbound.exempt_small_messages(SMALL_BATCH_BYTES);
     }
     let done = match method.as_str() {
-        "Raft" => messages(&host, Inbound::new(inbound), |message: RaftMessage| vec![message]).await?,
-        "BatchRaft" => messages(&host, Inbound::new(inbound), |batch: BatchRaftMessage| batch.msgs).await?,
+        "Raft" => receive_messages(&host, Inbound::new(inbound), |message: RaftMessage| vec![message]).await?,
+        "BatchRaft" => receive_messages(&host, Inbound::new(inbound), |batch: BatchRaftMessage| batch.msgs).await?,
         _ => snapshots::receive(&host, Inbound::new(inbound)).await?,
     };
     Outbound::new(outbound).send(&done).await
 }
 
-async fn messages<M: prost::Message + Default>(
+async fn receive_messages<M: prost::Message + Default>(
     host: &Rc<CoreHost>,
     mut inbound: Inbound<M>,
     unpack: impl Fn(M) -> Vec<RaftMessage>,
 ) -> Result<Done, Status> {
-    let mut taken = 0;
-    while let Some(message) = inbound.next().await? {
-        for letter in unpack(message) {
-            if letter.to_peer.is_some_and(|to| to.store_id != 0 && to.store_id != host.node.store.0) {
+    let mut received = 0;
+    while let Some(item) = inbound.next().await? {
+        for message in unpack(item) {
+            if message.to_peer.is_some_and(|to| to.store_id != 0 && to.store_id != host.node.store.0) {
                 return Err(wrong_store(host.node.store));
             }
-            host.deliver(Box::new(letter));
-            taken += 1;
+            host.deliver(Box::new(message));
+            received += 1;
         }
-        if taken >= MESSAGES_PER_PASS {
-            taken = 0;
+        if received >= MESSAGES_PER_PASS {
+            received = 0;
             executor::yield_now().await;
         }
     }

@@ -12,117 +12,117 @@ use proto::rpc::LocalFuture;
 
 use crate::TikvService;
 use crate::errors::region_error;
-use crate::memory_quota::{ANSWER_BYTES_MAX, Share};
+use crate::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
 use crate::metrics::count;
-use crate::response::{Outcome, Refusal, Refuse, answer_too_large};
-use crate::tracker::Ledger;
+use crate::response::{CommandError, ErrorResponse, Outcome, response_too_large};
+use crate::tracker::Tracker;
 use engine::{RegionView, Tier};
 use shard::{Answered, ApiMode, RegionError, RegionRead, Row, Shard, check_store};
 
-/// How long a request waits for a merge of its region to be over. Most take some milliseconds, and a client that is refused
-/// pauses for longer, or gives up: stock Rust clients do so after ten refusals.
+/// How long a request waits for its region to finish merging. Most merges take milliseconds. A rejected client would
+/// back off for longer or give up, as client-rust does after ten errors.
 const MERGE_WAIT: Duration = Duration::from_millis(800);
 
-/// Most bytes of an answer that come from rows in memory. What else it has is counted as it is read.
-const ROWS_BYTES_MAX: usize = 1 << 20;
+/// Maximum bytes of a response that come from the row cache. The rest is counted against the quota as it is read.
+const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
 
-/// One request at the core of its region.
+/// The state of one request on the core of its region.
 pub(crate) struct Request {
     pub(crate) service: Rc<TikvService>,
     pub(crate) deadline: Option<Instant>,
-    pub(crate) ledger: Ledger,
-    /// What the answer takes while it is made.
-    pub(crate) share: Share,
-    /// The region that it has looked up.
+    pub(crate) tracker: Tracker,
+    /// The quota reserved for the response while it is built.
+    pub(crate) reservation: Reservation,
+    /// The region that the request has looked up.
     pub(crate) region: Cell<Option<RegionId>>,
 }
 
 impl Request {
-    pub(crate) fn new(service: Rc<TikvService>, deadline: Option<Instant>, ledger: Ledger) -> Request {
-        Request { service, deadline, ledger, share: Share::default(), region: Cell::new(None) }
+    pub(crate) fn new(service: Rc<TikvService>, deadline: Option<Instant>, tracker: Tracker) -> Request {
+        Request { service, deadline, tracker, reservation: Reservation::default(), region: Cell::new(None) }
     }
 
-    /// The work of one request. Each command has a future of its own size: those of reads take half of what those of
-    /// transactions do.
-    pub(crate) fn serve<M, A>(
+    /// Returns the future that serves the request. Each command has its own future type, so reads allocate half as much
+    /// as transactional writes.
+    pub(crate) fn serve<M, R>(
         mut self,
-        number: u32,
+        tag: u32,
         body: Bytes,
-        handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<A> + 'static,
+        handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<R> + 'static,
     ) -> LocalFuture<Answered>
     where
         M: prost::Message + Default + 'static,
-        A: Refuse + 'static,
+        R: ErrorResponse + 'static,
     {
-        // Room first: what is made before there is room is made on the stack, and copied with all that it will ever hold.
-        let future = Box::write(Box::new_uninit(), async move { self.answer(number, body, handler).await });
+        // Allocate first. Otherwise the whole future is built on the stack and then copied.
+        let future = Box::write(Box::new_uninit(), async move { self.handle(tag, body, handler).await });
         Box::into_pin(future)
     }
 
-    async fn answer<M, A>(
+    async fn handle<M, R>(
         &mut self,
-        number: u32,
+        tag: u32,
         body: Bytes,
-        handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<A>,
+        handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<R>,
     ) -> Answered
     where
         M: prost::Message + Default,
-        A: Refuse,
+        R: ErrorResponse,
     {
         let bytes = body.len();
         let message = match M::decode(body) {
             Ok(message) => message,
             Err(error) => return Answered::Malformed(error.to_string()),
         };
-        self.ledger.started = executor::now();
+        self.tracker.started = executor::now();
         let service = self.service.clone();
-        let outcome = match service.requests.enter(bytes).await {
-            Ok(_entered) => handler(self, message).await,
+        let outcome = match service.request_quota.acquire(bytes).await {
+            Ok(_permit) => handler(self, message).await,
             Err(error) => Err(error.into()),
         };
         let now = executor::now();
-        let answer = match outcome {
-            Ok(mut answer) => {
-                if let Some(details) = answer.exec_details() {
-                    *details = Some(self.ledger.details(now));
+        let response = match outcome {
+            Ok(mut response) => {
+                if let Some(details) = response.exec_details() {
+                    *details = Some(self.tracker.details(now));
                 }
-                answer
+                response
             }
-            Err(Refusal::Region(RegionError::Moving(region))) => return Answered::Moving(region),
-            Err(Refusal::Region(RegionError::Merging(region))) if now.since(self.ledger.arrived) < MERGE_WAIT => {
+            Err(CommandError::Region(RegionError::Moving(region))) => return Answered::Moving(region),
+            Err(CommandError::Region(RegionError::Merging(region))) if now.since(self.tracker.arrived) < MERGE_WAIT => {
                 return Answered::Moving(region);
             }
-            // It has left for another core since it was looked up here; nothing was proposed.
-            Err(Refusal::Region(RegionError::RegionNotFound(region)))
+            // The region migrated to another core after it was routed. Nothing was proposed.
+            Err(CommandError::Region(RegionError::RegionNotFound(region)))
                 if self.service.host.route(region) != self.service.host.core =>
             {
                 return Answered::Moving(region);
             }
-            Err(Refusal::Region(RegionError::Undetermined)) => {
+            Err(CommandError::Region(RegionError::Undetermined)) => {
                 count(&self.service.metrics.undetermined);
-                self.service.metrics.done(number, 1, &self.ledger, now);
+                self.service.metrics.observe(tag, 1, &self.tracker, now);
                 return Answered::Undetermined;
             }
-            Err(Refusal::Region(error)) => {
+            Err(CommandError::Region(error)) => {
                 count(&self.service.metrics.region_errors);
-                A::region(region_error(error))
+                R::region(region_error(error))
             }
-            Err(Refusal::Relayed(error)) => {
+            Err(CommandError::Relayed(error)) => {
                 count(&self.service.metrics.region_errors);
-                A::region(*error)
+                R::region(*error)
             }
-            Err(Refusal::Request(error)) => A::request(error),
-            Err(Refusal::Read(error)) => self.read_failure(error),
-            Err(Refusal::Key(error)) => A::key(*error),
+            Err(CommandError::Request(error)) => R::request(error),
+            Err(CommandError::Read(error)) => self.read_failure(error),
+            Err(CommandError::Key(error)) => R::key(*error),
         };
-        self.service.metrics.done(number, 1, &self.ledger, now);
-        Answered::Bytes(self.service.room.answer(answer.encode_to_vec()))
+        self.service.metrics.observe(tag, 1, &self.tracker, now);
+        Answered::Bytes(self.service.response_quota.track(response.encode_to_vec()))
     }
 
-    /// The earlier of the call's deadline and the command's own.
+    /// Returns the earlier of the RPC's deadline and the command's.
     pub(crate) fn deadline_of(&self, context: &Context) -> Option<Instant> {
-        let longest = context.max_execution_duration_ms;
-        let own = (longest > 0).then(|| self.ledger.arrived + Duration::from_millis(longest));
+        let max_ms = context.max_execution_duration_ms;
+        let own = (max_ms > 0).then(|| self.tracker.arrived + Duration::from_millis(max_ms));
         [self.deadline, own].into_iter().flatten().min()
     }
 
@@ -130,22 +130,22 @@ impl Request {
         if self.deadline_of(context).is_some_and(|deadline| executor::now() >= deadline) {
             return Err(RegionError::DeadlineExceeded);
         }
-        // Before the look-up: a region that this store never had is of no interest to a client that means another.
+        // Check the store first: `RegionNotFound` would mislead a client that addresses another store.
         check_store(self.service.host.node.store, context)?;
         self.region.set(Some(RegionId(context.region_id)));
         self.service.host.local(RegionId(context.region_id))
     }
 
-    /// The response to a failed read. Where this replica is corrupt and others exist, clients retry and reach one of them.
-    fn read_failure<A: Refuse>(&self, error: String) -> A {
+    /// Returns the response to a failed read. If this replica is corrupt and others exist, the client is redirected.
+    fn read_failure<R: ErrorResponse>(&self, error: String) -> R {
         let is_replicated =
             |region: &RegionId| self.service.host.local(*region).is_ok_and(|shard| shard.begin_repair(*region));
         match self.region.get().filter(|_| error.contains("Corruption")).filter(is_replicated) {
             Some(region) => {
                 let not_leader = region_error(RegionError::NotLeader { region, leader: None });
-                A::region(proto::errorpb::Error { message: error, ..not_leader })
+                R::region(proto::errorpb::Error { message: error, ..not_leader })
             }
-            None => A::read(error),
+            None => R::read(error),
         }
     }
 
@@ -157,16 +157,16 @@ impl Request {
         }
     }
 
-    /// A view for what only a leader does.
-    pub(crate) fn view_of_leader(
+    /// Takes a snapshot of the region under the leader's lease.
+    pub(crate) fn leader_snapshot(
         &mut self,
         context: &Context,
     ) -> impl Future<Output = Result<(Rc<Shard>, RegionRead), RegionError>> {
-        self.view_of_leader_at(context, TimeStamp::MAX)
+        self.leader_snapshot_at(context, TimeStamp::MAX)
     }
 
-    /// The same for a read at `ts`: a region in a flashback serves those of before.
-    pub(crate) async fn view_of_leader_at(
+    /// Like `leader_snapshot`, for a read at `ts`. A region in a flashback serves only reads from before it.
+    pub(crate) async fn leader_snapshot_at(
         &mut self,
         context: &Context,
         ts: TimeStamp,
@@ -174,32 +174,32 @@ impl Request {
         let shard = self.shard(context)?;
         shard.lease(RegionId(context.region_id)).await?;
         let read = shard.read(context, ts)?;
-        self.ledger.snapshot = executor::now();
+        self.tracker.snapshot = executor::now();
         Ok((shard, read))
     }
 
-    pub(crate) fn missed(&mut self) {
-        self.ledger.cache_misses += 1;
+    pub(crate) fn record_cache_miss(&mut self) {
+        self.tracker.cache_misses += 1;
         count(&self.service.metrics.cache_misses);
     }
 
-    /// Whether an answer may have `row` beside `before` bytes without being counted.
-    pub(crate) fn has_room_for_row(&self, before: usize, row: &Row) -> bool {
+    /// Returns whether a cached `row` can join a response of `before` bytes without a reservation.
+    pub(crate) fn cached_row_fits(&self, before: usize, row: &Row) -> bool {
         let bytes = before + row.value.len();
-        bytes <= ROWS_BYTES_MAX && self.service.room.has_room(bytes)
+        bytes <= ROW_CACHE_BYTES_MAX && self.service.response_quota.has_space(bytes)
     }
 
-    /// Waits until there is room for more of the answer.
-    pub(crate) async fn room(&mut self) -> Outcome<()> {
-        Ok(self.service.room.wait(&mut self.share).await?)
+    /// Waits until the quota lets the response grow.
+    pub(crate) async fn wait_for_quota(&mut self) -> Outcome<()> {
+        Ok(self.service.response_quota.wait(&mut self.reservation).await?)
     }
 
-    /// Counts what the answer takes so far.
-    pub(crate) fn hold(&mut self, bytes: u64) -> Outcome<()> {
-        if bytes > ANSWER_BYTES_MAX {
-            return Err(Refusal::Read(answer_too_large()));
+    /// Reserves a total of `bytes` for the response.
+    pub(crate) fn reserve_quota(&mut self, bytes: u64) -> Outcome<()> {
+        if bytes > RESPONSE_BYTES_MAX {
+            return Err(CommandError::Read(response_too_large()));
         }
-        self.service.room.count(&mut self.share, bytes);
+        self.service.response_quota.reserve(&mut self.reservation, bytes);
         Ok(())
     }
 }

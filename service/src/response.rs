@@ -4,68 +4,67 @@ use bytes::Bytes;
 use mvcc::ReadError;
 use proto::kvrpcpb as kv;
 
-use crate::memory_quota::ANSWER_BYTES_MAX;
+use crate::memory_quota::RESPONSE_BYTES_MAX;
 use shard::RegionError;
 
-pub(crate) type Outcome<T> = Result<T, Refusal>;
+pub(crate) type Outcome<T> = Result<T, CommandError>;
 
-/// Why a command did not do what it was asked.
-pub(crate) enum Refusal {
-    /// The region.
+/// Why a command failed.
+pub(crate) enum CommandError {
     Region(RegionError),
-    /// The request itself; the text for its `error` field.
+    /// The request is invalid. The text goes into the response's `error` field.
     Request(String),
-    /// A valid read that the engine failed, or whose answer is too large.
+    /// The engine failed a valid read, or the response is too large.
     Read(String),
-    /// A key, for a transaction.
+    /// A transaction's key error.
     Key(Box<kv::KeyError>),
-    /// The region, in the words of its leader on another store.
+    /// A region error from the leader on another store.
     Relayed(Box<proto::errorpb::Error>),
 }
 
-impl From<RegionError> for Refusal {
+impl From<RegionError> for CommandError {
     fn from(error: RegionError) -> Self {
-        Refusal::Region(error)
+        CommandError::Region(error)
     }
 }
 
-impl From<ReadError> for Refusal {
+impl From<ReadError> for CommandError {
     fn from(error: ReadError) -> Self {
-        Refusal::Read(error.to_string())
+        CommandError::Read(error.to_string())
     }
 }
 
-/// An answer that can say no.
-pub(crate) trait Refuse: Default + prost::Message {
-    /// An answer with only a region error.
+/// A response type that can carry errors.
+pub(crate) trait ErrorResponse: Default + prost::Message {
+    /// Returns a response with only a region error.
     fn region(error: proto::errorpb::Error) -> Self;
-    /// An answer with only an error text.
+    /// Returns a response with only an error text.
     fn request(error: String) -> Self;
-    /// An answer to a read that has failed.
+    /// Returns the response to a failed read.
     fn read(error: String) -> Self {
         Self::request(error)
     }
-    /// An answer with only a key error, which no raw command meets.
+    /// Returns a response with only a key error. Raw commands have none.
     fn key(error: kv::KeyError) -> Self {
         Self::request(format!("{error:?}"))
     }
-    /// Where it says what it took, if it can.
+    /// Returns the field for execution details, if the type has one.
     fn exec_details(&mut self) -> Option<&mut Option<kv::ExecDetailsV2>> {
         None
     }
 }
 
-macro_rules! refuse {
-    ($($answer:ty: $text:expr $(, $read:ident)?;)+) => {$(
-        impl Refuse for $answer {
+macro_rules! impl_error_response {
+    ($($response:ty: $text:expr $(, $read:ident)?;)+) => {$(
+        impl ErrorResponse for $response {
             fn region(error: proto::errorpb::Error) -> Self {
                 Self { region_error: Some(error), ..Default::default() }
             }
             fn request(error: String) -> Self {
                 let fill: fn(&mut Self, String) = $text;
-                let mut answer = Self::default();
-                fill(&mut answer, error);
-                answer
+                let mut response = Self::default();
+                fill(&mut response, error);
+                response
             }
             $(fn read(error: String) -> Self {
                 $read(error)
@@ -74,35 +73,35 @@ macro_rules! refuse {
     )+};
 }
 
-refuse! {
-    kv::RawGetResponse: |answer, error| answer.error = error;
-    kv::RawBatchGetResponse: |answer, error| answer.pairs = vec![abort(error)], list_failure;
-    kv::RawPutResponse: |answer, error| answer.error = error;
-    kv::RawBatchPutResponse: |answer, error| answer.error = error;
-    kv::RawDeleteResponse: |answer, error| answer.error = error;
-    kv::RawBatchDeleteResponse: |answer, error| answer.error = error;
-    kv::RawScanResponse: |answer, error| answer.kvs = vec![abort(error)], list_failure;
-    kv::RawBatchScanResponse: |answer, error| answer.kvs = vec![abort(error)], list_failure;
-    kv::RawDeleteRangeResponse: |answer, error| answer.error = error;
-    kv::RawGetKeyTtlResponse: |answer, error| answer.error = error;
-    kv::RawCasResponse: |answer, error| answer.error = error;
-    kv::RawChecksumResponse: |answer, error| answer.error = error;
-    kv::RawCoprocessorResponse: |answer, error| answer.error = error;
-    kv::SplitRegionResponse: |answer, error| answer.region_error = Some(message(error));
-    kv::ReadIndexResponse: |answer, error| answer.region_error = Some(message(error));
+impl_error_response! {
+    kv::RawGetResponse: |response, error| response.error = error;
+    kv::RawBatchGetResponse: |response, error| response.pairs = vec![abort(error)], list_failure;
+    kv::RawPutResponse: |response, error| response.error = error;
+    kv::RawBatchPutResponse: |response, error| response.error = error;
+    kv::RawDeleteResponse: |response, error| response.error = error;
+    kv::RawBatchDeleteResponse: |response, error| response.error = error;
+    kv::RawScanResponse: |response, error| response.kvs = vec![abort(error)], list_failure;
+    kv::RawBatchScanResponse: |response, error| response.kvs = vec![abort(error)], list_failure;
+    kv::RawDeleteRangeResponse: |response, error| response.error = error;
+    kv::RawGetKeyTtlResponse: |response, error| response.error = error;
+    kv::RawCasResponse: |response, error| response.error = error;
+    kv::RawChecksumResponse: |response, error| response.error = error;
+    kv::RawCoprocessorResponse: |response, error| response.error = error;
+    kv::SplitRegionResponse: |response, error| response.region_error = Some(message(error));
+    kv::ReadIndexResponse: |response, error| response.region_error = Some(message(error));
 }
 
-/// The failure of a command whose response has only a region error and a list of pairs.
+/// Reports a failed read in a response that has only a region error and a list of pairs.
 ///
-/// TiKV reports it in a pair, which client-go's raw client takes for data, so here it is a region error. Clients retry most region
-/// errors until their backoff ends and then lose the text. `RaftEntryTooLarge` is the kind that they return at once, with the message.
-fn list_failure<A: Refuse>(error: String) -> A {
+/// TiKV puts the error in a pair, which client-go's raw client mistakes for data, so Basalt uses a region error.
+/// Clients retry most region errors and then lose the text, but return `RaftEntryTooLarge` and its message at once.
+fn list_failure<R: ErrorResponse>(error: String) -> R {
     let raft_entry_too_large = Some(proto::errorpb::RaftEntryTooLarge::default());
-    A::region(proto::errorpb::Error { raft_entry_too_large, ..message(error) })
+    R::region(proto::errorpb::Error { raft_entry_too_large, ..message(error) })
 }
 
-pub(crate) fn answer_too_large() -> String {
-    format!("the answer is larger than {} MiB: lower the limit or ask for fewer keys", ANSWER_BYTES_MAX >> 20)
+pub(crate) fn response_too_large() -> String {
+    format!("the response is larger than {} MiB; lower the limit or request fewer keys", RESPONSE_BYTES_MAX >> 20)
 }
 
 fn abort(error: String) -> kv::KvPair {
@@ -113,16 +112,16 @@ fn message(text: String) -> proto::errorpb::Error {
     proto::errorpb::Error { message: text, ..Default::default() }
 }
 
-/// A batch may name a large value a thousand times.
-pub(crate) fn check_answer(bytes: usize) -> Result<(), ReadError> {
-    if bytes as u64 <= ANSWER_BYTES_MAX {
+/// Checks the size of a growing response. A batch get may name one large value a thousand times.
+pub(crate) fn check_response_size(bytes: usize) -> Result<(), ReadError> {
+    if bytes as u64 <= RESPONSE_BYTES_MAX {
         return Ok(());
     }
-    Err(ReadError::Failed(answer_too_large()))
+    Err(ReadError::Failed(response_too_large()))
 }
 
-/// An answer with only a region error: field 1 of every answer of a region's command.
-pub(crate) fn refusal(error: &proto::errorpb::Error) -> Bytes {
+/// Encodes a response with only a region error, which is field 1 in the response of every region command.
+pub(crate) fn encode_region_error(error: &proto::errorpb::Error) -> Bytes {
     use prost::Message as _;
     kv::RawPutResponse { region_error: Some(error.clone()), ..Default::default() }.encode_to_vec().into()
 }

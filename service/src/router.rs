@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!  connection's core                          region's core
-//!  shallow parse ── region here ────────────▶ execute ──▶ answer
-//!        └──────── elsewhere: one letter ───▶ execute ──▶ one letter back
+//!  shallow parse ── local region ───────────▶ execute ──▶ response
+//!        └──────── other core: one message ─▶ execute ──▶ one message back
 //! ```
 //!
-//! A region that is on its way between shards answers "moving": then the route is looked up again after a moment.
+//! If the region is migrating between shards, the request is routed again after a short backoff.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use proto::shallow;
 
 use crate::metrics::count;
 use crate::request::Request;
-use crate::response::refusal;
-use crate::tracker::Ledger;
+use crate::response::encode_region_error;
+use crate::tracker::Tracker;
 use crate::{TikvService, batch, errors, txn, undetermined};
 use shard::{Answered, RegionError, RemoteRequest};
 
-/// How long a request waits for its region to arrive somewhere, or for room in a mailbox.
+/// How long a request is retried while its region migrates or the target mailbox is full.
 const REROUTE_LIMIT: Duration = Duration::from_secs(1);
 
 impl TikvService {
@@ -37,11 +37,11 @@ impl TikvService {
         arrived: Instant,
         deadline: Option<Instant>,
     ) -> LocalFuture<Answered> {
-        let ledger = Ledger { arrived, started: arrived, ..Default::default() };
-        txn::execute(Request::new(self.clone(), deadline, ledger), tag, body)
+        let tracker = Tracker { arrived, started: arrived, ..Default::default() };
+        txn::execute(Request::new(self.clone(), deadline, tracker), tag, body)
     }
 
-    /// Sends a request to the core of its region until it is answered.
+    /// Sends a request to the core of its region and returns the response, retrying while the region migrates.
     pub(crate) async fn call(
         self: &Rc<Self>,
         tag: u32,
@@ -50,89 +50,90 @@ impl TikvService {
         deadline: Option<Instant>,
     ) -> Result<Bytes, Status> {
         let region = region_of(&body)?;
-        let mut pause = Duration::from_millis(1);
+        let mut backoff = Duration::from_millis(1);
         loop {
             let core = self.host.route(region);
             let mut is_full = false;
-            let answered = if core == self.host.core {
+            let result = if core == self.host.core {
                 self.execute(tag, body.clone(), arrived, deadline).await
             } else {
                 count(&self.metrics.hops);
-                let (give, answer) = oneshot::channel();
-                // The client may have hung up.
-                match self.host.ask(core, (tag, body.clone()), arrived, deadline, |answer| drop(give.send(answer))) {
-                    // A core that is gone may have carried the request out.
-                    Ok(()) => answer.await.unwrap_or(Answered::Undetermined),
+                let (sender, receiver) = oneshot::channel();
+                // The send fails if the client has disconnected.
+                match self.host.ask(core, (tag, body.clone()), arrived, deadline, |result| drop(sender.send(result))) {
+                    // A core that has stopped may have executed the request.
+                    Ok(()) => receiver.await.unwrap_or(Answered::Undetermined),
                     Err(_full) => {
                         is_full = true;
                         Answered::Moving(region)
                     }
                 }
             };
-            match answered {
-                Answered::Bytes(answer) => return Ok(answer),
+            match result {
+                Answered::Bytes(response) => return Ok(response),
                 Answered::Undetermined => return undetermined::response(tag),
-                Answered::Malformed(why) => return Err(Status::internal(format!("request: {why}"))),
+                Answered::Malformed(reason) => return Err(Status::internal(format!("request: {reason}"))),
                 Answered::Moving(_) => {}
             }
             let now = executor::now();
-            let late = deadline.is_some_and(|deadline| now + pause >= deadline);
-            if late || now.since(arrived) >= REROUTE_LIMIT {
-                let error = if late {
+            let is_expired = deadline.is_some_and(|deadline| now + backoff >= deadline);
+            if is_expired || now.since(arrived) >= REROUTE_LIMIT {
+                let error = if is_expired {
                     RegionError::DeadlineExceeded
                 } else if self.host.node.mail[usize::from(core.0)].is_closed() {
                     RegionError::RegionNotFound(region)
                 } else if is_full {
                     RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 50 }
                 } else {
-                    // Clients come again on this one; of a busy server some would tell their user.
+                    // Clients retry `NotLeader`, whereas some pass `ServerIsBusy` on to the application.
                     RegionError::NotLeader { region, leader: None }
                 };
-                return Ok(refusal(&errors::region_error(error)));
+                return Ok(encode_region_error(&errors::region_error(error)));
             }
             count(&self.metrics.retries);
-            executor::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_millis(20));
+            executor::sleep(backoff).await;
+            backoff = (backoff * 2).min(Duration::from_millis(20));
         }
     }
 }
 
-/// The region that a request names.
 pub(crate) fn region_of(body: &Bytes) -> Result<RegionId, Status> {
     shallow::region_id(body).map(RegionId).map_err(|error| Status::internal(format!("request: {error}")))
 }
 
 /// Serves requests that another core sent.
 pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<RemoteRequest>) {
-    let gather = |requests: Vec<RemoteRequest>, tag| {
-        batch::gather(requests, |request| (request.tag == tag && request.deadline.is_none()).then_some(&request.body))
+    let group_by_context = |requests: Vec<RemoteRequest>, tag| {
+        batch::group_by_context(requests, |request| {
+            (request.tag == tag && request.deadline.is_none()).then_some(&request.body)
+        })
     };
-    let (groups, alone) = gather(requests, shallow::tag::RAW_PUT);
+    let (groups, singles) = group_by_context(requests, shallow::tag::RAW_PUT);
     for puts in groups {
         let service = service.clone();
         executor::spawn_local(Class::Foreground, async move {
             let arrived = puts.requests[0].arrived;
-            match service.put_together(&puts, |request| &request.body, arrived).await {
-                Some(answer) => {
+            match service.put_group(&puts, |request| &request.body, arrived).await {
+                Some(response) => {
                     for request in &puts.requests {
-                        service.host.reply(from, request.token, Answered::Bytes(answer.clone()));
+                        service.host.reply(from, request.token, Answered::Bytes(response.clone()));
                     }
                 }
                 None => serve_each(&service, from, puts.requests),
             }
         });
     }
-    let (groups, mut alone) = gather(alone, shallow::tag::RAW_GET);
+    let (groups, mut singles) = group_by_context(singles, shallow::tag::RAW_GET);
     for gets in groups {
-        let answers = service.get_together(&gets, |request| &request.body, gets.requests[0].arrived);
-        for (request, answer) in gets.requests.into_iter().zip(answers) {
-            match answer {
-                Some(answer) => service.host.reply(from, request.token, Answered::Bytes(answer)),
-                None => alone.push(request),
+        let responses = service.get_group(&gets, |request| &request.body, gets.requests[0].arrived);
+        for (request, response) in gets.requests.into_iter().zip(responses) {
+            match response {
+                Some(response) => service.host.reply(from, request.token, Answered::Bytes(response)),
+                None => singles.push(request),
             }
         }
     }
-    serve_each(service, from, alone);
+    serve_each(service, from, singles);
 }
 
 fn serve_each(service: &Rc<TikvService>, from: CoreId, requests: Vec<RemoteRequest>) {
@@ -141,12 +142,12 @@ fn serve_each(service: &Rc<TikvService>, from: CoreId, requests: Vec<RemoteReque
         let RemoteRequest { token, tag, deadline, arrived, body } = request;
         let mut work = service.execute(tag, body, arrived, deadline);
         match (&mut work).now_or_never() {
-            Some(answer) => service.host.reply(from, token, answer),
+            Some(response) => service.host.reply(from, token, response),
             None => {
                 let service = service.clone();
                 executor::spawn_local(Class::Foreground, async move {
-                    let answer = work.await;
-                    service.host.reply(from, token, answer);
+                    let response = work.await;
+                    service.host.reply(from, token, response);
                 });
             }
         }

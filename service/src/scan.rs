@@ -1,4 +1,4 @@
-//! Scans that a request walks through in slices, on the core or a helper.
+//! Runs scans in slices, on the core or in the blocking pool.
 
 use executor::Class;
 use mvcc::raw::{ScanState, Step};
@@ -11,64 +11,64 @@ use crate::response::Outcome;
 use engine::Tier;
 use shard::RegionRead;
 
-/// Entries that a scan looks at before it lets others run.
+/// Entries that a scan visits before it yields.
 pub(crate) const SCAN_SLICE: usize = 256;
 
-/// The same for a long one while it is on the core, where a whole slice would take several times its share of a turn.
-const SHORT_SLICE: usize = 64;
+/// The slice of a long scan on the core, where a full slice would take several times its class's share of time.
+const LONG_SCAN_SLICE: usize = 64;
 
-/// Bytes that a scan takes on a helper before it asks its core for more room.
-const BYTES_PER_TRIP: u64 = 1 << 20;
+/// Bytes that a scan collects in the blocking pool before it returns to its core to reserve more quota.
+const BYTES_PER_POOL_JOB: u64 = 1 << 20;
 
-/// Whole slices after which a scan leaves the core: it is long, and helpers are there for that.
+/// Full slices after which a scan moves from the core to the blocking pool.
 const SLICES_ON_CORE: usize = 16;
 
 impl Request {
-    /// Walks over a range in slices: on the core while it is short and in memory, else on a helper.
+    /// Runs `scan` to completion: on the core while it is short and cached, otherwise in the blocking pool.
     ///
-    /// `before` are the bytes of the answer that were gathered by earlier scans of the same request.
-    pub(crate) async fn walk<W: Walk>(&mut self, read: &RegionRead, mut scan: W, before: u64) -> Outcome<W> {
-        // Whoever must wait does so with empty hands.
-        self.room().await?;
+    /// `before` is the size of the results that earlier scans of the same request have collected.
+    pub(crate) async fn run_scan<W: Scanner>(&mut self, read: &RegionRead, mut scan: W, before: u64) -> Outcome<W> {
+        // Wait for the quota before collecting anything.
+        self.wait_for_quota().await?;
         let view = region_view(read, Tier::Cache);
         let mut step = scan.step(&view, SCAN_SLICE);
-        for left in (0..SLICES_ON_CORE * SCAN_SLICE / SHORT_SLICE).rev() {
+        for left in (0..SLICES_ON_CORE * SCAN_SLICE / LONG_SCAN_SLICE).rev() {
             match step {
                 Ok(Step::Done) => {
-                    self.hold(before + scan.bytes())?;
-                    self.ledger.stepped += scan.stepped();
+                    self.reserve_quota(before + scan.bytes())?;
+                    self.tracker.entries_visited += scan.stepped();
                     return Ok(scan);
                 }
                 Ok(Step::More) if left == 0 => break,
                 Ok(Step::More) => {
-                    self.hold(before + scan.bytes())?;
-                    self.room().await?;
+                    self.reserve_quota(before + scan.bytes())?;
+                    self.wait_for_quota().await?;
                     executor::yield_now().await;
-                    // From here on it is a long one, and has what the class of those has of a turn.
+                    // The scan is long, so it continues within the CPU share of the scan class.
                     let view = view.clone();
                     let slice = async move {
-                        let step = scan.step(&view, SHORT_SLICE);
+                        let step = scan.step(&view, LONG_SCAN_SLICE);
                         (scan, step)
                     };
                     (scan, step) = executor::spawn_local(Class::Scan, slice).await;
                 }
                 Err(ReadError::NotCached) => {
-                    self.missed();
+                    self.record_cache_miss();
                     break;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
         let view = view.at(Tier::Disk);
-        // What a short scan reads is often read again, and stays in the block cache. A long one would push out what others need.
-        let (mut fills, mut slices) = (read.fills_cache, SLICES_ON_CORE);
+        // Short scans are often repeated, so they fill the block cache. A long scan would evict useful blocks.
+        let (mut fills_cache, mut slices) = (read.fills_cache, SLICES_ON_CORE);
         loop {
-            self.room().await?;
-            // Counted ahead: many may stand in line for the helpers.
-            self.hold(before + scan.bytes() + BYTES_PER_TRIP)?;
-            let view = view.clone().fill_cache(fills);
+            self.wait_for_quota().await?;
+            // Reserve before reading: many scans may be queued for the pool.
+            self.reserve_quota(before + scan.bytes() + BYTES_PER_POOL_JOB)?;
+            let view = view.clone().fill_cache(fills_cache);
             let work = move || {
-                let enough = scan.bytes() + BYTES_PER_TRIP;
+                let enough = scan.bytes() + BYTES_PER_POOL_JOB;
                 for _ in 0..slices {
                     let step = scan.step(&view, SCAN_SLICE)?;
                     if step == Step::Done || scan.bytes() >= enough {
@@ -78,28 +78,28 @@ impl Request {
                 }
                 Ok((scan, Step::More))
             };
-            (fills, slices) = (false, usize::MAX);
+            (fills_cache, slices) = (false, usize::MAX);
             let step;
             (scan, step) = executor::blocking(Class::Scan, work).await?;
             if step == Step::Done {
-                self.ledger.stepped += scan.stepped();
+                self.tracker.entries_visited += scan.stepped();
                 return Ok(scan);
             }
         }
     }
 }
 
-/// A scan under way that holds no view.
-pub(crate) trait Walk: Send + 'static {
-    /// Takes some `entries` of the view.
+/// A resumable scan. It holds no snapshot between steps.
+pub(crate) trait Scanner: Send + 'static {
+    /// Visits about `entries` entries of `view`.
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError>;
-    /// Bytes of keys and values that are held.
+    /// Returns the size of the keys and values collected so far.
     fn bytes(&self) -> u64;
-    /// Entries that were looked at.
+    /// Returns the number of entries visited so far.
     fn stepped(&self) -> u64;
 }
 
-impl Walk for ScanState {
+impl Scanner for ScanState {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
         ScanState::step(self, view, entries)
     }
@@ -113,13 +113,13 @@ impl Walk for ScanState {
     }
 }
 
-/// A scan of a transaction, which ends with its first error.
-pub(crate) struct TxnWalk {
+/// A transactional scan, which stops at its first error.
+pub(crate) struct TxnScanner {
     pub(crate) scan: Scan,
     pub(crate) error: Option<TxnError>,
 }
 
-impl Walk for TxnWalk {
+impl Scanner for TxnScanner {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
         match self.scan.step(view, entries as u64) {
             Ok(step) => Ok(step),
@@ -140,7 +140,7 @@ impl Walk for TxnWalk {
     }
 }
 
-impl Walk for LockScan {
+impl Scanner for LockScan {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
         LockScan::step(self, view, entries as u64)
     }
@@ -154,16 +154,16 @@ impl Walk for LockScan {
     }
 }
 
-/// What a found lock takes, roughly.
+/// The approximate size of a collected lock.
 const LOCK_BYTES: u64 = 512;
 
-/// A search for the oldest transaction that has prewritten something. It keeps no locks.
+/// Finds the oldest transaction with a prewrite lock, without collecting the locks.
 pub(crate) struct OldestLock {
     pub(crate) scan: LockScan,
     pub(crate) start_ts: TimeStamp,
 }
 
-impl Walk for OldestLock {
+impl Scanner for OldestLock {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
         let step = self.scan.step(view, entries as u64);
         let prewritten = self.scan.drain().filter(|lock| !lock.is_pessimistic() && !lock.is_shared);
@@ -180,7 +180,7 @@ impl Walk for OldestLock {
     }
 }
 
-impl Walk for mvcc::txn::command::StartTsSearch {
+impl Scanner for mvcc::txn::command::StartTsSearch {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
         mvcc::txn::command::StartTsSearch::step(self, view, entries as u64)
     }
@@ -194,7 +194,7 @@ impl Walk for mvcc::txn::command::StartTsSearch {
     }
 }
 
-impl Walk for Flashback {
+impl Scanner for Flashback {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
         Flashback::step(self, view, entries as u64)
     }

@@ -9,111 +9,112 @@ use mvcc::txn::Fates;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 use proto::{kvrpcpb, shallow};
 
-use crate::memory_quota::{AnswerRoom, RequestRoom};
-use crate::metrics::{Held, ServiceMetrics};
+use crate::memory_quota::{RequestQuota, ResponseQuota};
+use crate::metrics::{ServiceMetrics, Usage};
 use crate::point_read::MissRate;
-use crate::raw::causal_ts::CausalClock;
+use crate::raw::causal_ts::CausalTsProvider;
 use crate::txn::StaleReads;
-use crate::txn::concurrency_manager::TxnMemory;
-use crate::txn::waiter_manager::{self, TxnWaits};
+use crate::txn::concurrency_manager::ConcurrencyManager;
+use crate::txn::waiter_manager::{self, WaiterManager};
 use crate::{batch, command, raft};
 use shard::{Control, CoreHost, Reply};
 
-/// The text of TiKV for a request that is meant for another cluster.
+/// TiKV's error text for a request that addresses another cluster.
 const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
 
-/// The service on one core.
+/// One core's instance of the `tikvpb.Tikv` service.
 pub struct TikvService {
     pub(crate) host: Rc<CoreHost>,
     pub(crate) metrics: ServiceMetrics,
-    pub(crate) memory: TxnMemory,
-    pub(crate) waits: Rc<TxnWaits>,
-    pub(crate) stale: StaleReads,
-    /// What coordinators tell of their transactions, if they do.
-    pub(crate) fates: RefCell<Option<Arc<Fates>>>,
-    pub(crate) clock: CausalClock,
-    pub(crate) room: AnswerRoom,
+    pub(crate) concurrency: ConcurrencyManager,
+    pub(crate) waiters: Rc<WaiterManager>,
+    pub(crate) stale_reads: StaleReads,
+    /// The transaction statuses received through `BroadcastTxnStatus`, if any.
+    pub(crate) txn_statuses: RefCell<Option<Arc<Fates>>>,
+    pub(crate) causal_ts: CausalTsProvider,
+    pub(crate) response_quota: ResponseQuota,
     pub(crate) miss_rate: MissRate,
-    pub(crate) requests: RequestRoom,
+    pub(crate) request_quota: RequestQuota,
 }
 
 impl TikvService {
-    /// The service of `host`'s core.
+    /// Creates the service for the core of `host`.
     pub fn new(host: Rc<CoreHost>, config: &shard::ShardConfig) -> Rc<TikvService> {
         Rc::new(TikvService {
             host,
             metrics: ServiceMetrics::default(),
-            memory: TxnMemory::default(),
-            waits: Rc::default(),
-            stale: StaleReads::default(),
-            fates: RefCell::default(),
-            clock: CausalClock::default(),
-            room: AnswerRoom::new(config.response_bytes),
+            concurrency: ConcurrencyManager::default(),
+            waiters: Rc::default(),
+            stale_reads: StaleReads::default(),
+            txn_statuses: RefCell::default(),
+            causal_ts: CausalTsProvider::default(),
+            response_quota: ResponseQuota::new(config.response_bytes),
             miss_rate: MissRate::default(),
-            requests: RequestRoom::new(config.request_bytes),
+            request_quota: RequestQuota::new(config.request_bytes),
         })
     }
 
-    /// The counters as lines of the Prometheus text format.
+    /// Appends the service's metrics to `out` in the Prometheus text format.
     pub fn metrics_text(&self, core: u16, out: &mut String) {
-        let held = Held {
-            answer_bytes: self.room.held(),
-            memory_locks: self.memory.len() as u64,
-            lock_waits: self.waits.len() as u64,
+        let usage = Usage {
+            response_bytes: self.response_quota.used(),
+            memory_locks: self.concurrency.len() as u64,
+            lock_waits: self.waiters.len() as u64,
         };
-        self.metrics.write_text(core, &held, out);
+        self.metrics.write_text(core, &usage, out);
     }
 
-    /// Notes what coordinators tell of their transactions.
-    pub fn note_fates(&self, told: &[kvrpcpb::TxnStatus]) {
-        let mut fates = self.fates.borrow_mut();
-        // Reads that go on keep what they have.
-        let fates = Arc::make_mut(fates.get_or_insert_default());
-        told.iter().for_each(|status| fates.note(status));
+    /// Adds broadcast transaction statuses to this core's cache.
+    //RENAME note_fates record_txn_statuses
+    pub fn note_fates(&self, statuses: &[kvrpcpb::TxnStatus]) {
+        let mut cache = self.txn_statuses.borrow_mut();
+        // Copy on write: reads in progress keep the old cache.
+        let cache = Arc::make_mut(cache.get_or_insert_default());
+        statuses.iter().for_each(|status| cache.note(status));
     }
 
-    /// Removes the versions of all keys of `[start, end)` from this store, and locks on them. Keys as clients name them.
+    /// Removes all versions and locks of the user keys in `[start, end)` from this store.
     ///
     /// # Errors
-    /// What is wrong with the range, or with an engine. Some of it may be gone then.
+    /// If the range has no end or an engine fails. After an engine failure, part of the range may be removed.
     async fn destroy_range(&self, start: &[u8], end: &[u8]) -> Result<(), String> {
         if end.is_empty() {
-            // A client that left it out would lose all that follows.
-            return Err("the range has no end".into());
+            // A client that omitted the end key by mistake would lose all data after `start`.
+            return Err("the range has no end key".into());
         }
         if start >= end {
             return Ok(());
         }
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
-        let question = |reply| Control::DestroyRange { start: start.clone(), end: end.clone(), reply };
-        self.ask_all(question).await?.into_iter().collect()
+        let message = |reply| Control::DestroyRange { start: start.clone(), end: end.clone(), reply };
+        self.broadcast(message).await?.into_iter().collect()
     }
 
-    /// Up to when this store's peers read a range without their leaders; 0: none of them knows yet.
+    /// Returns the lowest safe timestamp of this store's peers in `range`, or 0 if none is known.
     async fn store_safe_ts(&self, range: kvrpcpb::KeyRange) -> Result<u64, String> {
         let kvrpcpb::KeyRange { start_key, end_key } = range;
-        let question = |reply| Control::SafeTs { start: start_key.clone(), end: end_key.clone(), reply };
-        let least = self.ask_all(question).await?.into_iter().flatten().min();
-        Ok(least.map_or(0, |ts| ts.0))
+        let message = |reply| Control::SafeTs { start: start_key.clone(), end: end_key.clone(), reply };
+        let min = self.broadcast(message).await?.into_iter().flatten().min();
+        Ok(min.map_or(0, |ts| ts.0))
     }
 
-    /// Which of these leaders this store's peers follow.
+    /// Returns the regions whose local peers follow the given leaders.
     async fn check_leaders(
         &self,
         request: kvrpcpb::CheckLeaderRequest,
     ) -> Result<kvrpcpb::CheckLeaderResponse, String> {
         let leaders: Arc<[_]> = request.regions.into();
-        let question = |reply| Control::CheckLeaders { leaders: leaders.clone(), reply };
-        let regions = self.ask_all(question).await?.concat();
+        let message = |reply| Control::CheckLeaders { leaders: leaders.clone(), reply };
+        let regions = self.broadcast(message).await?.concat();
         Ok(kvrpcpb::CheckLeaderResponse { regions, ts: request.ts })
     }
 
-    /// The answers of all cores to one question.
-    async fn ask_all<T: Send + 'static>(&self, question: impl Fn(Reply<T>) -> Control) -> Result<Vec<T>, String> {
-        self.host.ask_all(question).await.ok_or_else(|| "TiKV is Closing".into())
+    /// Sends a request to every core and collects the responses.
+    async fn broadcast<T: Send + 'static>(&self, message: impl Fn(Reply<T>) -> Control) -> Result<Vec<T>, String> {
+        self.host.ask_all(message).await.ok_or_else(|| "TiKV is Closing".into())
     }
 
-    /// Refuses a request that bears another cluster's id.
+    /// Rejects a request that carries another cluster's id.
     pub(crate) fn check_cluster(&self, body: &Bytes) -> Result<(), Status> {
         match cluster_of(body) {
             0 => Ok(()),
@@ -123,12 +124,12 @@ impl TikvService {
     }
 }
 
-/// `Context.cluster_id` of a request; 0 if it has none. Requests that cannot be read are refused elsewhere.
+/// Returns a request's `Context.cluster_id`, or 0 if it has none. Malformed requests are rejected later.
 fn cluster_of(body: &Bytes) -> u64 {
     shallow::cluster_id(body).unwrap_or(0)
 }
 
-/// The service as `net` takes it.
+/// Implements [`Service`] for a shared [`TikvService`].
 pub struct ServiceHandle(pub Rc<TikvService>);
 
 impl Service for ServiceHandle {
@@ -158,7 +159,7 @@ impl Service for ServiceHandle {
                 let safe_ts = service.store_safe_ts(range).await.map_err(Status::unavailable)?;
                 Ok(kvrpcpb::StoreSafeTsResponse { safe_ts }.encode_to_vec().into())
             }),
-            "CheckLeader" if raft::is_of_another(service.host.node.cluster, &cx) => {
+            "CheckLeader" if raft::is_from_other_cluster(service.host.node.cluster, &cx) => {
                 refuse(Status::invalid_argument(WRONG_CLUSTER))
             }
             "CheckLeader" if raft::is_misaddressed(service.host.node.store, &cx) => {
@@ -167,8 +168,8 @@ impl Service for ServiceHandle {
             "CheckLeader" => Box::pin(async move {
                 let request = kvrpcpb::CheckLeaderRequest::decode(request)
                     .map_err(|error| Status::internal(format!("request: {error}")))?;
-                let answer = service.check_leaders(request).await.map_err(Status::unavailable)?;
-                Ok(answer.encode_to_vec().into())
+                let response = service.check_leaders(request).await.map_err(Status::unavailable)?;
+                Ok(response.encode_to_vec().into())
             }),
             "GetLockWaitInfo" => Box::pin(async move {
                 service.check_cluster(&request)?;
@@ -176,8 +177,8 @@ impl Service for ServiceHandle {
                     Ok(entries) => (entries, String::new()),
                     Err(error) => (Vec::new(), error),
                 };
-                let answer = kvrpcpb::GetLockWaitInfoResponse { entries, error, ..Default::default() };
-                Ok(answer.encode_to_vec().into())
+                let response = kvrpcpb::GetLockWaitInfoResponse { entries, error, ..Default::default() };
+                Ok(response.encode_to_vec().into())
             }),
             "UnsafeDestroyRange" => Box::pin(async move {
                 service.check_cluster(&request)?;
@@ -188,8 +189,8 @@ impl Service for ServiceHandle {
             }),
             "GetHealthFeedback" => Box::pin(async move {
                 let health = Some(batch::stream::health(&service));
-                let answer = kvrpcpb::GetHealthFeedbackResponse { health_feedback: health, ..Default::default() };
-                Ok(answer.encode_to_vec().into())
+                let response = kvrpcpb::GetHealthFeedbackResponse { health_feedback: health, ..Default::default() };
+                Ok(response.encode_to_vec().into())
             }),
             _ => {
                 let Some(tag) = command::by_name(method) else {
@@ -213,7 +214,7 @@ impl Service for ServiceHandle {
     ) -> LocalFuture<Result<(), Status>> {
         match method {
             "BatchCommands" => Box::pin(batch::stream::serve(self.0.clone(), inbound, outbound)),
-            "Raft" | "BatchRaft" | "Snapshot" if raft::is_of_another(self.0.host.node.cluster, &cx) => {
+            "Raft" | "BatchRaft" | "Snapshot" if raft::is_from_other_cluster(self.0.host.node.cluster, &cx) => {
                 refuse(Status::invalid_argument(WRONG_CLUSTER))
             }
             "Raft" | "BatchRaft" | "Snapshot" => {

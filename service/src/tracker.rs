@@ -7,35 +7,34 @@ use proto::kvrpcpb;
 
 use shard::Done;
 
-/// Time and work of one request, for the slow log and the histograms.
+/// The timings and work of one request, for execution details, histograms and the slow log.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Ledger {
-    /// When it came in.
+pub(crate) struct Tracker {
+    /// When the request was received.
     pub(crate) arrived: Instant,
-    /// When its region's core took it up.
+    /// When the region's core started to execute it.
     pub(crate) started: Instant,
     /// When its engine snapshot was taken.
     pub(crate) snapshot: Instant,
-    /// Entries of the engine that were looked at.
-    pub(crate) stepped: u64,
-    /// Keys that were found.
+    /// Engine entries visited.
+    pub(crate) entries_visited: u64,
+    /// Keys found.
     pub(crate) keys: u64,
-    /// Bytes that were found.
+    /// Bytes found.
     pub(crate) bytes: u64,
-    /// Reads that left the core because a block was not in memory.
+    /// Reads that moved to the blocking pool after a block cache miss.
     pub(crate) cache_misses: u64,
-    /// How its write went.
+    /// When its write was proposed, persisted and applied.
     pub(crate) write: Option<(Instant, Instant, Instant)>,
 }
 
-impl Ledger {
-    /// A write that was applied.
-    pub(crate) fn wrote(&mut self, done: &Done) {
+impl Tracker {
+    pub(crate) fn record_write(&mut self, done: &Done) {
         self.write = Some((done.proposed, done.persisted, done.applied));
     }
 
-    /// The details, as answers of transactions carry them. Raw answers have no field for them in release 8.5, so the
-    /// slow log is the only place.
+    /// Returns the execution details for a transactional response. Raw responses have no such field in TiKV 8.5, so
+    /// their details appear only in the slow log.
     pub(crate) fn details(&self, now: Instant) -> kvrpcpb::ExecDetailsV2 {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let time = kvrpcpb::TimeDetailV2 {
@@ -47,7 +46,7 @@ impl Ledger {
         let scan = kvrpcpb::ScanDetailV2 {
             processed_versions: self.keys,
             processed_versions_size: self.bytes,
-            total_versions: self.stepped.max(self.keys),
+            total_versions: self.entries_visited.max(self.keys),
             rocksdb_block_read_count: self.cache_misses,
             get_snapshot_nanos: nanos(self.snapshot.since(self.started)),
             ..Default::default()

@@ -1,12 +1,12 @@
-//! The response to a write that may or may not be applied. Its form follows from what stock clients do with each.
+//! Responses to writes that may or may not be applied. Each form is chosen for how TiKV's clients handle it.
 //!
 //! | command | response | clients |
 //! |---|---|---|
 //! | raw writes, `KvDeleteRange` | the `error` text | return the text and do not retry |
-//! | `KvCommit`, an async or one-phase `KvPrewrite` | a failed call | retry; client-go reports "undetermined" unless a retry tells it more |
+//! | `KvCommit`, an async or one-phase `KvPrewrite` | a failed call | retry; client-go reports "undetermined" unless a retry decides |
 //! | all others | `StaleCommand` | retry, which is safe and decides no transaction |
 //!
-//! `errorpb.UndeterminedResult` would not do: client-rust, older versions of client-go and the raw client of every version retry it.
+//! `errorpb.UndeterminedResult` is unsuitable: client-rust, older client-go and every client-go raw client retry it.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -16,18 +16,18 @@ use proto::shallow::tag;
 
 use crate::command;
 use crate::errors::region_error;
-use crate::response::refusal;
+use crate::response::encode_region_error;
 use shard::RegionError;
 
 const MESSAGE: &str = "result undetermined: the leader was lost before the write was decided, and it may or may not be applied; \
                        read the key before writing it again";
 
-/// The response to the command with this number.
+/// Returns the response to an undetermined command with this tag.
 ///
 /// # Errors
-/// The status with which its call is to fail.
-pub(super) fn response(number: u32) -> Result<Bytes, Status> {
-    match number {
+/// The status that the RPC must fail with.
+pub(super) fn response(tag: u32) -> Result<Bytes, Status> {
+    match tag {
         tag::RAW_PUT
         | tag::RAW_BATCH_PUT
         | tag::RAW_DELETE
@@ -38,11 +38,11 @@ pub(super) fn response(number: u32) -> Result<Bytes, Status> {
         tag::PREWRITE | tag::COMMIT => {
             Err(Status::unavailable("result undetermined: the leader was lost; send the request again"))
         }
-        _ => Ok(refusal(&region_error(RegionError::StaleCommand))),
+        _ => Ok(encode_region_error(&region_error(RegionError::StaleCommand))),
     }
 }
 
-/// The response to a write that must not be retried. All of them have `error` as field 2.
+/// Returns the response to a write that must not be retried. All such responses have `error` as field 2.
 pub(super) fn error_text() -> Bytes {
     RawPutResponse { error: MESSAGE.into(), ..Default::default() }.encode_to_vec().into()
 }
@@ -53,15 +53,15 @@ mod tests {
 
     use super::*;
 
-    fn decoded<M: prost::Message + Default>(number: u32) -> M {
-        M::decode(response(number).expect("a response")).expect("of its type")
+    fn decoded<M: prost::Message + Default>(tag: u32) -> M {
+        M::decode(response(tag).expect("a response")).expect("the command's response type")
     }
 
     #[test]
     fn a_write_that_must_not_be_retried_has_only_the_error_text() {
         macro_rules! check {
-            ($($number:expr => $response:ident),+) => {$(
-                assert_eq!(decoded::<kv::$response>($number), kv::$response { error: MESSAGE.into(), ..Default::default() });
+            ($($tag:expr => $response:ident),+) => {$(
+                assert_eq!(decoded::<kv::$response>($tag), kv::$response { error: MESSAGE.into(), ..Default::default() });
             )+};
         }
         check!(

@@ -1,4 +1,4 @@
-//! Puts that share a write. If anything is wrong with one of them, or with their region, nothing is written.
+//! Raw puts that share one write. If any put or the region fails a check, nothing is written.
 
 use std::rc::Rc;
 
@@ -9,16 +9,16 @@ use proto::kvrpcpb::Context;
 use proto::shallow::tag;
 use proto::shallow::wire::Fields;
 
-use super::Together;
+use super::RequestGroup;
 use crate::metrics::count;
 use crate::raw::write::put_change;
 use crate::request::Request;
-use crate::response::{Outcome, Refusal};
-use crate::tracker::Ledger;
+use crate::response::{CommandError, Outcome};
+use crate::tracker::Tracker;
 use crate::{TikvService, undetermined};
 use shard::RegionError;
 
-/// A `kvrpcpb.RawPutRequest` without its context, which is read once for all.
+/// A `kvrpcpb.RawPutRequest` without its context, which is decoded once per group.
 #[derive(Debug, Default, PartialEq)]
 struct Put<'a> {
     key: Bytes,
@@ -28,8 +28,8 @@ struct Put<'a> {
 }
 
 impl Put<'_> {
-    /// Nothing if it is malformed, or is to wait for the latch of a compare-and-swap.
-    fn read(body: &Bytes) -> Option<Put<'_>> {
+    /// Returns `None` if the put is malformed or needs a latch (`for_cas`).
+    fn decode(body: &Bytes) -> Option<Put<'_>> {
         let mut put = Put::default();
         for field in Fields::of(body) {
             match field.ok()? {
@@ -46,33 +46,33 @@ impl Put<'_> {
 }
 
 impl TikvService {
-    /// Writes these puts as one. The answer to each of them, or nothing if nothing was written: then each is to be served by
-    /// itself. `put`: the body of a request.
-    pub(crate) async fn put_together<T>(
+    /// Writes the group in one proposal and returns the response that all its puts share. Returns `None` if nothing was
+    /// written; the caller then serves each put individually. `put` extracts the body of a request.
+    pub(crate) async fn put_group<T>(
         self: &Rc<Self>,
-        puts: &Together<T>,
+        puts: &RequestGroup<T>,
         put: impl Fn(&T) -> &Bytes,
         arrived: Instant,
     ) -> Option<Bytes> {
         let context = Context::decode(puts.context.clone()).ok()?;
         let mut decoded = Vec::with_capacity(puts.requests.len());
         for request in &puts.requests {
-            decoded.push(Put::read(put(request))?);
+            decoded.push(Put::decode(put(request))?);
         }
-        let _entered = self.requests.enter(puts.bytes).await.ok()?;
-        let ledger = Ledger { arrived, started: executor::now(), ..Ledger::default() };
-        let mut request = Request::new(self.clone(), None, ledger);
-        let answer = match request.put_all(&context, &decoded).await {
-            // An answer without a field.
+        let _permit = self.request_quota.acquire(puts.bytes).await.ok()?;
+        let tracker = Tracker { arrived, started: executor::now(), ..Tracker::default() };
+        let mut request = Request::new(self.clone(), None, tracker);
+        let response = match request.put_all(&context, &decoded).await {
+            // A successful response has no fields set.
             Ok(()) => Bytes::new(),
-            Err(Refusal::Region(RegionError::Undetermined)) => {
+            Err(CommandError::Region(RegionError::Undetermined)) => {
                 puts.requests.iter().for_each(|_| count(&self.metrics.undetermined));
                 undetermined::error_text()
             }
             Err(_) => return None,
         };
-        self.metrics.done(tag::RAW_PUT, puts.requests.len(), &request.ledger, executor::now());
-        Some(answer)
+        self.metrics.observe(tag::RAW_PUT, puts.requests.len(), &request.tracker, executor::now());
+        Some(response)
     }
 }
 
@@ -96,13 +96,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_is_what_was_sent_but_for_its_context() {
+    fn decodes_all_fields_except_the_context() {
         let context = Some(Context { region_id: 1, ..Context::default() });
         let sent =
             RawPutRequest { context, key: "k".into(), value: "v".into(), cf: "write".into(), ttl: 5, for_cas: false };
         let body = encode(&sent);
-        assert_eq!(Put::read(&body), Some(Put { key: "k".into(), value: "v".into(), cf: "write", ttl: 5 }));
-        assert_eq!(Put::read(&body.slice(..body.len() - 1)), None);
-        assert_eq!(Put::read(&encode(&RawPutRequest { for_cas: true, ..sent })), None);
+        assert_eq!(Put::decode(&body), Some(Put { key: "k".into(), value: "v".into(), cf: "write", ttl: 5 }));
+        assert_eq!(Put::decode(&body.slice(..body.len() - 1)), None);
+        assert_eq!(Put::decode(&encode(&RawPutRequest { for_cas: true, ..sent })), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Timestamps for raw writes of API V2: batches from the placement driver by way of core 0, handed out in order.
+//! Causal timestamps for API V2 raw writes. Each core fetches batches from PD through core 0 and uses them in order.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -8,28 +8,28 @@ use base::{CoreId, RegionId};
 use crate::txn::concurrency_manager::busy;
 use shard::{Control, CoreHost, RegionError, reply};
 
-/// Timestamps fetched at once. An idle core keeps none longer than it needs: unused ones are simply skipped.
-const BATCH: u32 = 256;
+/// Timestamps per batch. Unused ones are skipped.
+const BATCH_SIZE: u32 = 256;
 
-/// How long a write waits for one. A placement driver that restarts, or hands over, is back by
-/// then; and some clients tell their user where the server says that it is busy.
-const WAIT: Duration = Duration::from_secs(3);
+/// How long a write waits for a timestamp. This covers a PD restart or leader transfer, which matters because some
+/// clients pass `ServerIsBusy` on to the application.
+const PD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One core's supply.
+/// One core's current batch of timestamps.
 #[derive(Default)]
-pub(crate) struct CausalClock {
+pub(crate) struct CausalTsProvider {
     next: Cell<u64>,
     end: Cell<u64>,
-    /// The [`CoreHost::ts_generation`] in which the supply was requested.
+    /// The [`CoreHost::ts_generation`] in which the batch was requested.
     generation: Cell<u64>,
 }
 
-impl CausalClock {
-    /// A timestamp above all that this core handed out before, and above all that `region` was written with
-    /// elsewhere: a write with a lower one would be hidden behind an earlier write.
+impl CausalTsProvider {
+    /// Returns a timestamp above all that this core returned before, and above all that `region` was written with
+    /// elsewhere. A write with a lower one would be hidden by an earlier write.
     ///
     /// # Errors
-    /// [`RegionError::ServerIsBusy`] if the placement driver does not answer.
+    /// [`RegionError::ServerIsBusy`] if PD does not respond.
     pub(crate) async fn next(&self, host: &CoreHost, region: RegionId) -> Result<u64, RegionError> {
         loop {
             let next = self.next.get();
@@ -38,16 +38,16 @@ impl CausalClock {
                 return Ok(next);
             }
             let generation = host.ts_generation();
-            let (place, answer) = reply();
-            host.control(CoreId(0), Control::Timestamps { count: BATCH, reply: place });
-            let last = match executor::timeout(WAIT, answer.wait()).await {
-                Ok(answer) => answer.ok_or(RegionError::Closing)?.map_err(busy)?,
-                Err(_) => return Err(busy("the placement driver does not answer".into())),
+            let (reply, receiver) = reply();
+            host.control(CoreId(0), Control::Timestamps { count: BATCH_SIZE, reply });
+            let last = match executor::timeout(PD_TIMEOUT, receiver.wait()).await {
+                Ok(response) => response.ok_or(RegionError::Closing)?.map_err(busy)?,
+                Err(_) => return Err(busy("PD did not respond in time".into())),
             };
-            // Another task may have refilled meanwhile. The higher batch stays, and is valid wherever the lower one is.
+            // Another task may have refilled meanwhile. Keep the higher batch: it is valid wherever the lower one is.
             self.generation.set(self.generation.get().max(generation));
             if last >= self.end.get() {
-                self.next.set((last + 1).saturating_sub(u64::from(BATCH)).max(self.end.get()));
+                self.next.set((last + 1).saturating_sub(u64::from(BATCH_SIZE)).max(self.end.get()));
                 self.end.set(last + 1);
             }
         }

@@ -13,27 +13,27 @@ use proto::shallow::tag;
 
 use crate::command;
 use crate::request::Request;
-use crate::response::{Outcome, Refusal};
+use crate::response::{CommandError, Outcome};
 use shard::{Answered, ApiMode, RegionError, RegionRead};
 
-/// Serves one encoded request on this core.
-pub(crate) fn execute(request: Request, number: u32, body: Bytes) -> LocalFuture<Answered> {
-    match number {
-        tag::RAW_GET => request.serve(number, body, async |r, m: kv::RawGetRequest| r.get(m).await),
-        tag::RAW_BATCH_GET => request.serve(number, body, async |r, m| r.batch_get(m).await),
-        tag::RAW_PUT => request.serve(number, body, async |r, m| r.put(m).await),
-        tag::RAW_BATCH_PUT => request.serve(number, body, async |r, m| r.batch_put(m).await),
-        tag::RAW_DELETE => request.serve(number, body, async |r, m| r.delete(m).await),
-        tag::RAW_BATCH_DELETE => request.serve(number, body, async |r, m| r.batch_delete(m).await),
-        tag::RAW_SCAN => request.serve(number, body, async |r, m| r.scan(m).await),
-        tag::RAW_BATCH_SCAN => request.serve(number, body, async |r, m| r.batch_scan(m).await),
-        tag::RAW_DELETE_RANGE => request.serve(number, body, async |r, m| r.delete_range(m).await),
-        tag::RAW_COPROCESSOR => request.serve(number, body, async |r, m| r.coprocessor(m).await),
-        command::RAW_GET_KEY_TTL => request.serve(number, body, async |r, m| r.ttl(m).await),
-        command::RAW_COMPARE_AND_SWAP => request.serve(number, body, async |r, m| r.compare_and_swap(m).await),
-        command::RAW_CHECKSUM => request.serve(number, body, async |r, m| r.checksum(m).await),
-        command::SPLIT_REGION => request.serve(number, body, async |r, m| r.split_region(m).await),
-        other => Box::pin(std::future::ready(Answered::Malformed(format!("command {other} is not served")))),
+/// Serves an encoded raw or `SplitRegion` request on this core.
+pub(crate) fn execute(request: Request, tag: u32, body: Bytes) -> LocalFuture<Answered> {
+    match tag {
+        tag::RAW_GET => request.serve(tag, body, async |r, m: kv::RawGetRequest| r.get(m).await),
+        tag::RAW_BATCH_GET => request.serve(tag, body, async |r, m| r.batch_get(m).await),
+        tag::RAW_PUT => request.serve(tag, body, async |r, m| r.put(m).await),
+        tag::RAW_BATCH_PUT => request.serve(tag, body, async |r, m| r.batch_put(m).await),
+        tag::RAW_DELETE => request.serve(tag, body, async |r, m| r.delete(m).await),
+        tag::RAW_BATCH_DELETE => request.serve(tag, body, async |r, m| r.batch_delete(m).await),
+        tag::RAW_SCAN => request.serve(tag, body, async |r, m| r.scan(m).await),
+        tag::RAW_BATCH_SCAN => request.serve(tag, body, async |r, m| r.batch_scan(m).await),
+        tag::RAW_DELETE_RANGE => request.serve(tag, body, async |r, m| r.delete_range(m).await),
+        tag::RAW_COPROCESSOR => request.serve(tag, body, async |r, m| r.coprocessor(m).await),
+        command::RAW_GET_KEY_TTL => request.serve(tag, body, async |r, m| r.ttl(m).await),
+        command::RAW_COMPARE_AND_SWAP => request.serve(tag, body, async |r, m| r.compare_and_swap(m).await),
+        command::RAW_CHECKSUM => request.serve(tag, body, async |r, m| r.checksum(m).await),
+        command::SPLIT_REGION => request.serve(tag, body, async |r, m| r.split_region(m).await),
+        other => Box::pin(std::future::ready(Answered::Malformed(format!("command {other} is not supported")))),
     }
 }
 
@@ -46,7 +46,7 @@ impl Request {
         }
     }
 
-    /// The checks of `compat/4-store.md` 4.2: API version, family, and the mode byte of every key.
+    /// Checks the API version, the CF name and the mode byte of every key, and returns a reader for the CF.
     pub(crate) fn reader<'a>(
         &self,
         context: &Context,
@@ -58,22 +58,22 @@ impl Request {
         let cf = match (mode, cf) {
             (RawMode::V2, "") => Cf::Default,
             (RawMode::V2, other) => {
-                return Err(Refusal::Request(format!("cf is deprecated in API V2, cf name: {other}")));
+                return Err(CommandError::Request(format!("cf is deprecated in API V2, cf name: {other}")));
             }
             (_, name) => match Cf::from_name(name) {
-                Some(Cf::Raft) | None => return Err(Refusal::Request(format!("invalid cf name: {name}"))),
+                Some(Cf::Raft) | None => return Err(CommandError::Request(format!("invalid cf name: {name}"))),
                 Some(cf) => cf,
             },
         };
         for key in keys {
             if mode == RawMode::V2 && key.first() != Some(&b'r') {
                 let (storage, key) = (self.storage_version(), shard::hex(key));
-                return Err(Refusal::Request(format!(
+                return Err(CommandError::Request(format!(
                     "invalid key mode, command: raw, storage_api_version: {storage}, key: {key}"
                 )));
             }
         }
-        // Where nothing expires, nobody asks for the time.
+        // The clock is read only if values can expire.
         let now = if mode.has_ttl() { executor::unix_time().seconds() } else { 0 };
         Ok(RawReader { mode, cf, now })
     }
@@ -86,27 +86,28 @@ impl Request {
         if context.api_version == expected as i32 {
             return Ok(());
         }
-        let asked = kv::ApiVersion::try_from(context.api_version).map_or("unknown", |version| version.as_str_name());
+        let requested =
+            kv::ApiVersion::try_from(context.api_version).map_or("unknown", |version| version.as_str_name());
         let storage = self.storage_version();
-        Err(Refusal::Request(format!(
-            "api version does not match, command: raw, storage_api_version: {storage}, req_api_version: {asked}"
+        Err(CommandError::Request(format!(
+            "api version does not match, command: raw, storage_api_version: {storage}, req_api_version: {requested}"
         )))
     }
 
-    /// A range of API V2 must lie within the raw keys of one keyspace byte.
+    /// Under API V2, checks that both bounds lie within the raw key mode.
     pub(crate) fn check_range(&self, start: &[u8], end: &[u8]) -> Outcome<()> {
         let raw = |key: &[u8]| key.first() == Some(&b'r');
         if self.mode() != RawMode::V2 || (raw(start) && (raw(end) || end == b"s")) {
             return Ok(());
         }
-        Err(Refusal::Request(format!(
+        Err(CommandError::Request(format!(
             "invalid key range mode, command: raw, storage_api_version: V2, range: ({}, {})",
             shard::hex(start),
             shard::hex(end)
         )))
     }
 
-    /// A client's keys as the region's bounds know them.
+    /// Checks that the user keys lie within the region.
     pub(crate) fn check_keys<'a>(&self, read: &RegionRead, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
         let mode = self.mode();
         for key in keys {

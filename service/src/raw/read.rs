@@ -10,50 +10,50 @@ use mvcc::{Cf, ReadError};
 use proto::kvrpcpb::{self as kv, Context};
 
 use crate::request::{Request, region_view};
-use crate::response::{Outcome, Refusal, check_answer};
+use crate::response::{CommandError, Outcome, check_response_size};
 use crate::scan::SCAN_SLICE;
 use engine::{RegionView, Tier};
 use shard::{KeyKind, RegionError, RegionRead, Row, Shard};
 
-/// Keys of a batch that are read at once.
-const KEYS_AT_ONCE: usize = 32;
+/// Keys per engine call in a batch get.
+const KEYS_PER_CALL: usize = 32;
 
 impl Request {
-    /// A view for a read, which any peer may serve if the client says so.
-    async fn view(&mut self, context: &Context) -> Result<(Rc<Shard>, RegionRead), RegionError> {
+    /// Takes a snapshot at the leader, or at any peer for a replica read or stale read.
+    async fn raw_snapshot(&mut self, context: &Context) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         if !context.replica_read && !context.stale_read {
-            return self.view_of_leader(context).await;
+            return self.leader_snapshot(context).await;
         }
         let shard = self.shard(context)?;
         let read = shard.read_at_any_peer(context).await?;
-        self.ledger.snapshot = executor::now();
+        self.tracker.snapshot = executor::now();
         Ok((shard, read))
     }
 
-    fn found(&mut self, shard: &Shard, read: &RegionRead, keys: u64, bytes: u64) {
-        self.ledger.keys += keys;
-        self.ledger.bytes += bytes;
+    fn record_read(&mut self, shard: &Shard, read: &RegionRead, keys: u64, bytes: u64) {
+        self.tracker.keys += keys;
+        self.tracker.bytes += bytes;
         shard.note_read(RegionId(read.region.id), keys, bytes);
     }
 
     pub(super) async fn get(&mut self, message: kv::RawGetRequest) -> Outcome<kv::RawGetResponse> {
         let context = message.context.unwrap_or_default();
         let reader = self.reader(&context, &message.cf, [&message.key])?;
-        let (shard, read) = self.view(&context).await?;
+        let (shard, read) = self.raw_snapshot(&context).await?;
         self.check_keys(&read, [&message.key])?;
         let key = message.key;
-        let found = match self.find_row(&shard, &read, reader, &key, 0) {
+        let found = match self.cached_value(&shard, &read, reader, &key, 0) {
             Some(value) => Some(value),
             None => {
-                let wanted = key.clone();
+                let owned_key = key.clone();
                 let found =
-                    self.look_one(&read, value_bytes, move |view| mvcc::raw::get(view, reader, &wanted)).await?;
-                found.inspect(|value| keep_row(&shard, &read, reader, &key, value))
+                    self.point_get(&read, value_bytes, move |view| mvcc::raw::get(view, reader, &owned_key)).await?;
+                found.inspect(|value| cache_row(&shard, &read, reader, &key, value))
             }
         };
         Ok(match found {
             Some(value) => {
-                self.found(&shard, &read, 1, value.value.len() as u64);
+                self.record_read(&shard, &read, 1, value.value.len() as u64);
                 kv::RawGetResponse { value: value.value, ..Default::default() }
             }
             None => kv::RawGetResponse { not_found: true, ..Default::default() },
@@ -63,40 +63,42 @@ impl Request {
     pub(super) async fn batch_get(&mut self, message: kv::RawBatchGetRequest) -> Outcome<kv::RawBatchGetResponse> {
         let context = message.context.unwrap_or_default();
         let reader = self.reader(&context, &message.cf, &message.keys)?;
-        let (shard, read) = self.view(&context).await?;
+        let (shard, read) = self.raw_snapshot(&context).await?;
         self.check_keys(&read, &message.keys)?;
         let mut bytes = 0;
         let mut rows = Vec::with_capacity(message.keys.len());
         for key in &message.keys {
-            let row = self.find_row(&shard, &read, reader, key, bytes);
+            let row = self.cached_value(&shard, &read, reader, key, bytes);
             bytes += row.as_ref().map_or(0, |row| row.value.len());
             rows.push(row);
         }
         let missing = message.keys.iter().zip(&rows).filter(|(_, row)| row.is_none());
         let missing: Vec<Bytes> = missing.map(|(key, _)| key.clone()).collect();
-        let mut looked = match missing.is_empty() {
+        let mut fetched = match missing.is_empty() {
             true => Vec::new(),
-            false => self.look(&read, missing.len(), pairs_bytes, move |view| get_many(view, reader, &missing)).await?,
+            false => {
+                self.point_read(&read, missing.len(), pairs_bytes, move |view| get_many(view, reader, &missing)).await?
+            }
         }
         .into_iter()
         .peekable();
         let mut pairs = Vec::with_capacity(rows.len());
         for (key, row) in message.keys.into_iter().zip(rows) {
-            // Those that were looked for come in the order of the keys, without those that are not there.
+            // `fetched` is in key order and omits the keys that were not found.
             let value = row.or_else(|| {
-                let (_, value) = looked.next_if(|(found, _)| *found == key)?;
-                keep_row(&shard, &read, reader, &key, &value);
+                let (_, value) = fetched.next_if(|(found, _)| *found == key)?;
+                cache_row(&shard, &read, reader, &key, &value);
                 Some(value)
             });
             let Some(value) = value else { continue };
-            self.found(&shard, &read, 1, (key.len() + value.value.len()) as u64);
+            self.record_read(&shard, &read, 1, (key.len() + value.value.len()) as u64);
             pairs.push(kv::KvPair { key, value: value.value, ..Default::default() });
         }
         Ok(kv::RawBatchGetResponse { pairs, ..Default::default() })
     }
 
-    /// The value of a raw key, if it was read lately and there is room for it beside `before` bytes of the same answer.
-    fn find_row(
+    /// Returns a key's value from the row cache, if it fits in a response that already has `before` bytes.
+    fn cached_value(
         &self,
         shard: &Shard,
         read: &RegionRead,
@@ -111,21 +113,21 @@ impl Request {
             RawMode::V2 => shard.find_row(read, KeyKind::Raw, &reader.mode.prefix(key)),
             _ => shard.find_row(read, KeyKind::Raw, key),
         }?;
-        let has_room = self.has_room_for_row(before, &row);
+        let fits = self.cached_row_fits(before, &row);
         let found = RawValue { value: row.value, expires: row.time, deleted: false };
-        (has_room && found.is_alive(reader.now)).then_some(found)
+        (fits && found.is_alive(reader.now)).then_some(found)
     }
 
     pub(super) async fn ttl(&mut self, message: kv::RawGetKeyTtlRequest) -> Outcome<kv::RawGetKeyTtlResponse> {
         let context = message.context.unwrap_or_default();
         let reader = self.reader(&context, &message.cf, [&message.key])?;
         if !reader.mode.has_ttl() {
-            return Err(Refusal::Request("ttl is not enabled, but get ttl request".into()));
+            return Err(CommandError::Request("ttl is not enabled, but get ttl request".into()));
         }
-        let (_, read) = self.view(&context).await?;
+        let (_, read) = self.raw_snapshot(&context).await?;
         self.check_keys(&read, [&message.key])?;
         let key = message.key;
-        let found = self.look(&read, 1, |_| 0, move |view| mvcc::raw::get(view, reader, &key)).await?;
+        let found = self.point_read(&read, 1, |_| 0, move |view| mvcc::raw::get(view, reader, &key)).await?;
         Ok(match found {
             Some(value) => {
                 let ttl = value.expires.saturating_sub(reader.now);
@@ -146,14 +148,14 @@ impl Request {
         self.check_range(&range.start, &range.end)?;
         let options =
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.limit as usize };
-        let (shard, read) = self.view(&context).await?;
+        let (shard, read) = self.raw_snapshot(&context).await?;
         self.check_reverse_start(&read, options, &range)?;
         let scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
-        let pairs = self.walk(&read, scan, 0).await?.into_pairs();
-        Ok(kv::RawScanResponse { kvs: self.pairs(&shard, &read, pairs), ..Default::default() })
+        let pairs = self.run_scan(&read, scan, 0).await?.into_pairs();
+        Ok(kv::RawScanResponse { kvs: self.finish_scan(&shard, &read, pairs), ..Default::default() })
     }
 
-    /// A reverse scan must start in the region or at its end. From anywhere else it would return keys that are not the highest.
+    /// A reverse scan must start in the region or at its end. Otherwise it would not return the highest keys.
     fn check_reverse_start(&self, read: &RegionRead, options: ScanOptions, range: &RawRange) -> Outcome<()> {
         if !options.reverse || options.limit == 0 {
             return Ok(());
@@ -170,33 +172,33 @@ impl Request {
         Err(RegionError::KeyNotInRegion { key: range.end.to_vec(), region: Box::new((*read.region).clone()) }.into())
     }
 
-    fn pairs(&mut self, shard: &Shard, read: &RegionRead, pairs: Vec<(Bytes, RawValue)>) -> Vec<kv::KvPair> {
+    fn finish_scan(&mut self, shard: &Shard, read: &RegionRead, pairs: Vec<(Bytes, RawValue)>) -> Vec<kv::KvPair> {
         let bytes = pairs.iter().map(|(key, value)| (key.len() + value.value.len()) as u64).sum();
-        self.found(shard, read, pairs.len() as u64, bytes);
+        self.record_read(shard, read, pairs.len() as u64, bytes);
         pairs.into_iter().map(|(key, value)| kv::KvPair { key, value: value.value, ..Default::default() }).collect()
     }
 
     pub(super) async fn batch_scan(&mut self, message: kv::RawBatchScanRequest) -> Outcome<kv::RawBatchScanResponse> {
         let context = message.context.unwrap_or_default();
         let reader = self.reader(&context, &message.cf, [])?;
-        let asked: Vec<(Bytes, Bytes)> =
+        let requested: Vec<(Bytes, Bytes)> =
             message.ranges.into_iter().map(|range| (range.start_key, range.end_key)).collect();
-        let ranges = batch_ranges(&asked, message.reverse).map_err(Refusal::Request)?;
+        let ranges = batch_ranges(&requested, message.reverse).map_err(CommandError::Request)?;
         for range in &ranges {
             self.check_range(&range.start, &range.end)?;
         }
         let options =
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.each_limit as usize };
-        let (shard, read) = self.view(&context).await?;
+        let (shard, read) = self.raw_snapshot(&context).await?;
         let mut kvs = Vec::new();
         let mut bytes = 0;
         for range in &ranges {
             self.check_reverse_start(&read, options, range)?;
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
-            let scan = self.walk(&read, scan, bytes).await?;
+            let scan = self.run_scan(&read, scan, bytes).await?;
             bytes += scan.bytes();
             let pairs = scan.into_pairs();
-            kvs.extend(self.pairs(&shard, &read, pairs));
+            kvs.extend(self.finish_scan(&shard, &read, pairs));
         }
         Ok(kv::RawBatchScanResponse { kvs, ..Default::default() })
     }
@@ -205,9 +207,9 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let reader = self.reader(&context, "", [])?;
         if message.algorithm != kv::ChecksumAlgorithm::Crc64Xor as i32 {
-            return Err(Refusal::Request(format!("unknown checksum algorithm {}", message.algorithm)));
+            return Err(CommandError::Request(format!("unknown checksum algorithm {}", message.algorithm)));
         }
-        let (_, read) = self.view(&context).await?;
+        let (_, read) = self.raw_snapshot(&context).await?;
         let mut sum = Checksum::default();
         for range in message.ranges {
             self.check_range(&range.start_key, &range.end_key)?;
@@ -241,18 +243,18 @@ impl Request {
         &mut self,
         message: kv::RawCoprocessorRequest,
     ) -> Outcome<kv::RawCoprocessorResponse> {
-        Err(Refusal::Request(format!("Coprocessor plugin '{}' not found", message.copr_name)))
+        Err(CommandError::Request(format!("Coprocessor plugin '{}' not found", message.copr_name)))
     }
 }
 
-pub(crate) fn keep_row(shard: &Shard, read: &RegionRead, reader: RawReader, key: &[u8], found: &RawValue) {
+pub(crate) fn cache_row(shard: &Shard, read: &RegionRead, reader: RawReader, key: &[u8], found: &RawValue) {
     if reader.cf == Cf::Default {
         let row = Row { value: found.value.clone(), time: found.expires };
         shard.keep_row(read, KeyKind::Raw, &reader.mode.prefix(key), &row);
     }
 }
 
-/// Gets of one region in one pass: few calls of the engine where keys have one version.
+/// Reads many keys of one region. Unversioned keys (all modes but API V2) are read in batches.
 fn get_many(view: &RegionView, reader: RawReader, keys: &[Bytes]) -> Result<Vec<(Bytes, RawValue)>, ReadError> {
     let mut out = Vec::with_capacity(keys.len());
     let mut bytes = 0;
@@ -260,13 +262,13 @@ fn get_many(view: &RegionView, reader: RawReader, keys: &[Bytes]) -> Result<Vec<
         for key in keys {
             if let Some(value) = mvcc::raw::get(view, reader, key)? {
                 bytes += key.len() + value.value.len();
-                check_answer(bytes)?;
+                check_response_size(bytes)?;
                 out.push((key.clone(), value));
             }
         }
         return Ok(out);
     }
-    for keys in keys.chunks(KEYS_AT_ONCE) {
+    for keys in keys.chunks(KEYS_PER_CALL) {
         for (key, stored) in keys.iter().zip(view.get_many(reader.cf, keys)) {
             let Some(stored) = stored? else { continue };
             let value = reader.mode.decode_value(stored).map_err(|error| ReadError::Failed(error.to_string()))?;
@@ -275,7 +277,7 @@ fn get_many(view: &RegionView, reader: RawReader, keys: &[Bytes]) -> Result<Vec<
                 out.push((key.clone(), value));
             }
         }
-        check_answer(bytes)?;
+        check_response_size(bytes)?;
     }
     Ok(out)
 }
@@ -284,7 +286,7 @@ pub(super) fn value_bytes(found: &Option<RawValue>) -> usize {
     found.as_ref().map_or(0, |value| value.value.len())
 }
 
-#[allow(clippy::ptr_arg, reason = "what a look gives is a vector, and this is what measures it")]
+#[allow(clippy::ptr_arg, reason = "`point_read` passes a reference to its result type")]
 fn pairs_bytes(found: &Vec<(Bytes, RawValue)>) -> usize {
     found.iter().map(|(key, value)| key.len() + value.value.len()).sum()
 }

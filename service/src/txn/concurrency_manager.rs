@@ -1,10 +1,9 @@
-//! What this core remembers of transactional reads and of locks on their way, and from when on that is all there is.
+//! One core's `max_ts` and the memory locks of async commit and 1PC prewrites in flight.
 //!
-//! A region may have been read at higher timestamps than this core knows: by its leader on another node, by another core, or by
-//! the leader of a region that was merged into it. So when a region begins to be served here
-//! ([`CoreHost::invalidate_timestamps`]), the core raises `max_ts` to a fresh timestamp of PD, which is above all reads that were
-//! answered before. Until then async commit and 1PC wait in that region, and in no other. The child of a split is elected, so it
-//! waits for a timestamp of its own.
+//! A region may have been read above this core's `max_ts`: on another node, on another core, or in a region that was
+//! merged into it. When the core starts to serve a region ([`CoreHost::invalidate_timestamps`]), it therefore raises
+//! `max_ts` to a fresh PD timestamp, which is above all completed reads. Until then, async commit and 1PC wait in that
+//! region only. The child of a split holds an election, so it also waits for a timestamp.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,99 +16,98 @@ use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 use crate::TikvService;
 use shard::{Control, CoreHost, PlantedFault, RegionError, Shard, reply};
 
-/// How long a transaction waits for the placement driver. One that restarts, or hands over, is back by then; and some
-/// clients tell their user where the server says that it is busy.
-const WAIT: Duration = Duration::from_secs(3);
+/// How long a transaction waits for PD. This covers a PD restart or leader transfer, which matters because some clients
+/// pass `ServerIsBusy` on to the application.
+const PD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a stale read waits for PD. Its client has a quick alternative: an ordinary read at the leader.
-const STALE_WAIT: Duration = Duration::from_secs(1);
+const STALE_READ_PD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Pause after a failed attempt to sync `max_ts` in the background.
 const SYNC_PAUSE: Duration = Duration::from_millis(200);
 
-/// How far ahead of the placement driver's clock a client's timestamp may be (`max-ts.max-drift`).
+/// How far a client's timestamp may be ahead of PD's clock (`max-ts.max-drift`).
 const DRIFT_MS_MAX: u64 = 60_000;
 
-/// One core's memory.
 #[derive(Default)]
-pub(crate) struct TxnMemory {
+pub(crate) struct ConcurrencyManager {
     locks: RefCell<MemoryLocks>,
     /// The [`CoreHost::ts_generation`] that `max_ts` covers.
-    synced_in: Cell<Option<u64>>,
-    /// The newest timestamp that came from the placement driver, and when.
+    synced_generation: Cell<Option<u64>>,
+    /// The newest timestamp received from PD, and when it arrived.
     newest: Cell<Option<(TimeStamp, Instant)>>,
 }
 
-/// Locks in memory, there until this is dropped.
-pub(crate) struct InMemory<'a> {
-    memory: &'a TxnMemory,
+/// Removes its memory locks on drop.
+pub(crate) struct MemoryLockGuard<'a> {
+    manager: &'a ConcurrencyManager,
     keys: Vec<Bytes>,
 }
 
-impl Drop for InMemory<'_> {
+impl Drop for MemoryLockGuard<'_> {
     fn drop(&mut self) {
-        self.memory.locks.borrow_mut().remove(&self.keys);
+        self.manager.locks.borrow_mut().remove(&self.keys);
     }
 }
 
-impl TxnMemory {
-    /// Somebody is about to read at `ts`: `max_ts` rises. In the same moment, without an await in between, the reader
-    /// looks at the locks and takes its snapshot.
-    pub(crate) fn read_at(&self, ts: TimeStamp) {
+impl ConcurrencyManager {
+    /// Raises `max_ts` for a read at `ts`. The reader must check the memory locks and take its snapshot with no await
+    /// in between.
+    pub(crate) fn update_max_ts(&self, ts: TimeStamp) {
         self.locks.borrow_mut().read_at(ts);
     }
 
-    /// Whether a read of a key may go on.
+    /// Fails if a memory lock blocks a read of `key`.
     pub(crate) fn check(&self, key: &Bytes, options: &ReadOptions) -> Result<(), TxnError> {
         self.locks.borrow().check(key, options)
     }
 
-    /// Whether a read of the encoded keys `[start, end)` may go on.
+    /// Fails if a memory lock blocks a read of the encoded range `[start, end)`.
     pub(crate) fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<(), TxnError> {
         self.locks.borrow().check_range(start, end, options)
     }
 
-    /// Whether a search for locks would miss one that is on its way.
+    /// Fails if a lock scan would miss a lock that is still being written.
     pub(crate) fn check_scan_lock(&self, start: &[u8], end: &[u8], max: TimeStamp) -> Result<(), TxnError> {
         self.locks.borrow().check_scan_lock(start, end, max)
     }
 
-    /// When the oldest transaction began whose locks are on their way to the encoded keys `[start, end)`.
-    pub(crate) fn oldest(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+    /// Returns the lowest `start_ts` of the memory locks in the encoded range `[start, end)`.
+    pub(crate) fn min_lock_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
         self.locks.borrow().oldest(start, end)
     }
 
-    /// The highest timestamp that anybody read at.
+    /// Returns the highest timestamp of any read.
     pub(crate) fn max_ts(&self) -> TimeStamp {
         self.locks.borrow().max_ts()
     }
 
-    /// How many locks there are.
+    /// Returns the number of memory locks.
     pub(crate) fn len(&self) -> usize {
         self.locks.borrow().len()
     }
 
-    /// From now on readers meet these locks.
-    pub(crate) fn hold(&self, locks: &[(Bytes, Lock)]) -> InMemory<'_> {
+    /// Makes `locks` visible to readers until the guard is dropped.
+    pub(crate) fn insert_locks(&self, locks: &[(Bytes, Lock)]) -> MemoryLockGuard<'_> {
         self.locks.borrow_mut().insert(locks);
-        InMemory { memory: self, keys: locks.iter().map(|(key, _)| key.clone()).collect() }
+        MemoryLockGuard { manager: self, keys: locks.iter().map(|(key, _)| key.clone()).collect() }
     }
 
-    /// Whether `max_ts` covers all reads that `region` has served elsewhere.
+    /// Returns whether `max_ts` covers all reads that `region` has served elsewhere.
     pub(crate) fn is_synced(&self, host: &CoreHost, region: RegionId) -> bool {
-        self.synced_in.get().is_some_and(|generation| host.is_ts_valid(generation, region))
+        self.synced_generation.get().is_some_and(|generation| host.is_ts_valid(generation, region))
     }
 
-    /// Waits until [`is_synced`](Self::is_synced), or until the region is not led here: the caller then answers NotLeader, which
-    /// needs no PD. The caller checks `is_synced` before it uses `max_ts`.
+    /// Waits until [`is_synced`](Self::is_synced), or until the local peer is not the leader: `NotLeader` needs no PD.
+    /// The caller must check `is_synced` before it uses `max_ts`.
     ///
     /// # Errors
-    /// [`RegionError::MaxTimestampNotSynced`] if the placement driver does not answer in time.
+    /// [`RegionError::MaxTimestampNotSynced`] if PD does not respond in time.
     pub(crate) async fn sync(&self, host: &CoreHost, region: RegionId) -> Result<(), RegionError> {
         let started = executor::now();
-        let leads = |shard: Rc<Shard>| shard.is_leader(region);
-        while !self.is_synced(host, region) && host.local(region).is_ok_and(leads) {
-            let left = WAIT.saturating_sub(executor::now().since(started));
+        let is_leader = |shard: Rc<Shard>| shard.is_leader(region);
+        while !self.is_synced(host, region) && host.local(region).is_ok_and(is_leader) {
+            let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
             self.sync_once(host, left).await.map_err(|_| RegionError::MaxTimestampNotSynced(region))?;
         }
         Ok(())
@@ -118,70 +116,69 @@ impl TxnMemory {
     /// Raises `max_ts` to a fresh timestamp, which covers every invalidation before this call.
     async fn sync_once(&self, host: &CoreHost, wait: Duration) -> Result<(), String> {
         let generation = host.ts_generation();
-        self.read_at(self.fetch(host, wait).await?);
-        self.synced_in.set(self.synced_in.get().max(Some(generation)));
+        self.update_max_ts(self.fetch(host, wait).await?);
+        self.synced_generation.set(self.synced_generation.get().max(Some(generation)));
         Ok(())
     }
 
-    /// The newest timestamp that PD is known to have allocated. PD is asked if that is below `wanted`. `max_ts` stays as it is.
+    /// Returns the newest known PD timestamp, fetching one if it is below `wanted`. Does not raise `max_ts`.
     ///
     /// # Errors
-    /// Why PD gave no timestamp.
+    /// If PD does not return a timestamp.
     pub(crate) async fn allocated(&self, host: &CoreHost, wanted: TimeStamp) -> Result<TimeStamp, String> {
         match self.newest.get() {
             Some((newest, _)) if newest >= wanted => Ok(newest),
-            _ => self.fetch(host, STALE_WAIT).await,
+            _ => self.fetch(host, STALE_READ_PD_TIMEOUT).await,
         }
     }
 
     /// Records a timestamp that has just come from PD.
-    pub(crate) fn note_allocated(&self, ts: TimeStamp) {
+    pub(crate) fn record_allocated(&self, ts: TimeStamp) {
         if self.newest.get().is_none_or(|(newest, _)| newest < ts) {
             self.newest.set(Some((ts, executor::now())));
         }
     }
 
-    /// Whether a client's timestamp may be from the placement driver: one far in the future would force all commits
-    /// behind it.
+    /// Checks that a client's timestamp is plausible. One far in the future would force all commits above it.
     ///
     /// # Errors
-    /// [`RegionError::InvalidMaxTs`], [`RegionError::ServerIsBusy`] if the placement driver does not answer.
-    pub(crate) async fn allow(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
-        // What raises nothing needs no placement driver.
+    /// [`RegionError::InvalidMaxTs`], or [`RegionError::ServerIsBusy`] if PD does not respond.
+    pub(crate) async fn validate_ts(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
+        // A timestamp that does not raise `max_ts` needs no check against PD.
         if ts.is_max() || ts <= self.max_ts() || self.is_plausible(ts) {
             return Ok(());
         }
-        self.fetch(host, WAIT).await.map_err(busy)?;
+        self.fetch(host, PD_TIMEOUT).await.map_err(busy)?;
         if self.is_plausible(ts) { Ok(()) } else { Err(RegionError::InvalidMaxTs(ts.0)) }
     }
 
-    /// Waits until the placement driver has given out `ts` or a later timestamp, so that nobody is given this one any more. What
-    /// somebody has read at was given out.
+    /// Waits until PD has allocated `ts` or a later timestamp, so that no other transaction can get `ts`. Timestamps up
+    /// to `max_ts` count as allocated.
     ///
     /// # Errors
     /// [`RegionError::ServerIsBusy`] if that takes too long.
-    pub(crate) async fn give_out(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
+    pub(crate) async fn wait_allocated(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
         let started = executor::now();
         while self.max_ts() < ts {
-            let left = WAIT.saturating_sub(executor::now().since(started));
-            let given = self.fetch(host, left).await.map_err(busy)?;
-            self.read_at(given);
-            // Most often it was the very next one.
-            let ahead = Duration::from_millis(ts.millis().saturating_sub(given.millis()));
+            let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
+            let allocated = self.fetch(host, left).await.map_err(busy)?;
+            self.update_max_ts(allocated);
+            // Usually `ts` was PD's next timestamp, and the sleep is zero.
+            let ahead = Duration::from_millis(ts.millis().saturating_sub(allocated.millis()));
             executor::sleep(ahead.min(left)).await;
         }
         Ok(())
     }
 
-    /// A timestamp of the placement driver.
+    /// Fetches a timestamp from PD.
     ///
     /// # Errors
-    /// Why there is none.
+    /// If PD does not return one.
     pub(crate) async fn timestamp(&self, host: &CoreHost) -> Result<TimeStamp, String> {
-        self.fetch(host, WAIT).await
+        self.fetch(host, PD_TIMEOUT).await
     }
 
-    /// Whether `ts` is at most the allowed drift ahead of PD's clock, as estimated from its last timestamp.
+    /// Returns whether `ts` is within the allowed drift of PD's clock, as estimated from its last timestamp.
     pub(crate) fn is_plausible(&self, ts: TimeStamp) -> bool {
         self.newest.get().is_some_and(|(newest, at)| {
             let since = executor::now().since(at).as_millis() as u64;
@@ -190,33 +187,33 @@ impl TxnMemory {
     }
 
     async fn fetch(&self, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
-        let (place, answer) = reply();
-        host.control(CoreId(0), Control::Timestamps { count: 1, reply: place });
-        let answer = executor::timeout(wait, answer.wait()).await;
-        let answer = answer.map_err(|_| "the placement driver does not answer".to_owned())?;
-        let ts = TimeStamp(answer.ok_or_else(|| "the node is closing".to_owned())??);
-        self.note_allocated(ts);
+        let (reply, receiver) = reply();
+        host.control(CoreId(0), Control::Timestamps { count: 1, reply });
+        let response = executor::timeout(wait, receiver.wait()).await;
+        let response = response.map_err(|_| "PD did not respond in time".to_owned())?;
+        let ts = TimeStamp(response.ok_or_else(|| "the node is shutting down".to_owned())??);
+        self.record_allocated(ts);
         Ok(ts)
     }
 }
 
 impl TikvService {
-    /// Syncs `max_ts` right after each invalidation, so that a region's first async commit does not depend on PD at that time.
+    /// Syncs `max_ts` after each invalidation, so that a region's first async commit need not wait for PD.
     pub async fn keep_max_ts_synced(self: Rc<Self>) {
-        let (memory, host) = (&self.memory, &self.host);
+        let (concurrency, host) = (&self.concurrency, &self.host);
         if host.shards().iter().any(|shard| shard.config.is_planted(PlantedFault::MaxTsNotSynced)) {
             return;
         }
         loop {
-            if memory.synced_in.get() == Some(host.ts_generation()) {
+            if concurrency.synced_generation.get() == Some(host.ts_generation()) {
                 host.ts_invalidated.notified().await;
-            } else if memory.sync_once(host, WAIT).await.is_err() {
+            } else if concurrency.sync_once(host, PD_TIMEOUT).await.is_err() {
                 executor::sleep(SYNC_PAUSE).await;
             }
         }
     }
 }
 
-pub(crate) fn busy(why: String) -> RegionError {
-    RegionError::ServerIsBusy { reason: format!("timestamps: {why}"), backoff_ms: 100 }
+pub(crate) fn busy(reason: String) -> RegionError {
+    RegionError::ServerIsBusy { reason: format!("timestamps: {reason}"), backoff_ms: 100 }
 }

@@ -9,23 +9,23 @@ use mvcc::txn::{Conflict, Taken, TimeStamp, TxnError, Wait, Woken, command};
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::write_conflict::Reason;
 
-use super::scheduler::{Job, Queued, Ran, WaitFor, holders};
+use super::scheduler::{Job, Queued, RunResult, WaitOptions, holders};
 use super::waiter_manager::Edges;
 use crate::request::Request;
-use crate::response::{Outcome, Refusal};
+use crate::response::{CommandError, Outcome};
 
-/// How long a request waits for a lock at most, and by default (`pessimistic-txn.wait-for-lock-timeout`).
+/// The default and maximum lock wait (`pessimistic-txn.wait-for-lock-timeout`).
 const WAIT_MS_MAX: u64 = 1000;
 
 impl Request {
-    /// Locks keys. Where another transaction holds one, the request waits for a while, unless that would be for ever.
+    /// Acquires pessimistic locks. If another transaction holds one, waits until its release, a timeout or a deadlock.
     pub(super) async fn kv_pessimistic_lock(
         &mut self,
         message: kv::PessimisticLockRequest,
     ) -> Outcome<kv::PessimisticLockResponse> {
         let allows_conflict = message.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock;
         match self.lock_or_wait(&message, allows_conflict).await {
-            Err(Refusal::Key(error)) if allows_conflict => {
+            Err(CommandError::Key(error)) if allows_conflict => {
                 let mut failed = kv::PessimisticLockKeyResult::default();
                 failed.set_type(kv::PessimisticLockKeyResultType::LockResultFailed);
                 Ok(kv::PessimisticLockResponse { errors: vec![*error], results: vec![failed], ..Default::default() })
@@ -46,33 +46,33 @@ impl Request {
             let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
             let job = Job {
                 reads_at: command::pessimistic_lock_reads_at(message),
-                waits: until.map(|until| WaitFor { start_ts, allows_conflict, until }),
+                wait: until.map(|until| WaitOptions { start_ts, allows_conflict, until }),
                 // A prewrite cannot amend a lost shared lock.
                 is_pipelined: message.mutations.iter().all(|mutation| mutation.op() != kv::Op::SharedPessimisticLock),
                 ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
             };
             let request = message.clone();
-            let ran = self
-                .latched(job, move |reader| command::pessimistic_lock(reader, &request), |planned, _| planned)
+            let result = self
+                .schedule(job, move |reader| command::pessimistic_lock(reader, &request), |planned, _| planned)
                 .await?;
-            let Queued { info, place, seen } = match ran {
-                Ran::Done(answer) => return Ok(answer),
-                Ran::Waits(queued) => queued,
+            let Queued { info, handle, status } = match result {
+                RunResult::Done(response) => return Ok(response),
+                RunResult::Waiting(queued) => queued,
             };
             let wait =
                 |holder| Wait { txn: start_ts, holder, key: info.key.clone(), tag: context.resource_group_tag.clone() };
-            let edges = Edges::note(&self.service.host, holders(&info).into_iter().map(wait), message.is_first_lock);
+            let edges = Edges::report(&self.service.host, holders(&info).into_iter().map(wait), message.is_first_lock);
             let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-            let mut turn = pin!(place.wait(edges).fuse());
-            let mut change = pin!(shard.stands_otherwise(region, seen).fuse());
+            let mut wake_up = pin!(handle.wait(edges).fuse());
+            let mut region_changed = pin!(shard.stands_otherwise(region, status).fuse());
             let woken = futures_util::select_biased! {
-                woken = turn => woken?,
-                // Another look tells what has become of the region.
-                () = change => Woken::Retry,
+                woken = wake_up => woken?,
+                // The retry detects what happened to the region.
+                () = region_changed => Woken::Retry,
             };
             match woken {
                 Woken::Retry | Woken::HeldBy(_) => {}
-                Woken::TimedOut(taken) => return Err(TxnError::KeyIsLocked(in_the_way(info, taken)).into()),
+                Woken::TimedOut(taken) => return Err(TxnError::KeyIsLocked(blocking_lock(info, taken)).into()),
                 Woken::Released { start_ts: conflict_ts, commit_ts } => {
                     return Err(TxnError::WriteConflict(Box::new(Conflict {
                         start_ts,
@@ -89,23 +89,23 @@ impl Request {
     }
 }
 
-/// The lock for which a request has waited in vain: the one that it `met`, or whoever took the key since. That it has changed hands
-/// just now tells the client that its holder lives.
-fn in_the_way(met: Box<kv::LockInfo>, taken: Option<Box<Taken>>) -> Box<kv::LockInfo> {
-    let Some(taken) = taken else { return met };
+/// Returns the lock to report after a timeout: the `original`, or that of the latest new holder. The time since that
+/// change tells the client that the holder is alive.
+fn blocking_lock(original: Box<kv::LockInfo>, taken: Option<Box<Taken>>) -> Box<kv::LockInfo> {
+    let Some(taken) = taken else { return original };
     let Taken { locks, at } = *taken;
-    // 0 says that it is not known.
+    // 0 means unknown.
     let since_ms = (executor::now().since(at).as_millis() as u64).max(1);
-    let mut info = kv::LockInfo { duration_to_last_update_ms: since_ms, ..locks.info(&met.key) };
+    let mut info = kv::LockInfo { duration_to_last_update_ms: since_ms, ..locks.info(&original.key) };
     info.shared_lock_infos.iter_mut().for_each(|holder| holder.duration_to_last_update_ms = since_ms);
     Box::new(info)
 }
 
-/// When a request with this `wait_timeout` gives up; `None`: it does not wait at all.
+/// Returns when a request with this `wait_timeout` stops waiting, or `None` if it does not wait.
 fn wait_until(wait_timeout: i64, deadline: Option<Instant>) -> Option<Instant> {
     let millis = match wait_timeout {
         0 => WAIT_MS_MAX,
-        some => u64::try_from(some).ok()?.min(WAIT_MS_MAX),
+        timeout => u64::try_from(timeout).ok()?.min(WAIT_MS_MAX),
     };
     let until = executor::now() + Duration::from_millis(millis);
     Some(deadline.map_or(until, |deadline| until.min(deadline)))

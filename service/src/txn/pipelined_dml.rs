@@ -1,5 +1,5 @@
-//! Pipelined transactions, which write their locks while they go on (`mvcc::txn::command::flush`), and what their coordinators
-//! tell all stores of them.
+//! Pipelined DML: transactions that flush their locks as they run (`mvcc::txn::command::flush`), and broadcast their
+//! status to all stores.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use proto::kvrpcpb as kv;
 use super::scheduler::Job;
 use super::{encode_all, reader};
 use crate::request::Request;
-use crate::response::{Outcome, check_answer};
+use crate::response::{Outcome, check_response_size};
 use engine::RegionView;
 use shard::Control;
 
@@ -24,7 +24,7 @@ impl Request {
         self.command(job, move |reader| command::flush(reader, &message)).await
     }
 
-    /// What a transaction has flushed. It reads its own locks, so nobody else's reads or locks matter.
+    /// Reads the values that a transaction has flushed. They are in its own locks, so other transactions do not matter.
     pub(super) async fn kv_buffer_batch_get(
         &mut self,
         message: kv::BufferBatchGetRequest,
@@ -32,7 +32,7 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let (keys, start_ts) = (message.keys, TimeStamp(message.version));
         self.check_txn(&context, &keys)?;
-        let read = self.view_of_leader(&context).await?.1;
+        let read = self.leader_snapshot(&context).await?.1;
         self.check_inside(&read, &encode_all(&keys))?;
         let work = move |view: &RegionView| {
             let reader = reader(view);
@@ -40,7 +40,7 @@ impl Request {
             for key in &keys {
                 if let Some(value) = command::buffered(&reader, key, start_ts)? {
                     bytes += key.len() + value.len();
-                    check_answer(bytes)?;
+                    check_response_size(bytes)?;
                     found.push((key.clone(), value));
                 }
             }
@@ -48,24 +48,25 @@ impl Request {
         };
         let bytes =
             |found: &Vec<(Bytes, Bytes)>| found.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-        let found = self.look(&read, usize::MAX, bytes, work).await?;
+        let found = self.point_read(&read, usize::MAX, bytes, work).await?;
         let pairs: Vec<kv::KvPair> =
             found.into_iter().map(|(key, value)| kv::KvPair { key, value, ..Default::default() }).collect();
         let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-        self.note_found(&context, pairs.len() as u64, bytes as u64);
+        self.record_keys_read(&context, pairs.len() as u64, bytes as u64);
         Ok(kv::BufferBatchGetResponse { pairs, ..Default::default() })
     }
 
-    /// Every core reads, so every core is told, unless it has no room: who is not told asks the transaction's primary.
+    /// Updates the status cache of every core. A busy core may miss the update; its readers then check the primary
+    /// lock.
     pub(super) async fn broadcast_txn_status(
         &mut self,
         message: kv::BroadcastTxnStatusRequest,
     ) -> Outcome<kv::BroadcastTxnStatusResponse> {
-        let (service, told) = (&self.service, Arc::new(message.txn_status));
-        service.note_fates(&told);
+        let (service, statuses) = (&self.service, Arc::new(message.txn_status));
+        service.note_fates(&statuses);
         let cores = (0..service.host.node.mail.len()).map(|core| CoreId(core as u16));
         for other in cores.filter(|core| *core != service.host.core) {
-            service.host.hint(other, Control::TxnStatus(told.clone()));
+            service.host.hint(other, Control::TxnStatus(statuses.clone()));
         }
         Ok(kv::BroadcastTxnStatusResponse::default())
     }

@@ -1,4 +1,4 @@
-//! How a command's changes are carried out: in memory, if they are about pessimistic locks there alone, else as an entry.
+//! Writes a command's changes: to memory if they affect only in-memory pessimistic locks, otherwise as a Raft entry.
 
 use std::pin::pin;
 
@@ -14,87 +14,87 @@ use crate::request::Request;
 use crate::response::Outcome;
 use shard::{Latched, PlantedFault, RegionError, Retry};
 
-/// What a command wants to have changed.
-pub(super) struct Change {
-    /// In which term it has looked at its keys.
+/// The changes of one command, and how to write them.
+pub(super) struct Proposal {
+    /// The term of the snapshot that the command read.
     pub(super) term: Option<u64>,
     pub(super) is_atomic: bool,
     pub(super) context: Context,
     pub(super) changes: Vec<Modify>,
     pub(super) released: Vec<Released>,
-    /// It has met a lock that is stored.
+    /// Whether the command read a persisted lock.
     pub(super) met_stored_lock: bool,
-    /// Its answer goes before the changes are applied. They are locks that may be lost.
+    /// Whether to respond before the changes are applied. They are pessimistic locks, which may be lost.
     pub(super) is_pipelined: bool,
-    /// It may commit its transaction.
+    /// Whether the write may commit its transaction.
     pub(super) commits: bool,
-    /// The latches of its keys, until it is over.
+    /// The latches of the keys, held until the write completes.
     pub(super) latched: Latched,
 }
 
 impl Request {
-    /// Carries a change out, and tells those who wait for its keys.
-    pub(super) async fn carry_out(&mut self, change: Change) -> Outcome<()> {
-        let Change { term, is_atomic, context, changes, released, met_stored_lock, is_pipelined, commits, latched } =
-            change;
+    /// Writes the changes and notifies the lock waiters of their keys.
+    pub(super) async fn propose(&mut self, proposal: Proposal) -> Outcome<()> {
+        let Proposal { term, is_atomic, context, changes, released, met_stored_lock, is_pipelined, commits, latched } =
+            proposal;
         let (shard, region, service) = (self.shard(&context)?, RegionId(context.region_id), self.service.clone());
-        let locks: Vec<(Bytes, Bytes)> = changes.iter().filter_map(lock).collect();
-        let tell = move || {
-            locks.iter().for_each(|(key, lock)| service.waits.locked(key, lock));
-            service.waits.released(&released);
+        let locks: Vec<(Bytes, Bytes)> = changes.iter().filter_map(lock_of).collect();
+        let notify_waiters = move || {
+            locks.iter().for_each(|(key, value)| service.waiters.on_locked(key, value));
+            service.waiters.on_released(&released);
         };
         if !met_stored_lock && shard.keep_in_memory(term, &context, &changes)? {
-            tell();
+            notify_waiters();
             return Ok(());
         }
         let replaced = shard.look_beside(region, |locks| locks.replaced_by(&changes));
-        // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go batches its
-        // commands and remembers a failed one, so it is better off trying the next leader at once.
-        let is_held = commits && self.deadline.is_some();
-        let retry = if is_held { self.no_retry(&context, shard.config.tick) } else { Retry::Safe };
+        // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go
+        // batches commands and remembers a failed one, so it should try the next leader at once.
+        let awaits_result = commits && self.deadline.is_some();
+        let retry = if awaits_result { self.unsafe_retry_policy(&context, shard.config.tick) } else { Retry::Safe };
         let writing = shard.begin_write_in(term, &context, changes, is_atomic, self.deadline, retry).await?;
         let replaced =
             if shard.config.is_planted(PlantedFault::ReplacedLockRemembered) { Vec::new() } else { replaced };
-        let keeper = shard.clone();
-        let end = async move {
-            let _latched = latched;
+        let lock_shard = shard.clone();
+        let completion = async move {
+            let _latches = latched;
             let done = writing.done().await;
             if matches!(done, Ok(_) | Err(RegionError::Undetermined)) {
-                keeper.forget_locks(region, &replaced);
+                lock_shard.forget_locks(region, &replaced);
             }
             if done.is_ok() {
-                tell();
+                notify_waiters();
             }
             done
         };
         if !is_pipelined || !shard.config.pessimistic.pipelined {
-            self.ledger.wrote(&end.await?);
+            self.tracker.record_write(&completion.await?);
             return Ok(());
         }
-        let mut end = Box::pin(end);
+        let mut completion = Box::pin(completion);
         let done = {
-            let mut taken = pin!(shard.taken().fuse());
+            let mut proposed = pin!(shard.taken().fuse());
             futures_util::select_biased! {
-                done = (&mut end).fuse() => Some(done),
-                () = taken => None,
+                done = (&mut completion).fuse() => Some(done),
+                () = proposed => None,
             }
         };
         let done = match done {
             None if shard.surely_applies(&context) => {
-                // Whoever follows waits for the latches.
-                executor::spawn_local(Class::Foreground, end);
+                // Later commands on these keys wait for the latches.
+                executor::spawn_local(Class::Foreground, completion);
                 return Ok(());
             }
-            None => end.await,
+            None => completion.await,
             Some(done) => done,
         };
-        self.ledger.wrote(&done?);
+        self.tracker.record_write(&done?);
         Ok(())
     }
 }
 
-/// The lock that a change writes, and on which key.
-fn lock(change: &Modify) -> Option<(Bytes, Bytes)> {
+/// Returns the key and value of the lock that a change writes.
+fn lock_of(change: &Modify) -> Option<(Bytes, Bytes)> {
     match change {
         Modify::Put { cf: Cf::Lock, key, value } => Some((key.clone(), value.clone())),
         _ => None,

@@ -1,14 +1,14 @@
-//! Reads of transactions at peers that do not lead.
+//! Transactional reads at followers and learners.
 //!
 //! ```text
-//!  voter or learner                      leader
-//!  ── ReadIndex: ts, ranges ──────────▶  lease; max_ts rises, locks in memory
-//!  ◀── index, or a lock in the way ────
-//!  applied up to the index, snapshot, read
+//!  follower or learner                   leader
+//!  ── ReadIndex: ts, ranges ──────────▶  check the lease, raise max_ts, check memory locks
+//!  ◀── index, or a blocking lock ──────
+//!  apply up to the index, take a snapshot, read
 //! ```
 //!
-//! What the leader has acknowledged by then is at or below the index. Who picks a commit timestamp later picks one above the
-//! read; who has picked one before has its locks in memory until they are at or below the index.
+//! All writes that the leader has acknowledged are at or below the read index. A later async commit or 1PC gets a
+//! commit timestamp above the read. An earlier one holds memory locks until its entry is at or below the index.
 
 use std::time::Duration;
 
@@ -21,15 +21,15 @@ use proto::rpc::{CallContext, Status};
 use proto::tikvpb::TikvClient;
 
 use crate::request::Request;
-use crate::response::{Outcome, Refusal};
+use crate::response::{CommandError, Outcome};
 use shard::{PlantedFault, RegionError, RegionRead, Shard};
 
-/// How long a read waits for its leader's answer.
-const ASK_WAIT: Duration = Duration::from_secs(1);
+/// How long a read waits for the leader's response.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Request {
-    /// A view at a peer that does not lead, for a read of `ranges`; `None` if it leads.
-    pub(super) async fn view_beside_leader(
+    /// Takes a snapshot for a replica read of `ranges`. Returns `None` if this peer is the leader.
+    pub(super) async fn replica_snapshot(
         &mut self,
         context: &Context,
         options: &ReadOptions,
@@ -38,24 +38,25 @@ impl Request {
         let shard = self.shard(context)?;
         let Some(leader) = shard.leader_beside(context)? else { return Ok(None) };
         let is_planted = |fault| shard.config.is_planted(fault);
-        let unasked = is_planted(PlantedFault::ReplicaReadUnasked) || is_planted(PlantedFault::TxnReadUnasked);
-        let index = if unasked { 0 } else { ask_leader(&shard, leader, context, options.ts, ranges).await? };
+        let skips_read_index = is_planted(PlantedFault::ReplicaReadUnasked) || is_planted(PlantedFault::TxnReadUnasked);
+        let index =
+            if skips_read_index { 0 } else { request_read_index(&shard, leader, context, options.ts, ranges).await? };
         Ok(Some(shard.read_applied(context, index, options.ts).await?))
     }
 
-    /// Where a peer that does not lead must have applied the log for a read, and whether a lock in memory is in its way.
+    /// Serves `ReadIndex`: returns the index that a replica must apply before it reads, or a blocking memory lock.
     pub(crate) async fn read_index(&mut self, message: kv::ReadIndexRequest) -> Outcome<kv::ReadIndexResponse> {
         let context = message.context.unwrap_or_default();
         let options = ReadOptions::of(&context, message.start_ts);
         let service = self.service.clone();
         self.admit_read(&context, options.ts).await?;
-        let (_, read) = self.view_of_leader_at(&context, options.ts).await?;
-        if !self.is_planted(&context, PlantedFault::ReadsLeaveMaxTs) {
-            service.memory.read_at(options.ts);
+        let (_, read) = self.leader_snapshot_at(&context, options.ts).await?;
+        if !self.has_bug(&context, PlantedFault::ReadsLeaveMaxTs) {
+            service.concurrency.update_max_ts(options.ts);
         }
         for range in &message.ranges {
-            let (start, end) = inside(&read.region, range);
-            match service.memory.check_range(&start, &end, &options) {
+            let (start, end) = clip_to_region(&read.region, range);
+            match service.concurrency.check_range(&start, &end, &options) {
                 Ok(()) => {}
                 Err(TxnError::KeyIsLocked(info)) => {
                     return Ok(kv::ReadIndexResponse { locked: Some(*info), ..Default::default() });
@@ -67,51 +68,51 @@ impl Request {
     }
 }
 
-/// The encoded part of a range of client's keys that is in a region. Empty bounds are none.
-fn inside(region: &metapb::Region, range: &kv::KeyRange) -> (Bytes, Bytes) {
+/// Encodes a range of user keys and clips it to the region. An empty bound means unbounded.
+fn clip_to_region(region: &metapb::Region, range: &kv::KeyRange) -> (Bytes, Bytes) {
     let encoded = |bound: &Bytes| if bound.is_empty() { Bytes::new() } else { key::encode(bound) };
     let ends = [encoded(&range.end_key), region.end_key.clone()].into_iter().filter(|end| !end.is_empty());
     (encoded(&range.start_key).max(region.start_key.clone()), ends.min().unwrap_or_default())
 }
 
-/// Asks the leader of a region up to where a peer must have applied the log for a read at `ts`; from then on nothing commits
-/// at or below `ts` but what has locks there.
-pub(super) async fn ask_leader(
+/// Asks the leader which index a replica must apply for a read at `ts`. Afterwards, only transactions with locks in the
+/// log up to that index can commit at or below `ts`.
+pub(super) async fn request_read_index(
     shard: &Shard,
     leader: metapb::Peer,
     context: &Context,
     ts: TimeStamp,
     ranges: Vec<kv::KeyRange>,
 ) -> Outcome<u64> {
-    let asks = Context { peer: Some(leader), replica_read: true, stale_read: false, ..context.clone() };
-    let request = kv::ReadIndexRequest { context: Some(asks), start_ts: ts.0, ranges };
+    let leader_context = Context { peer: Some(leader), replica_read: true, stale_read: false, ..context.clone() };
+    let request = kv::ReadIndexRequest { context: Some(leader_context), start_ts: ts.0, ranges };
     let store = StoreId(leader.store_id);
-    let silent = || RegionError::NotLeader { region: context.region_id.into(), leader: None };
-    let asked = async {
+    let no_leader = || RegionError::NotLeader { region: context.region_id.into(), leader: None };
+    let call = async {
         let channel = shard.outlet.channel(store).await;
         let channel = channel.ok_or_else(|| Status::unavailable("the store's address is unknown"))?;
-        let deadline = Some(executor::now() + ASK_WAIT);
+        let deadline = Some(executor::now() + READ_INDEX_TIMEOUT);
         TikvClient::new(channel).read_index(CallContext { deadline, ..Default::default() }, &request).await
     };
-    let answer = match executor::timeout(ASK_WAIT, asked).await {
-        Ok(Ok(answer)) => answer,
+    let response = match executor::timeout(READ_INDEX_TIMEOUT, call).await {
+        Ok(Ok(response)) => response,
         Ok(Err(status)) => {
-            tracing::debug!(%store, %status, "a leader does not say where to read");
-            return Err(silent().into());
+            tracing::debug!(%store, %status, "failed to get a read index from the leader");
+            return Err(no_leader().into());
         }
-        Err(_) => return Err(silent().into()),
+        Err(_) => return Err(no_leader().into()),
     };
-    if let Some(error) = answer.region_error {
-        // What it says of itself is not what this peer would have to say.
-        let is_of_region = error.not_leader.is_some()
+    if let Some(error) = response.region_error {
+        // Relay only errors about the region. Errors about the leader's own store or peer do not apply to this peer.
+        let is_about_region = error.not_leader.is_some()
             || error.epoch_not_match.is_some()
             || error.server_is_busy.is_some()
             || error.flashback_in_progress.is_some();
-        return Err(if is_of_region { Refusal::Relayed(Box::new(error)) } else { silent().into() });
+        return Err(if is_about_region { CommandError::Relayed(Box::new(error)) } else { no_leader().into() });
     }
-    match answer.locked {
+    match response.locked {
         Some(info) => Err(TxnError::KeyIsLocked(Box::new(info)).into()),
-        None => Ok(answer.read_index),
+        None => Ok(response.read_index),
     }
 }
 
@@ -120,14 +121,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_have_clients_keys_and_regions_encoded_ones() {
+    fn ranges_are_encoded_and_clipped_to_the_region() {
         let range =
             |start: &'static str, end: &'static str| kv::KeyRange { start_key: start.into(), end_key: end.into() };
         let (b, d) = (key::encode(b"b"), key::encode(b"d"));
         let region = metapb::Region { start_key: b.clone(), end_key: d.clone(), ..Default::default() };
-        assert_eq!(inside(&region, &range("", "")), (b.clone(), d.clone()));
-        assert_eq!(inside(&region, &range("a", "c")), (b, key::encode(b"c")));
-        assert_eq!(inside(&region, &range("c", "e")), (key::encode(b"c"), d));
-        assert_eq!(inside(&metapb::Region::default(), &range("c", "")), (key::encode(b"c"), Bytes::new()));
+        assert_eq!(clip_to_region(&region, &range("", "")), (b.clone(), d.clone()));
+        assert_eq!(clip_to_region(&region, &range("a", "c")), (b, key::encode(b"c")));
+        assert_eq!(clip_to_region(&region, &range("c", "e")), (key::encode(b"c"), d));
+        assert_eq!(clip_to_region(&metapb::Region::default(), &range("c", "")), (key::encode(b"c"), Bytes::new()));
     }
 }

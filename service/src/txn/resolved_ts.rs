@@ -1,14 +1,14 @@
-//! Resolved timestamps: up to when nothing commits in a region any more (`compat/6-transactions.md`, 6.15).
+//! Advances each region's resolved timestamp, at or below which no further transaction commits.
 //!
 //! ```text
-//!  leader                                                     other stores
-//!  lease; max_ts rises to a fresh timestamp; snapshot
-//!  the least of that and the starts of all locks  ── CheckLeader: that, applied index ──▶  their peers' safe timestamps
+//!  leader                                                                                  other stores
+//!  check the lease, raise max_ts to a fresh ts, take a snapshot
+//!  resolved = min(fresh ts, start_ts of locks) ── CheckLeader: resolved, applied index ──▶ advance safe timestamps
 //! ```
 //!
-//! Who has no lock yet commits above the fresh timestamp; who has one, above its start. Pessimistic locks change nothing before they
-//! are prewritten, and shared locks never do.
-//! Locks are looked for in each round, where TiKV keeps a table of them: writes pay nothing.
+//! A transaction without locks commits above the fresh timestamp, and one with locks above its `start_ts`. Pessimistic
+//! and shared locks change no data and are ignored. Each round scans the locks, whereas TiKV tracks them in a table, so
+//! writes pay nothing.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -26,31 +26,31 @@ use crate::TikvService;
 use crate::request::Request;
 use crate::response::Outcome;
 use crate::scan::OldestLock;
-use crate::tracker::Ledger;
+use crate::tracker::Tracker;
 use shard::{PlantedFault, RegionRead, Resolved, Shard};
 
-/// Regions that are resolved together, and share a call to each store: some hundred microseconds of the core.
-const REGIONS_AT_ONCE: usize = 64;
-/// How long a store may take to hear it. The next round tells it more.
-const TELL_WAIT: Duration = Duration::from_secs(1);
+/// Regions that are resolved together and share one RPC to each store. A batch takes a few hundred microseconds.
+const REGIONS_PER_BATCH: usize = 64;
+/// Timeout of a `CheckLeader` RPC. The next round supersedes a lost one.
+const CHECK_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl TikvService {
-    /// Resolves the regions that this core leads, up to `fresh` at most, and tells their other peers. Returns what is known then of
-    /// all regions here.
+    /// Advances the resolved timestamps of the regions that this core leads, to at most `fresh`, and sends them to the
+    /// other peers. Returns a summary of all regions on this core.
     ///
-    /// Cost for each region that it leads: a lease, and a scan of its locks.
+    /// Each led region costs a lease check and a scan of its locks.
     pub async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> Resolved {
-        self.memory.note_allocated(fresh);
+        self.concurrency.record_allocated(fresh);
         for shard in self.host.shards() {
             let regions: Vec<RegionId> = shard.region_ids();
-            for some in regions.chunks(REGIONS_AT_ONCE) {
-                let mut news: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
-                let resolved = join_all(some.iter().map(|region| self.resolve_one(&shard, *region, fresh))).await;
+            for chunk in regions.chunks(REGIONS_PER_BATCH) {
+                let mut updates: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
+                let resolved = join_all(chunk.iter().map(|region| self.resolve_region(&shard, *region, fresh))).await;
                 for (info, others) in resolved.into_iter().flatten() {
-                    others.into_iter().for_each(|store| news.entry(store).or_default().push(info));
+                    others.into_iter().for_each(|store| updates.entry(store).or_default().push(info));
                 }
-                for (store, regions) in news {
-                    tell(&shard, store, kv::CheckLeaderRequest { regions, ts: fresh.0 });
+                for (store, regions) in updates {
+                    send_check_leader(&shard, store, kv::CheckLeaderRequest { regions, ts: fresh.0 });
                 }
                 executor::yield_now().await;
             }
@@ -58,15 +58,16 @@ impl TikvService {
         self.host.shards().iter().flat_map(|shard| shard.resolved()).collect()
     }
 
-    /// Resolves a region: what others are told, and who they are. `None` unless it is served here.
-    async fn resolve_one(
+    /// Resolves one region. Returns the update and the stores to send it to, or `None` if this peer does not serve it.
+    async fn resolve_region(
         self: &Rc<Self>,
         shard: &Shard,
         region: RegionId,
         fresh: TimeStamp,
     ) -> Option<(kv::LeaderInfo, Vec<StoreId>)> {
         let (context, version) = shard.context_of(region)?;
-        let (read, ts) = Request::new(self.clone(), None, Ledger::default()).oldest_lock(&context, fresh).await.ok()?;
+        let (read, ts) =
+            Request::new(self.clone(), None, Tracker::default()).oldest_lock(&context, fresh).await.ok()?;
         shard.set_resolved_ts(region, version, read.applied_index, ts).await.ok()?;
         let applied_index =
             if shard.config.is_planted(PlantedFault::SafeBeforeApplied) { 0 } else { read.applied_index };
@@ -83,20 +84,20 @@ impl TikvService {
 }
 
 impl Request {
-    /// A leader's view at `ts`, and when the oldest transaction began that has prewritten there, or is about to; `ts` at most.
+    /// Returns a leader snapshot, and the minimum of `ts` and the `start_ts` of all prewrite locks and memory locks.
     async fn oldest_lock(&mut self, context: &Context, ts: TimeStamp) -> Outcome<(RegionRead, TimeStamp)> {
-        let read = self.view_at(context, &ReadOptions::of(context, ts.0), Vec::new).await?;
+        let read = self.snapshot_at(context, &ReadOptions::of(context, ts.0), Vec::new).await?;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
-        let start_ts = self.service.memory.oldest(start, end).map_or(ts, |oldest| oldest.min(ts));
+        let start_ts = self.service.concurrency.min_lock_ts(start, end).map_or(ts, |oldest| oldest.min(ts));
         let scan = LockScan::new(Whose::UpTo(start_ts), b"", b"", start, end, 0);
-        let oldest = self.walk(&read, OldestLock { scan, start_ts }, 0).await?;
+        let oldest = self.run_scan(&read, OldestLock { scan, start_ts }, 0).await?;
         Ok((read, oldest.start_ts))
     }
 }
 
-/// The answer is of no interest: the lease has said who leads.
-fn tell(shard: &Shard, store: StoreId, request: kv::CheckLeaderRequest) {
+/// Ignores the response, because the lease has already confirmed the leadership.
+fn send_check_leader(shard: &Shard, store: StoreId, request: kv::CheckLeaderRequest) {
     let channel = shard.outlet.channel(store);
     let call = async move { TikvClient::new(channel.await?).check_leader(CallContext::default(), &request).await.ok() };
-    executor::spawn_local(Class::Background, executor::timeout(TELL_WAIT, call));
+    executor::spawn_local(Class::Background, executor::timeout(CHECK_LEADER_TIMEOUT, call));
 }

@@ -1,12 +1,12 @@
-//! Where the answers of transactional commands say no (`compat/4-store.md`, 4.5).
+//! The fields in which transactional responses carry their errors.
 
 use proto::{errorpb, kvrpcpb as kv};
 
-use crate::response::Refuse;
+use crate::response::ErrorResponse;
 
-macro_rules! refuse {
-    ($($answer:ty $(, $details:ident)?: $fill:expr;)+) => {$(
-        impl Refuse for $answer {
+macro_rules! impl_error_response {
+    ($($response:ty $(, $details:ident)?: $fill:expr;)+) => {$(
+        impl ErrorResponse for $response {
             fn region(error: errorpb::Error) -> Self {
                 Self { region_error: Some(error), ..Default::default() }
             }
@@ -17,9 +17,9 @@ macro_rules! refuse {
 
             fn key(error: kv::KeyError) -> Self {
                 let fill: fn(&mut Self, kv::KeyError) = $fill;
-                let mut answer = Self::default();
-                fill(&mut answer, error);
-                answer
+                let mut response = Self::default();
+                fill(&mut response, error);
+                response
             }
 
             $(fn exec_details(&mut self) -> Option<&mut Option<kv::ExecDetailsV2>> {
@@ -29,41 +29,41 @@ macro_rules! refuse {
     )+};
 }
 
-refuse! {
-    kv::GetResponse, exec_details_v2: |answer, error| answer.error = Some(error);
-    kv::BatchGetResponse, exec_details_v2: |answer, error| {
-        answer.pairs = vec![pair(error.clone())];
-        answer.error = Some(error);
+impl_error_response! {
+    kv::GetResponse, exec_details_v2: |response, error| response.error = Some(error);
+    kv::BatchGetResponse, exec_details_v2: |response, error| {
+        response.pairs = vec![pair(error.clone())];
+        response.error = Some(error);
     };
-    kv::ScanResponse: |answer, error| {
-        answer.pairs = vec![pair(error.clone())];
-        answer.error = Some(error);
+    kv::ScanResponse: |response, error| {
+        response.pairs = vec![pair(error.clone())];
+        response.error = Some(error);
     };
-    kv::ScanLockResponse, exec_details_v2: |answer, error| answer.error = Some(error);
-    kv::PrewriteResponse, exec_details_v2: |answer, error| answer.errors = vec![error];
-    kv::PessimisticLockResponse, exec_details_v2: |answer, error| answer.errors = vec![error];
-    kv::PessimisticRollbackResponse, exec_details_v2: |answer, error| answer.errors = vec![error];
-    kv::CommitResponse, exec_details_v2: |answer, error| answer.error = Some(error);
-    kv::CleanupResponse: |answer, error| answer.error = Some(error);
-    kv::BatchRollbackResponse, exec_details_v2: |answer, error| answer.error = Some(error);
-    kv::ResolveLockResponse, exec_details_v2: |answer, error| answer.error = Some(error);
-    kv::CheckTxnStatusResponse, exec_details_v2: |answer, error| answer.error = Some(error);
-    kv::TxnHeartBeatResponse, exec_details_v2: |answer, error| answer.error = Some(error);
-    kv::CheckSecondaryLocksResponse, exec_details_v2: |answer, error| answer.error = Some(error);
-    kv::FlushResponse, exec_details_v2: |answer, error| answer.errors = vec![error];
-    kv::BufferBatchGetResponse, exec_details_v2: |answer, error| {
-        answer.pairs = vec![pair(error.clone())];
-        answer.error = Some(error);
+    kv::ScanLockResponse, exec_details_v2: |response, error| response.error = Some(error);
+    kv::PrewriteResponse, exec_details_v2: |response, error| response.errors = vec![error];
+    kv::PessimisticLockResponse, exec_details_v2: |response, error| response.errors = vec![error];
+    kv::PessimisticRollbackResponse, exec_details_v2: |response, error| response.errors = vec![error];
+    kv::CommitResponse, exec_details_v2: |response, error| response.error = Some(error);
+    kv::CleanupResponse: |response, error| response.error = Some(error);
+    kv::BatchRollbackResponse, exec_details_v2: |response, error| response.error = Some(error);
+    kv::ResolveLockResponse, exec_details_v2: |response, error| response.error = Some(error);
+    kv::CheckTxnStatusResponse, exec_details_v2: |response, error| response.error = Some(error);
+    kv::TxnHeartBeatResponse, exec_details_v2: |response, error| response.error = Some(error);
+    kv::CheckSecondaryLocksResponse, exec_details_v2: |response, error| response.error = Some(error);
+    kv::FlushResponse, exec_details_v2: |response, error| response.errors = vec![error];
+    kv::BufferBatchGetResponse, exec_details_v2: |response, error| {
+        response.pairs = vec![pair(error.clone())];
+        response.error = Some(error);
     };
-    kv::DeleteRangeResponse: |answer, error| answer.error = text(error);
-    kv::PrepareFlashbackToVersionResponse: |answer, error| answer.error = text(error);
-    kv::FlashbackToVersionResponse: |answer, error| answer.error = text(error);
-    kv::MvccGetByKeyResponse: |answer, error| answer.error = text(error);
-    kv::MvccGetByStartTsResponse: |answer, error| answer.error = text(error);
+    kv::DeleteRangeResponse: |response, error| response.error = text(error);
+    kv::PrepareFlashbackToVersionResponse: |response, error| response.error = text(error);
+    kv::FlashbackToVersionResponse: |response, error| response.error = text(error);
+    kv::MvccGetByKeyResponse: |response, error| response.error = text(error);
+    kv::MvccGetByStartTsResponse: |response, error| response.error = text(error);
 }
 
-/// It has no field for any of them.
-impl Refuse for kv::BroadcastTxnStatusResponse {
+/// This response has no error fields.
+impl ErrorResponse for kv::BroadcastTxnStatusResponse {
     fn region(_: errorpb::Error) -> Self {
         Self::default()
     }
@@ -73,12 +73,12 @@ impl Refuse for kv::BroadcastTxnStatusResponse {
     }
 }
 
-/// A place in a list that holds an error instead of a key.
+/// Returns a pair that holds an error instead of a key.
 pub(super) fn pair(error: kv::KeyError) -> kv::KvPair {
     kv::KvPair { error: Some(Box::new(error)), ..Default::default() }
 }
 
-/// For answers whose error is a text.
+/// Formats a key error for a response whose error field is a string.
 fn text(error: kv::KeyError) -> String {
     if error.abort.is_empty() { format!("{error:?}") } else { error.abort }
 }

@@ -9,62 +9,60 @@ use executor::Class;
 use mvcc::txn::{Plan, Planned, Reader, TimeStamp, TxnError, Waiter, holder_infos, key};
 use proto::kvrpcpb::{self as kv, Context};
 
-use super::propose::Change;
-use super::waiter_manager::Place;
+use super::propose::Proposal;
+use super::waiter_manager::WaitHandle;
 use super::{check_length, encode_all, fault, is_storable, reader};
 use crate::request::Request;
 use crate::response::Outcome;
 use engine::RegionView;
 use shard::{PlantedFault, RegionError, Standing};
 
-/// How long a command looks at the data again because regions come to its core meanwhile.
-const SYNC_LIMIT: Duration = Duration::from_secs(1);
+/// How long a command retries while new invalidations keep `max_ts` unsynced.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a command needs before it looks at anything.
+/// The scheduling parameters of a command.
 pub(super) struct Job {
     pub(super) context: Context,
-    /// The client's keys, to be latched.
+    /// The user keys to latch.
     pub(super) keys: Vec<Bytes>,
-    /// What it reads at, for `max_ts`.
+    /// The timestamp that the command raises `max_ts` to.
     pub(super) reads_at: TimeStamp,
-    /// The transaction for which it checks conflicts and takes locks. Lock resolution has none.
+    /// The transaction for which the command checks conflicts and takes locks. Lock resolution has none.
     pub(super) locks_for: Option<TimeStamp>,
-    /// It picks its commit timestamp.
-    pub(super) picks_ts: bool,
-    /// Its entry may be the one that commits the transaction.
+    /// Whether the store calculates the commit timestamp (async commit or 1PC).
+    pub(super) calculates_commit_ts: bool,
+    /// Whether the command's entry may commit the transaction.
     pub(super) commits: bool,
-    /// If another transaction holds a key, it waits.
-    pub(super) waits: Option<WaitFor>,
-    /// It only locks, pessimistically: its answer need not wait until that is applied.
+    /// How to wait if another transaction has locked a key. `None` fails at once.
+    pub(super) wait: Option<WaitOptions>,
+    /// Whether the command takes only pessimistic locks and may respond before they are applied.
     pub(super) is_pipelined: bool,
 }
 
-/// How a request waits for a lock.
 #[derive(Clone, Copy)]
-pub(super) struct WaitFor {
+pub(super) struct WaitOptions {
     pub(super) start_ts: TimeStamp,
     pub(super) allows_conflict: bool,
     pub(super) until: Instant,
 }
 
-/// What came of a command.
-pub(super) enum Ran<A> {
+pub(super) enum RunResult<A> {
     Done(A),
-    /// It stands in the queue of a key that another transaction holds.
-    Waits(Queued),
+    /// The request is queued for a key that another transaction has locked.
+    Waiting(Queued),
 }
 
-/// A request in the queue of a key.
+/// A request in a key's wait queue.
 pub(super) struct Queued {
-    /// The lock that it met.
+    /// The blocking lock.
     pub(super) info: Box<kv::LockInfo>,
-    pub(super) place: Place,
-    /// How its region stood when it met the lock.
-    pub(super) seen: Option<Standing>,
+    pub(super) handle: WaitHandle,
+    /// The region's status when the lock was read.
+    pub(super) status: Option<Standing>,
 }
 
 impl Job {
-    /// One that reads below all others and takes no timestamp.
+    /// Creates a job that takes no locks and leaves `max_ts` unchanged.
     pub(super) fn new(context: Option<Context>, keys: Vec<Bytes>) -> Job {
         let context = context.unwrap_or_default();
         Job {
@@ -72,48 +70,48 @@ impl Job {
             keys,
             reads_at: TimeStamp::ZERO,
             locks_for: None,
-            picks_ts: false,
+            calculates_commit_ts: false,
             commits: false,
-            waits: None,
+            wait: None,
             is_pipelined: false,
         }
     }
 
-    /// The same at a timestamp that other transactions are to commit above.
+    /// Makes the job raise `max_ts` to `reads_at`.
     pub(super) fn reading_at(self, reads_at: TimeStamp) -> Job {
         Job { reads_at, ..self }
     }
 
-    /// The same for a command that takes locks for the transaction of `start_ts`.
+    /// Marks the job as taking locks for the transaction `start_ts`.
     pub(super) fn locking_for(self, start_ts: u64) -> Job {
         Job { locks_for: Some(TimeStamp(start_ts)), ..self }
     }
 
-    /// One that brings a transaction to its end, or asks how it stands. What it leaves is less than what there was.
-    pub(super) fn ending(context: Option<Context>, keys: Vec<Bytes>) -> Job {
-        Job::new(Some(awaited(context)), keys)
+    /// Creates a job that finishes or inspects a transaction. It is allowed on an almost full disk.
+    pub(super) fn finishing(context: Option<Context>, keys: Vec<Bytes>) -> Job {
+        Job::new(Some(allow_on_almost_full_disk(context)), keys)
     }
 }
 
 impl Request {
-    /// Runs a command to its end.
+    /// Runs a command that does not wait for locks.
     pub(super) async fn command<A: Send + 'static>(
         &mut self,
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<Planned<A>, TxnError> + Send + Sync + 'static,
     ) -> Outcome<A> {
-        self.latched(job, work, |planned, _| planned).await?.done()
+        self.schedule(job, work, |planned, _| planned).await?.done()
     }
 
-    /// Latches the keys of `job`, has `work` look at the data, and carries out what `finish` makes of that and `max_ts`.
+    /// Latches the keys of `job`, runs `work` on a snapshot, and writes the plan of `finish(result, max_ts)`.
     ///
-    /// In a task of its own: a client that hangs up must not free the latches between the look and the write.
-    pub(super) async fn latched<T: Send + 'static, A: 'static>(
+    /// Runs in a separate task, so that a client disconnect cannot release the latches between the read and the write.
+    pub(super) async fn schedule<T: Send + 'static, A: 'static>(
         &mut self,
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A> + 'static,
-    ) -> Outcome<Ran<A>> {
+    ) -> Outcome<RunResult<A>> {
         if job.locks_for.is_some() {
             self.check_txn(&job.context, &job.keys)?;
             job.keys.iter().try_for_each(check_length)?;
@@ -121,13 +119,13 @@ impl Request {
             self.check_txn_api(&job.context)?;
         }
         self.region.set(Some(RegionId(job.context.region_id)));
-        let mut inner = Request::new(self.service.clone(), self.deadline, self.ledger);
-        let (result, ledger) = executor::spawn_local(Class::Foreground, async move {
+        let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
+        let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let result = inner.run(job, work, finish).await;
-            (result, inner.ledger)
+            (result, inner.tracker)
         })
         .await;
-        self.ledger = ledger;
+        self.tracker = tracker;
         result
     }
 
@@ -136,64 +134,65 @@ impl Request {
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A>,
-    ) -> Outcome<Ran<A>> {
-        let Job { context, keys, reads_at, locks_for, picks_ts, commits, waits, is_pipelined } = job;
+    ) -> Outcome<RunResult<A>> {
+        let Job { context, keys, reads_at, locks_for, calculates_commit_ts, commits, wait, is_pipelined } = job;
         let service = self.service.clone();
-        let (memory, host) = (&service.memory, &service.host);
-        memory.allow(host, reads_at).await?;
+        let (concurrency, host) = (&service.concurrency, &service.host);
+        concurrency.validate_ts(host, reads_at).await?;
         let encoded = encode_all(&keys);
-        let fault = self.planted(&context);
-        let latched = if fault == Some(PlantedFault::TxnNoLatches) { &[] } else { &encoded[..] };
+        let bug = self.injected_bug(&context);
+        let latched = if bug == Some(PlantedFault::TxnNoLatches) { &[] } else { &encoded[..] };
         let latched = self.latch(&context, latched.iter().map(|key| &key[..])).await?;
-        let must_sync = picks_ts && fault != Some(PlantedFault::MaxTsNotSynced);
+        let must_sync = calculates_commit_ts && bug != Some(PlantedFault::MaxTsNotSynced);
         let region = RegionId(context.region_id);
         let work = Arc::new(work);
-        let begun = executor::now();
-        let (read, looked, met_stored_lock) = loop {
+        let started = executor::now();
+        let (read, output, met_stored_lock) = loop {
             if must_sync {
-                memory.sync(host, region).await?;
+                concurrency.sync(host, region).await?;
             }
-            let (shard, read) = self.view_of_leader(&context).await?;
-            let seen = shard.standing(region);
-            memory.read_at(reads_at);
+            let (shard, read) = self.leader_snapshot(&context).await?;
+            let status = shard.standing(region);
+            concurrency.update_max_ts(reads_at);
             self.check_inside(&read, &encoded)?;
             let locks = shard.look_beside(region, |locks| locks.of(&encoded));
             let work = work.clone();
-            let look = move |view: &RegionView| {
+            let execute = move |view: &RegionView| {
                 let reader = reader(view).beside(&locks);
                 match work(&reader) {
                     Err(TxnError::Read(error)) => Err(error),
-                    looked => Ok((looked, reader.met_stored_lock(), reader.unseen(), reader.stats().stepped)),
+                    output => Ok((output, reader.met_stored_lock(), reader.unseen(), reader.stats().stepped)),
                 }
             };
-            let (looked, met_stored_lock, unseen, stepped) = self.look(&read, encoded.len(), |_| 0, look).await?;
-            self.ledger.stepped += stepped;
+            let (output, met_stored_lock, unseen_commit_ts, stepped) =
+                self.point_read(&read, encoded.len(), |_| 0, execute).await?;
+            self.tracker.entries_visited += stepped;
             if let Some(start_ts) = locks_for {
                 super::gc_horizon::check_write(&read, start_ts, &encoded)?;
             }
-            let looked = match (looked, waits) {
-                (Err(TxnError::KeyIsLocked(info)), Some(wait)) => return self.stand(info, wait, seen),
-                (looked, _) => looked?,
+            let output = match (output, wait) {
+                (Err(TxnError::KeyIsLocked(info)), Some(wait)) => return self.enqueue(info, wait, status),
+                (output, _) => output?,
             };
-            memory.give_out(host, unseen).await?;
-            if !must_sync || memory.is_synced(host, region) {
-                break (read, looked, met_stored_lock);
+            concurrency.wait_allocated(host, unseen_commit_ts).await?;
+            if !must_sync || concurrency.is_synced(host, region) {
+                break (read, output, met_stored_lock);
             }
-            // A region has come to this core meanwhile, perhaps this one.
-            if executor::now().since(begun) > SYNC_LIMIT {
+            // `max_ts` was invalidated during the read.
+            if executor::now().since(started) > SYNC_TIMEOUT {
                 return Err(RegionError::MaxTimestampNotSynced(region).into());
             }
         };
-        let Planned { mut plan, answer } = finish(looked, memory.max_ts());
-        fault::misplan(fault, &mut plan);
+        let Planned { mut plan, answer: response } = finish(output, concurrency.max_ts());
+        fault::inject_into_plan(bug, &mut plan);
         let Plan { mut changes, in_memory, released } = plan;
         changes.retain(is_storable);
-        let _held = (fault != Some(PlantedFault::MemoryLocksUnheld)).then(|| memory.hold(&in_memory));
+        let _guard = (bug != Some(PlantedFault::MemoryLocksUnheld)).then(|| concurrency.insert_locks(&in_memory));
         if !changes.is_empty() {
-            let change = Change {
-                // Only while this peer has led without a break since it was read: others may have written otherwise.
-                term: (fault != Some(PlantedFault::TxnAcrossTerms)).then_some(read.term),
-                is_atomic: fault != Some(PlantedFault::TxnCutApart),
+            let proposal = Proposal {
+                // Write only in the snapshot's term. Otherwise another leader may have written since the read.
+                term: (bug != Some(PlantedFault::TxnAcrossTerms)).then_some(read.term),
+                is_atomic: bug != Some(PlantedFault::TxnCutApart),
                 context,
                 changes,
                 released,
@@ -202,34 +201,39 @@ impl Request {
                 commits,
                 latched,
             };
-            self.carry_out(change).await?;
+            self.propose(proposal).await?;
         }
-        Ok(Ran::Done(answer))
+        Ok(RunResult::Done(response))
     }
 
-    /// Takes a place in the queue of a key that another transaction holds.
-    fn stand<A>(&self, info: Box<kv::LockInfo>, wait: WaitFor, seen: Option<Standing>) -> Outcome<Ran<A>> {
-        let WaitFor { start_ts, allows_conflict, until } = wait;
+    /// Queues the request for a key that another transaction has locked.
+    fn enqueue<A>(
+        &self,
+        info: Box<kv::LockInfo>,
+        wait: WaitOptions,
+        status: Option<Standing>,
+    ) -> Outcome<RunResult<A>> {
+        let WaitOptions { start_ts, allows_conflict, until } = wait;
         let waiter = Waiter { start_ts, holders: holders(&info), allows_conflict, until };
-        match self.service.waits.stand(&key::encode(&info.key), waiter) {
-            Ok(place) => Ok(Ran::Waits(Queued { info, place, seen })),
+        match self.service.waiters.enqueue(&key::encode(&info.key), waiter) {
+            Ok(handle) => Ok(RunResult::Waiting(Queued { info, handle, status })),
             Err(full) => Err(RegionError::ServerIsBusy { reason: full.to_string(), backoff_ms: 100 }.into()),
         }
     }
 }
 
-impl<A> Ran<A> {
-    /// The answer of a command that does not wait.
+impl<A> RunResult<A> {
+    /// Returns the response of a command that does not wait for locks.
     pub(super) fn done(self) -> Outcome<A> {
         match self {
-            Ran::Done(answer) => Ok(answer),
-            Ran::Waits(queued) => Err(TxnError::KeyIsLocked(queued.info).into()),
+            RunResult::Done(response) => Ok(response),
+            RunResult::Waiting(queued) => Err(TxnError::KeyIsLocked(queued.info).into()),
         }
     }
 }
 
-/// The context of a request for which others wait: it is let through while a disk is almost full.
-pub(super) fn awaited(context: Option<Context>) -> Context {
+/// Lets a request through on an almost full disk, because other transactions wait for it.
+pub(super) fn allow_on_almost_full_disk(context: Option<Context>) -> Context {
     let mut context = context.unwrap_or_default();
     if context.disk_full_opt() == kv::DiskFullOpt::NotAllowedOnFull {
         context.set_disk_full_opt(kv::DiskFullOpt::AllowedOnAlmostFull);
@@ -237,7 +241,7 @@ pub(super) fn awaited(context: Option<Context>) -> Context {
     context
 }
 
-/// The transactions that hold a key.
+/// Returns the `start_ts` of each transaction that holds a lock.
 pub(super) fn holders(info: &kv::LockInfo) -> Vec<TimeStamp> {
     holder_infos(info).iter().map(|holder| TimeStamp(holder.lock_version)).collect()
 }

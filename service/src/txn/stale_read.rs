@@ -1,16 +1,16 @@
-//! Stale reads: reads of the past at any peer, most of them without a word to the leader.
+//! Stale reads: reads at a past timestamp on any peer, usually without contacting the leader.
 //!
-//! Once a peer has asked its leader for a read of the whole region at a timestamp, and has applied what it was told, nothing
-//! commits at or below that timestamp any more but what has locks here. So every read up to there is served here alone: that
-//! is the peer's *safe timestamp*. While a region is read so, it is moved on once a second, to a timestamp of the placement
-//! driver. A read above it asks the leader.
+//! A peer gets a read index for the whole region at a timestamp and applies up to it. After that, only transactions
+//! whose locks the peer has can commit at or below that timestamp, which becomes the peer's *safe timestamp*. Reads up
+//! to it are served locally; reads above it ask the leader. While a region has stale reads, its safe timestamp advances
+//! to a PD timestamp once a second.
 //!
-//! Clients compute the timestamp of a stale read from their own clocks. One that PD has not allocated yet gets DataIsNotReady:
-//! serving it would raise `max_ts`, and commits would then lie above the start of later transactions.
+//! Clients derive the timestamp of a stale read from their own clocks. One that PD has not allocated yet gets
+//! `DataIsNotReady`: serving it would raise `max_ts`, and commits would lie above the start of later transactions.
 //!
-//! A peer that begins to follow anew (a restart, a split, a merge, a move) has none.
+//! A peer has no safe timestamp after a restart, split, merge or migration.
 //!
-//! Without any reader it moves on as well, but seldom, and no further than the oldest lock: by what leaders tell (`resolved.rs`).
+//! Without readers, the safe timestamp follows `resolved_ts`, which advances less often and stops at the oldest lock.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,28 +22,28 @@ use executor::Class;
 use mvcc::txn::{ReadOptions, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 
-use super::replica_read::ask_leader;
+use super::replica_read::request_read_index;
 use crate::TikvService;
 use crate::request::Request;
-use crate::response::{Outcome, Refusal};
+use crate::response::{CommandError, Outcome};
 use shard::{PlantedFault, RegionError, RegionRead, Shard};
 
-/// How often safe timestamps move on.
-const PERIOD: Duration = Duration::from_secs(1);
-/// For how long a region's does so after its last stale read.
-const WANTED_FOR: Duration = Duration::from_secs(30);
-/// Regions of a core whose safe timestamps are kept; reads of others ask their leaders.
+/// Interval at which safe timestamps advance.
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a region's safe timestamp keeps advancing after its last stale read.
+const ACTIVE_FOR: Duration = Duration::from_secs(30);
+/// Maximum number of regions per core whose safe timestamps advance. Reads of other regions ask the leader.
 const REGIONS_MAX: usize = 10_000;
 
-/// The regions of one core that are read in the past, and when they last were.
+/// One core's regions with recent stale reads, and the time of the last such read.
 #[derive(Default)]
 pub(crate) struct StaleReads {
-    wanted: RefCell<BTreeMap<RegionId, Instant>>,
+    active: RefCell<BTreeMap<RegionId, Instant>>,
     is_running: Cell<bool>,
 }
 
 /// A region's resolved timestamp, as its leader sent it with CheckLeader.
-struct Told {
+struct LeaderReadState {
     shard: Rc<Shard>,
     region: RegionId,
     version: u64,
@@ -52,31 +52,31 @@ struct Told {
 }
 
 impl Request {
-    /// Checks that a read at `ts` may raise `max_ts`, here or at the leader.
+    /// Checks that a read at `ts` may raise `max_ts`, on this core or at the leader.
     ///
     /// # Errors
-    /// [`RegionError::DataIsNotReady`] for a stale read that is ahead of PD, or may be while PD does not answer.
+    /// [`RegionError::DataIsNotReady`] for a stale read that is ahead of PD, or that may be while PD is unreachable.
     pub(super) async fn admit_read(&mut self, context: &Context, ts: TimeStamp) -> Outcome<()> {
         let service = self.service.clone();
-        let (memory, host) = (&service.memory, &service.host);
-        if !context.stale_read || self.is_planted(context, PlantedFault::StaleReadRaisesMaxTs) {
-            return Ok(memory.allow(host, ts).await?);
+        let (concurrency, host) = (&service.concurrency, &service.host);
+        if !context.stale_read || self.has_bug(context, PlantedFault::StaleReadRaisesMaxTs) {
+            return Ok(concurrency.validate_ts(host, ts).await?);
         }
         let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
         if ts.is_max() || ts <= shard.safe_ts(region) {
             return Ok(());
         }
-        let leads = shard.leader_beside(context)?.is_none();
-        let raises_nothing = leads && ts <= memory.max_ts();
-        if raises_nothing || memory.allocated(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
+        let is_leader = shard.leader_beside(context)?.is_none();
+        let raises_nothing = is_leader && ts <= concurrency.max_ts();
+        if raises_nothing || concurrency.allocated(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
             return Ok(());
         }
         let peer = context.peer.map_or(0, |peer| peer.id).into();
         Err(RegionError::DataIsNotReady { region, peer }.into())
     }
 
-    /// A view for a stale read of `ranges`; `None` at the leader, which reads as always.
-    pub(super) async fn view_of_past(
+    /// Takes a snapshot for a stale read of `ranges`. Returns `None` at the leader, which serves it as a normal read.
+    pub(super) async fn stale_snapshot(
         &mut self,
         context: &Context,
         options: &ReadOptions,
@@ -89,25 +89,26 @@ impl Request {
             return Ok(None);
         }
         if !options.ts.is_max() {
-            want(&self.service, region);
+            mark_active(&self.service, region);
         }
         if shard.safe_ts(region) >= options.ts {
             return Ok(Some(shard.read_applied(context, 0, options.ts).await?));
         }
         let Some(leader) = leader? else { return Ok(None) };
-        let index = ask_leader(&shard, leader, context, options.ts, ranges()).await?;
+        let index = request_read_index(&shard, leader, context, options.ts, ranges()).await?;
         Ok(Some(shard.read_applied(context, index, options.ts).await?))
     }
 }
 
 impl TikvService {
-    /// The lowest safe timestamp of this core's peers that have keys of encoded `[start, end)`.
+    /// Returns the lowest safe timestamp of this core's peers that overlap the encoded range `[start, end)`.
+    //RENAME least_safe_ts min_safe_ts
     pub fn least_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
         self.host.shards().iter().filter_map(|shard| shard.least_safe_ts(start, end)).min()
     }
 
-    /// The regions of `leaders` whose peers on this core see the same leader in the same term and epoch. Those take over up to when
-    /// it says that nothing will change any more, once they have applied as much as it had.
+    /// Returns the regions of `leaders` whose peers on this core agree on the leader, term and epoch. Each such peer
+    /// adopts the leader's resolved timestamp once it reaches the leader's applied index.
     pub fn confirm_leaders(self: &Rc<Self>, leaders: &[kv::LeaderInfo]) -> Vec<u64> {
         let (mut confirmed, mut states) = (Vec::new(), Vec::new());
         for leader in leaders {
@@ -118,21 +119,21 @@ impl TikvService {
             if let Some(kv::ReadState { applied_index, safe_ts: ts @ 1.. }) = leader.read_state
                 && !TimeStamp(ts).is_max()
             {
-                states.push(Told { shard, region, version, applied_index, ts: TimeStamp(ts) });
+                states.push(LeaderReadState { shard, region, version, applied_index, ts: TimeStamp(ts) });
             }
         }
         if !states.is_empty() {
-            executor::spawn_local(Class::Background, self.clone().take_over(states));
+            executor::spawn_local(Class::Background, self.clone().adopt_resolved_ts(states));
         }
         confirmed
     }
 
-    /// Takes over resolved timestamps, except those ahead of PD, which no leader sends. Without PD, plausible ones are trusted.
-    async fn take_over(self: Rc<Self>, states: Vec<Told>) {
-        let highest = states.iter().map(|told| told.ts).max().unwrap_or_default();
-        let allocated = self.memory.allocated(&self.host, highest).await;
-        for Told { shard, region, version, applied_index, ts } in states {
-            if allocated.as_ref().map_or_else(|_| self.memory.is_plausible(ts), |allocated| ts <= *allocated) {
+    /// Adopts resolved timestamps, except those ahead of PD, which no leader sends. Without PD, trusts plausible ones.
+    async fn adopt_resolved_ts(self: Rc<Self>, states: Vec<LeaderReadState>) {
+        let highest = states.iter().map(|state| state.ts).max().unwrap_or_default();
+        let allocated = self.concurrency.allocated(&self.host, highest).await;
+        for LeaderReadState { shard, region, version, applied_index, ts } in states {
+            if allocated.as_ref().map_or_else(|_| self.concurrency.is_plausible(ts), |allocated| ts <= *allocated) {
                 executor::spawn_local(Class::Background, async move {
                     // After a failure the next round brings a newer one.
                     let _ = shard.set_resolved_ts(region, version, applied_index, ts).await;
@@ -142,55 +143,55 @@ impl TikvService {
     }
 }
 
-/// Has the safe timestamp of a region move on for a while.
-fn want(service: &Rc<TikvService>, region: RegionId) {
-    let stale = &service.stale;
-    let mut wanted = stale.wanted.borrow_mut();
-    if wanted.len() < REGIONS_MAX || wanted.contains_key(&region) {
-        wanted.insert(region, executor::now());
+/// Keeps the region's safe timestamp advancing for [`ACTIVE_FOR`].
+fn mark_active(service: &Rc<TikvService>, region: RegionId) {
+    let stale = &service.stale_reads;
+    let mut active = stale.active.borrow_mut();
+    if active.len() < REGIONS_MAX || active.contains_key(&region) {
+        active.insert(region, executor::now());
     }
     if !stale.is_running.replace(true) {
         let service = service.clone();
         executor::spawn_local(Class::Background, async move {
-            while move_on(&service).await {
-                executor::sleep(PERIOD).await;
+            while advance_all(&service).await {
+                executor::sleep(ADVANCE_INTERVAL).await;
             }
-            service.stale.is_running.set(false);
+            service.stale_reads.is_running.set(false);
         });
     }
 }
 
-/// Moves all safe timestamps on that are wanted; false if there are none.
-async fn move_on(service: &Rc<TikvService>) -> bool {
+/// Advances the safe timestamps of all active regions. Returns false if there are none.
+async fn advance_all(service: &Rc<TikvService>) -> bool {
     let now = executor::now();
-    service.stale.wanted.borrow_mut().retain(|_, last| now.since(*last) < WANTED_FOR);
-    let regions: Vec<RegionId> = service.stale.wanted.borrow().keys().copied().collect();
+    service.stale_reads.active.borrow_mut().retain(|_, last| now.since(*last) < ACTIVE_FOR);
+    let regions: Vec<RegionId> = service.stale_reads.active.borrow().keys().copied().collect();
     if regions.is_empty() {
         return false;
     }
-    let Ok(ts) = service.memory.timestamp(&service.host).await else { return true };
+    let Ok(ts) = service.concurrency.timestamp(&service.host).await else { return true };
     for region in regions {
         let Ok(shard) = service.host.local(region) else { continue };
         executor::spawn_local(Class::Background, async move {
-            // The next one may get further.
-            let _ = move_one_on(&shard, region, ts).await;
+            // After a failure, the next round tries again.
+            let _ = advance_region(&shard, region, ts).await;
         });
         executor::yield_now().await;
     }
     true
 }
 
-async fn move_one_on(shard: &Rc<Shard>, region: RegionId, ts: TimeStamp) -> Outcome<()> {
+async fn advance_region(shard: &Rc<Shard>, region: RegionId, ts: TimeStamp) -> Outcome<()> {
     let Some((context, version)) = shard.context_of(region) else { return Ok(()) };
     let Some(leader) = shard.leader_beside(&context)? else { return Ok(()) };
-    let ask = || ask_leader(shard, leader, &context, ts, vec![kv::KeyRange::default()]);
-    let index = match ask().await {
-        // A busy region always has a commit on its way. Those that begin after the first question lie above `ts`.
-        Err(Refusal::Key(_)) => {
-            executor::sleep(PERIOD / 10).await;
-            ask().await?
+    let request_index = || request_read_index(shard, leader, &context, ts, vec![kv::KeyRange::default()]);
+    let index = match request_index().await {
+        // A busy region always has a commit in flight. Those that start after the first request commit above `ts`.
+        Err(CommandError::Key(_)) => {
+            executor::sleep(ADVANCE_INTERVAL / 10).await;
+            request_index().await?
         }
-        answer => answer?,
+        response => response?,
     };
     shard.set_safe_ts(region, version, index, ts).await?;
     Ok(())

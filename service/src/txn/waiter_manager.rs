@@ -1,10 +1,10 @@
-//! Pessimistic requests of this core that wait for a key, and how they are woken.
+//! One core's queues of pessimistic lock requests that wait for a key.
 //!
-//! A request takes its place in the queue while it holds the key's latch, and whoever removes the lock wakes it under the
-//! same latch: so nobody begins to wait for a lock that is gone.
+//! A request joins the queue while it holds the key's latch, and the command that removes the lock wakes it under the
+//! same latch. No request can therefore start to wait for a lock that is already gone.
 //!
-//! Who waits for whom is told to the detector of deadlocks, a moment late where a key has changed hands. A circle may be made of
-//! waits that have just ended: it counts if it is still there after that moment, since a true one stays for ever.
+//! Waits are reported to the deadlock detector, with a short delay when a key changes its holder. A cycle may thus
+//! include finished waits, so it counts only if it is detected again after that delay. A real deadlock persists.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,51 +25,50 @@ use proto::{deadlock, kvrpcpb as kv};
 use crate::deadlock::entry_of;
 use shard::{Answer, Control, CoreHost, reply};
 
-/// Requests of one core that wait at most.
+/// Maximum number of waiting requests per core.
 const WAITERS_MAX: usize = 10_000;
-/// How long waits may be known to the detector that have ended: until the first one's client has come back for the key or the
-/// others were woken, and until they have heard who holds it.
-const DOUBT: Duration = Duration::from_millis(50);
+/// How long the detector may keep a finished wait: until the first waiter's client has retried or the other waiters
+/// were woken, and they have learned the new holder.
+const CONFIRM_DELAY: Duration = Duration::from_millis(50);
 
-/// One core's queues.
-pub(crate) struct TxnWaits {
+pub(crate) struct WaiterManager {
     queues: RefCell<LockWaits>,
-    /// Each hears of another holder every 10 ms at most, for the second that it may wait.
-    turns: RefCell<BTreeMap<WaiterId, mpsc::UnboundedSender<Woken>>>,
-    /// A task wakes those who are due.
-    is_watched: Cell<bool>,
+    /// Unbounded, but a waiter gets at most one holder change per 10 ms, and waits for at most a second.
+    senders: RefCell<BTreeMap<WaiterId, mpsc::UnboundedSender<Woken>>>,
+    /// Whether the task for delayed wake-ups is running.
+    is_timer_running: Cell<bool>,
 }
 
-/// A place in a queue, given up when this is dropped.
-pub(crate) struct Place {
-    waits: Rc<TxnWaits>,
+/// A position in a wait queue, released on drop.
+pub(crate) struct WaitHandle {
+    manager: Rc<WaiterManager>,
     id: WaiterId,
     until: Instant,
-    turn: mpsc::UnboundedReceiver<Woken>,
+    wake_ups: mpsc::UnboundedReceiver<Woken>,
 }
 
-impl Default for TxnWaits {
-    fn default() -> TxnWaits {
+impl Default for WaiterManager {
+    fn default() -> WaiterManager {
         let queues = RefCell::new(LockWaits::new(WAITERS_MAX));
-        TxnWaits { queues, turns: RefCell::default(), is_watched: Cell::new(false) }
+        WaiterManager { queues, senders: RefCell::default(), is_timer_running: Cell::new(false) }
     }
 }
 
-impl TxnWaits {
-    /// Takes a place in the queue of an encoded key.
+impl WaiterManager {
+    /// Adds `waiter` to the queue of an encoded key.
     ///
     /// # Errors
     /// [`WaitsFull`].
-    pub(crate) fn stand(self: &Rc<Self>, key: &Bytes, waiter: Waiter) -> Result<Place, WaitsFull> {
+    pub(crate) fn enqueue(self: &Rc<Self>, key: &Bytes, waiter: Waiter) -> Result<WaitHandle, WaitsFull> {
         let until = waiter.until;
         let id = self.queues.borrow_mut().wait(key, waiter)?;
-        let (sender, turn) = mpsc::unbounded();
-        self.turns.borrow_mut().insert(id, sender);
-        Ok(Place { waits: self.clone(), id, until, turn })
+        let (sender, wake_ups) = mpsc::unbounded();
+        self.senders.borrow_mut().insert(id, sender);
+        Ok(WaitHandle { manager: self.clone(), id, until, wake_ups })
     }
 
-    /// Locks were removed: who waits for them goes on.
-    pub(crate) fn released(self: &Rc<Self>, all: &[Released]) {
+    /// Wakes the waiters of removed locks.
+    pub(crate) fn on_released(self: &Rc<Self>, all: &[Released]) {
         if self.len() == 0 {
             return;
         }
@@ -77,107 +76,108 @@ impl TxnWaits {
             let woken = self.queues.borrow_mut().released(executor::now(), released);
             if let Some((id, woken)) = woken {
                 self.wake(id, woken);
-                self.watch();
+                self.start_timer();
             }
         }
     }
 
-    /// A lock was written.
-    pub(crate) fn locked(self: &Rc<Self>, key: &Bytes, stored: &Bytes) {
+    /// Records that a lock was written, which may change the holder that waiters wait for.
+    pub(crate) fn on_locked(self: &Rc<Self>, key: &Bytes, stored: &Bytes) {
         if self.len() > 0 && self.queues.borrow_mut().locked(executor::now(), key, stored) {
-            self.watch();
+            self.start_timer();
         }
     }
 
-    /// Wakes those who are due later.
-    fn watch(self: &Rc<Self>) {
-        if self.is_watched.replace(true) {
+    /// Starts the task that delivers delayed wake-ups, unless it is running.
+    fn start_timer(self: &Rc<Self>) {
+        if self.is_timer_running.replace(true) {
             return;
         }
-        let waits = self.clone();
+        let manager = self.clone();
         executor::spawn_local(Class::Foreground, async move {
             loop {
-                let next = waits.queues.borrow().next_wake();
+                let next = manager.queues.borrow().next_wake();
                 let Some(next) = next else { break };
                 executor::sleep_until(next).await;
-                let due = waits.queues.borrow_mut().due(executor::now());
-                due.into_iter().for_each(|(id, woken)| waits.wake(id, woken));
+                let due = manager.queues.borrow_mut().due(executor::now());
+                due.into_iter().for_each(|(id, woken)| manager.wake(id, woken));
             }
-            waits.is_watched.set(false);
+            manager.is_timer_running.set(false);
         });
     }
 
-    /// How many requests wait.
+    /// Returns the number of waiting requests.
     pub(crate) fn len(&self) -> usize {
         self.queues.borrow().len()
     }
 
     fn wake(&self, id: WaiterId, woken: Woken) {
-        let mut turns = self.turns.borrow_mut();
-        let turn = match woken {
-            Woken::HeldBy(_) => turns.get(&id).cloned(),
-            _ => turns.remove(&id),
+        let mut senders = self.senders.borrow_mut();
+        let sender = match woken {
+            Woken::HeldBy(_) => senders.get(&id).cloned(),
+            _ => senders.remove(&id),
         };
-        if let Some(turn) = turn {
-            // One that has just given up needs no word.
-            let _ = turn.unbounded_send(woken);
+        if let Some(sender) = sender {
+            // The send fails only if the waiter has just given up.
+            let _ = sender.unbounded_send(woken);
         }
     }
 }
 
-impl Place {
-    /// Waits for its turn.
+impl WaitHandle {
+    /// Waits for a wake-up or the timeout.
     ///
     /// # Errors
-    /// [`TxnError::Deadlock`] if one of `edges` closes a circle.
+    /// [`TxnError::Deadlock`] if one of `edges` closes a cycle.
     pub(crate) async fn wait(mut self, mut edges: Edges) -> Result<Woken, TxnError> {
         loop {
-            let word = {
+            let event = {
                 let left = self.until.since(executor::now());
-                let turn = executor::timeout(left, self.turn.next());
+                let next = executor::timeout(left, self.wake_ups.next());
                 futures_util::select_biased! {
-                    word = pin!(turn.fuse()) => word,
-                    circle = pin!(edges.refused().fuse()) => return Err(TxnError::Deadlock(Box::new(deadlock_of(&circle)))),
+                    event = pin!(next.fuse()) => event,
+                    cycle = pin!(edges.deadlock().fuse()) => return Err(TxnError::Deadlock(deadlock_of(&cycle).into())),
                 }
             };
-            match word {
-                Ok(Some(Woken::HeldBy(holders))) => edges.renew(&holders),
+            match event {
+                Ok(Some(Woken::HeldBy(holders))) => edges.retarget(&holders),
                 Ok(Some(woken)) => return Ok(woken),
-                Ok(None) | Err(_) => return Ok(self.waits.queues.borrow().timed_out(self.id)),
+                Ok(None) | Err(_) => return Ok(self.manager.queues.borrow().timed_out(self.id)),
             }
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for WaitHandle {
     fn drop(&mut self) {
-        self.waits.turns.borrow_mut().remove(&self.id);
-        self.waits.queues.borrow_mut().give_up(self.id);
+        self.manager.senders.borrow_mut().remove(&self.id);
+        self.manager.queues.borrow_mut().give_up(self.id);
     }
 }
 
-/// The waits of one request: one for each holder of its key.
+/// A request's edges in the wait-for graph: one for each holder of its key.
 pub(crate) struct Edges(Vec<Edge>);
 
 impl Edges {
     /// Reports the waits to the deadlock detector.
-    pub(crate) fn note(host: &Rc<CoreHost>, waits: impl Iterator<Item = Wait>, is_first: bool) -> Edges {
-        Edges(waits.map(|wait| Edge::note(host, wait, is_first)).collect())
+    pub(crate) fn report(host: &Rc<CoreHost>, waits: impl Iterator<Item = Wait>, is_first: bool) -> Edges {
+        Edges(waits.map(|wait| Edge::report(host, wait, is_first)).collect())
     }
 
-    /// The key has other holders.
-    fn renew(&mut self, holders: &[TimeStamp]) {
+    /// Points the edges at the key's new holders.
+    fn retarget(&mut self, holders: &[TimeStamp]) {
         self.0.truncate(holders.len());
-        self.0.iter_mut().zip(holders).for_each(|(edge, holder)| edge.renew(*holder));
+        self.0.iter_mut().zip(holders).for_each(|(edge, holder)| edge.retarget(*holder));
         let Some(first) = self.0.first() else { return };
-        let note = |&holder: &TimeStamp| Edge::note(&first.host, Wait { holder, ..first.wait.clone() }, first.is_first);
-        let more: Vec<Edge> = holders[self.0.len()..].iter().map(note).collect();
+        let report =
+            |&holder: &TimeStamp| Edge::report(&first.host, Wait { holder, ..first.wait.clone() }, first.is_first);
+        let more: Vec<Edge> = holders[self.0.len()..].iter().map(report).collect();
         self.0.extend(more);
     }
 
-    /// The first cycle that one of the waits closes; never if none does.
-    async fn refused(&mut self) -> Vec<Wait> {
-        let mut cycles: FuturesUnordered<_> = self.0.iter_mut().map(Edge::refused).collect();
+    /// Resolves to the first cycle that an edge closes. Stays pending if there is none.
+    async fn deadlock(&mut self) -> Vec<Wait> {
+        let mut cycles: FuturesUnordered<_> = self.0.iter_mut().map(Edge::deadlock).collect();
         match cycles.next().await {
             Some(cycle) => cycle,
             None => pending().await,
@@ -185,97 +185,96 @@ impl Edges {
     }
 }
 
-/// A wait as the detector of deadlocks knows it, until this is dropped.
+/// An edge in the deadlock detector's wait-for graph, removed on drop.
 struct Edge {
     host: Rc<CoreHost>,
     wait: Wait,
-    name: u64,
-    /// The first lock of a transaction closes no circle: nobody waits for one that holds nothing. It is told of for those who list
-    /// waits.
+    id: u64,
+    /// A transaction's first lock cannot close a cycle, because it holds nothing yet. It is reported only for listings.
     is_first: bool,
-    refused: Answer<Vec<Wait>>,
-    /// It closed a circle, and was told again.
+    cycles: Answer<Vec<Wait>>,
+    /// Whether the edge closed a cycle and was reported again to confirm it.
     is_confirmed: bool,
 }
 
 impl Edge {
-    /// Tells core 0 of a wait.
-    fn note(host: &Rc<CoreHost>, wait: Wait, is_first: bool) -> Edge {
-        let (name, refused) = Self::tell(host, &wait, is_first);
-        Edge { host: host.clone(), wait, name, is_first, refused, is_confirmed: false }
+    /// Reports a wait to core 0.
+    fn report(host: &Rc<CoreHost>, wait: Wait, is_first: bool) -> Edge {
+        let (id, cycles) = Self::send(host, &wait, is_first);
+        Edge { host: host.clone(), wait, id, is_first, cycles, is_confirmed: false }
     }
 
-    fn tell(host: &CoreHost, wait: &Wait, is_first: bool) -> (u64, Answer<Vec<Wait>>) {
-        let (place, refused) = reply();
-        let name = host.next_number();
-        let place = Some(place).filter(|_| !is_first);
-        host.control(CoreId(0), Control::Wait { name, wait: wait.clone(), refused: place });
-        (name, refused)
+    fn send(host: &CoreHost, wait: &Wait, is_first: bool) -> (u64, Answer<Vec<Wait>>) {
+        let (sender, cycles) = reply();
+        let id = host.next_number();
+        let sender = Some(sender).filter(|_| !is_first);
+        host.control(CoreId(0), Control::Wait { name: id, wait: wait.clone(), refused: sender });
+        (id, cycles)
     }
 
-    fn end(&self) {
-        self.host.control(CoreId(0), Control::WaitEnded { txn: self.wait.txn, name: self.name });
+    fn retract(&self) {
+        self.host.control(CoreId(0), Control::WaitEnded { txn: self.wait.txn, name: self.id });
     }
 
-    /// It waits for another transaction. Of a first lock this is not told: on a busy key that would be a word for everybody who waits
-    /// with each hand-over, for a list that shows who held the key a second ago at most.
-    fn renew(&mut self, holder: TimeStamp) {
+    /// Points the edge at a new holder. A first lock does not report this: on a hot key it would cost a message per
+    /// waiter and holder change, only to update a listing that is at most a second old.
+    fn retarget(&mut self, holder: TimeStamp) {
         self.is_confirmed = false;
         self.wait.holder = holder;
         if !self.is_first {
-            self.tell_again();
+            self.report_again();
         }
     }
 
-    fn tell_again(&mut self) {
-        self.end();
-        (self.name, self.refused) = Self::tell(&self.host, &self.wait, self.is_first);
+    fn report_again(&mut self) {
+        self.retract();
+        (self.id, self.cycles) = Self::send(&self.host, &self.wait, self.is_first);
     }
 
-    /// The circle that the wait closes; never if it closes none.
-    async fn refused(&mut self) -> Vec<Wait> {
+    /// Resolves to the confirmed cycle that this edge closes. Stays pending if there is none.
+    async fn deadlock(&mut self) -> Vec<Wait> {
         loop {
-            let Some(circle) = self.refused.next().await else { return pending().await };
+            let Some(cycle) = self.cycles.next().await else { return pending().await };
             if self.is_confirmed {
-                return circle;
+                return cycle;
             }
-            executor::sleep(DOUBT).await;
+            executor::sleep(CONFIRM_DELAY).await;
             self.is_confirmed = true;
-            self.tell_again();
+            self.report_again();
         }
     }
 }
 
 impl Drop for Edge {
     fn drop(&mut self) {
-        self.end();
+        self.retract();
     }
 }
 
-/// All waits of this node.
+/// Returns all lock waits on this node.
 ///
 /// # Errors
-/// If the node is closing.
+/// If the node is shutting down.
 pub(crate) async fn all(host: &CoreHost) -> Result<Vec<deadlock::WaitForEntry>, String> {
-    let (place, answer) = reply();
-    host.control(CoreId(0), Control::Waits { reply: place });
-    let waits = answer.wait().await.ok_or("TiKV is Closing")?;
-    let entry = |(wait, lasted): (Wait, Duration)| deadlock::WaitForEntry {
-        wait_time: lasted.as_millis() as u64,
+    let (reply, receiver) = reply();
+    host.control(CoreId(0), Control::Waits { reply });
+    let waits = receiver.wait().await.ok_or("TiKV is Closing")?;
+    let entry = |(wait, elapsed): (Wait, Duration)| deadlock::WaitForEntry {
+        wait_time: elapsed.as_millis() as u64,
         ..entry_of(&wait)
     };
     Ok(waits.into_iter().map(entry).collect())
 }
 
-/// A cycle as clients are told. `circle` begins with the refused wait, as in messages between nodes; `wait_chain` ends with it.
-fn deadlock_of(circle: &[Wait]) -> kv::Deadlock {
-    let refused = circle.first();
-    let deadlock_key = circle.last().map(|wait| wait.key.clone()).unwrap_or_default();
+/// Converts a cycle for clients. `cycle` starts with the rejected wait, as between nodes; `wait_chain` ends with it.
+fn deadlock_of(cycle: &[Wait]) -> kv::Deadlock {
+    let rejected = cycle.first();
+    let deadlock_key = cycle.last().map(|wait| wait.key.clone()).unwrap_or_default();
     kv::Deadlock {
-        lock_ts: refused.map_or(0, |wait| wait.holder.0),
-        lock_key: refused.map(|wait| wait.key.clone()).unwrap_or_default(),
+        lock_ts: rejected.map_or(0, |wait| wait.holder.0),
+        lock_key: rejected.map(|wait| wait.key.clone()).unwrap_or_default(),
         deadlock_key_hash: key_hash(&deadlock_key),
-        wait_chain: circle.iter().skip(1).chain(refused).map(entry_of).collect(),
+        wait_chain: cycle.iter().skip(1).chain(rejected).map(entry_of).collect(),
         deadlock_key,
     }
 }
