@@ -14,24 +14,23 @@ use crate::{PdClientError, PdOptions, heartbeat, tso};
 
 pub(crate) type Stub = pdpb::PdClient<Channel>;
 
-/// How long one try of a call may take: as TiKV's stores wait.
+/// Timeout of one attempt, as in TiKV.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same where there are other members to turn to.
-const CALL_TIMEOUT_OF_MANY: Duration = Duration::from_secs(1);
-/// Tries of a call before its error goes to the caller: about four seconds, three elections' time.
-pub(crate) const TRIES: u32 = 8;
-/// Wait before the second try; it doubles up to [`BACKOFF_MAX`].
+/// Timeout of one attempt if PD has other members to fail over to.
+const FAILOVER_CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Attempts before a call fails. They take about four seconds, enough for three elections.
+pub(crate) const ATTEMPTS_MAX: u32 = 8;
+/// Backoff before the second attempt. It doubles up to [`BACKOFF_MAX`].
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Longest wait between tries.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long [`PdClient::connect`] searches for the leader.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The placement driver's client.
+/// A PD client. Clones share their connection and state.
 #[derive(Clone)]
 pub struct PdClient(pub(crate) Rc<Handle>);
 
-/// What the clones share. With the last of them the client's tasks end.
+/// The state that clones share. Dropping it cancels the background tasks.
 pub(crate) struct Handle {
     inner: Rc<Inner>,
     tasks: Vec<Task<()>>,
@@ -57,14 +56,13 @@ pub(crate) struct Inner {
     pub(crate) heartbeats: heartbeat::Outbox,
 }
 
-/// Answers that carry a header.
-pub(crate) trait Headed {
+pub(crate) trait HasHeader {
     fn header(&self) -> Option<&pdpb::ResponseHeader>;
 }
 
-macro_rules! headed {
-    ($($answer:ident),* $(,)?) => {
-        $(impl Headed for pdpb::$answer {
+macro_rules! impl_has_header {
+    ($($response:ident),* $(,)?) => {
+        $(impl HasHeader for pdpb::$response {
             fn header(&self) -> Option<&pdpb::ResponseHeader> {
                 self.header.as_ref()
             }
@@ -72,7 +70,7 @@ macro_rules! headed {
     };
 }
 
-headed!(
+impl_has_header!(
     AllocIdResponse,
     AskBatchSplitResponse,
     BootstrapResponse,
@@ -94,8 +92,7 @@ headed!(
     UpdateServiceGcSafePointResponse,
 );
 
-/// The error in an answer's header.
-pub(crate) fn check(header: Option<&pdpb::ResponseHeader>) -> Result<(), PdClientError> {
+pub(crate) fn check_header(header: Option<&pdpb::ResponseHeader>) -> Result<(), PdClientError> {
     match header.and_then(|header| header.error.as_ref()) {
         Some(error) if error.r#type() != ErrorType::Ok => {
             Err(PdClientError::Refused { kind: error.r#type(), message: error.message.clone() })
@@ -105,17 +102,17 @@ pub(crate) fn check(header: Option<&pdpb::ResponseHeader>) -> Result<(), PdClien
 }
 
 impl PdClient {
-    /// Finds the leader by way of `endpoints` (`host:port`, a scheme is allowed), with the default options. All connections
-    /// are made as `channels` says.
+    /// Connects to the leader through `endpoints` (`host:port`, with an optional scheme), using the default options.
+    /// `channels` configures all connections.
     ///
     /// # Errors
-    /// [`PdClientError::NoLeader`] if none is found within half a minute.
+    /// [`PdClientError::NoLeader`] if no leader is found within 30 seconds.
     pub async fn connect(endpoints: &[String], channels: ChannelConfig) -> Result<PdClient, PdClientError> {
         PdClient::connect_with(endpoints, channels, PdOptions::default(), None).await
     }
 
-    /// As [`connect`](Self::connect). It skips the members of other clusters than `cluster_id`; without one, the first endpoint
-    /// that answers decides the cluster.
+    /// Like [`connect`](Self::connect), but skips members of clusters other than `cluster_id`. Without an id, the first
+    /// endpoint that responds determines the cluster.
     ///
     /// # Errors
     /// Also [`PdClientError::OtherCluster`], if every endpoint belongs to another cluster.
@@ -138,7 +135,7 @@ impl PdClient {
         Ok(PdClient(Rc::new(Handle { inner, tasks })))
     }
 
-    /// The cluster that the members belong to.
+    /// Returns the id of the cluster.
     pub fn cluster_id(&self) -> u64 {
         self.0.members.cluster_id()
     }
@@ -149,57 +146,53 @@ impl Inner {
         self.members.header()
     }
 
-    /// Calls until an answer comes, a refusal, or the tries are used up.
-    pub(crate) async fn call<Answer: Headed, F>(
-        &self,
-        one: impl Fn(Stub, CallContext) -> F,
-    ) -> Result<Answer, PdClientError>
+    /// Calls `rpc` until it succeeds, fails permanently, or has used all attempts.
+    pub(crate) async fn call<R: HasHeader, F>(&self, rpc: impl Fn(Stub, CallContext) -> F) -> Result<R, PdClientError>
     where
-        F: Future<Output = Result<Answer, Status>>,
+        F: Future<Output = Result<R, Status>>,
     {
         let mut wait = BACKOFF_MIN;
-        for _ in 1..TRIES {
-            match self.call_once(&one).await {
-                Err(PdClientError::Call(status)) if may_pass(&status) => back_off(&mut wait).await,
-                // The try has waited for a route already.
+        for _ in 1..ATTEMPTS_MAX {
+            match self.call_once(&rpc).await {
+                Err(PdClientError::Call(status)) if is_retryable(&status) => back_off(&mut wait).await,
+                // The attempt has already waited for a route.
                 Err(PdClientError::NoLeader(_)) => {}
                 done => return done,
             }
         }
-        self.call_once(&one).await
+        self.call_once(&rpc).await
     }
 
-    pub(crate) async fn call_once<Answer: Headed, F>(
+    pub(crate) async fn call_once<R: HasHeader, F>(
         &self,
-        one: &impl Fn(Stub, CallContext) -> F,
-    ) -> Result<Answer, PdClientError>
+        rpc: &impl Fn(Stub, CallContext) -> F,
+    ) -> Result<R, PdClientError>
     where
-        F: Future<Output = Result<Answer, Status>>,
+        F: Future<Output = Result<R, Status>>,
     {
         let route = self.members.route().await?;
-        let answer = self.attempt(&route, one(route.stub(), self.call_context())).await?;
-        check(answer.header())?;
-        Ok(answer)
+        let response = self.attempt(&route, rpc(route.stub(), self.call_context())).await?;
+        check_header(response.header())?;
+        Ok(response)
     }
 
-    /// Runs one exchange on `route`, until it times out or the route is replaced. A failure starts a search for the leader.
+    /// Runs `work` until it completes, times out or `route` is replaced. A failure starts a search for the leader.
     pub(crate) async fn attempt<T>(
         &self,
         route: &Rc<Route>,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let done = executor::timeout(self.call_timeout(), self.members.while_on(route, work)).await;
-        let late = |_| Err(Status::deadline_exceeded(format!("{} does not answer", route.leader())));
-        done.unwrap_or_else(late).inspect_err(|_| self.members.failed(route))
+        let done = executor::timeout(self.call_timeout(), self.members.run_on(route, work)).await;
+        let timed_out = |_| Err(Status::deadline_exceeded(format!("{} did not respond in time", route.leader())));
+        done.unwrap_or_else(timed_out).inspect_err(|_| self.members.report_failure(route))
     }
 
     pub(crate) fn call_context(&self) -> CallContext {
         CallContext::with_deadline(executor::now() + self.call_timeout())
     }
 
-    /// How long one try may take.
     pub(crate) fn call_timeout(&self) -> Duration {
-        if self.members.are_several() { CALL_TIMEOUT_OF_MANY } else { CALL_TIMEOUT }
+        if self.members.has_several() { FAILOVER_CALL_TIMEOUT } else { CALL_TIMEOUT }
     }
 }
 
@@ -215,8 +208,8 @@ pub(crate) async fn back_off(wait: &mut Duration) {
     *wait = (*wait * 2).min(BACKOFF_MAX);
 }
 
-/// Whether repeating may help: the member is away, slow or does not lead, or another cluster has taken its address.
-pub(crate) fn may_pass(status: &Status) -> bool {
+/// A retry may help if the member is down, slow or not the leader, or if another cluster has taken its address.
+pub(crate) fn is_retryable(status: &Status) -> bool {
     match status.code {
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::ResourceExhausted => true,
         Code::FailedPrecondition => status.message.contains("mismatch cluster id"),

@@ -3,34 +3,34 @@
 use proto::pdpb::ErrorType;
 use proto::rpc::Status;
 
-/// Why a call to the placement driver failed.
+/// Why a call to PD failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PdClientError {
-    /// The placement driver refuses; repeating does not help.
-    #[error("the placement driver answers {kind:?}: {message}")]
+    /// PD rejected the request. A retry does not help.
+    #[error("PD rejected the request with {kind:?}: {message}")]
     Refused {
-        /// What kind of refusal.
+        /// The error type in the response header.
         kind: ErrorType,
-        /// Its text.
+        /// The error message in the response header.
         message: String,
     },
-    /// The call did not get through.
-    #[error("the placement driver cannot be asked: {0}")]
+    /// The RPC failed.
+    #[error("failed to call PD: {0}")]
     Call(#[from] Status),
-    /// No member that leads could be found.
-    #[error("no placement driver leads among {}", .0.join(", "))]
+    /// No leader was found at these addresses.
+    #[error("found no PD leader among {}", .0.join(", "))]
     NoLeader(Vec<String>),
-    /// The members are of another cluster than the one that this client belongs to.
-    #[error("the placement driver at {address} belongs to cluster {theirs}, not to {ours}")]
+    /// The members belong to a different cluster than this client.
+    #[error("PD at {address} belongs to cluster {theirs}, not to {ours}; check the PD endpoints")]
     OtherCluster {
-        /// Who answered.
+        /// The address of the member that responded.
         address: String,
-        /// Its cluster.
+        /// The member's cluster id.
         theirs: u64,
-        /// Ours.
+        /// This client's cluster id.
         ours: u64,
     },
-    /// Too many callers wait for timestamps.
-    #[error("too many callers wait for timestamps")]
+    /// Too many callers are waiting for timestamps.
+    #[error("too many callers are waiting for timestamps")]
     Busy,
 }

@@ -1,4 +1,4 @@
-//! What TiDB keeps in the placement driver's etcd, and what its clients look for there.
+//! Access to the keys that TiDB and its clients use in PD's etcd.
 
 use net::Channel;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -8,22 +8,22 @@ use proto::rpc::{CallContext, Code, Status};
 
 use crate::{PdClient, PdClientError};
 
-/// Where TiDB keeps what it has in a placement driver from its first start on.
+/// Prefixes under which TiDB has keys from its first start on.
 const TIDB_KEYS: [&str; 3] = ["/tidb/ddl/", "/tidb/server/info/", "/keyspaces/tidb/"];
-/// Where clients look for the txn safe point; for keyspaces with one of their own, behind `/keyspaces/tidb/ID`.
+/// The key of the txn safe point. A keyspace with its own safe point has it under `/keyspaces/tidb/ID`.
 const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
-/// Keys that are asked for at once.
+/// Keys per range request.
 const PAGE: i64 = 100;
 
 impl PdClient {
-    /// Whether a TiDB uses the cluster, or has.
+    /// Returns whether TiDB has ever used the cluster.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls. It is tried once.
+    /// Any [`PdClientError`]. The call is not retried.
     pub async fn has_tidb(&self) -> Result<bool, PdClientError> {
         for prefix in TIDB_KEYS {
             let mut from = bytes::Bytes::from(prefix);
-            // Behind a slash comes a zero.
+            // `0` is the byte after `/`.
             let end = bytes::Bytes::from([&prefix[..prefix.len() - 1], "0"].concat());
             loop {
                 let request = RangeRequest {
@@ -33,8 +33,8 @@ impl PdClient {
                     keys_only: true,
                     ..Default::default()
                 };
-                let page = self.ask_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs;
-                // Safe points are there without it, too.
+                let page = self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs;
+                // Safe point keys exist without TiDB too.
                 if page.iter().any(|found| !found.key.ends_with(SAVED_SAFE_POINT.as_bytes())) {
                     return Ok(true);
                 }
@@ -45,10 +45,10 @@ impl PdClient {
         Ok(false)
     }
 
-    /// Has clients hear of the txn safe point. Basalt's placement driver tells them itself; a stock one leaves that to TiDB.
+    /// Publishes the txn safe point to clients. Basalt's PD does this itself; upstream PD leaves it to TiDB.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls. It is tried once, and refused if somebody else tells them in the same moment.
+    /// Any [`PdClientError`]. The call is not retried, and fails if another writer updates the key concurrently.
     pub async fn announce_txn_safe_point(&self, keyspace: Option<u32>, safe_point: u64) -> Result<(), PdClientError> {
         let key = match keyspace {
             None => SAVED_SAFE_POINT.to_owned(),
@@ -56,33 +56,34 @@ impl PdClient {
         };
         let key = bytes::Bytes::from(key);
         let request = RangeRequest { key: key.clone(), ..Default::default() };
-        let known = self.ask_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs.pop().unwrap_or_default();
-        let told = std::str::from_utf8(&known.value).ok().and_then(|text| text.parse::<u64>().ok());
-        if told.is_some_and(|told| told >= safe_point) {
+        let current =
+            self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs.pop().unwrap_or_default();
+        let published = std::str::from_utf8(&current.value).ok().and_then(|text| text.parse::<u64>().ok());
+        if published.is_some_and(|published| published >= safe_point) {
             return Ok(());
         }
         let is_unchanged = Compare {
             result: CompareResult::Equal as i32,
             target: CompareTarget::Mod as i32,
             key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(known.mod_revision)),
+            target_union: Some(TargetUnion::ModRevision(current.mod_revision)),
             ..Default::default()
         };
         let put = PutRequest { key, value: safe_point.to_string().into(), ..Default::default() };
         let put = RequestOp { request: Some(Request::RequestPut(put)) };
         let request = TxnRequest { compare: vec![is_unchanged], success: vec![put], failure: Vec::new() };
-        match self.ask_etcd(async |etcd, cx| etcd.txn(cx, &request).await).await?.succeeded {
+        match self.call_etcd(async |etcd, cx| etcd.txn(cx, &request).await).await?.succeeded {
             true => Ok(()),
-            false => Err(Status::new(Code::Aborted, "somebody else has just saved a safe point").into()),
+            false => Err(Status::new(Code::Aborted, "the safe point was updated concurrently").into()),
         }
     }
 
-    async fn ask_etcd<Answer>(
+    async fn call_etcd<R>(
         &self,
-        ask: impl AsyncFn(KvClient<Channel>, CallContext) -> Result<Answer, Status>,
-    ) -> Result<Answer, PdClientError> {
+        rpc: impl AsyncFn(KvClient<Channel>, CallContext) -> Result<R, Status>,
+    ) -> Result<R, PdClientError> {
         let route = self.0.members.route().await?;
         let etcd = KvClient::new(route.channel.clone());
-        Ok(self.0.attempt(&route, ask(etcd, self.0.call_context())).await?)
+        Ok(self.0.attempt(&route, rpc(etcd, self.0.call_context())).await?)
     }
 }

@@ -1,4 +1,4 @@
-//! The stream on which the regions' leaders report, and on which the placement driver asks something of them.
+//! The region heartbeat stream, which carries leaders' reports to PD and operators back.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,26 +15,26 @@ use proto::rpc::{CallContext, Status};
 use crate::client::{BACKOFF_MAX, Inner};
 use crate::members::Route;
 
-/// Wait before the stream is opened again. It doubles up to [`BACKOFF_MAX`] while streams cannot be opened, or one member's end
-/// at once: each new one has every region reported.
-const REOPEN_WAIT: Duration = Duration::from_millis(200);
-/// A stream that lived so long was a good one.
-const GOOD_STREAM: Duration = Duration::from_secs(5);
+/// Backoff before the stream is reopened. It doubles up to [`BACKOFF_MAX`] while streams to one member keep failing
+/// quickly, because each new stream triggers a report of every region.
+const REOPEN_BACKOFF: Duration = Duration::from_millis(200);
+/// A stream that lasts this long resets the backoff.
+const HEALTHY_STREAM_AGE: Duration = Duration::from_secs(5);
 
-/// What the stream brings.
+/// An event on the region heartbeat stream.
 #[derive(Clone, Debug)]
-#[allow(clippy::large_enum_variant, reason = "orders are the common case and are handed over at once")]
+#[allow(clippy::large_enum_variant, reason = "operators are the common case and are not stored")]
 pub enum PdEvent {
-    /// The stream is new. The placement driver may have forgotten who leads: report every region that this store
-    /// leads.
+    /// A new stream is open. PD may have lost its leader information, so the store must report every region it leads.
     Connected,
-    /// The placement driver asks something of a region, or refuses a report (then the header has an error).
+    /// An operator step for a region, or the rejection of a heartbeat if the header has an error.
+    //RENAME Order Operator
     Order(RegionHeartbeatResponse),
 }
 
 type Handler = Rc<dyn Fn(PdEvent)>;
 
-/// Reports on their way: the newest of each region, so it is bounded by the number of regions.
+/// Unsent heartbeats. Only the newest of each region is kept, so the number of regions bounds the size.
 #[derive(Default)]
 pub(super) struct Outbox {
     reports: RefCell<BTreeMap<u64, RegionHeartbeatRequest>>,
@@ -50,7 +50,7 @@ impl Outbox {
         };
         let mut reports = self.reports.borrow_mut();
         if let Some(older) = reports.remove(&id) {
-            join(&older, &mut report);
+            merge_flow(&older, &mut report);
         }
         reports.insert(id, report);
         drop(reports);
@@ -60,32 +60,32 @@ impl Outbox {
     pub(super) fn listen(&self, handler: Handler) {
         *self.handler.borrow_mut() = Some(handler);
         if self.connected.get() {
-            self.tell(PdEvent::Connected);
+            self.emit(PdEvent::Connected);
         }
     }
 
-    fn tell(&self, event: PdEvent) {
+    fn emit(&self, event: PdEvent) {
         let handler = self.handler.borrow().clone();
         if let Some(handler) = handler {
             handler(event);
         }
     }
 
-    /// Puts a report back that was not sent, unless a newer one has come.
-    fn put_back(&self, report: RegionHeartbeatRequest) {
+    /// Requeues an unsent heartbeat, or merges it into a newer one.
+    fn requeue(&self, report: RegionHeartbeatRequest) {
         let Some(id) = report.region.as_ref().map(|region| region.id) else {
             return;
         };
         let mut reports = self.reports.borrow_mut();
         match reports.get_mut(&id) {
-            Some(newer) => join(&report, newer),
+            Some(newer) => merge_flow(&report, newer),
             None => drop(reports.insert(id, report)),
         }
     }
 }
 
-/// Adds the traffic of a report that is not sent to the one that replaces it.
-fn join(older: &RegionHeartbeatRequest, newer: &mut RegionHeartbeatRequest) {
+/// Adds the flow statistics of an unsent heartbeat to the one that replaces it.
+fn merge_flow(older: &RegionHeartbeatRequest, newer: &mut RegionHeartbeatRequest) {
     newer.bytes_written += older.bytes_written;
     newer.bytes_read += older.bytes_read;
     newer.keys_written += older.keys_written;
@@ -95,30 +95,30 @@ fn join(older: &RegionHeartbeatRequest, newer: &mut RegionHeartbeatRequest) {
     }
 }
 
-/// Keeps the stream open for as long as there is a client.
+/// Keeps the stream open for the lifetime of the client.
 pub(super) async fn run(inner: Rc<Inner>) {
-    let mut wait = REOPEN_WAIT;
+    let mut wait = REOPEN_BACKOFF;
     loop {
         let Ok(route) = inner.members.route().await else { continue };
         let opened = executor::now();
-        let Err(ended) = inner.members.while_on(&route, serve(&inner, &route)).await;
+        let Err(status) = inner.members.run_on(&route, serve(&inner, &route)).await;
         inner.heartbeats.connected.set(false);
-        tracing::debug!(%ended, "the stream of region heartbeats has ended");
-        inner.members.failed(&route);
-        if executor::now().since(opened) >= GOOD_STREAM {
-            wait = REOPEN_WAIT;
+        tracing::debug!(%status, "the region heartbeat stream closed");
+        inner.members.report_failure(&route);
+        if executor::now().since(opened) >= HEALTHY_STREAM_AGE {
+            wait = REOPEN_BACKOFF;
         }
         // A new leader needs the reports at once.
-        let paused = inner.members.while_on(&route, executor::sleep(wait).map(Ok)).await;
-        wait = if paused.is_ok() { (wait * 2).min(BACKOFF_MAX) } else { REOPEN_WAIT };
+        let paused = inner.members.run_on(&route, executor::sleep(wait).map(Ok)).await;
+        wait = if paused.is_ok() { (wait * 2).min(BACKOFF_MAX) } else { REOPEN_BACKOFF };
     }
 }
 
-/// Opens a stream, then sends reports and passes orders on until it ends.
+/// Opens a stream, then sends heartbeats and delivers operators until it closes.
 async fn serve(inner: &Inner, route: &Route) -> Result<Infallible, Status> {
-    let (requests, mut answers) = route.stub().region_heartbeat(CallContext::default()).await?;
+    let (requests, mut responses) = route.stub().region_heartbeat(CallContext::default()).await?;
     inner.heartbeats.connected.set(true);
-    inner.heartbeats.tell(PdEvent::Connected);
+    inner.heartbeats.emit(PdEvent::Connected);
     let send = async {
         loop {
             let next = inner.heartbeats.reports.borrow_mut().pop_first();
@@ -128,16 +128,16 @@ async fn serve(inner: &Inner, route: &Route) -> Result<Infallible, Status> {
             };
             report.header = inner.header();
             if let Err(status) = requests.send(&report).await {
-                inner.heartbeats.put_back(report);
+                inner.heartbeats.requeue(report);
                 return status;
             }
         }
     };
     let receive = async {
         loop {
-            match answers.next().await {
-                Ok(Some(order)) => inner.heartbeats.tell(PdEvent::Order(order)),
-                Ok(None) => return Status::unavailable("the placement driver has ended it"),
+            match responses.next().await {
+                Ok(Some(operator)) => inner.heartbeats.emit(PdEvent::Order(operator)),
+                Ok(None) => return Status::unavailable("PD closed the stream"),
                 Err(status) => return status,
             }
         }

@@ -1,8 +1,7 @@
-//! The node's way to the placement driver: which member leads, calls that are repeated where that is safe, batched
-//! timestamps, and the stream of region heartbeats.
+//! The PD client: leader discovery (`members`), retries (`client`), unary RPCs (`rpc`, `etcd`), batched timestamps
+//! (`tso`) and the region heartbeat stream (`heartbeat`).
 //!
-//! One client serves a core and stays on it; clones share everything. Every call here may be repeated: what a lost
-//! answer leaves behind is an unused id at worst.
+//! A client is bound to one core. Every call is safe to retry: at worst, a lost response wastes an id.
 
 mod client;
 mod error;

@@ -1,9 +1,9 @@
-//! PD member discovery: which members there are, which one leads, and how to reach it.
+//! Discovers PD's members and its leader, and maintains a route to the leader.
 //!
-//! One task per client alternates between two states. While it has no route it polls all known members and the configured
-//! endpoints concurrently, so a member that hangs delays nobody. A route is direct once the leader has named itself, and goes
-//! through a follower if forwarding is enabled and only that works. While it has a route, it refreshes the member list and
-//! watches for the route to fail.
+//! One task per client alternates between two states. Without a route, it polls all known members and configured
+//! endpoints concurrently, so a hung member causes no delay. The route is direct once the leader names itself. It goes
+//! through a follower if forwarding is enabled and the direct path fails. With a route, the task refreshes the member
+//! list and watches for failure.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -24,26 +24,26 @@ use crate::client::{BACKOFF_MAX, BACKOFF_MIN, CALL_TIMEOUT, Stub};
 /// Metadata that tells a member to forward a call to the member with this URL.
 const FORWARDED_HOST: &str = "pd-forwarded-host";
 /// The `git_hash` of Basalt's own PD.
-const OURS: &str = "basalt";
+const BASALT_GIT_HASH: &str = "basalt";
 
-/// How long one try of a call waits for a route.
+/// How long one attempt of a call waits for a route.
 const ROUTE_WAIT: Duration = Duration::from_millis(500);
 /// Longest pause between two polls of one address during a search.
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(250);
-/// Head start of each endpoint over the next while the cluster id is unknown: the first endpoint that answers decides it.
+/// Head start of each endpoint over the next while the cluster id is unknown. The first response determines the id.
 const HEAD_START: Duration = Duration::from_millis(200);
-/// How long a follower must have named a leader that does not answer before calls are forwarded.
+/// How long a follower must name an unresponsive leader before calls are forwarded.
 const FORWARD_AFTER: Duration = Duration::from_millis(500);
 /// Pause between two probes of a route, and the timeout of one.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Pause between two tries of the direct path while calls are forwarded.
+/// Pause between two attempts at the direct path while calls are forwarded.
 const DIRECT_RETRY: Duration = Duration::from_secs(1);
 
 /// The `pd` section of a node's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PdOptions {
-    /// `pd.update-interval`: time between refreshes of the member list. 10 s where TiKV has 10 min, because a node that has
-    /// not heard of new members loses PD together with the old ones.
+    /// `pd.update-interval`: time between refreshes of the member list. The default is 10 s (TiKV: 10 min), because a
+    /// node that does not know the new members loses PD when the old ones are removed.
     pub update_interval: Duration,
     /// `pd.enable-forwarding`: whether calls go through a follower while the leader is unreachable. Off, as in TiKV.
     pub enable_forwarding: bool,
@@ -55,7 +55,7 @@ impl Default for PdOptions {
     }
 }
 
-/// Where calls go.
+/// The destination of calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Path {
     /// The leader's client URL.
@@ -68,7 +68,7 @@ struct Path {
 pub(super) struct Route {
     path: Path,
     pub(super) channel: Channel,
-    /// Whether HTTP/2 pings notice within a second that the leader hangs.
+    /// Whether HTTP/2 pings detect a hung leader within a second.
     is_pinged: bool,
 }
 
@@ -77,17 +77,16 @@ impl Route {
         Stub::new(self.channel.clone())
     }
 
-    /// The leader's URL.
     pub(super) fn leader(&self) -> &str {
         &self.path.leader
     }
 }
 
-/// What one client knows of PD's members.
+/// One client's view of PD's members.
 pub(super) struct Members {
     /// The configured addresses. Every search includes them.
     endpoints: Vec<String>,
-    /// The members as the leader listed them last.
+    /// The member list that the leader last returned.
     listed: RefCell<Vec<pdpb::Member>>,
     /// Addresses that were logged as belonging to another cluster.
     foreign: RefCell<BTreeSet<String>>,
@@ -95,7 +94,7 @@ pub(super) struct Members {
     cluster_id: Cell<u64>,
     /// `None` during a search.
     route: RefCell<Option<Rc<Route>>>,
-    /// The path of the latest route. It stays during a search, which may find the same one.
+    /// The path of the latest route. It is kept during a search, which may find the same path.
     path: RefCell<Path>,
     /// Notified when `route` changes.
     changed: executor::Notify,
@@ -107,22 +106,22 @@ pub(super) struct Members {
 struct Candidate {
     address: String,
     channel: Channel,
-    /// The leader that it names, and since when.
+    /// The leader that this member names, and since when.
     follows: Option<(String, Instant)>,
-    /// Pause after its next poll.
+    /// Pause after the next poll.
     pause: Duration,
 }
 
 /// The result of one poll.
-enum Polled {
-    /// The leader answers on this path.
+enum PollResult {
+    /// The leader responds on this path.
     Leader(Path, GetMembersResponse),
     /// A member of the cluster that gives no path to the leader.
     Member(GetMembersResponse),
-    /// A member of the cluster with this id.
+    /// A member of another cluster, with that cluster's id.
     Foreign(u64),
-    /// No answer, or none with a cluster id.
-    Silent,
+    /// No response, or one without a cluster id.
+    Unresponsive,
 }
 
 impl Members {
@@ -150,20 +149,20 @@ impl Members {
         Some(pdpb::RequestHeader { cluster_id: self.cluster_id(), sender_id: 0 })
     }
 
-    /// Whether another member could take over from the leader.
-    pub(super) fn are_several(&self) -> bool {
+    /// Returns whether another member could take over from the leader.
+    pub(super) fn has_several(&self) -> bool {
         self.listed.borrow().len() > 1
     }
 
-    /// The configured endpoints, then the other members.
+    /// Returns the configured endpoints, followed by the other members.
     pub(super) fn addresses(&self) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let listed = self.listed.borrow();
         let all = self.endpoints.iter().chain(listed.iter().flat_map(|member| &member.client_urls));
-        all.filter(|address| seen.insert(bare(address))).cloned().collect()
+        all.filter(|address| seen.insert(strip_scheme(address))).cloned().collect()
     }
 
-    /// The route to the leader. During a search it waits for up to [`ROUTE_WAIT`].
+    /// Returns the route to the leader. During a search, waits for up to [`ROUTE_WAIT`].
     pub(super) async fn route(&self) -> Result<Rc<Route>, PdClientError> {
         let found = async {
             loop {
@@ -177,35 +176,35 @@ impl Members {
     }
 
     /// Starts a search, unless `route` has been replaced already.
-    pub(super) fn failed(&self, route: &Rc<Route>) {
+    pub(super) fn report_failure(&self, route: &Rc<Route>) {
         if self.route.borrow_mut().take_if(|current| Rc::ptr_eq(current, route)).is_some() {
             self.changed.notify();
         }
     }
 
-    /// Whether calls now go elsewhere than on `route`.
-    pub(super) fn has_left(&self, route: &Route) -> bool {
+    /// Returns whether calls use a different path than `route`.
+    pub(super) fn is_replaced(&self, route: &Route) -> bool {
         *self.path.borrow() != route.path
     }
 
-    /// Runs `work`, which uses `route`, and abandons it when calls begin to go elsewhere.
-    pub(super) async fn while_on<T>(
+    /// Runs `work`, which uses `route`, and cancels it if the route is replaced.
+    pub(super) async fn run_on<T>(
         &self,
         route: &Route,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let left = async {
-            while !self.has_left(route) {
+        let replaced = async {
+            while !self.is_replaced(route) {
                 self.changed.notified().await;
             }
         };
         futures_util::select_biased! {
             done = work.fuse() => done,
-            () = left.fuse() => Err(Status::unavailable(format!("the route to PD at {} was replaced", route.leader()))),
+            () = replaced.fuse() => Err(Status::unavailable(format!("the route to PD at {} was replaced", route.leader()))),
         }
     }
 
-    /// Keeps a route for as long as there is a client.
+    /// Maintains a route for the lifetime of the client.
     pub(super) async fn maintain(&self) {
         loop {
             let route = self.route.borrow().clone();
@@ -213,7 +212,7 @@ impl Members {
                 // A leader that names itself but fails every call must not cause searches without a pause.
                 let next_search = executor::now() + BACKOFF_MIN;
                 self.watch(&route).await;
-                self.failed(&route);
+                self.report_failure(&route);
                 executor::sleep_until(next_search).await;
             } else if self.search().await.is_err() {
                 executor::sleep(BACKOFF_MAX).await;
@@ -230,24 +229,24 @@ impl Members {
         let mut polled = BTreeSet::new();
         let mut foreign = BTreeSet::new();
         let head_start = if self.cluster_id() == 0 { HEAD_START } else { Duration::ZERO };
-        for (place, address) in (0..).zip(self.addresses()) {
-            polled.insert(bare(&address).to_owned());
-            polls.push(self.poll_after(head_start * place, self.candidate(address)));
+        for (index, address) in (0..).zip(self.addresses()) {
+            polled.insert(strip_scheme(&address).to_owned());
+            polls.push(self.poll_after(head_start * index, self.candidate(address)));
         }
         while let Some((mut candidate, result)) = polls.next().await {
             foreign.remove(&candidate.address);
             match result {
-                Polled::Leader(path, answer) => {
-                    self.adopt(path, answer);
+                PollResult::Leader(path, response) => {
+                    self.adopt(path, response);
                     return Ok(());
                 }
-                Polled::Member(answer) => {
-                    let urls = answer.leader.iter().chain(&answer.members).flat_map(|member| &member.client_urls);
-                    for url in urls.filter(|url| polled.insert(bare(url).to_owned())) {
+                PollResult::Member(response) => {
+                    let urls = response.leader.iter().chain(&response.members).flat_map(|member| &member.client_urls);
+                    for url in urls.filter(|url| polled.insert(strip_scheme(url).to_owned())) {
                         polls.push(self.poll_after(Duration::ZERO, self.candidate(url.clone())));
                     }
                 }
-                Polled::Foreign(theirs) => {
+                PollResult::Foreign(theirs) => {
                     let (address, ours) = (candidate.address.clone(), self.cluster_id());
                     if self.foreign.borrow_mut().insert(address.clone()) {
                         tracing::warn!(address, theirs, ours, "skipping a PD member of another cluster");
@@ -257,8 +256,8 @@ impl Members {
                         return Err(PdClientError::OtherCluster { address, theirs, ours });
                     }
                 }
-                // Its connection may hang where a new one would not.
-                Polled::Silent => candidate.channel = self.connect(&candidate.address),
+                // The connection may be hung, so the next poll uses a new one.
+                PollResult::Unresponsive => candidate.channel = self.connect(&candidate.address),
             }
             let pause = candidate.pause;
             candidate.pause = (pause * 2).min(POLL_PAUSE_MAX);
@@ -275,50 +274,55 @@ impl Members {
         Candidate { channel: self.connect(&address), address, follows: None, pause: BACKOFF_MIN }
     }
 
-    async fn poll_after(&self, pause: Duration, mut candidate: Candidate) -> (Candidate, Polled) {
+    async fn poll_after(&self, pause: Duration, mut candidate: Candidate) -> (Candidate, PollResult) {
         if !pause.is_zero() {
             executor::sleep(pause).await;
         }
         let polled = match self.get_members(&candidate.address, &candidate.channel).await {
-            Polled::Member(answer) if self.options.enable_forwarding => self.try_forward(&mut candidate, answer).await,
+            PollResult::Member(response) if self.options.enable_forwarding => {
+                self.try_forward(&mut candidate, response).await
+            }
             polled => polled,
         };
         (candidate, polled)
     }
 
-    /// Asks the member at `address`. Only the leader's own answer counts as a direct path: followers go on naming a
-    /// leader that hangs, or that this node cannot reach.
-    async fn get_members(&self, address: &str, channel: &Channel) -> Polled {
+    /// Polls the member at `address`. Only the leader's own response yields a direct path, because followers keep
+    /// naming a leader that is hung or unreachable from this node.
+    async fn get_members(&self, address: &str, channel: &Channel) -> PollResult {
         let cx = CallContext::with_deadline(executor::now() + CALL_TIMEOUT);
-        let answer = Stub::new(channel.clone()).get_members(cx, &pdpb::GetMembersRequest::default()).await;
-        let Ok(answer) = answer else { return Polled::Silent };
-        match (answer.header.as_ref().map_or(0, |header| header.cluster_id), self.cluster_id()) {
-            (0, _) => return Polled::Silent,
+        let response = Stub::new(channel.clone()).get_members(cx, &pdpb::GetMembersRequest::default()).await;
+        let Ok(response) = response else { return PollResult::Unresponsive };
+        match (response.header.as_ref().map_or(0, |header| header.cluster_id), self.cluster_id()) {
+            (0, _) => return PollResult::Unresponsive,
             (theirs, 0) => self.cluster_id.set(theirs),
-            (theirs, ours) if theirs != ours => return Polled::Foreign(theirs),
+            (theirs, ours) if theirs != ours => return PollResult::Foreign(theirs),
             _ => {}
         }
-        let own_url =
-            answer.leader.iter().flat_map(|leader| &leader.client_urls).find(|url| bare(url) == bare(address));
+        let own_url = response
+            .leader
+            .iter()
+            .flat_map(|leader| &leader.client_urls)
+            .find(|url| strip_scheme(url) == strip_scheme(address));
         match own_url.cloned() {
-            Some(leader) => Polled::Leader(Path { leader, via: None }, answer),
-            None => Polled::Member(answer),
+            Some(leader) => PollResult::Leader(Path { leader, via: None }, response),
+            None => PollResult::Member(response),
         }
     }
 
-    /// Tries the path through `follower`, once the leader that it names has had time to answer directly.
-    async fn try_forward(&self, follower: &mut Candidate, answer: GetMembersResponse) -> Polled {
-        let named = answer.leader.as_ref().and_then(|leader| leader.client_urls.first());
-        let Some(leader) = named.cloned() else { return Polled::Member(answer) };
+    /// Tries the path through `follower`, once the leader that it names has had time to respond directly.
+    async fn try_forward(&self, follower: &mut Candidate, response: GetMembersResponse) -> PollResult {
+        let named = response.leader.as_ref().and_then(|leader| leader.client_urls.first());
+        let Some(leader) = named.cloned() else { return PollResult::Member(response) };
         follower.follows.take_if(|(before, _)| *before != leader);
         let since = follower.follows.get_or_insert_with(|| (leader.clone(), executor::now())).1;
         if executor::now().since(since) >= FORWARD_AFTER && self.probe(&follower.channel, Some(&leader)).await {
-            return Polled::Leader(Path { leader, via: Some(follower.address.clone()) }, answer);
+            return PollResult::Leader(Path { leader, via: Some(follower.address.clone()) }, response);
         }
-        Polled::Member(answer)
+        PollResult::Member(response)
     }
 
-    /// Whether a leader of this cluster answers on `channel`. IsBootstrapped is the cheapest call that only a leader answers.
+    /// Returns whether this cluster's leader responds on `channel`. `IsBootstrapped` is the cheapest leader-only RPC.
     async fn probe(&self, channel: &Channel, forward_to: Option<&str>) -> bool {
         let mut cx = CallContext::with_deadline(executor::now() + PROBE_INTERVAL);
         if let Some(leader) = forward_to {
@@ -329,14 +333,14 @@ impl Members {
     }
 
     /// Sends all further calls on `path`, over a new connection.
-    fn adopt(&self, path: Path, answer: GetMembersResponse) {
-        let is_ours = answer.leader.is_some_and(|leader| leader.git_hash == OURS);
-        self.listed.replace(answer.members);
+    fn adopt(&self, path: Path, response: GetMembersResponse) {
+        let is_basalt = response.leader.is_some_and(|leader| leader.git_hash == BASALT_GIT_HASH);
+        self.listed.replace(response.members);
         let mut config = self.channels.clone();
-        // A stock PD closes connections that are pinged more often than every five seconds. Ours elects another leader after
-        // about half a second of silence; a single member has no successor, and may be busy for longer.
-        if is_ours {
-            let interval = Duration::from_millis(if self.are_several() { 250 } else { 1000 });
+        // Upstream PD closes connections that are pinged more often than every five seconds. Basalt's PD elects a new
+        // leader after about half a second of silence. A single member has no successor and may be busy for longer.
+        if is_basalt {
+            let interval = Duration::from_millis(if self.has_several() { 250 } else { 1000 });
             (config.keepalive_interval, config.keepalive_timeout) = (Some(interval), 2 * interval);
         }
         if path.via.is_some() {
@@ -347,7 +351,7 @@ impl Members {
             tracing::info!(leader = path.leader, forwarded_by = path.via, "switched the route to the PD leader");
         }
         let channel = Channel::new(path.via.as_ref().unwrap_or(&path.leader).clone(), config);
-        let is_pinged = is_ours && self.are_several() && path.via.is_none();
+        let is_pinged = is_basalt && self.has_several() && path.via.is_none();
         self.route.replace(Some(Rc::new(Route { path, channel, is_pinged })));
         self.changed.notify();
     }
@@ -367,44 +371,46 @@ impl Members {
         }
     }
 
-    /// Replaces the member list periodically. Returns when an answer is missing or names another leader.
+    /// Refreshes the member list periodically. Returns when a response is missing or names another leader.
     async fn refresh_members(&self, route: &Route) {
         loop {
             executor::sleep(self.options.update_interval).await;
-            let Polled::Leader(_, answer) = self.get_members(route.leader(), &route.channel).await else { return };
-            self.listed.replace(answer.members);
+            let PollResult::Leader(_, response) = self.get_members(route.leader(), &route.channel).await else {
+                return;
+            };
+            self.listed.replace(response.members);
         }
     }
 
-    /// Returns when the leader fails a probe. Without probes, an idle stream would stay with a leader that hangs.
+    /// Returns when the leader fails a probe. Without probes, an idle stream would stay with a hung leader.
     async fn keep_probing(&self, route: &Route) {
         if route.is_pinged {
             return pending().await;
         }
         loop {
             executor::sleep(PROBE_INTERVAL).await;
-            if self.are_several() && !self.probe(&route.channel, None).await {
+            if self.has_several() && !self.probe(&route.channel, None).await {
                 return;
             }
         }
     }
 
-    /// Replaces a forwarded route when the leader answers directly again.
+    /// Replaces a forwarded route when the leader responds directly again.
     async fn return_to_direct(&self, route: &Route) {
         if route.path.via.is_none() {
             return pending().await;
         }
         loop {
             executor::sleep(DIRECT_RETRY).await;
-            if let Polled::Leader(path, answer) = self.get_members(route.leader(), &self.connect(route.leader())).await
+            if let PollResult::Leader(path, response) =
+                self.get_members(route.leader(), &self.connect(route.leader())).await
             {
-                return self.adopt(path, answer);
+                return self.adopt(path, response);
             }
         }
     }
 }
 
-/// An address without its scheme.
-fn bare(url: &str) -> &str {
+fn strip_scheme(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/')
 }

@@ -8,15 +8,15 @@ use proto::{metapb, pdpb};
 use crate::client::Stub;
 use crate::{PdClient, PdClientError, PdEvent};
 
-/// Metadata of `PutStore`: which start of the store this is.
+/// `PutStore` metadata key that carries a [`StoreStart`].
 const STORE_START: &str = "basalt-store-start";
 
-/// One start of a store: tells two processes on copies of one data folder from each other.
+/// Identifies one start of a store, so that PD can distinguish two processes on copies of one data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreStart {
-    /// How many there have been, this one included.
+    /// The number of starts, including this one.
     pub count: u64,
-    /// Drawn at this start.
+    /// A random value chosen at this start.
     pub nonce: u64,
 }
 
@@ -26,7 +26,7 @@ impl std::fmt::Display for StoreStart {
     }
 }
 
-/// Calls a method until it gets through.
+/// Calls a method with retries.
 macro_rules! call {
     ($client:ident, $method:ident, $request:ident) => {
         $client.0.call(|stub: Stub, cx| {
@@ -36,7 +36,7 @@ macro_rules! call {
     };
 }
 
-/// Calls a method once.
+/// Calls a method without retries.
 macro_rules! call_once {
     ($client:ident, $method:ident, $request:ident) => {
         $client.0.call_once(&|stub: Stub, cx| {
@@ -47,110 +47,110 @@ macro_rules! call_once {
 }
 
 impl PdClient {
-    /// Takes an id that nobody else has or will get.
+    /// Allocates a cluster-wide unique id.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn alloc_id(&self) -> Result<u64, PdClientError> {
         let request = pdpb::AllocIdRequest { header: self.0.header() };
-        let answer = call!(self, alloc_id, request).await?;
-        Ok(answer.id)
+        let response = call!(self, alloc_id, request).await?;
+        Ok(response.id)
     }
 
-    /// Whether the cluster has its first store and region.
+    /// Returns whether the cluster has its first store and region.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn is_bootstrapped(&self) -> Result<bool, PdClientError> {
         let request = pdpb::IsBootstrappedRequest { header: self.0.header() };
-        let answer = call!(self, is_bootstrapped, request).await?;
-        Ok(answer.bootstrapped)
+        let response = call!(self, is_bootstrapped, request).await?;
+        Ok(response.bootstrapped)
     }
 
-    /// Starts the cluster with its first store and region.
+    /// Bootstraps the cluster with its first store and region.
     ///
     /// # Errors
-    /// [`PdClientError::Refused`] with `AlreadyBootstrapped` if another store was first, or if an earlier try of this
-    /// call got through and its answer was lost.
+    /// [`PdClientError::Refused`] with `AlreadyBootstrapped` if another store was first, or if an earlier attempt
+    /// succeeded and its response was lost.
     pub async fn bootstrap(&self, store: metapb::Store, region: metapb::Region) -> Result<(), PdClientError> {
         let request = pdpb::BootstrapRequest { header: self.0.header(), store: Some(store), region: Some(region) };
         call!(self, bootstrap, request).await.map(drop)
     }
 
-    /// Registers this store, at every start. `start` travels as metadata, which a stock PD does not look at.
+    /// Registers this store at startup. `start` is sent as metadata, which upstream PD ignores.
     ///
     /// # Errors
-    /// [`PdClientError::Refused`] for a tombstone, an address in use, a version too old, and by our PD for a start that
-    /// is not newer than the last one.
+    /// [`PdClientError::Refused`] for a tombstone store, an address in use or a version that is too old. Basalt's PD
+    /// also rejects a `start` that is not newer than the last one.
     pub async fn put_store(&self, store: metapb::Store, start: Option<&StoreStart>) -> Result<(), PdClientError> {
         let request = pdpb::PutStoreRequest { header: self.0.header(), store: Some(store) };
-        let answer = self.0.call(|stub: Stub, mut cx: CallContext| {
+        let response = self.0.call(|stub: Stub, mut cx: CallContext| {
             let request = request.clone();
             if let Some(start) = start {
                 cx.metadata.push(STORE_START, start.to_string());
             }
             async move { stub.put_store(cx, &request).await }
         });
-        answer.await.map(drop)
+        response.await.map(drop)
     }
 
-    /// A store's description.
+    /// Returns a store's metadata.
     ///
     /// # Errors
     /// [`PdClientError::Refused`] for an unknown store.
     pub async fn store(&self, store_id: u64) -> Result<metapb::Store, PdClientError> {
         let request = pdpb::GetStoreRequest { header: self.0.header(), store_id };
-        let answer = call!(self, get_store, request).await?;
-        Ok(answer.store.unwrap_or_default())
+        let response = call!(self, get_store, request).await?;
+        Ok(response.store.unwrap_or_default())
     }
 
-    /// Every store, tombstones included.
+    /// Returns all stores, including tombstones.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn stores(&self) -> Result<Vec<metapb::Store>, PdClientError> {
         let request = pdpb::GetAllStoresRequest { header: self.0.header(), exclude_tombstone_stores: false };
-        let answer = call!(self, get_all_stores, request).await?;
-        Ok(answer.stores)
+        let response = call!(self, get_all_stores, request).await?;
+        Ok(response.stores)
     }
 
-    /// The region that contains an encoded key, with its leader if that is known.
+    /// Returns the region that contains an encoded key, with its leader if known.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn region(
         &self,
         key: bytes::Bytes,
     ) -> Result<Option<(metapb::Region, Option<metapb::Peer>)>, PdClientError> {
         let request = pdpb::GetRegionRequest { header: self.0.header(), region_key: key, need_buckets: false };
-        let answer = call!(self, get_region, request).await?;
-        Ok(answer.region.map(|region| (region, answer.leader)))
+        let response = call!(self, get_region, request).await?;
+        Ok(response.region.map(|region| (region, response.leader)))
     }
 
-    /// The region with the lowest keys, if the placement driver knows it. Unlike a lookup this waits for no leader's report.
+    /// Returns the first region, if PD knows it. Unlike a lookup by key, this does not wait for a leader's heartbeat.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn first_region(&self) -> Result<Option<metapb::Region>, PdClientError> {
         let request = pdpb::ScanRegionsRequest { header: self.0.header(), limit: 1, ..Default::default() };
-        let answer = call!(self, scan_regions, request).await?;
-        Ok(answer.region_metas.into_iter().find(|region| region.start_key.is_empty()))
+        let response = call!(self, scan_regions, request).await?;
+        Ok(response.region_metas.into_iter().find(|region| region.start_key.is_empty()))
     }
 
-    /// The region of this id, if the placement driver knows one.
+    /// Returns the region with this id, if PD knows it.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn region_by_id(&self, region_id: u64) -> Result<Option<metapb::Region>, PdClientError> {
         let request = pdpb::GetRegionByIdRequest { header: self.0.header(), region_id, need_buckets: false };
-        let answer = call!(self, get_region_by_id, request).await?;
-        Ok(answer.region)
+        let response = call!(self, get_region_by_id, request).await?;
+        Ok(response.region)
     }
 
-    /// Reports the store's numbers, every ten seconds.
+    /// Reports the store's statistics. Nodes call it every ten seconds.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls. It is tried once: the next report replaces it.
+    /// Any [`PdClientError`]. The call is not retried, because the next heartbeat supersedes it.
     pub async fn store_heartbeat(
         &self,
         stats: pdpb::StoreStats,
@@ -159,10 +159,10 @@ impl PdClient {
         call_once!(self, store_heartbeat, request).await
     }
 
-    /// Ids for `count` new regions with as many peers each as `region` has.
+    /// Allocates ids for `count` new regions, each with as many peers as `region`.
     ///
     /// # Errors
-    /// [`PdClientError::Refused`] when `region` is older than what the placement driver knows.
+    /// [`PdClientError::Refused`] if `region` is older than PD's copy.
     pub async fn ask_batch_split(
         &self,
         region: metapb::Region,
@@ -174,53 +174,54 @@ impl PdClient {
             split_count: count,
             ..Default::default()
         };
-        let answer = call!(self, ask_batch_split, request).await?;
-        Ok(answer.ids)
+        let response = call!(self, ask_batch_split, request).await?;
+        Ok(response.ids)
     }
 
-    /// Tells what a split has made, in the order of keys.
+    /// Reports the regions that a split has produced, in key order.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn report_batch_split(&self, regions: Vec<metapb::Region>) -> Result<(), PdClientError> {
         let request = pdpb::ReportBatchSplitRequest { header: self.0.header(), regions };
         call!(self, report_batch_split, request).await.map(drop)
     }
 
-    /// Asks once for splits at `split_keys`, which are region bounds. Returns the percentage of them that exist.
+    /// Requests splits at the region bounds `split_keys`, without retries. Returns the percentage that exist.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn split_regions(&self, split_keys: Vec<bytes::Bytes>) -> Result<u64, PdClientError> {
         let request = pdpb::SplitRegionsRequest { header: self.0.header(), split_keys, retry_limit: 1 };
         Ok(call_once!(self, split_regions, request).await?.finished_percentage)
     }
 
-    /// The cluster's safe point of garbage collection.
+    /// Returns the cluster's GC safe point.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn gc_safe_point(&self) -> Result<u64, PdClientError> {
         let request = pdpb::GetGcSafePointRequest { header: self.0.header() };
-        let answer = call!(self, get_gc_safe_point, request).await?;
-        Ok(answer.safe_point)
+        let response = call!(self, get_gc_safe_point, request).await?;
+        Ok(response.safe_point)
     }
 
-    /// The safe points of keyspaces that have one of their own, by keyspace.
+    /// Returns the keyspace id and safe point of each keyspace that has its own.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn keyspace_safe_points(&self) -> Result<Vec<(u32, u64)>, PdClientError> {
         let request = pdpb::GetAllGcSafePointV2Request { header: self.0.header() };
-        let answer = call!(self, get_all_gc_safe_point_v2, request).await?;
-        Ok(answer.gc_safe_points.into_iter().map(|point| (point.keyspace_id, point.gc_safe_point)).collect())
+        let response = call!(self, get_all_gc_safe_point_v2, request).await?;
+        Ok(response.gc_safe_points.into_iter().map(|point| (point.keyspace_id, point.gc_safe_point)).collect())
     }
 
-    /// Forbids transactions that began up to `safe_point`, as far as nobody holds it back; up to where they are forbidden now.
-    /// Clients hear of it by and by. In a keyspace with a safe point of its own, or in the rest of the cluster.
+    /// Advances the txn safe point towards `safe_point`, as far as service safe points allow, and returns it. Clients
+    /// eventually reject transactions that started at or before it. `keyspace` selects a keyspace with its own safe
+    /// point; `None` is the rest of the cluster.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn advance_txn_safe_point(&self, keyspace: Option<u32>, safe_point: u64) -> Result<u64, PdClientError> {
         if let Some(keyspace_id) = keyspace {
             let request = pdpb::UpdateServiceSafePointV2Request {
@@ -235,19 +236,19 @@ impl PdClient {
         let request = pdpb::UpdateServiceGcSafePointRequest {
             header: self.0.header(),
             service_id: "gc_worker".into(),
-            // The only one that is taken for this service.
+            // PD accepts no other TTL for this service.
             ttl: i64::MAX,
             safe_point,
         };
-        let answer = call!(self, update_service_gc_safe_point, request).await?;
-        Ok(answer.min_safe_point)
+        let response = call!(self, update_service_gc_safe_point, request).await?;
+        Ok(response.min_safe_point)
     }
 
-    /// Allows garbage to be collected up to `safe_point`: whoever says so has settled all transactions that began by then. In a
-    /// keyspace with a safe point of its own, or in the rest of the cluster.
+    /// Allows GC up to `safe_point`. The caller must have resolved all transactions that started by then. `keyspace`
+    /// selects a keyspace with its own safe point; `None` is the rest of the cluster.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls.
+    /// Any [`PdClientError`].
     pub async fn update_gc_safe_point(&self, keyspace: Option<u32>, safe_point: u64) -> Result<(), PdClientError> {
         if let Some(keyspace_id) = keyspace {
             let request = pdpb::UpdateGcSafePointV2Request { header: self.0.header(), keyspace_id, safe_point };
@@ -257,33 +258,32 @@ impl PdClient {
         call!(self, update_gc_safe_point, request).await.map(drop)
     }
 
-    /// Reports up to where the store's timestamps are resolved.
+    /// Reports the store's minimum resolved timestamp.
     ///
     /// # Errors
-    /// [`PdClientError`], as all calls. It is tried once: the next report replaces it.
+    /// Any [`PdClientError`]. The call is not retried, because the next report supersedes it.
     pub async fn report_min_resolved_ts(&self, store_id: u64, ts: u64) -> Result<(), PdClientError> {
         let header = self.0.header();
         let request = pdpb::ReportMinResolvedTsRequest { header, store_id, min_resolved_ts: ts };
         call_once!(self, report_min_resolved_ts, request).await.map(drop)
     }
 
-    /// Takes `count` timestamps in a row (at least one) and returns the largest: `count` values up to it, itself
-    /// included, are the caller's. Callers that wait together share one request.
+    /// Allocates `count` consecutive timestamps (at least one) and returns the largest. Concurrent callers share one
+    /// request.
     ///
     /// # Errors
-    /// [`PdClientError`] when none can be had, [`PdClientError::Busy`] when too many wait.
+    /// [`PdClientError::Busy`] if too many callers are waiting, or any other [`PdClientError`].
     pub async fn timestamps(&self, count: u32) -> Result<u64, PdClientError> {
         self.0.tso.take(count.max(1)).await
     }
 
-    /// Sends a leader's report of its region. It does not wait: of each region the newest report goes out as soon as
-    /// the stream takes it, with the traffic of those that it replaces.
+    /// Queues a region heartbeat without waiting. It replaces an unsent heartbeat of the same region and takes over its
+    /// flow statistics.
     pub fn region_heartbeat(&self, report: pdpb::RegionHeartbeatRequest) {
         self.0.heartbeats.put(report);
     }
 
-    /// Sets who hears what the placement driver asks of this store's regions, and that the stream is new; if it is
-    /// open already, that is told at once.
+    /// Sets the handler for [`PdEvent`]s. If the stream is already open, the handler receives `Connected` at once.
     pub fn listen(&self, handler: impl Fn(PdEvent) + 'static) {
         self.0.heartbeats.listen(Rc::new(handler));
     }

@@ -1,4 +1,4 @@
-//! Timestamps: all who wait share one request on one stream.
+//! The TSO client. All waiting callers share one request on one stream.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,26 +10,26 @@ use proto::pdpb::{TsoRequest, TsoResponse};
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
 use crate::PdClientError;
-use crate::client::{BACKOFF_MIN, Inner, TRIES, back_off, check};
+use crate::client::{ATTEMPTS_MAX, BACKOFF_MIN, Inner, back_off, check_header};
 use crate::members::Route;
 
-/// Most timestamps of one request, well under the 2^18 of one physical value.
+/// Maximum timestamps per request, well below the 2^18 logical values of one millisecond.
 const BATCH_MAX: u32 = 65_536;
-/// Most callers that wait.
+/// Maximum number of waiting callers.
 const WAITING_MAX: usize = 65_536;
-/// A stream without a request for so long is let go.
-const IDLE: Duration = Duration::from_secs(60);
+/// An idle stream is closed after this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Callers that wait for timestamps.
 #[derive(Default)]
 pub(super) struct Queue {
-    waiting: RefCell<VecDeque<Waiting>>,
+    waiting: RefCell<VecDeque<Waiter>>,
     wake: executor::Notify,
 }
 
-struct Waiting {
+struct Waiter {
     count: u32,
-    answer: oneshot::Sender<Result<u64, PdClientError>>,
+    sender: oneshot::Sender<Result<u64, PdClientError>>,
 }
 
 impl Queue {
@@ -38,16 +38,16 @@ impl Queue {
             return Err(PdClientError::Busy);
         }
         if count > BATCH_MAX {
-            let text = format!("at most {BATCH_MAX} timestamps at once, not {count}");
+            let text = format!("requested {count} timestamps; the limit is {BATCH_MAX}");
             return Err(PdClientError::Call(Status::invalid_argument(text)));
         }
-        let (answer, promise) = oneshot::channel();
-        self.waiting.borrow_mut().push_back(Waiting { count, answer });
+        let (sender, receiver) = oneshot::channel();
+        self.waiting.borrow_mut().push_back(Waiter { count, sender });
         self.wake.notify();
-        promise.await.unwrap_or_else(|_| Err(PdClientError::Call(Status::cancelled("the client is closed"))))
+        receiver.await.unwrap_or_else(|_| Err(PdClientError::Call(Status::cancelled("the client is closed"))))
     }
 
-    /// As many callers as fit into one request; those that have given up are left out.
+    /// Dequeues as many callers as fit in one request, skipping those that have cancelled.
     fn batch(&self) -> Batch {
         let mut batch = Batch { count: 0, waiting: Vec::new() };
         let mut waiting = self.waiting.borrow_mut();
@@ -55,8 +55,8 @@ impl Queue {
             if batch.count + next.count > BATCH_MAX {
                 break;
             }
-            let next = waiting.pop_front().expect("just looked at");
-            if !next.answer.is_canceled() {
+            let next = waiting.pop_front().expect("the queue has a front");
+            if !next.sender.is_canceled() {
                 batch.count += next.count;
                 batch.waiting.push(next);
             }
@@ -67,94 +67,93 @@ impl Queue {
 
 struct Batch {
     count: u32,
-    waiting: Vec<Waiting>,
+    waiting: Vec<Waiter>,
 }
 
 impl Batch {
-    /// Deals out the timestamps up to `largest`.
-    fn answer(self, largest: u64) {
-        let mut given = largest - u64::from(self.count);
+    /// Distributes the timestamps up to `largest` among the callers.
+    fn complete(self, largest: u64) {
+        let mut last = largest - u64::from(self.count);
         for waiting in self.waiting {
-            given += u64::from(waiting.count);
-            // Whoever has given up meanwhile leaves a gap, which is harmless.
-            let _ = waiting.answer.send(Ok(given));
+            last += u64::from(waiting.count);
+            // A caller that has cancelled leaves a harmless gap.
+            let _ = waiting.sender.send(Ok(last));
         }
     }
 
     fn fail(self, error: &PdClientError) {
         for waiting in self.waiting {
-            let _ = waiting.answer.send(Err(error.clone()));
+            let _ = waiting.sender.send(Err(error.clone()));
         }
     }
 }
 
-/// An open stream.
 struct Stream {
     route: Rc<Route>,
     requests: Outbound<TsoRequest>,
-    answers: Inbound<TsoResponse>,
+    responses: Inbound<TsoResponse>,
 }
 
-/// Serves the queue for as long as there is a client.
+/// Serves the queue for the lifetime of the client.
 pub(super) async fn run(inner: Rc<Inner>) {
     let mut stream = None;
     loop {
         let batch = inner.tso.batch();
         if batch.waiting.is_empty() {
-            if executor::timeout(IDLE, inner.tso.wake.notified()).await.is_err() {
+            if executor::timeout(IDLE_TIMEOUT, inner.tso.wake.notified()).await.is_err() {
                 stream = None;
             }
             continue;
         }
         match fetch(&inner, batch.count, &mut stream).await {
-            Ok(largest) => batch.answer(largest),
+            Ok(largest) => batch.complete(largest),
             Err(error) => batch.fail(&error),
         }
     }
 }
 
-/// One request, on a new stream when the old one broke. Timestamps of an answer that was lost are never used.
+/// Fetches `count` timestamps with retries, reopening a broken stream. Timestamps in a lost response are never used.
 async fn fetch(inner: &Rc<Inner>, count: u32, stream: &mut Option<Stream>) -> Result<u64, PdClientError> {
     let mut wait = BACKOFF_MIN;
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
-        tries += 1;
+        attempts += 1;
         match fetch_once(inner, count, stream).await {
             Ok(largest) => return Ok(largest),
-            Err(error) if tries == TRIES => return Err(error),
-            // The try has waited for a route already.
+            Err(error) if attempts == ATTEMPTS_MAX => return Err(error),
+            // The attempt has already waited for a route.
             Err(PdClientError::NoLeader(_)) => {}
             Err(_) => back_off(&mut wait).await,
         }
     }
 }
 
-/// Leaves a stream in `kept` only if it has served this request.
-async fn fetch_once(inner: &Rc<Inner>, count: u32, kept: &mut Option<Stream>) -> Result<u64, PdClientError> {
-    let mut stream = match kept.take().filter(|stream| !inner.members.has_left(&stream.route)) {
+/// Leaves the stream in `cached` only if the request succeeds.
+async fn fetch_once(inner: &Rc<Inner>, count: u32, cached: &mut Option<Stream>) -> Result<u64, PdClientError> {
+    let mut stream = match cached.take().filter(|stream| !inner.members.is_replaced(&stream.route)) {
         Some(stream) => stream,
         None => {
             let route = inner.members.route().await?;
-            let (requests, answers) = inner.attempt(&route, route.stub().tso(CallContext::default())).await?;
-            Stream { route, requests, answers }
+            let (requests, responses) = inner.attempt(&route, route.stub().tso(CallContext::default())).await?;
+            Stream { route, requests, responses }
         }
     };
     let exchange = async {
         stream.requests.send(&TsoRequest { header: inner.header(), count, dc_location: "global".into() }).await?;
-        stream.answers.next().await?.ok_or_else(|| Status::unavailable("the stream of timestamps has ended"))
+        stream.responses.next().await?.ok_or_else(|| Status::unavailable("PD closed the TSO stream"))
     };
-    let answer = inner.attempt(&stream.route, exchange).await?;
-    let largest = largest_of(&answer, count).inspect_err(|_| inner.members.failed(&stream.route))?;
-    *kept = Some(stream);
+    let response = inner.attempt(&stream.route, exchange).await?;
+    let largest = largest_of(&response, count).inspect_err(|_| inner.members.report_failure(&stream.route))?;
+    *cached = Some(stream);
     Ok(largest)
 }
 
-fn largest_of(answer: &TsoResponse, count: u32) -> Result<u64, PdClientError> {
-    check(answer.header.as_ref())?;
-    let timestamp = answer.timestamp.unwrap_or_default();
+fn largest_of(response: &TsoResponse, count: u32) -> Result<u64, PdClientError> {
+    check_header(response.header.as_ref())?;
+    let timestamp = response.timestamp.unwrap_or_default();
     let (physical, logical) = (timestamp.physical.unsigned_abs(), timestamp.logical.unsigned_abs());
-    if answer.count != count || logical < u64::from(count) {
-        return Err(Status::internal(format!("{count} timestamps were asked for, not {}", answer.count)).into());
+    if response.count != count || logical < u64::from(count) {
+        return Err(Status::internal(format!("invalid TSO response: requested {count}, got {}", response.count)).into());
     }
     Ok((physical << 18) + logical)
 }
