@@ -6,11 +6,11 @@
 mod keyspaces;
 mod query;
 mod region;
-mod tally;
+mod store_totals;
 
 pub use query::{RangesError, ScanRange};
 pub use region::{Flow, Region};
-pub use tally::Tally;
+pub use store_totals::Tally;
 
 use proto::{metapb, pdpb};
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub struct Directory {
     /// Region ids by start key. The ranges never overlap; there may be holes.
     by_start: BTreeMap<Bytes, u64>,
     buckets: BTreeMap<u64, Rc<metapb::Buckets>>,
-    tallies: tally::Tallies,
+    tallies: store_totals::Tallies,
 }
 
 /// Why a region's news are not taken.

@@ -1,5 +1,5 @@
 //! PD's REST paths, as far as tools, tests and clients ask a leader for them. The shapes are those of `pd-ctl`. What any
-//! member answers stands in `crate::member::front`.
+//! member answers stands in `crate::member::http`.
 
 mod admin;
 mod encoding;

@@ -3,7 +3,7 @@
 use super::encoding::Query;
 use super::{Answer, Failure, ok, rules, stores};
 use crate::schedule::config::ConfigError;
-use crate::schedule::told;
+use crate::schedule::fixed_config;
 use crate::service::Core;
 use base::UnixTime;
 use net::HttpRequest;
@@ -15,8 +15,8 @@ pub(super) fn get(core: &Core, path: &[&str]) -> Answer {
         [] => ok(all(core)),
         ["schedule"] => ok(schedule(core)),
         ["replicate"] => ok(core.settings().replication_json()),
-        ["pd-server"] => ok(told::server()),
-        ["replication-mode"] => ok(told::replication_mode()),
+        ["pd-server"] => ok(fixed_config::server()),
+        ["replication-mode"] => ok(fixed_config::replication_mode()),
         ["store"] | ["label-property"] => ok(json!({})),
         ["cluster-version"] => ok(json!(cluster_version(core))),
         _ => rules::get(core, path),
@@ -37,8 +37,8 @@ fn all(core: &Core) -> Value {
         "quota-backend-bytes": core.config.quota_backend_bytes.to_string(),
         "schedule": schedule(core),
         "replication": core.settings().replication_json(),
-        "pd-server": told::server(),
-        "replication-mode": told::replication_mode(),
+        "pd-server": fixed_config::server(),
+        "replication-mode": fixed_config::replication_mode(),
         "label-property": {},
         "keyspace": { "pre-alloc": [] },
     })

@@ -5,7 +5,7 @@ use super::regions::number;
 use super::{Answer, Failure, ok};
 use crate::directory::Tally;
 use crate::schedule::config::{ScheduleConfig, Weight, as_float};
-use crate::schedule::limits::Rates;
+use crate::schedule::store_limit::Rates;
 use crate::service::{Core, StoreStatus, StoreVitals};
 use crate::state::ClusterError;
 use base::UnixTime;

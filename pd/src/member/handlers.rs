@@ -1,8 +1,8 @@
 //! What the other members call: `memberpb.Members`.
 
 use super::Member;
-use super::change::from_wire;
-use super::lines::REMOVED;
+use super::conf_change::from_wire;
+use super::raft_client::REMOVED;
 use crate::raft::{Roster, Snapshot};
 use bytes::BytesMut;
 use net::HttpRequest;
@@ -105,7 +105,7 @@ impl Members for MembersHandler {
             body: call.body,
             peer: cx.peer,
         };
-        let answer = super::front::answer_here(&self.0, &request).await;
+        let answer = super::http::answer_here(&self.0, &request).await;
         Ok(HttpAnswer { status: answer.status.into(), content_type: answer.content_type, body: answer.body })
     }
 }

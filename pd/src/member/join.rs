@@ -1,6 +1,6 @@
 //! How a member with an empty folder comes into a running group.
 
-use super::change::from_wire;
+use super::conf_change::from_wire;
 use super::group::full;
 use crate::config::PdConfig;
 use crate::raft::{Roster, Stored, bare};

@@ -12,23 +12,23 @@
 //!   founding        how the first ones begin
 //! ```
 
-mod answers;
-mod change;
-mod founding;
-mod front;
-mod gate;
+mod bootstrap;
+mod conf_change;
+mod dispatch;
 mod group;
 mod handlers;
+mod http;
 mod join;
-mod lines;
-mod run;
+mod raft_client;
+mod raft_loop;
+mod status;
 mod term;
 
-pub(crate) use front::Front;
 pub use group::GroupError;
 pub(crate) use group::{Group, Initial, Known, full, names, number_alone, number_of_old, scheme};
+pub(crate) use http::Front;
 pub(crate) use join::{join, where_they_are};
-pub(crate) use run::RunError;
+pub(crate) use raft_loop::RunError;
 pub(crate) use term::new_cluster_id;
 
 use crate::clock::lease_now;
@@ -38,12 +38,12 @@ use crate::raft::{Node, Right, Snapshot};
 use crate::signal::Signal;
 use crate::storage::FileJournal;
 use base::{ClusterId, UnixTime};
-use change::Changes;
+use conf_change::Changes;
 use executor::Notify;
-use lines::Lines;
 use net::Router;
 use proto::etcdserverpb::{ClusterService, MaintenanceService};
 use proto::memberpb::MembersService;
+use raft_client::Lines;
 use raftstore::eraftpb::Message;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -119,9 +119,9 @@ impl Member {
 
     /// Adds every service to `router`.
     pub(crate) fn routes(self: &Rc<Self>, router: Router) -> Router {
-        let etcd = Rc::new(answers::EtcdStatus(Rc::clone(self)));
+        let etcd = Rc::new(status::EtcdStatus(Rc::clone(self)));
         let members = Rc::new(handlers::MembersHandler(Rc::clone(self)));
-        let router = gate::gates(self).into_iter().fold(router, Router::add);
+        let router = dispatch::gates(self).into_iter().fold(router, Router::add);
         router
             .add(Rc::new(ClusterService::new(Rc::clone(&etcd))))
             .add(Rc::new(MaintenanceService::new(etcd)))

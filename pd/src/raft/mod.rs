@@ -17,16 +17,16 @@
 
 mod lease;
 mod log;
+mod membership;
 mod node;
-mod roster;
+mod persistent_state;
 mod stall;
-mod stored;
 
 pub use lease::{Lease, Right};
+pub(crate) use membership::bare;
+pub use membership::{ChangeError, MEMBERS_MAX, MemberChange, MemberRecord, MemberRole, Roster};
 pub use node::{Node, NodeConfig, NodeError, Output, Snapshot, Write};
-pub(crate) use roster::bare;
-pub use roster::{ChangeError, MEMBERS_MAX, MemberChange, MemberRecord, MemberRole, Roster};
-pub use stored::{Stage, Stored, StoredError};
+pub use persistent_state::{Stage, Stored, StoredError};
 
 /// Mistakes that a member makes on demand: tests show that they are found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

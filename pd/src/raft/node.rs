@@ -15,9 +15,9 @@
 use super::Faults;
 use super::lease::{Lease, Right};
 use super::log::Log;
-use super::roster::{ChangeError, MemberChange, MemberRole, Roster};
+use super::membership::{ChangeError, MemberChange, MemberRole, Roster};
+use super::persistent_state::{self, Stage, Stored};
 use super::stall::{Action, StallDetector, WriteKind};
-use super::stored::{self, Stage, Stored};
 use crate::state::{LoadError, State};
 use base::{Instant, PeerId};
 use bytes::{Bytes, BytesMut};
@@ -725,11 +725,11 @@ impl Node {
         if !self.image_wanted {
             let mut record = BytesMut::new();
             if pending.hard_state {
-                stored::put_hard_state(&mut record, self.hard_state);
+                persistent_state::put_hard_state(&mut record, self.hard_state);
             }
-            pending.entries.iter().for_each(|entry| stored::put_entry(&mut record, entry));
+            pending.entries.iter().for_each(|entry| persistent_state::put_entry(&mut record, entry));
             if record.is_empty() {
-                stored::put_hard_state(&mut record, self.hard_state);
+                persistent_state::put_hard_state(&mut record, self.hard_state);
             }
             if fits(record.len()) {
                 self.stall.begin_write(WriteKind { is_image: false, has_vote });
@@ -782,7 +782,7 @@ impl Node {
 
     /// A snapshot takes the place of the log and of the state.
     fn take_over(&mut self, snapshot: Snapshot) -> Result<(), NodeError> {
-        self.state = stored::from_image(&snapshot.data)?;
+        self.state = persistent_state::from_image(&snapshot.data)?;
         self.roster = snapshot.roster;
         self.roster_version += 1;
         self.applied = snapshot.position;

@@ -1,8 +1,8 @@
 //! What can be set: PD's names, PD's defaults, PD's JSON.
 
-use super::limits::Rates;
 use super::replica::Repair;
-use super::{duration, told};
+use super::store_limit::Rates;
+use super::{duration, fixed_config};
 use base::UnixTime;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -202,7 +202,7 @@ impl ScheduleConfig {
     pub fn schedule_json(&self) -> Value {
         let limits: Map<String, Value> =
             self.store_limit.iter().map(|(store, rates)| (store.to_string(), rates.to_json())).collect();
-        let mut section = told::schedule();
+        let mut section = fixed_config::schedule();
         for repair in Repair::ALL {
             section[repair.name()] = json!((!self.repairs_off.contains(&repair)).to_string());
         }
@@ -233,7 +233,7 @@ impl ScheduleConfig {
             "location-labels": self.location_labels.join(","),
             "isolation-level": self.isolation_level,
         });
-        join(told::replication(), own)
+        join(fixed_config::replication(), own)
     }
 
     /// What differs from `defaults`, as it is kept: what nobody has set follows the defaults of whatever version reads it.
@@ -375,7 +375,7 @@ impl ScheduleConfig {
             _ => match Repair::ALL.into_iter().find(|repair| repair.name() == name) {
                 Some(repair) if as_bool(value).ok_or_else(bad)? => drop(self.repairs_off.remove(&repair)),
                 Some(repair) => drop(self.repairs_off.insert(repair)),
-                None => match told::schedule().get(name).or(told::replication().get(name)) {
+                None => match fixed_config::schedule().get(name).or(fixed_config::replication().get(name)) {
                     // Setting it to what it is is no error.
                     Some(told) if told == value => {}
                     Some(_) => return Err(bad()),

@@ -7,9 +7,9 @@
 //! ```
 
 use super::influence::Influence;
-use super::limits::{Limits, Way, cost};
 use super::operator::{Kind, Merging, Operator, Plan, Record};
 use super::step::{Progress, Step};
+use super::store_limit::{Limits, Way, cost};
 use super::view::{Cluster, is_joint};
 use crate::directory::Region;
 use base::Instant;

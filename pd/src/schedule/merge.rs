@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn no_merge_crosses_a_keyspace_bound() {
-        use super::super::request::{Request, plan};
+        use super::super::admin_operator::{Request, plan};
         let last = base::keyspace::bounds(0xFF_FFFF);
         assert_eq!((&last[1][..], &last[3][..]), (&b"s\0\0\0\0\0\0\0\xfb"[..], &b"y\0\0\0\0\0\0\0\xfb"[..]));
         let mut bounds = [base::keyspace::bounds(0), last].concat();

@@ -16,28 +16,28 @@
 //!   as it is.
 //! - Nothing walks over all regions: a tick looks at a bounded number, and goes on there the next time.
 
+pub mod admin_operator;
 pub mod balance;
 pub mod config;
 pub mod controller;
 pub mod duration;
+pub mod fixed_config;
 pub mod influence;
-pub mod limits;
 pub mod merge;
 pub mod operator;
 pub mod placement;
 pub mod replica;
-pub mod request;
 pub mod scatter;
 pub mod step;
+pub mod store_limit;
 #[cfg(test)]
 mod testing;
-pub mod told;
 pub mod view;
 
+pub use admin_operator::{Request, RequestError};
 pub use config::ScheduleConfig;
 pub use controller::{Controller, Order, Refused};
 pub use operator::{Kind, Operator, Plan, Record};
-pub use request::{Request, RequestError};
 pub(crate) use view::DISCONNECTED_AFTER;
 pub use view::StoreView;
 
@@ -267,7 +267,7 @@ impl Scheduler {
         request: &Request,
     ) -> Result<Plan, RequestError> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
-        request::plan(&Scene { cluster, controller: &self.controller }, id, request)
+        admin_operator::plan(&Scene { cluster, controller: &self.controller }, id, request)
     }
 
     /// Scatters one region of a group; the first step, if there is anything to do.

@@ -1,9 +1,9 @@
 //! Where a peer should be: as far as the labels allow from its region's other peers, then where there is most room.
 
 use super::controller::Controller;
-use super::limits::{Way, cost};
 use super::operator::Kind;
 use super::step::Step;
+use super::store_limit::{Way, cost};
 use super::view::{Cluster, StoreView, leads, peer_on, voters};
 use crate::directory::Region;
 use proto::metapb::{Peer, PeerRole};

@@ -3,12 +3,12 @@
 
 use super::etcd_lease::LeaseGranted;
 use super::heartbeat::Streams;
-use super::line::Line;
-use super::lost::Lost;
-use super::resolved::Resolved;
+use super::min_resolved_ts::Resolved;
+use super::pending_lookup::Lost;
+use super::proposal_queue::Line;
 use super::scheduling::Scheduling;
+use super::store_stats::Vitals;
 use super::tso::Clock;
-use super::vitals::Vitals;
 use crate::clock::{SteadyClock, lease_now};
 use crate::config::PdConfig;
 use crate::directory::Directory;
@@ -72,7 +72,7 @@ impl Core {
             state.drop_region(id);
         }
         let clock = Clock::resume(state.timestamp_bound());
-        let time = super::time::resume(state.timestamp_bound());
+        let time = super::cluster_clock::resume(state.timestamp_bound());
         let vitals = Vitals::resume(&state.stores(), executor::now(), time.time());
         let resolved = Resolved::resume(state.min_resolved_ts());
         let scheduling = Scheduling::new(&config, executor::now());

@@ -1,7 +1,7 @@
 //! The stream on which a store's leaders report their regions, and on which PD asks something of them.
 
 use super::Core;
-use super::lost::Lost;
+use super::pending_lookup::Lost;
 use crate::directory::Refused;
 use crate::metrics::add;
 use base::Instant;

@@ -1,38 +1,38 @@
 //! The services on PD's port, all over one [`Core`].
 
-mod answers;
+mod cluster_clock;
 mod core;
 mod etcd;
 mod etcd_lease;
 mod etcd_txn;
 mod etcd_watch;
-mod extra;
+mod gc_state;
 mod global_config;
+mod header;
 mod heartbeat;
 mod keyspace;
 mod keyspace_bounds;
-mod line;
 mod liveness;
-mod lost;
 mod meta_storage;
-mod newer_gc;
+mod min_resolved_ts;
 mod pd;
+mod pd_extensions;
 mod pd_gc;
 mod pd_regions;
 mod pd_stores;
-mod resolved;
+mod pending_lookup;
+mod proposal_queue;
 mod scatter;
 mod scheduling;
 mod split;
-mod time;
+mod store_stats;
 mod tso;
-mod vitals;
 mod watch;
 
 pub(crate) use self::core::{Core, Identity, Surroundings, not_leader};
 pub(crate) use liveness::StoreStatus;
 pub(crate) use scheduling::OrderError;
-pub(crate) use vitals::StoreVitals;
+pub(crate) use store_stats::StoreVitals;
 
 use proto::etcdserverpb::{KvService, LeaseService, WatchService};
 use proto::keyspacepb::KeyspaceService;
@@ -47,7 +47,7 @@ pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
     let pd = PdService::new(Rc::new(pd::PdHandler(Rc::clone(core))));
     let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(core)));
     vec![
-        Rc::new(extra::PdWithExtras::new(pd, Rc::clone(core))),
+        Rc::new(pd_extensions::PdWithExtras::new(pd, Rc::clone(core))),
         Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(core))))),
         Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(core))))),
         Rc::new(KvService::new(Rc::clone(&etcd))),
@@ -60,8 +60,8 @@ pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
 /// answered by each member itself.
 pub(crate) const SERVICES: &[(&str, &[(&str, Shape)])] = &[
     (pdpb::PD_NAME, pdpb::PD_METHODS),
-    (pdpb::PD_NAME, extra::NEWER_METHODS),
-    (pdpb::PD_NAME, newer_gc::GC_METHODS),
+    (pdpb::PD_NAME, pd_extensions::NEWER_METHODS),
+    (pdpb::PD_NAME, gc_state::GC_METHODS),
     (keyspacepb::KEYSPACE_NAME, keyspacepb::KEYSPACE_METHODS),
     (meta_storagepb::META_STORAGE_NAME, meta_storagepb::META_STORAGE_METHODS),
     (etcdserverpb::KV_NAME, etcdserverpb::KV_METHODS),

@@ -186,7 +186,7 @@ impl Core {
             return Ok(Err(RaiseError::Far));
         }
         self.clock.oracle.borrow_mut().raise(physical + 1);
-        self.time.borrow_mut().raise(super::time::from_millis(physical + 1));
+        self.time.borrow_mut().raise(super::cluster_clock::from_millis(physical + 1));
         self.tick();
         // It is given out when all of that is durable.
         let next = self.fresh_timestamp().await?;

@@ -1,6 +1,6 @@
 //! The integration tests of `pd`, in one program so that they are linked once.
 
-mod calls;
+mod api;
 mod common;
 mod gc_model;
 mod members;

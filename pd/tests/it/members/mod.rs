@@ -1,7 +1,7 @@
 //! Members of a group as clients see them, changes of who they are, and folders of former versions.
 
+mod bootstrap;
 mod changes;
-mod founding;
 mod group;
 
 use crate::common::{self, cx, on_core};
@@ -144,12 +144,12 @@ fn a_folder_belongs_to_its_group() {
     });
 }
 
-/// `folder_v1` was written by the version before members had a raft log: a cluster with a store, a region, five keys, an
+/// `data_dir_v1` was written by the version before members had a raft log: a cluster with a store, a region, five keys, an
 /// id, a timestamp.
 #[test]
 fn a_folder_of_the_first_version_is_taken_over() {
     on_core(|path| async move {
-        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/folder_v1");
+        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v1");
         for name in ["image", "journal-0000000000000001"] {
             let bytes = executor::fs::read(&from.join(name)).await.expect("it is there");
             executor::fs::write_atomic(&path.join(name), &bytes).await.expect("copied");
@@ -186,7 +186,7 @@ fn a_folder_of_the_first_version_is_taken_over() {
 fn a_folder_of_the_first_version_is_no_member_of_three() {
     on_core(|path| async move {
         let group = Group::start(&path.join("group")).await;
-        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/folder_v1");
+        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v1");
         let mut config = group.config(0);
         config.data_dir = path.join("old");
         config.listen = "127.0.0.1:0".parse().expect("an address");
@@ -198,11 +198,11 @@ fn a_folder_of_the_first_version_is_no_member_of_three() {
     });
 }
 
-/// `folder_v2` was written by the version whose members could not change: a group of one, with a setting.
+/// `data_dir_v2` was written by the version whose members could not change: a group of one, with a setting.
 #[test]
 fn a_folder_of_before_members_could_change_is_taken_over() {
     on_core(|path| async move {
-        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/folder_v2");
+        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v2");
         for name in ["image", "journal-0000000000000001"] {
             let bytes = executor::fs::read(&from.join(name)).await.expect("it is there");
             executor::fs::write_atomic(&path.join(name), &bytes).await.expect("copied");

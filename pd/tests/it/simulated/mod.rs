@@ -1,9 +1,9 @@
 //! Members in the simulator, one or a group, with clients that know only their URLs: power failures, clocks that step,
 //! networks that part.
 
-mod calls;
 mod discovery;
 mod group;
+mod rpc;
 mod scenarios;
 mod single;
 

@@ -1,6 +1,6 @@
 //! A member that is alone, and the node's client for it.
 
-use super::calls::Kv;
+use super::rpc::Kv;
 use super::{empty_world, first_region};
 use base::Prng;
 use executor::sim::{Sim, SimNode};

@@ -1,8 +1,8 @@
 //! What clients do, and what they were told.
 
 use super::world::{PLACES, address, addresses};
-use crate::simulated::calls::{Kv, ask};
 use crate::simulated::first_region;
+use crate::simulated::rpc::{Kv, ask};
 use pd_client::PdClient;
 use proto::metapb;
 use std::cell::{Cell, RefCell};

@@ -1,8 +1,8 @@
 //! The machines of the group and of its clients, and what is done to them.
 
 use super::clients::{self, Told};
-use crate::simulated::calls::ask;
 use crate::simulated::empty_world;
+use crate::simulated::rpc::ask;
 use base::Prng;
 use executor::sim::{Sim, SimNode};
 use futures_util::FutureExt as _;

@@ -5,8 +5,8 @@ mod disk;
 mod members;
 mod stores;
 
-use super::calls::ask;
 use super::first_region;
+use super::rpc::ask;
 use base::Instant;
 use executor::sim::{Sim, SimConfig, SimNode};
 use net::{Channel, ChannelConfig};

@@ -4,9 +4,9 @@
 
 mod clients;
 mod etcd;
+mod gc_state;
 mod global_config;
-mod newer_calls;
-mod newer_safe_points;
+mod pd_extensions;
 mod placement;
 mod regions;
 mod rest;

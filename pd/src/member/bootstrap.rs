@@ -5,7 +5,7 @@
 //! whether it is late, or has committed something with the one of them whose disk was replaced since.
 
 use super::Member;
-use super::change::stage_from_wire;
+use super::conf_change::stage_from_wire;
 use super::group::MemberInfo;
 use crate::raft::Stage;
 use base::Instant;

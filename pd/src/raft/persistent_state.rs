@@ -21,7 +21,7 @@
 //! becomes that of a group of one, whose log begins behind that state.
 
 use super::log::Log;
-use super::roster::{MemberChange, MemberRecord, MemberRole, Roster};
+use super::membership::{MemberChange, MemberRecord, MemberRole, Roster};
 use crate::state::{LoadError, State};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;

@@ -1,10 +1,10 @@
 //! What clients newer than release 8.5 call on `pdpb.PD`, beside the generated methods: `QueryRegion`, by which client-go may
-//! look up every region, `AllocID` with a count, and garbage collection (`newer_gc`).
+//! look up every region, `AllocID` with a count, and garbage collection (`gc_state`).
 //!
 //! The messages stand here because the project's protocol is that of release 8.5.
 
 use super::Core;
-use super::newer_gc::GC_METHODS;
+use super::gc_state::GC_METHODS;
 use crate::directory::Region;
 use bytes::Bytes;
 use proto::pdpb::PeerStats;

@@ -1,7 +1,7 @@
 //! What every member answers, leader or not: who the members are, who leads, how far this one is.
 
 use super::Member;
-use super::change::from_wire;
+use super::conf_change::from_wire;
 use super::group::MemberInfo;
 use crate::clock::lease_now;
 use crate::raft::MemberRecord;

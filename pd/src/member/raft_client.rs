@@ -2,7 +2,7 @@
 //!
 //! Raft bears loss: what does not fit, or was under way when a stream broke, is lost.
 
-use super::change::to_wire;
+use super::conf_change::to_wire;
 use super::group::{Group, MemberInfo};
 use crate::raft::Snapshot;
 use bytes::Bytes;
