@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use base::ShardId;
+use pd_client::{PdClient, PdClientError, StoreStart};
 use proto::metapb;
 use serde::{Deserialize, Serialize};
-
-use super::core_zero::pd_error;
-use super::{Node, NodeConfig, NodeError, shard_dir};
-use pd_client::{PdClient, PdClientError, StoreStart};
 use shard::ApiMode;
+
+use crate::error::pd_error;
+use crate::{Node, NodeConfig, NodeError, shard_dir};
 
 /// Contents of `node.json`. See docs/formats.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,7 +138,7 @@ impl NodeIdent {
 
 /// Reads who we are, or becomes somebody: a store id from PD, written down before anything is done under it. Each start
 /// is counted; without room on the disk for that, PD is not told of it.
-pub(super) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
+pub(crate) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let config = &node.config;
     let cores = u32::try_from(node.mail.len()).unwrap_or(1);
     let ident = match NodeIdent::load(&config.data_dir).await? {

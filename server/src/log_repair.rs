@@ -4,14 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use base::ShardId;
+use engine::Engine;
 use executor::Class;
 use futures_util::future::LocalBoxFuture;
 use proto::metapb;
-
-use super::{EngineSource, NodeError, NodeIdent, shard_dir};
-use engine::Engine;
 use raftlog::LogConfig;
 use shard::{Acceptance, DamageReport, OpenError, examine};
+
+use crate::{EngineSource, NodeError, NodeIdent, shard_dir};
 
 /// Looks for damage in every shard below `data_dir`; with `accept`, regions with one replica serve again from the next
 /// start on, without what was lost. It is all regions as the placement driver knows them, see [`Acceptance::shared`].

@@ -11,18 +11,16 @@
 //! this is its duty, by its own settings, and nothing is done here. Two nodes that both take themselves for the first
 //! region's leader do the same twice, which is no harm.
 
-mod locks;
-
 use std::rc::Rc;
 use std::time::Duration;
 
 use mvcc::txn::TimeStamp;
-use proto::rpc::Status;
-
-use super::core_zero::CoreZero;
-use locks::Settler;
 use pd_client::{PdClient, PdClientError};
+use proto::rpc::Status;
 use shard::ApiMode;
+
+use super::resolve_locks::Settler;
+use crate::coordinator::Coordinator;
 
 /// The longest time between two rounds: as TiDB's.
 const PERIOD_MAX: Duration = Duration::from_secs(600);
@@ -31,7 +29,7 @@ const CLIENTS_KNOW: Duration = Duration::from_secs(100);
 
 /// Why a round came to nothing; the next one begins anew.
 #[derive(Debug, thiserror::Error)]
-enum GcWorkerError {
+pub(super) enum GcWorkerError {
     #[error(transparent)]
     Pd(#[from] PdClientError),
     #[error("a store cannot be asked: {0}")]
@@ -45,8 +43,8 @@ enum GcWorkerError {
 }
 
 /// Raises the safe point again and again, to `life` ago; never if that is zero, or where nothing is transactional.
-pub(super) async fn run(zero: Rc<CoreZero>, api: ApiMode, life: Duration) {
-    let (Ok(host), Ok(pd)) = (zero.host(), zero.pd()) else { return };
+pub(crate) async fn run(coordinator: Rc<Coordinator>, api: ApiMode, life: Duration) {
+    let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     let Some(outlet) = host.shards().first().map(|shard| shard.outlet.clone()) else { return };
     if life.is_zero() || api == ApiMode::V1Ttl {
         return;
@@ -55,7 +53,7 @@ pub(super) async fn run(zero: Rc<CoreZero>, api: ApiMode, life: Duration) {
     loop {
         let percent = executor::with_rng(|rng| rng.range(80, 121));
         executor::sleep((life / 6).min(PERIOD_MAX) * percent as u32 / 100).await;
-        if !zero.leads_first_region().await {
+        if !coordinator.leads_first_region().await {
             continue;
         }
         if let Err(error) = round(&pd, &settler, api, life).await {

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use base::{CoreId, ShardId};
 use futures_util::FutureExt as _;
-
-use super::core_zero::CoreZero;
 use shard::directory::MoveTicket;
 use shard::spread::{Spread, SpreadConfig, Wish};
 use shard::{Control, DiskUsage, RegionWork, reply};
+
+use crate::coordinator::Coordinator;
 
 /// How often the number of regions is looked at when nobody asks for it.
 const BALANCE_PERIOD: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ const FAILED_PAUSE: Duration = Duration::from_millis(100);
 
 /// What is known of load, and what was done about it.
 #[derive(Default)]
-pub(super) struct Balancing {
+pub(crate) struct Balancing {
     spread: RefCell<Spread>,
     wish: Cell<Option<Wish>>,
     /// Moves that were carried out because of load, and because of number.
@@ -33,11 +33,11 @@ pub(super) struct Balancing {
 
 impl Balancing {
     /// The shards that take part in moves, with their cores.
-    pub(super) fn begin(&self, config: SpreadConfig, homes: impl IntoIterator<Item = (ShardId, CoreId)>) {
+    pub(crate) fn begin(&self, config: SpreadConfig, homes: impl IntoIterator<Item = (ShardId, CoreId)>) {
         *self.spread.borrow_mut() = Spread::new(config, homes);
     }
 
-    pub(super) fn metrics_text(&self, out: &mut String) {
+    pub(crate) fn metrics_text(&self, out: &mut String) {
         for (why, counter) in [("load", &self.by_load_total), ("number", &self.by_number_total)] {
             // Writing to a string cannot fail.
             let _ = writeln!(out, "basalt_region_moves_total{{core=\"0\",why=\"{why}\"}} {}", counter.get());
@@ -45,7 +45,7 @@ impl Balancing {
     }
 }
 
-impl CoreZero {
+impl Coordinator {
     /// The move that is wished for because of load, else the next one that evens out numbers; and whether it is the first.
     fn next_move(&self) -> Option<(MoveTicket, bool)> {
         if self.host().is_ok_and(|host| host.node.disk.usage() > DiskUsage::AlmostFull) {
@@ -96,39 +96,39 @@ impl CoreZero {
 }
 
 /// Asks the cores what they have to do, once a beat; never if that is zero, or if there is only one core.
-pub(super) async fn watch_load(zero: Rc<CoreZero>, beat: Duration) {
-    let cores = zero.host().map_or(0, |host| host.node.mail.len());
+pub(crate) async fn watch_load(coordinator: Rc<Coordinator>, beat: Duration) {
+    let cores = coordinator.host().map_or(0, |host| host.node.mail.len());
     if beat.is_zero() || cores < 2 {
         return;
     }
     loop {
         executor::sleep(beat).await;
-        let Some(counted) = zero.take_work().await else { return };
-        zero.look_at_load(&counted);
+        let Some(counted) = coordinator.take_work().await else { return };
+        coordinator.look_at_load(&counted);
     }
 }
 
 /// Carries out moves, one at a time.
-pub(super) async fn carry_out_moves(zero: Rc<CoreZero>) {
+pub(crate) async fn carry_out_moves(coordinator: Rc<Coordinator>) {
     loop {
-        let Some((ticket, is_for_load)) = zero.next_move() else {
+        let Some((ticket, is_for_load)) = coordinator.next_move() else {
             futures_util::select_biased! {
-                () = zero.wake_balancer.notified().fuse() => {}
+                () = coordinator.wake_balancer.notified().fuse() => {}
                 () = executor::sleep(BALANCE_PERIOD).fuse() => {}
             }
             continue;
         };
-        match zero.carry_out(&ticket, false).await {
+        match coordinator.carry_out(&ticket, false).await {
             Some(Ok(())) => {
                 tracing::debug!(?ticket, is_for_load, "region moved");
-                let balancing = &zero.balancing;
+                let balancing = &coordinator.balancing;
                 let counter = if is_for_load { &balancing.by_load_total } else { &balancing.by_number_total };
                 counter.set(counter.get() + 1);
                 balancing.spread.borrow_mut().moves(executor::now(), ticket.region);
             }
             Some(Err(error)) => {
                 tracing::debug!(?ticket, %error, "region stays");
-                zero.balancing.spread.borrow_mut().stays(executor::now(), ticket.region);
+                coordinator.balancing.spread.borrow_mut().stays(executor::now(), ticket.region);
                 executor::sleep(FAILED_PAUSE).await;
             }
             None => return,

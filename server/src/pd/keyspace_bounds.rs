@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use executor::Class;
-
-use super::core_zero::CoreZero;
 use shard::ApiMode;
+
+use crate::coordinator::Coordinator;
 
 /// How long the start waits for the splits. The regions may have no quorum until other nodes have started.
 const START_WAIT: Duration = Duration::from_secs(2);
@@ -15,17 +15,17 @@ const START_WAIT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns when the bounds exist, or after [`START_WAIT`]; the attempts then continue in the background.
-pub(super) async fn ensure(zero: &Rc<CoreZero>, api: ApiMode) {
-    if api != ApiMode::V2 || executor::timeout(START_WAIT, split(zero.clone())).await.is_ok() {
+pub(crate) async fn ensure(coordinator: &Rc<Coordinator>, api: ApiMode) {
+    if api != ApiMode::V2 || executor::timeout(START_WAIT, split(coordinator.clone())).await.is_ok() {
         return;
     }
-    executor::spawn_local(Class::Background, split(zero.clone()));
+    executor::spawn_local(Class::Background, split(coordinator.clone()));
 }
 
-async fn split(zero: Rc<CoreZero>) {
+async fn split(coordinator: Rc<Coordinator>) {
     let keys: Vec<Bytes> = base::keyspace::bounds(0).into_iter().map(Bytes::from).collect();
-    while !zero.is_leaving.get() {
-        let Ok(pd) = zero.pd() else { return };
+    while !coordinator.is_leaving.get() {
+        let Ok(pd) = coordinator.pd() else { return };
         match pd.split_regions(keys.clone()).await {
             Ok(100) => return,
             result => tracing::debug!(?result, "the default keyspace is not split off yet"),

@@ -6,27 +6,27 @@ use std::time::Duration;
 
 use base::RegionId;
 use mvcc::txn::TimeStamp;
-
-use super::core_zero::CoreZero;
 use pd_client::{PdClient, PdClientError};
 use shard::{Control, CoreHost, Resolved};
 
+use crate::coordinator::Coordinator;
+
 /// One round after each `pause`; none if that is zero.
-pub(super) async fn advance(zero: Rc<CoreZero>, pause: Duration) {
-    let (Ok(host), Ok(pd), false) = (zero.host(), zero.pd(), pause.is_zero()) else { return };
+pub(crate) async fn advance(coordinator: Rc<Coordinator>, pause: Duration) {
+    let (Ok(host), Ok(pd), false) = (coordinator.host(), coordinator.pd(), pause.is_zero()) else { return };
     loop {
         executor::sleep(pause).await;
-        if let Err(error) = round(&zero, &host, &pd).await {
+        if let Err(error) = round(&coordinator, &host, &pd).await {
             tracing::debug!(%error, "the resolved timestamp stays");
         }
     }
 }
 
-async fn round(zero: &CoreZero, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
+async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
     let fresh = TimeStamp(pd.timestamps(1).await?);
     let Some(of_cores) = host.ask_all(|reply| Control::Resolve { fresh, reply }).await else { return Ok(()) };
     let known: Resolved = of_cores.into_iter().flatten().collect();
-    let least = least(zero.directory.borrow().versions(), &known, fresh);
+    let least = least(coordinator.directory.borrow().versions(), &known, fresh);
     match least {
         Some(least) => pd.report_min_resolved_ts(host.node.store.0, least.0).await,
         None => Ok(()),

@@ -6,30 +6,30 @@ use std::sync::Arc;
 use base::{CoreId, RegionId};
 use executor::{Class, MailReceiver, Task};
 use proto::deadlock::DeadlockService;
-
-use super::core_zero::CoreZero;
-use super::{Node, status};
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
 use shard::{Control, CoreHost, CoreMail, compare, destroy_range, moves, note_vote, orders, snapshots};
+
+use crate::coordinator::Coordinator;
+use crate::{Node, status};
 
 /// Regions that one letter reports, and that are looked at before other tasks get their turn.
 const REPORTS_PER_LETTER: usize = 256;
 
 /// What reads the mail of a core, and what serves the connections that come with it.
-pub(super) struct Mailroom {
-    pub(super) reader: Task<()>,
+pub(crate) struct Mailroom {
+    pub(crate) reader: Task<()>,
     /// Keeps `max_ts` synced.
-    pub(super) max_ts_sync: Task<()>,
-    pub(super) server: Rc<net::Server>,
-    pub(super) health: Rc<net::Health>,
+    pub(crate) max_ts_sync: Task<()>,
+    pub(crate) server: Rc<net::Server>,
+    pub(crate) health: Rc<net::Health>,
 }
 
 /// Starts reading the mail of `host`'s core; `zero` on core 0.
-pub(super) fn read(
+pub(crate) fn read(
     node: &Arc<Node>,
     host: &Rc<CoreHost>,
-    zero: Option<&Rc<CoreZero>>,
+    coordinator: Option<&Rc<Coordinator>>,
     mail: MailReceiver<CoreMail>,
 ) -> Mailroom {
     let service = TikvService::new(host.clone(), &node.config.shard);
@@ -40,7 +40,7 @@ pub(super) fn read(
     let router = net::Router::new().add(Rc::new(tikv)).add(Rc::new(deadlock)).add(health.service());
     let metrics = Rc::new(net::NetMetrics::default());
     let server = Rc::new(net::Server::new(Rc::new(router), None, node.config.server.clone(), metrics.clone()));
-    let (handler_host, zero) = (host.clone(), zero.cloned());
+    let (handler_host, coordinator) = (host.clone(), coordinator.cloned());
     let serving = server.clone();
     let handler = move |letter: CoreMail| match letter {
         CoreMail::Connection(placed) => {
@@ -62,9 +62,9 @@ pub(super) fn read(
             Control::Report => report(&handler_host),
             Control::Order(order) => orders::begin(&handler_host, order),
             // It came here because this core has the region, or because this is core 0 and nobody has it.
-            Control::Raft(letter) => match (handler_host.local(RegionId(letter.region_id)), &zero) {
-                (Err(_), Some(zero)) if handler_host.route(RegionId(letter.region_id)) == CoreId(0) => {
-                    zero.handle(Control::Raft(letter));
+            Control::Raft(letter) => match (handler_host.local(RegionId(letter.region_id)), &coordinator) {
+                (Err(_), Some(coordinator)) if handler_host.route(RegionId(letter.region_id)) == CoreId(0) => {
+                    coordinator.handle(Control::Raft(letter));
                 }
                 _ => handler_host.deliver(letter),
             },
@@ -119,15 +119,15 @@ pub(super) fn read(
             }
             Control::Metrics { reply } => {
                 let mut text = status::metrics_text(&handler_host, &metrics, &service);
-                if let Some(zero) = &zero {
-                    zero.pd_events.metrics_text(&mut text);
-                    zero.balancing.metrics_text(&mut text);
+                if let Some(coordinator) = &coordinator {
+                    coordinator.pd_events.metrics_text(&mut text);
+                    coordinator.balancing.metrics_text(&mut text);
                 }
                 reply.send(text);
             }
             other => {
-                if let Some(zero) = &zero {
-                    zero.handle(other);
+                if let Some(coordinator) = &coordinator {
+                    coordinator.handle(other);
                 }
             }
         },

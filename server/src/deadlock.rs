@@ -21,10 +21,10 @@ use futures_util::FutureExt as _;
 use mvcc::txn::{TimeStamp, Wait, WaitGraph, key_hash};
 use proto::deadlock::{DeadlockClient, DeadlockRequest, DeadlockRequestType as Tp, DeadlockResponse};
 use proto::rpc::{CallContext, Code, Status};
-
-use super::core_zero::CoreZero;
 use service::deadlock::{entry_of, wait_of};
 use shard::{Control, Reply, reply};
+
+use crate::coordinator::Coordinator;
 
 /// No request waits longer for a lock (`pessimistic-txn.wait-for-lock-timeout`, and some for the way of the letters).
 const WAIT_LASTS: Duration = Duration::from_millis(1500);
@@ -55,7 +55,7 @@ struct Waiting {
 }
 
 /// Core 0's part.
-pub(super) struct Detector {
+pub(crate) struct Detector {
     /// Waits of this node's requests, by their transactions and names.
     own: RefCell<BTreeMap<(TimeStamp, u64), Waiting>>,
     /// Waits of all nodes, while this one leads the first region.
@@ -85,7 +85,7 @@ impl Default for Detector {
 
 impl Detector {
     /// This node's requests that wait, the first ones of them, each with how long it has waited.
-    pub(super) fn list(&self) -> Vec<(Wait, Duration)> {
+    pub(crate) fn list(&self) -> Vec<(Wait, Duration)> {
         let now = executor::now();
         let own = self.own.borrow();
         own.values().take(LISTED_MAX).map(|waiting| (waiting.wait.clone(), now.since(waiting.since))).collect()
@@ -149,10 +149,10 @@ impl Detector {
     }
 }
 
-impl CoreZero {
+impl Coordinator {
     /// A request of this node begins to wait, under a name that no other one bears. `refused` hears of it if that closes a
     /// circle.
-    pub(super) fn begin_wait(self: &Rc<Self>, name: u64, wait: Wait, refused: Option<Reply<Vec<Wait>>>) {
+    pub(crate) fn begin_wait(self: &Rc<Self>, name: u64, wait: Wait, refused: Option<Reply<Vec<Wait>>>) {
         let (name, may_close) = ((wait.txn, name), refused.is_some());
         let waiting = Waiting { wait, since: executor::now(), told: None, refused };
         self.detector.own.borrow_mut().insert(name, waiting);
@@ -166,7 +166,7 @@ impl CoreZero {
     }
 
     /// It waits no more.
-    pub(super) fn end_wait(&self, txn: TimeStamp, name: u64) {
+    pub(crate) fn end_wait(&self, txn: TimeStamp, name: u64) {
         let detector = &self.detector;
         let Some(Waiting { wait, told, .. }) = detector.own.borrow_mut().remove(&(txn, name)) else { return };
         if !detector.same(&wait).is_empty() {
@@ -207,22 +207,22 @@ impl CoreZero {
         if self.detector.is_searching.replace(true) {
             return;
         }
-        let zero = self.clone();
+        let coordinator = self.clone();
         executor::spawn_local(Class::Foreground, async move {
-            let detector = &zero.detector;
+            let detector = &coordinator.detector;
             while detector.has_listeners() {
-                let Some(place) = zero.find_place().await else {
+                let Some(place) = coordinator.find_place().await else {
                     executor::sleep(PAUSE).await;
                     continue;
                 };
                 detector.place.set(Some((place, executor::now())));
                 let names: Vec<_> = detector.own.borrow().keys().copied().collect();
-                names.into_iter().for_each(|name| zero.submit(place, name));
+                names.into_iter().for_each(|name| coordinator.submit(place, name));
                 if let Place::At(store) = place
                     && !detector.queue.borrow().is_empty()
                 {
                     // Some may have been told while the last stream was on its way out.
-                    zero.keep_line(store);
+                    coordinator.keep_line(store);
                 }
                 break;
             }
@@ -247,7 +247,7 @@ impl CoreZero {
     }
 
     /// Whether this node leads the cluster's first region, as far as it knows.
-    pub(super) async fn leads_first_region(&self) -> bool {
+    pub(crate) async fn leads_first_region(&self) -> bool {
         self.find_place().await == Some(Place::Here)
     }
 
@@ -264,15 +264,15 @@ impl CoreZero {
             return;
         }
         self.detector.line.set(Some(store));
-        let zero = self.clone();
+        let coordinator = self.clone();
         executor::spawn_local(Class::Foreground, async move {
-            if let Err(status) = zero.run_line(store).await {
+            if let Err(status) = coordinator.run_line(store).await {
                 tracing::debug!(%store, %status, "waits are not told to the detector of deadlocks");
             }
-            zero.detector.forget_told();
+            coordinator.detector.forget_told();
             executor::sleep(PAUSE).await;
-            zero.detector.line.set(None);
-            zero.look_for_place();
+            coordinator.detector.line.set(None);
+            coordinator.look_for_place();
         });
     }
 
@@ -302,7 +302,7 @@ impl CoreZero {
     }
 
     /// One message of another store's stream; what is to be answered, if anything.
-    pub(super) fn detect(
+    pub(crate) fn detect(
         self: &Rc<Self>,
         request: DeadlockRequest,
         reply: Reply<Result<Option<DeadlockResponse>, Status>>,
@@ -310,15 +310,15 @@ impl CoreZero {
         match self.detector.known_place() {
             Some(Place::Here) => reply.send(Ok(self.detect_here(&request))),
             _ => {
-                let zero = self.clone();
+                let coordinator = self.clone();
                 executor::spawn_local(Class::Foreground, async move {
-                    let place = zero.find_place().await;
+                    let place = coordinator.find_place().await;
                     if place != Some(Place::Here) {
                         let why = "this store does not lead the first region";
                         return reply.send(Err(Status::new(Code::FailedPrecondition, why)));
                     }
-                    zero.detector.place.set(Some((Place::Here, executor::now())));
-                    reply.send(Ok(zero.detect_here(&request)));
+                    coordinator.detector.place.set(Some((Place::Here, executor::now())));
+                    reply.send(Ok(coordinator.detect_here(&request)));
                 });
             }
         }

@@ -11,16 +11,16 @@ use std::time::Duration;
 use base::StoreId;
 use executor::Class;
 use proto::metapb;
-
-use super::core_zero::CoreZero;
 use shard::{Lookup, Reply};
+
+use crate::coordinator::Coordinator;
 
 /// How long a refresh is waited for when an address is known. A later answer is kept for the next look-up.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
 
 /// The last known address of each store.
 #[derive(Default)]
-pub(super) struct StoreAddresses(RefCell<BTreeMap<StoreId, String>>);
+pub(crate) struct StoreAddresses(RefCell<BTreeMap<StoreId, String>>);
 
 impl StoreAddresses {
     fn cached(&self, store: StoreId) -> Option<String> {
@@ -60,9 +60,9 @@ impl StoreAddresses {
     }
 }
 
-impl CoreZero {
+impl Coordinator {
     /// Answers a core that asks for a store's address.
-    pub(super) fn store_address(&self, store: StoreId, lookup: Lookup, reply: Reply<Option<String>>) {
+    pub(crate) fn store_address(&self, store: StoreId, lookup: Lookup, reply: Reply<Option<String>>) {
         let pd = self.pd();
         let fetch = async move { pd.ok()?.store(store.0).await.ok() };
         let found = self.addresses.clone().find(store, lookup, fetch);
@@ -71,11 +71,11 @@ impl CoreZero {
 }
 
 /// Fetches the addresses of all stores, now and once per `period`.
-pub(super) async fn refresh(zero: Rc<CoreZero>, period: Duration) {
-    let Ok(pd) = zero.pd() else { return };
+pub(crate) async fn refresh(coordinator: Rc<Coordinator>, period: Duration) {
+    let Ok(pd) = coordinator.pd() else { return };
     loop {
         match pd.stores().await {
-            Ok(stores) => stores.into_iter().for_each(|store| zero.addresses.update(store)),
+            Ok(stores) => stores.into_iter().for_each(|store| coordinator.addresses.update(store)),
             Err(error) => tracing::debug!(%error, "store addresses were not refreshed; the last ones stay in use"),
         }
         executor::sleep(period).await;

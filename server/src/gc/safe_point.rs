@@ -7,16 +7,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::CoreId;
-
-use super::Node;
-use super::core_zero::CoreZero;
 use engine::SafePoints;
 use pd_client::{PdClient, PdClientError};
 use shard::{ApiMode, Control};
 
+use crate::Node;
+use crate::coordinator::Coordinator;
+
 /// Asks again and again, and tells all cores of what has risen.
-pub(super) async fn watch(node: Arc<Node>, zero: Rc<CoreZero>) {
-    let (Ok(host), Ok(pd)) = (zero.host(), zero.pd()) else { return };
+pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
+    let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     let mut known = None;
     loop {
         match ask(&pd, node.config.api).await {

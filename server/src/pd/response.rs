@@ -8,15 +8,15 @@ use std::fmt::Write as _;
 use std::rc::Rc;
 
 use base::{PeerId, RegionId};
+use pd_client::PdEvent;
 use proto::pdpb::RegionHeartbeatResponse;
 use proto::{pdpb, raft_cmdpb};
-
-use super::NodeError;
-use super::core_zero::CoreZero;
-use super::heartbeats::ask_for_reports;
-use pd_client::PdEvent;
 use shard::Control;
 use shard::orders::{Order, SplitOrder};
+
+use super::heartbeat::ask_for_reports;
+use crate::NodeError;
+use crate::coordinator::Coordinator;
 
 /// What a message of the stream is. If it asks for several things, the first in this order counts, as in TiKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Kind {
 
 /// Counters of the stream.
 #[derive(Debug, Default)]
-pub(super) struct PdEvents {
+pub(crate) struct PdEvents {
     /// Times that the stream was opened.
     streams_total: Cell<u64>,
     /// Messages, by kind in the order of [`Kind::ALL`].
@@ -77,7 +77,7 @@ impl PdEvents {
     }
 
     /// The counters as lines of the Prometheus text format.
-    pub(super) fn metrics_text(&self, out: &mut String) {
+    pub(crate) fn metrics_text(&self, out: &mut String) {
         // Writing to a string cannot fail.
         let _ = writeln!(out, "basalt_pd_streams_total{{core=\"0\"}} {}", self.streams_total.get());
         let _ = writeln!(out, "basalt_pd_orders_ignored_total{{core=\"0\"}} {}", self.ignored_total.get());
@@ -87,17 +87,17 @@ impl PdEvents {
     }
 }
 
-impl CoreZero {
+impl Coordinator {
     /// Hears the client's events from now on. To be called when the placement driver knows this store; if the stream
     /// is open by then, everything is reported at once.
-    pub(super) fn listen_to_pd(self: &Rc<Self>) -> Result<(), NodeError> {
+    pub(crate) fn listen_to_pd(self: &Rc<Self>) -> Result<(), NodeError> {
         // The client is ours: what it holds of us must not keep us alive.
-        let zero = Rc::downgrade(self);
+        let coordinator = Rc::downgrade(self);
         self.pd()?.listen(move |event| {
-            let Some(zero) = zero.upgrade() else { return };
+            let Some(coordinator) = coordinator.upgrade() else { return };
             match event {
-                PdEvent::Connected => zero.report_everything(),
-                PdEvent::Order(order) => zero.take_order(order),
+                PdEvent::Connected => coordinator.report_everything(),
+                PdEvent::Order(order) => coordinator.take_order(order),
             }
         });
         Ok(())

@@ -6,10 +6,10 @@ use std::time::Duration;
 use base::{PeerId, RegionId, ShardId};
 use executor::Class;
 use proto::metapb;
-
-use super::core_zero::CoreZero;
 use shard::directory::MoveTicket;
 use shard::{Control, MoveError, PeerView, reply};
+
+use super::Coordinator;
 
 /// Regions of a merge stay where they are for so long after they were asked to come together.
 const PINNED: Duration = Duration::from_secs(5);
@@ -18,9 +18,9 @@ const PINS_MAX: usize = 1024;
 /// For how long it is known that a snapshot was refused. Its sender tries again sooner.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 
-impl CoreZero {
+impl Coordinator {
     /// Regions that balancing leaves where they are.
-    pub(super) fn is_pinned(&self, region: RegionId) -> bool {
+    pub(crate) fn is_pinned(&self, region: RegionId) -> bool {
         self.pinned.borrow().get(&region).is_some_and(|until| executor::now() < *until)
     }
 
@@ -57,9 +57,9 @@ impl CoreZero {
             }
         };
         let Some(ticket) = ticket else { return };
-        let zero = self.clone();
+        let coordinator = self.clone();
         executor::spawn_local(Class::Background, async move {
-            match zero.carry_out(&ticket, true).await {
+            match coordinator.carry_out(&ticket, true).await {
                 Some(Ok(())) => tracing::debug!(?ticket, "a source has come to its target"),
                 Some(Err(error)) => tracing::debug!(?ticket, %error, "a source stays"),
                 None => {}
@@ -90,7 +90,7 @@ impl CoreZero {
     }
 
     /// Carries a reserved move out, `at_once` though its group has no leader; `None` if the node is closing.
-    pub(super) async fn carry_out(&self, ticket: &MoveTicket, at_once: bool) -> Option<Result<(), MoveError>> {
+    pub(crate) async fn carry_out(&self, ticket: &MoveTicket, at_once: bool) -> Option<Result<(), MoveError>> {
         let host = self.host().ok()?;
         let (reply, answer) = reply();
         host.control(host.core_of(ticket.source), Control::Move { ticket: ticket.clone(), at_once, reply });

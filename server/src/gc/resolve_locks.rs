@@ -11,13 +11,13 @@ use std::time::Duration;
 use base::StoreId;
 use bytes::Bytes;
 use mvcc::txn::{holder_infos, key};
+use pd_client::PdClient;
 use proto::command::RegionCommand;
 use proto::rpc::CallContext;
 use proto::{kvrpcpb as kv, tikvpb::TikvClient};
-
-use super::GcWorkerError;
-use pd_client::PdClient;
 use shard::{ApiMode, Outlet};
+
+use super::worker::GcWorkerError;
 
 /// How long one call may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

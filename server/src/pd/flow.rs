@@ -49,7 +49,7 @@ impl Pot {
 
 /// Of the whole store, and the reads of each region. Bounded by the regions that led here lately.
 #[derive(Default)]
-pub(super) struct Traffic(RefCell<Pots>);
+pub(crate) struct Traffic(RefCell<Pots>);
 
 #[derive(Default)]
 struct Pots {
@@ -60,7 +60,7 @@ struct Pots {
 
 impl Traffic {
     /// Notes what a region's leader counted within so many seconds: bytes and keys that were written, and those read.
-    pub(super) fn note(&self, region: u64, written: (u64, u64), read: (u64, u64), seconds: u64) {
+    pub(crate) fn note(&self, region: u64, written: (u64, u64), read: (u64, u64), seconds: u64) {
         let mut pots = self.0.borrow_mut();
         pots.writes.add(written.0, written.1, seconds);
         pots.reads.add(read.0, read.1, seconds);
@@ -70,7 +70,7 @@ impl Traffic {
     }
 
     /// Fills in the sums of a store heartbeat that is about so many seconds.
-    pub(super) fn pay(&self, stats: &mut pdpb::StoreStats, seconds: u64) {
+    pub(crate) fn pay(&self, stats: &mut pdpb::StoreStats, seconds: u64) {
         let mut pots = self.0.borrow_mut();
         (stats.bytes_written, stats.keys_written) = pots.writes.pay(seconds);
         (stats.bytes_read, stats.keys_read) = pots.reads.pay(seconds);

@@ -9,9 +9,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::core_zero::CoreZero;
-use super::{Node, NodeConfig};
 use shard::DiskUsage;
+
+use crate::coordinator::Coordinator;
+use crate::{Node, NodeConfig};
 
 /// Time between two looks. Half of the default reserve takes a fast disk longer to fill.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -33,9 +34,9 @@ pub struct DiskConfig {
 
 /// A disk at one moment, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Space {
-    pub(super) capacity: u64,
-    pub(super) available: u64,
+pub(crate) struct Space {
+    pub(crate) capacity: u64,
+    pub(crate) available: u64,
 }
 
 impl DiskConfig {
@@ -73,7 +74,7 @@ async fn look(config: &NodeConfig) -> Option<Space> {
 }
 
 /// Gives up the reserve file if the disk is too full to open the shards.
-pub(super) async fn make_room_to_start(config: &NodeConfig) {
+pub(crate) async fn make_room_to_start(config: &NodeConfig) {
     let Some(disk) = look(config).await else { return };
     if disk.available < reserve(config, disk.capacity) / 8 {
         give_up_reserve(config).await;
@@ -101,18 +102,18 @@ async fn take_reserve(config: &NodeConfig, bytes: u64) -> bool {
 }
 
 /// The store's share of its disk, for PD.
-pub(super) async fn space(node: &Node, zero: &CoreZero) -> Space {
-    let used = zero.host().map_or(0, |host| host.node.storage.file_bytes());
+pub(crate) async fn space(node: &Node, coordinator: &Coordinator) -> Space {
+    let used = coordinator.host().map_or(0, |host| host.node.storage.file_bytes());
     look(&node.config).await.map_or(Space::default(), |disk| node.config.disk.share(disk, used))
 }
 
 /// Looks again and again, and tells all cores and PD of what has changed.
-pub(super) async fn watch(node: Arc<Node>, zero: Rc<CoreZero>) {
-    let Ok(host) = zero.host() else { return };
+pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
+    let Ok(host) = coordinator.host() else { return };
     let (gauge, config) = (&host.node.disk, &node.config);
     let mut has_reserve = false;
     loop {
-        let space = space(&node, &zero).await;
+        let space = space(&node, &coordinator).await;
         let (reserve, before) = (reserve(config, space.capacity), gauge.usage());
         if space.capacity > 0 && reserve > 0 {
             let unflushed = gauge.unflushed_bytes();
@@ -129,7 +130,7 @@ pub(super) async fn watch(node: Arc<Node>, zero: Rc<CoreZero>) {
                     reserve,
                     "how full the disk is has changed"
                 );
-                zero.wake_store_heartbeat.notify();
+                coordinator.wake_store_heartbeat.notify();
             }
             if usage == DiskUsage::Exhausted && before != usage {
                 give_up_reserve(config).await;

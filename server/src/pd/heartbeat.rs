@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 
 use base::{CoreId, RegionId};
 use futures_util::FutureExt as _;
-use proto::{metapb, pdpb};
-
-use super::Node;
-use super::core_zero::CoreZero;
-use super::disk::{self, Space};
 use pd_client::PdClient;
+use proto::{metapb, pdpb};
 use shard::{Control, CoreHost, DiskUsage, RegionReport};
+
+use crate::Node;
+use crate::coordinator::Coordinator;
+use crate::disk_monitor::{self, Space};
 
 /// Less than the term of any leader.
 const FIRST_TERM: u64 = 1;
@@ -20,9 +20,9 @@ const FIRST_TERM: u64 = 1;
 const HEALTHY: u64 = 1;
 const SLOW: u64 = 100;
 
-impl CoreZero {
+impl Coordinator {
     /// Passes a leader's report on to PD.
-    pub(super) fn heartbeat(&self, report: RegionReport) {
+    pub(crate) fn heartbeat(&self, report: RegionReport) {
         // PD divides by the interval.
         let now = executor::unix_time().seconds().max(report.counted_since + 1);
         let (written, read) = ((report.bytes_written, report.keys_written), (report.bytes_read, report.keys_read));
@@ -123,55 +123,55 @@ impl CoreZero {
     }
 
     /// Tells PD that the node is about to stop, so that it sends no leaders here.
-    pub(super) fn say_goodbye(&self) {
+    pub(crate) fn say_goodbye(&self) {
         self.is_leaving.set(true);
         self.wake_store_heartbeat.notify();
     }
 }
 
 /// Tells PD of splits, one after the other, and then lets the leaders report themselves.
-pub(super) async fn report_splits(zero: Rc<CoreZero>) {
+pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
     loop {
-        let next = zero.splits.borrow().front().cloned();
-        let (Some((shard, regions)), Ok(pd), Ok(host)) = (next, zero.pd(), zero.host()) else {
-            zero.wake_reporter.notified().await;
+        let next = coordinator.splits.borrow().front().cloned();
+        let (Some((shard, regions)), Ok(pd), Ok(host)) = (next, coordinator.pd(), coordinator.host()) else {
+            coordinator.wake_reporter.notified().await;
             continue;
         };
         if let Err(error) = pd.report_batch_split(regions.clone()).await {
             tracing::debug!(%error, "split was not reported; heartbeats will tell");
         }
-        zero.splits.borrow_mut().pop_front();
+        coordinator.splits.borrow_mut().pop_front();
         // The parent is the oldest of them, and ids rise.
         if let Some(parent) = regions.iter().map(|region| region.id).min() {
             let children = regions.into_iter().filter(|region| region.id != parent);
-            zero.unannounced.borrow_mut().extend(children.map(|child| (parent, child)));
+            coordinator.unannounced.borrow_mut().extend(children.map(|child| (parent, child)));
         }
         host.control(host.core_of(shard), Control::Report);
     }
 }
 
 /// Reports the store's numbers, once per period and whenever the stream to PD is new.
-pub(super) async fn store_heartbeats(node: Arc<Node>, zero: Rc<CoreZero>, start_timestamp: u64) {
+pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinator>, start_timestamp: u64) {
     let mut since = executor::unix_time().seconds();
     loop {
-        let space = disk::space(&node, &zero).await;
+        let space = disk_monitor::space(&node, &coordinator).await;
         // PD divides by the interval.
         let now = executor::unix_time().seconds().max(since + 1);
-        let (Ok(pd), Ok(host)) = (zero.pd(), zero.host()) else { return };
-        let stats = zero.store_stats(host.node.store.0, start_timestamp, (since, now), space);
+        let (Ok(pd), Ok(host)) = (coordinator.pd(), coordinator.host()) else { return };
+        let stats = coordinator.store_stats(host.node.store.0, start_timestamp, (since, now), space);
         since = now;
         if let Err(error) = pd.store_heartbeat(stats).await {
             tracing::warn!(%error, "store heartbeat failed");
         }
         futures_util::select_biased! {
-            () = zero.wake_store_heartbeat.notified().fuse() => {}
+            () = coordinator.wake_store_heartbeat.notified().fuse() => {}
             () = executor::sleep(node.config.store_heartbeat).fuse() => {}
         }
     }
 }
 
 /// Asks every core for its leaders' reports, once per period.
-pub(super) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
+pub(crate) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
     loop {
         executor::sleep(node.config.region_heartbeat).await;
         ask_for_reports(&host);
@@ -179,7 +179,7 @@ pub(super) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
 }
 
 /// Has every core report all regions that lead there.
-pub(super) fn ask_for_reports(host: &CoreHost) {
+pub(crate) fn ask_for_reports(host: &CoreHost) {
     for core in 0..host.node.mail.len() {
         host.control(CoreId(core as u16), Control::Report);
     }

@@ -1,0 +1,226 @@
+//! The main task of each core: opens the core's shards, ticks them, and closes them at shutdown.
+
+use std::rc::Rc;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use base::{CoreId, RegionId, ShardId};
+use executor::{Class, MailReceiver};
+use futures_util::future::LocalBoxFuture;
+use proto::rpc::LocalFuture;
+use shard::directory::Tombstones;
+use shard::{Control, CoreHost, CoreOutlet, DiskUsage, Lines, Opened, ShardConfig, core_of, reply};
+
+use crate::coordinator::{self, Coordinator};
+use crate::node::{CoreStart, FromCore, ToCore};
+use crate::{Node, NodeError, NodeIdent, dispatch, shard_dir, shutdown};
+
+/// The main of core `core`: returns when the node has stopped.
+///
+/// The future is boxed so that the node is compiled in this crate, not in each caller.
+pub fn run_core(node: Arc<Node>, core: CoreId) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
+        let Some(start) = node.take_start(core) else { return };
+        if core != CoreId(0) {
+            return serve_core(&node, core, start, None).await;
+        }
+        let from_cores = node.from_cores.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(from_cores) = from_cores else { return };
+        let coordinator = Coordinator::new();
+        let duties =
+            executor::spawn_local(Class::Foreground, coordinator::run(node.clone(), coordinator.clone(), from_cores));
+        serve_core(&node, core, start, Some(coordinator)).await;
+        duties.await;
+    })
+}
+
+async fn serve_core(node: &Arc<Node>, core: CoreId, start: CoreStart, coordinator: Option<Rc<Coordinator>>) {
+    if let Err(error) = run_shards(node, core, start, coordinator).await {
+        let why = error.to_string();
+        // Core 0 may be gone already.
+        let _ = node.up.send(FromCore::Failed).await;
+        node.fail(why);
+    }
+    // Again, or for the first time if the core has not come so far; core 0 may be gone.
+    let _ = node.up.send(FromCore::Drained(core)).await;
+}
+
+async fn run_shards(
+    node: &Arc<Node>,
+    core: CoreId,
+    start: CoreStart,
+    coordinator: Option<Rc<Coordinator>>,
+) -> Result<(), NodeError> {
+    let CoreStart { mut begin, mail } = start;
+    let Some(ToCore::Begin { shared, shards, ident }) = receive(&mut begin).await else {
+        return Ok(());
+    };
+    let host: Rc<CoreHost> = CoreHost::new(core, shared);
+    let outlet: Rc<CoreOutlet> = Rc::new(CoreOutlet {
+        host: Rc::downgrade(&host),
+        on_failure: {
+            let node = node.clone();
+            Rc::new(move |shard, why| node.fail(format!("shard {shard}: {why}")))
+        },
+        on_leader: {
+            let node = node.clone();
+            Rc::new(move |region, peer, term| node.source.leads(region, peer, term))
+        },
+        lines: lines(&host, node.config.channels(), &node.config.shard),
+    });
+    let mine = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mail.len()) == core);
+    let mut opened: Vec<Opened> = Vec::new();
+    for shard in mine {
+        opened.push(open_shard(node, &ident, shard, outlet.clone()).await?);
+    }
+    let claims = opened.iter().flat_map(|opened| opened.claims.iter().cloned()).collect();
+    let mut buried = Tombstones::new();
+    opened.iter().for_each(|opened| shard::directory::bury(&mut buried, &opened.buried));
+    let damaged = opened.iter().filter(|opened| opened.damage.is_some()).map(|opened| opened.shard.id).collect();
+    let lost = opened.iter().flat_map(|opened| opened.lost.iter().copied()).collect();
+    if node.up.send(FromCore::Opened { claims, buried, damaged, lost }).await.is_err() {
+        return Err(NodeError::Stopped);
+    }
+    let Some(ToCore::Serve { erase, routes }) = receive(&mut begin).await else {
+        return Ok(());
+    };
+    host.update_routes(&routes);
+    for opened in opened {
+        let id = opened.shard.id;
+        let gone: Vec<RegionId> = erase.iter().filter(|(shard, _)| *shard == id).map(|(_, region)| *region).collect();
+        host.add_shard(opened.start(&gone).await?);
+    }
+    let ticker = executor::spawn_local(Class::Raft, tick(node.clone(), host.clone()));
+    let mailroom = dispatch::read(node, &host, coordinator.as_ref(), mail);
+    if let Some(coordinator) = &coordinator {
+        coordinator.attach(host.clone());
+    }
+    if node.up.send(FromCore::Started).await.is_err() {
+        return Err(NodeError::Stopped);
+    }
+    executor::shutdown_signal().await;
+    // After a failure the others elect sooner than they could be asked.
+    if node.failure().is_none() {
+        shutdown::hand_over(&host).await;
+    }
+    // Core 0 may be gone.
+    let _ = node.up.send(FromCore::HandedOver(core)).await;
+    shutdown::drain(node, core, &mailroom, &mut begin).await;
+    ticker.cancel();
+    mailroom.max_ts_sync.cancel();
+    for shard in host.shards() {
+        shard.close().await;
+    }
+    mailroom.reader.cancel();
+    for shard in host.shards() {
+        let engine = shard.engine.clone();
+        if let Err(error) = executor::blocking(Class::Background, move || engine.close()).await {
+            tracing::warn!(shard = shard.id.0, %error, "engine did not close");
+        }
+    }
+    Ok(())
+}
+
+/// The lines of `host`'s core to other stores.
+fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig) -> Lines {
+    let (resolving, losing) = (Rc::downgrade(host), Rc::downgrade(host));
+    let resolve = move |store, lookup| -> LocalFuture<Option<String>> {
+        let host = resolving.upgrade();
+        Box::pin(async move {
+            let (reply, answer) = reply();
+            host?.control(CoreId(0), Control::StoreAddress { store, lookup, reply });
+            answer.wait().await?
+        })
+    };
+    let on_lost = move |region, peer| {
+        if let Some(shard) = losing.upgrade().and_then(|host| host.local(region).ok()) {
+            shard.unreachable(region, peer);
+        }
+    };
+    Lines::new(host.node.cluster, Rc::new(resolve), Rc::new(on_lost), channels, config)
+}
+
+/// The next letter from core 0, or nothing if the node stops before it comes.
+async fn receive(begin: &mut MailReceiver<ToCore>) -> Option<ToCore> {
+    use futures_util::FutureExt as _;
+    futures_util::select_biased! {
+        letter = begin.recv().fuse() => letter,
+        () = executor::shutdown_signal().fuse() => None,
+    }
+}
+
+/// Leaders that a full node asks to go at a time, per shard and tick.
+const LEADERS_TO_ROOM: usize = 16;
+
+/// Gives the shards their sense of time, bounds what they keep in memory, and sends leaders away while the disk is full.
+/// Where raft needs no ticks, once a second is enough for flushes by age and for values that expire, and lets an idle core
+/// sleep.
+async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
+    const SECOND: Duration = Duration::from_secs(1);
+    let mut unflushed = 0;
+    loop {
+        node.source.tick(executor::unix_time().seconds());
+        let shards = host.shards();
+        let raft = shards.iter().filter(|shard| shard.needs_ticks()).map(|shard| shard.config.tick).min();
+        let tick = raft.unwrap_or(SECOND);
+        executor::sleep(tick).await;
+        let is_full = host.node.disk.usage() > DiskUsage::Normal;
+        let before = std::mem::take(&mut unflushed);
+        for shard in shards {
+            shard.watch_log(tick);
+            shard.bound_entry_cache();
+            shard.tick();
+            unflushed += shard.metrics.log_unflushed_bytes.get();
+            if is_full {
+                shard.hand_leaders_to_room(LEADERS_TO_ROOM);
+            }
+        }
+        host.node.disk.note_unflushed(before, unflushed);
+    }
+}
+
+async fn open_shard(
+    node: &Arc<Node>,
+    ident: &NodeIdent,
+    shard: ShardId,
+    outlet: Rc<CoreOutlet>,
+) -> Result<Opened, NodeError> {
+    let dir = shard_dir(&node.config.data_dir, shard);
+    for folder in ["engine", "log", "snap"] {
+        let folder = dir.join(folder);
+        executor::fs::create_dir_all(&folder)
+            .await
+            .map_err(|source| NodeError::Io { what: format!("folder {}", folder.display()), source })?;
+    }
+    let engine = {
+        let (node, dir) = (node.clone(), dir.join("engine"));
+        executor::blocking(Class::Background, move || node.source.open(shard, &dir))
+            .await
+            .map_err(|why| shard::OpenError::Engine { shard, why })?
+    };
+    let seed = match node.config.seed {
+        0 => executor::with_rng(base::Prng::next_u64),
+        given => base::hash::fold(given, u64::from(shard.0)),
+    };
+    let opened = shard::open(
+        shard,
+        ident.store_id.into(),
+        engine,
+        &dir.join("log"),
+        &dir.join("snap"),
+        node.config.shard.clone(),
+        node.config.log.clone(),
+        outlet,
+        seed,
+    )
+    .await?;
+    if let Some(damage) = &opened.damage {
+        tracing::error!(
+            shard = shard.0,
+            ?damage,
+            "raft log is damaged: its peers neither vote nor serve (`basalt ctl damage`)"
+        );
+    }
+    tracing::info!(shard = shard.0, regions = opened.claims.len(), replayed = opened.replayed, "shard opened");
+    Ok(opened)
+}

@@ -1,0 +1,165 @@
+//! The status port: metrics, configuration, and a page for people. HTTP/1.1 on core 0.
+
+mod metrics;
+mod page;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base::{CoreId, RegionId};
+use executor::{Class, LogFault};
+use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
+use proto::rpc::LocalFuture;
+use shard::{Control, CoreHost, ShardDescription, reply};
+
+use crate::config::ANNOUNCED_VERSION;
+use crate::{Node, NodeIdent};
+use page::page;
+
+pub(crate) use metrics::metrics_text;
+
+/// The node as `/status` and the page show it.
+#[derive(Clone, Debug, Default, serde::Serialize)]
+pub struct StatusReport {
+    /// The program's version.
+    pub version: String,
+    /// The version that the protocol is told.
+    pub announced_version: String,
+    /// The cluster.
+    pub cluster_id: u64,
+    /// The node.
+    pub store_id: u64,
+    /// The I/O backend, and why.
+    pub io: String,
+    /// `raft-kv`: what PD calls an engine whose regions share a database.
+    pub engine_type: String,
+    /// The fault that `--plant` injects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub injected_fault: Option<&'static str>,
+    /// Shards, by core.
+    pub shards: Vec<ShardDescription>,
+}
+
+#[derive(Clone)]
+struct Status {
+    node: Arc<Node>,
+    host: Rc<CoreHost>,
+    ident: NodeIdent,
+    /// Of the status port itself.
+    port: Rc<NetMetrics>,
+}
+
+/// Serves the status port until the node stops.
+pub(crate) async fn serve(node: Arc<Node>, host: Rc<CoreHost>, ident: NodeIdent, listener: executor::net::TcpListener) {
+    let metrics = Rc::new(NetMetrics::default());
+    let status = Rc::new(Status { node: node.clone(), host, ident, port: metrics.clone() });
+    let router = Rc::new(net::Router::new());
+    let server = Rc::new(net::Server::new(router, Some(status), node.config.server.clone(), metrics));
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let server = server.clone();
+                executor::spawn_local(Class::Background, async move { server.serve(stream).await });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "status port: accept failed");
+                executor::sleep(std::time::Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+impl HttpHandler for Status {
+    fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
+        let status = self.clone();
+        Box::pin(async move {
+            if request.method != "GET" {
+                return HttpResponse::text(405, "only GET is answered here\n");
+            }
+            match request.path.as_str() {
+                "/metrics" => HttpResponse::text(200, status.metrics().await),
+                "/consistency" => status.compare(&request.query).await,
+                "/region" => status.region(&request.query).await,
+                "/status" => HttpResponse::json(200, to_json(&status.report().await)),
+                "/ready" => HttpResponse::text(200, fault_notice().unwrap_or_default()),
+                "/config" => HttpResponse::json(200, status.node.config.config_json.clone()),
+                "/engine_type" => HttpResponse::text(200, "raft-kv"),
+                "/" => HttpResponse::html(page(&status.report().await)),
+                _ => HttpResponse::text(
+                    404,
+                    "unknown path; try /, /metrics, /status, /ready, /config, /region?region=ID or /consistency?region=ID\n",
+                ),
+            }
+        })
+    }
+}
+
+fn fault_notice() -> Option<String> {
+    LogFault::injected().map(|fault| format!("injected fault: {fault}; this node is for tests only\n"))
+}
+
+fn to_json(value: &impl serde::Serialize) -> String {
+    serde_json::to_string_pretty(value).unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
+}
+
+/// The number that a query names so.
+fn named(query: &str, name: &str) -> Option<u64> {
+    query.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
+}
+
+fn named_region(query: &str) -> Option<RegionId> {
+    named(query, "region").map(RegionId)
+}
+
+fn which_region() -> HttpResponse {
+    HttpResponse::text(400, "say which region: ?region=ID\n")
+}
+
+impl Status {
+    async fn report(&self) -> StatusReport {
+        let mut shards = Vec::new();
+        for core in 0..self.host.node.mail.len() {
+            let (place, answer) = reply();
+            self.host.control(CoreId(core as u16), Control::Describe { reply: place });
+            shards.extend(answer.wait().await.unwrap_or_default());
+        }
+        shards.sort_by_key(|shard: &ShardDescription| shard.shard);
+        StatusReport {
+            version: env!("CARGO_PKG_VERSION").into(),
+            announced_version: ANNOUNCED_VERSION.into(),
+            cluster_id: self.ident.cluster_id,
+            store_id: self.ident.store_id,
+            io: format!("{:?}: {}", self.node.io.kind, self.node.io.reason),
+            engine_type: "raft-kv".into(),
+            injected_fault: LogFault::injected(),
+            shards,
+        }
+    }
+
+    /// Has the replicas of a region that leads here hashed: `region=ID`. The answer names the index at which they are.
+    /// With `safe_point=TS` what is garbage there is left out: replicas differ in that.
+    async fn compare(&self, query: &str) -> HttpResponse {
+        let Some(region) = named_region(query) else { return which_region() };
+        let (place, answer) = reply();
+        let safe_point = named(query, "safe_point").unwrap_or(0);
+        let control = Control::ComputeHash { region, safe_point, reply: place };
+        self.host.control(self.host.route(region), control);
+        match answer.wait().await.unwrap_or_else(|| Err("the core is closing".into())) {
+            Ok(index) => HttpResponse::json(200, format!("{{\"region\": {region}, \"index\": {index}}}")),
+            Err(why) => HttpResponse::text(409, format!("{why}\n")),
+        }
+    }
+
+    /// One region of this node: `region=ID`.
+    async fn region(&self, query: &str) -> HttpResponse {
+        let Some(region) = named_region(query) else { return which_region() };
+        let (place, answer) = reply();
+        self.host.control(self.host.route(region), Control::Describe { reply: place });
+        let shards = answer.wait().await.unwrap_or_default();
+        let found = shards.into_iter().flat_map(|shard| shard.regions).find(|found| found.id == region.0);
+        match found {
+            Some(found) => HttpResponse::json(200, to_json(&found)),
+            None => HttpResponse::text(404, format!("region {region} is not on this node\n")),
+        }
+    }
+}
