@@ -1,5 +1,5 @@
 //! The integration tests of `shard`, in one binary so that they are compiled and linked once.
 
 mod engine_corruption;
-mod shard_lives;
+mod single_node;
 mod spread_scripts;

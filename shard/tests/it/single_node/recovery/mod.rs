@@ -6,23 +6,23 @@
 //! What is compared: the set of regions with their ranges, epochs, peers and shards; all data, so that nothing
 //! acknowledged is missing and nothing of an ended peer is back; and that no peer takes back a term, a vote or a commit.
 //!
-//! More seeds: `BASALT_RECOVERY_SEEDS=200 cargo test --release -p shard --test it shard_lives::recovery`.
+//! More seeds: `BASALT_RECOVERY_SEEDS=200 cargo test --release -p shard --test it single_node::recovery`.
 //! Found by it: a vote that was forgotten when a peer's data came again as files (seed 51, cut before step 151).
 
+mod crash_points;
+mod disk_full;
 mod follower;
-mod full;
-mod killable;
+mod harness;
 mod model;
-mod script;
-mod world;
+mod scenario;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use base::hash::fold;
+use harness::{Plan, Rocks, Store, Twins, World};
 use shard::PlantedFault;
-use world::{Plan, Rocks, Store, Twins, World};
 
 type Marks = BTreeMap<&'static str, u64>;
 
@@ -199,8 +199,8 @@ fn a_follower_answers_while_files_of_another_region_come_in() {
 fn a_shard_without_room_for_a_flush_serves_until_there_is_some() {
     for seed in 0..8 {
         let mut world = World::new(seed, Twins::default(), None);
-        must(world.tell(full::fills), seed, NEVER);
-        must(world.tell(full::empties), seed, NEVER);
+        must(world.tell(disk_full::fills), seed, NEVER);
+        must(world.tell(disk_full::empties), seed, NEVER);
     }
 }
 

@@ -1,10 +1,10 @@
 //! One shard on the engine's twin, which is killed and opened again.
 
-mod collector;
-mod mail;
+mod gc;
+mod idle_regions;
+mod mailbox;
 mod recovery;
-mod size;
-mod storage;
+mod region_isolation;
 
 use std::sync::Arc;
 

@@ -18,7 +18,7 @@ use proto::{kvrpcpb, metapb};
 use shard::records::{ApplyingRecord, HomeRecord};
 use shard::{Shard, ShardConfig, stored_data};
 
-use super::collector::{context, region, start};
+use super::gc::{context, region, start};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -17,9 +17,9 @@ use shard::moves;
 use shard::records::{ApplyingRecord, HomeRecord};
 use shard::{Done, RegionError};
 
-use super::killable::Steps;
+use super::crash_points::Steps;
+use super::harness::{Inner, Life, Plan, SHARDS, STORE, Store, context};
 use super::model::{Data, Region};
-use super::world::{Inner, Life, Plan, SHARDS, STORE, Store, context};
 
 /// Opens the node, follows `plan`, and compares with the model at the beginning and at the end.
 pub(crate) async fn live<S: Store>(

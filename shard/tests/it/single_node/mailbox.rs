@@ -31,7 +31,7 @@ fn numbers(letter: CoreMail) -> Vec<u64> {
 async fn exchange(mut prng: Prng) -> Vec<u64> {
     let (own, _own_mail) = mailbox(1);
     let (sender, mut mail) = mailbox(prng.range(1, 5) as usize);
-    let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::shard_lives::node(StoreId(1), vec![own, sender]));
+    let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::single_node::node(StoreId(1), vec![own, sender]));
     let arrived: Rc<RefCell<Vec<u64>>> = Rc::default();
     let (book, mut pauses) = (arrived.clone(), prng.fork());
     let reader = executor::spawn_local(Class::Foreground, async move {
@@ -66,7 +66,7 @@ fn requests_of_one_moment_share_a_letter_and_none_waits_behind_a_full_mailbox() 
     let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
     let story = async {
         let ((own, _own_mail), (sender, mut mail)) = (mailbox(1), mailbox(1));
-        let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::shard_lives::node(StoreId(1), vec![own, sender]));
+        let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::single_node::node(StoreId(1), vec![own, sender]));
         let ask = || host.ask(OTHER, Default::default(), executor::now(), None, drop);
         for count in [3, 2] {
             (0..count).for_each(|_| ask().expect("nothing waits"));
@@ -98,7 +98,7 @@ fn a_burst_of_raft_messages_waits_for_room_and_a_flood_is_cut_off() {
     let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
     let story = async {
         let ((own, _own_mail), (sender, mut mail)) = (mailbox(1), mailbox(2));
-        let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::shard_lives::node(StoreId(1), vec![own, sender]));
+        let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::single_node::node(StoreId(1), vec![own, sender]));
         host.update_routes(&[(RegionId(1), Some(ShardId(1)))]);
         (0..5 * BURST).for_each(|_| host.deliver(Box::new(RaftMessage { region_id: 1, ..Default::default() })));
         host.control(OTHER, Control::SafePoint(2.into()));

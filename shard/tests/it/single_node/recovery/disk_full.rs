@@ -9,7 +9,7 @@ use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
 use shard::{DiskUsage, RegionError};
 
-use super::world::{Life, STORE, Twins, context};
+use super::harness::{Life, STORE, Twins, context};
 
 const TICK: Duration = Duration::from_millis(100);
 /// In so many ticks a flush is tried again more than once.

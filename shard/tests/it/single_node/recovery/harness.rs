@@ -23,7 +23,7 @@ use shard::{
     moves, open,
 };
 
-use super::killable::{Killable, Steps};
+use super::crash_points::{Killable, Steps};
 use super::model::{Model, Region};
 
 pub(crate) const STORE: StoreId = StoreId(1);
@@ -290,7 +290,7 @@ impl<S: Store> World<S> {
     pub(crate) fn live(&mut self, plan: Plan) -> Result<u64, String> {
         let flush_one_in = [0, 4, 30][self.prng.below(3) as usize];
         let steps = Steps::new(plan.end_before, flush_one_in, self.prng.next_u64());
-        let life = super::script::live(self.inner.clone(), steps.clone(), plan, self.prng.fork());
+        let life = super::scenario::live(self.inner.clone(), steps.clone(), plan, self.prng.fork());
         let outcome = self.run(&steps, life);
         match outcome {
             _ if steps.over() => Ok(steps.count()),
@@ -325,7 +325,7 @@ impl<S: Store> Life<S> {
     /// Opens all shards, settles who has what, and starts them.
     async fn begin(world: Rc<Inner<S>>, steps: Arc<Steps>, seed: u64) -> Result<Life<S>, String> {
         let (sender, mail) = executor::mailbox(1024);
-        let host = CoreHost::new(CoreId(0), crate::shard_lives::node(STORE, vec![sender]));
+        let host = CoreHost::new(CoreId(0), crate::single_node::node(STORE, vec![sender]));
         let failure: Rc<RefCell<Option<String>>> = Rc::default();
         let outlet = {
             let failure = failure.clone();

@@ -15,7 +15,7 @@ use shard::directory::MoveTicket;
 use shard::records::{ApplyingRecord, HomeRecord};
 use shard::{AbsentVote, MoveError, moves, note_vote, reply};
 
-use super::world::{Life, STORE, Store};
+use super::harness::{Life, STORE, Store};
 
 const REGION: RegionId = RegionId(7);
 const OWN: PeerId = PeerId(71);
