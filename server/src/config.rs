@@ -10,64 +10,69 @@ use shard::{ApiMode, ShardConfig, SnapshotConfig};
 
 use crate::DiskConfig;
 
-/// Version that we announce: 8.1, so that later protocol duties are not owed (design.md, "Formats").
+/// The TiKV version reported to PD and clients. Announcing 8.1 keeps them from relying on newer protocol features.
 pub(crate) const ANNOUNCED_VERSION: &str = "8.1.0";
 
-/// Usual room of a core's mailbox, in letters.
+/// The default capacity of a core's mailbox, in messages.
+//RENAME MAILBOX_LETTERS DEFAULT_MAILBOX_CAPACITY
 pub const MAILBOX_LETTERS: usize = 4096;
 
-/// Everything that a node is told.
+/// The configuration of a node.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Where clients and other nodes connect; port 0 picks a free one.
+    /// The listen address for clients and other nodes. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// The address that clients are told, `host:port`; empty is the one that was bound.
+    /// The advertised address, `host:port`. If empty, the bound address is advertised.
     pub advertise: String,
-    /// Where the status page is; port 0 picks a free one.
+    /// The listen address of the status port. Port 0 picks a free port.
     pub status_listen: SocketAddr,
     /// PD's addresses, `host:port`.
     pub pd: Vec<String>,
-    /// How the node follows PD's members.
+    /// Options of the PD client.
     pub pd_options: PdOptions,
-    /// The cluster must be there already: the node does not make its first region.
+    /// Whether the node only joins an existing cluster and never bootstraps one.
+    //RENAME joins join_only
     pub joins: bool,
-    /// Everything that the node keeps.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// How much of the disk it takes.
+    /// Disk capacity and reserved space.
     pub disk: DiskConfig,
     /// Number of cores.
     pub cores: usize,
-    /// Letters that wait for a core at most. Beyond, raft messages are lost and requests refused, and the rest waits at its sender.
+    /// The capacity of a core's mailbox. When it is full, Raft messages are dropped, requests are rejected, and other
+    /// messages wait at their sender.
+    //RENAME mailbox_letters mailbox_capacity
     pub mailbox_letters: usize,
-    /// Raw keys and values.
+    /// The API version, which determines how raw keys and values are encoded.
     pub api: ApiMode,
     /// `metapb.Store.labels`.
     pub labels: Vec<(String, String)>,
     /// Settings of each shard.
     pub shard: ShardConfig,
-    /// What snapshots may take.
+    /// Limits for Raft snapshots.
     pub snapshots: SnapshotConfig,
-    /// Settings of each raft log.
+    /// Settings of each Raft log.
     pub log: LogConfig,
-    /// Settings of the gRPC server and the status port. Its certificates are also those of the connections that the node
-    /// makes: to PD, and to other nodes.
+    /// Settings of the gRPC server and the status port. Outgoing connections use the same certificates.
     pub server: net::ServerConfig,
-    /// Time between a leader's reports to PD (`raftstore.pd-heartbeat-tick-interval`).
+    /// The interval of region heartbeats (`raftstore.pd-heartbeat-tick-interval`).
     pub region_heartbeat: std::time::Duration,
-    /// Time between the node's reports to PD (`raftstore.pd-store-heartbeat-tick-interval`).
+    /// The interval of store heartbeats (`raftstore.pd-store-heartbeat-tick-interval`).
     pub store_heartbeat: std::time::Duration,
-    /// The document that the status port gives as `/config`.
+    /// The document that the status port serves at `/config`.
     pub config_json: String,
     /// The memory budget, for `/metrics`.
     pub memory_budget: MemoryBudget,
-    /// When regions change their core because of load.
+    /// Settings of load balancing between cores.
+    //RENAME spread balance
     pub spread: SpreadConfig,
-    /// Draws of this node: election time-outs and the like. 0 draws the seed, too.
+    /// The seed for election timeouts and other random choices. 0 picks a random seed.
     pub seed: u64,
 }
 
 impl NodeConfig {
-    /// Settings of the connections that the node makes.
+    /// Returns the settings for outgoing connections.
+    //RENAME channels channel_config
     pub(crate) fn channels(&self) -> net::ChannelConfig {
         net::ChannelConfig { tls: self.server.tls.clone(), ..Default::default() }
     }

@@ -15,7 +15,7 @@ use crate::coordinator::{self, Coordinator};
 use crate::node::{CoreStart, FromCore, ToCore};
 use crate::{Node, NodeError, NodeIdent, dispatch, shard_dir, shutdown};
 
-/// The main of core `core`: returns when the node has stopped.
+/// Runs one core of the node. The future completes when the node has stopped.
 ///
 /// The future is boxed so that the node is compiled in this crate, not in each caller.
 pub fn run_core(node: Arc<Node>, core: CoreId) -> LocalBoxFuture<'static, ()> {
@@ -27,21 +27,21 @@ pub fn run_core(node: Arc<Node>, core: CoreId) -> LocalBoxFuture<'static, ()> {
         let from_cores = node.from_cores.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(from_cores) = from_cores else { return };
         let coordinator = Coordinator::new();
-        let duties =
+        let coordinator_task =
             executor::spawn_local(Class::Foreground, coordinator::run(node.clone(), coordinator.clone(), from_cores));
         serve_core(&node, core, start, Some(coordinator)).await;
-        duties.await;
+        coordinator_task.await;
     })
 }
 
 async fn serve_core(node: &Arc<Node>, core: CoreId, start: CoreStart, coordinator: Option<Rc<Coordinator>>) {
     if let Err(error) = run_shards(node, core, start, coordinator).await {
-        let why = error.to_string();
-        // Core 0 may be gone already.
+        let reason = error.to_string();
+        // Core 0 may have exited already.
         let _ = node.up.send(FromCore::Failed).await;
-        node.fail(why);
+        node.fail(reason);
     }
-    // Again, or for the first time if the core has not come so far; core 0 may be gone.
+    // This is a duplicate unless the core returned before draining. Core 0 may have exited already.
     let _ = node.up.send(FromCore::Drained(core)).await;
 }
 
@@ -51,8 +51,8 @@ async fn run_shards(
     start: CoreStart,
     coordinator: Option<Rc<Coordinator>>,
 ) -> Result<(), NodeError> {
-    let CoreStart { mut begin, mail } = start;
-    let Some(ToCore::Begin { shared, shards, ident }) = receive(&mut begin).await else {
+    let CoreStart { begin: mut commands, mail: mailbox } = start;
+    let Some(ToCore::Begin { shared, shards, ident }) = receive(&mut commands).await else {
         return Ok(());
     };
     let host: Rc<CoreHost> = CoreHost::new(core, shared);
@@ -60,7 +60,7 @@ async fn run_shards(
         host: Rc::downgrade(&host),
         on_failure: {
             let node = node.clone();
-            Rc::new(move |shard, why| node.fail(format!("shard {shard}: {why}")))
+            Rc::new(move |shard, reason| node.fail(format!("shard {shard}: {reason}")))
         },
         on_leader: {
             let node = node.clone();
@@ -68,30 +68,31 @@ async fn run_shards(
         },
         lines: lines(&host, node.config.channels(), &node.config.shard),
     });
-    let mine = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mail.len()) == core);
+    let local_shards = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mail.len()) == core);
     let mut opened: Vec<Opened> = Vec::new();
-    for shard in mine {
+    for shard in local_shards {
         opened.push(open_shard(node, &ident, shard, outlet.clone()).await?);
     }
     let claims = opened.iter().flat_map(|opened| opened.claims.iter().cloned()).collect();
-    let mut buried = Tombstones::new();
-    opened.iter().for_each(|opened| shard::directory::bury(&mut buried, &opened.buried));
-    let damaged = opened.iter().filter(|opened| opened.damage.is_some()).map(|opened| opened.shard.id).collect();
+    let mut tombstones = Tombstones::new();
+    opened.iter().for_each(|opened| shard::directory::bury(&mut tombstones, &opened.buried));
+    let corrupt = opened.iter().filter(|opened| opened.damage.is_some()).map(|opened| opened.shard.id).collect();
     let lost = opened.iter().flat_map(|opened| opened.lost.iter().copied()).collect();
-    if node.up.send(FromCore::Opened { claims, buried, damaged, lost }).await.is_err() {
+    if node.up.send(FromCore::Opened { claims, buried: tombstones, damaged: corrupt, lost }).await.is_err() {
         return Err(NodeError::Stopped);
     }
-    let Some(ToCore::Serve { erase, routes }) = receive(&mut begin).await else {
+    let Some(ToCore::Serve { erase, routes }) = receive(&mut commands).await else {
         return Ok(());
     };
     host.update_routes(&routes);
     for opened in opened {
         let id = opened.shard.id;
-        let gone: Vec<RegionId> = erase.iter().filter(|(shard, _)| *shard == id).map(|(_, region)| *region).collect();
-        host.add_shard(opened.start(&gone).await?);
+        let to_erase: Vec<RegionId> =
+            erase.iter().filter(|(shard, _)| *shard == id).map(|(_, region)| *region).collect();
+        host.add_shard(opened.start(&to_erase).await?);
     }
     let ticker = executor::spawn_local(Class::Raft, tick(node.clone(), host.clone()));
-    let mailroom = dispatch::read(node, &host, coordinator.as_ref(), mail);
+    let dispatcher = dispatch::read(node, &host, coordinator.as_ref(), mailbox);
     if let Some(coordinator) = &coordinator {
         coordinator.attach(host.clone());
     }
@@ -99,70 +100,71 @@ async fn run_shards(
         return Err(NodeError::Stopped);
     }
     executor::shutdown_signal().await;
-    // After a failure the others elect sooner than they could be asked.
+    // After a failure, elections on the other nodes are faster than leader transfers.
     if node.failure().is_none() {
         shutdown::hand_over(&host).await;
     }
-    // Core 0 may be gone.
+    // Core 0 may have exited already.
     let _ = node.up.send(FromCore::HandedOver(core)).await;
-    shutdown::drain(node, core, &mailroom, &mut begin).await;
+    shutdown::drain(node, core, &dispatcher, &mut commands).await;
     ticker.cancel();
-    mailroom.max_ts_sync.cancel();
+    dispatcher.max_ts_sync.cancel();
     for shard in host.shards() {
         shard.close().await;
     }
-    mailroom.reader.cancel();
+    dispatcher.reader.cancel();
     for shard in host.shards() {
         let engine = shard.engine.clone();
         if let Err(error) = executor::blocking(Class::Background, move || engine.close()).await {
-            tracing::warn!(shard = shard.id.0, %error, "engine did not close");
+            tracing::warn!(shard = shard.id.0, %error, "failed to close the engine");
         }
     }
     Ok(())
 }
 
-/// The lines of `host`'s core to other stores.
+/// Creates the core's Raft client, which resolves store addresses through the coordinator.
+//RENAME lines raft_client
 fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig) -> Lines {
-    let (resolving, losing) = (Rc::downgrade(host), Rc::downgrade(host));
+    let (resolve_host, unreachable_host) = (Rc::downgrade(host), Rc::downgrade(host));
     let resolve = move |store, lookup| -> LocalFuture<Option<String>> {
-        let host = resolving.upgrade();
+        let host = resolve_host.upgrade();
         Box::pin(async move {
-            let (reply, answer) = reply();
+            let (reply, response) = reply();
             host?.control(CoreId(0), Control::StoreAddress { store, lookup, reply });
-            answer.wait().await?
+            response.wait().await?
         })
     };
-    let on_lost = move |region, peer| {
-        if let Some(shard) = losing.upgrade().and_then(|host| host.local(region).ok()) {
+    let on_unreachable = move |region, peer| {
+        if let Some(shard) = unreachable_host.upgrade().and_then(|host| host.local(region).ok()) {
             shard.unreachable(region, peer);
         }
     };
-    Lines::new(host.node.cluster, Rc::new(resolve), Rc::new(on_lost), channels, config)
+    Lines::new(host.node.cluster, Rc::new(resolve), Rc::new(on_unreachable), channels, config)
 }
 
-/// The next letter from core 0, or nothing if the node stops before it comes.
-async fn receive(begin: &mut MailReceiver<ToCore>) -> Option<ToCore> {
+/// Returns the next message from the coordinator, or `None` if shutdown is requested first.
+async fn receive(commands: &mut MailReceiver<ToCore>) -> Option<ToCore> {
     use futures_util::FutureExt as _;
     futures_util::select_biased! {
-        letter = begin.recv().fuse() => letter,
+        message = commands.recv().fuse() => message,
         () = executor::shutdown_signal().fuse() => None,
     }
 }
 
-/// Leaders that a full node asks to go at a time, per shard and tick.
+/// The maximum number of leader transfers that a shard starts per tick while the disk is full.
+//RENAME LEADERS_TO_ROOM DISK_FULL_TRANSFERS_PER_TICK
 const LEADERS_TO_ROOM: usize = 16;
 
-/// Gives the shards their sense of time, bounds what they keep in memory, and sends leaders away while the disk is full.
-/// Where raft needs no ticks, once a second is enough for flushes by age and for values that expire, and lets an idle core
-/// sleep.
+/// Ticks the shards, bounds their entry caches, and transfers leaders away while the disk is full. If Raft needs no
+/// ticks, the interval is one second. That suffices for age-based flushes and TTL expiry, and lets an idle core sleep.
 async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     const SECOND: Duration = Duration::from_secs(1);
     let mut unflushed = 0;
     loop {
         node.source.tick(executor::unix_time().seconds());
         let shards = host.shards();
-        let raft = shards.iter().filter(|shard| shard.needs_ticks()).map(|shard| shard.config.tick).min();
-        let tick = raft.unwrap_or(SECOND);
+        let raft_tick = shards.iter().filter(|shard| shard.needs_ticks()).map(|shard| shard.config.tick).min();
+        let tick = raft_tick.unwrap_or(SECOND);
         executor::sleep(tick).await;
         let is_full = host.node.disk.usage() > DiskUsage::Normal;
         let before = std::mem::take(&mut unflushed);
@@ -186,11 +188,12 @@ async fn open_shard(
     outlet: Rc<CoreOutlet>,
 ) -> Result<Opened, NodeError> {
     let dir = shard_dir(&node.config.data_dir, shard);
-    for folder in ["engine", "log", "snap"] {
-        let folder = dir.join(folder);
-        executor::fs::create_dir_all(&folder)
-            .await
-            .map_err(|source| NodeError::Io { what: format!("folder {}", folder.display()), source })?;
+    for subdir in ["engine", "log", "snap"] {
+        let subdir = dir.join(subdir);
+        executor::fs::create_dir_all(&subdir).await.map_err(|source| NodeError::Io {
+            what: format!("failed to create the directory {}", subdir.display()),
+            source,
+        })?;
     }
     let engine = {
         let (node, dir) = (node.clone(), dir.join("engine"));
@@ -200,7 +203,7 @@ async fn open_shard(
     };
     let seed = match node.config.seed {
         0 => executor::with_rng(base::Prng::next_u64),
-        given => base::hash::fold(given, u64::from(shard.0)),
+        configured => base::hash::fold(configured, u64::from(shard.0)),
     };
     let opened = shard::open(
         shard,
@@ -218,7 +221,7 @@ async fn open_shard(
         tracing::error!(
             shard = shard.0,
             ?damage,
-            "raft log is damaged: its peers neither vote nor serve (`basalt ctl damage`)"
+            "the Raft log is corrupt, so this shard's peers neither vote nor serve; see `basalt ctl check-log`"
         );
     }
     tracing::info!(shard = shard.0, regions = opened.claims.len(), replayed = opened.replayed, "shard opened");

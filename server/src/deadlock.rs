@@ -1,13 +1,13 @@
-//! Circles of waits over all nodes: who waits for whom is gathered where the cluster's first region is led.
+//! The distributed deadlock detector. The node that leads the first region is its leader and holds the wait-for graph.
 //!
 //! ```text
-//!  core 0 of a node                                  core 0 of the first region's leader
-//!  waits of its requests ── deadlock.Deadlock ────▶  graph of all waits
-//!        └── refused ◀────── only of a circle ──────────┘
+//!  core 0 of any node                                core 0 of the detector leader
+//!  local lock waits ──── deadlock.Deadlock ───────▶  wait-for graph of the cluster
+//!        └── deadlock error ◀── only for a cycle ───────┘
 //! ```
 //!
-//! Nobody is told that there is no circle: a request waits, and is woken if one is found. What is lost, with a connection or
-//! with the leader, is told again where the leader is next; a circle that nobody finds ends by the time of its waits.
+//! The leader responds only when it finds a cycle. After a lost connection or a leader change, a node sends its waits
+//! again. A cycle that is never detected ends when its waits time out.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -26,46 +26,58 @@ use shard::{Control, Reply, reply};
 
 use crate::coordinator::Coordinator;
 
-/// No request waits longer for a lock (`pessimistic-txn.wait-for-lock-timeout`, and some for the way of the letters).
+/// The longest lock wait: `pessimistic-txn.wait-for-lock-timeout` plus a margin for message delays.
+//RENAME WAIT_LASTS WAIT_TTL
 const WAIT_LASTS: Duration = Duration::from_millis(1500);
-/// For how long it is taken for granted who leads the first region.
+/// How long the detector leader is cached.
+//RENAME PLACE_LASTS LEADER_TTL
 const PLACE_LASTS: Duration = Duration::from_secs(1);
-/// The pause after a stream that broke, or a search that found no leader.
+/// The pause after a broken stream or a failed leader lookup.
+//RENAME PAUSE RETRY_PAUSE
 const PAUSE: Duration = Duration::from_millis(100);
-/// Messages that wait for the stream; beyond, the oldest are lost, and their circles end by their time.
+/// The maximum number of queued requests. Beyond it, the oldest are dropped and their deadlocks end by timeout.
 const QUEUE_MAX: usize = 10_000;
-/// Waits that are listed at once: keys have up to 8 KiB, so an answer takes at most 32 MiB.
+/// The maximum number of waits in a listing. Keys have up to 8 KiB, so a response takes at most 32 MiB.
 const LISTED_MAX: usize = 4096;
 
-/// Where the cluster's circles are looked for.
+/// The node that holds the wait-for graph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Place DetectorLeader
 enum Place {
+    //RENAME Here Local
     Here,
+    //RENAME At Remote
     At(StoreId),
 }
 
-/// One of this node's requests that waits.
+/// A local request that waits for a lock.
+//RENAME Waiting Waiter
 struct Waiting {
     wait: Wait,
     since: Instant,
-    /// Who was told of it.
+    /// The leader to which the wait was reported.
+    //RENAME told reported_to
     told: Option<Place>,
-    /// Where it hears of a circle, once; `None`: it need not be looked at.
+    /// Receives the deadlock cycle, at most once. `None` if the wait needs no detection.
+    //RENAME refused on_deadlock
     refused: Option<Reply<Vec<Wait>>>,
 }
 
-/// Core 0's part.
+/// This node's detector state, on core 0.
 pub(crate) struct Detector {
-    /// Waits of this node's requests, by their transactions and names.
+    /// Local waiters, by transaction and wait id.
+    //RENAME own waiters
     own: RefCell<BTreeMap<(TimeStamp, u64), Waiting>>,
-    /// Waits of all nodes, while this one leads the first region.
+    /// The waits of all nodes, while this node is the detector leader.
     graph: RefCell<WaitGraph>,
+    //RENAME place leader
     place: Cell<Option<(Place, Instant)>>,
-    /// A search for the place is under way.
+    /// Whether a leader lookup is in progress.
     is_searching: Cell<bool>,
     queue: RefCell<VecDeque<DeadlockRequest>>,
     wake: Notify,
-    /// The store that a stream goes to.
+    /// The store to which a stream is open.
+    //RENAME line stream_to
     line: Cell<Option<StoreId>>,
 }
 
@@ -84,41 +96,45 @@ impl Default for Detector {
 }
 
 impl Detector {
-    /// This node's requests that wait, the first ones of them, each with how long it has waited.
+    /// Returns up to [`LISTED_MAX`] local waits, each with its duration so far.
     pub(crate) fn list(&self) -> Vec<(Wait, Duration)> {
         let now = executor::now();
-        let own = self.own.borrow();
-        own.values().take(LISTED_MAX).map(|waiting| (waiting.wait.clone(), now.since(waiting.since))).collect()
+        let waiters = self.own.borrow();
+        waiters.values().take(LISTED_MAX).map(|waiter| (waiter.wait.clone(), now.since(waiter.since))).collect()
     }
 
-    /// Whether anybody is to hear of a circle.
+    /// Returns whether any waiter needs deadlock detection.
     fn has_listeners(&self) -> bool {
-        self.own.borrow().values().any(|waiting| waiting.refused.is_some())
+        self.own.borrow().values().any(|waiter| waiter.refused.is_some())
     }
 
-    /// A wait in the graph that is here; the circle that it would close, from the wait itself back to its transaction.
+    /// Adds a wait to the local graph. Returns the cycle that it would close, starting with the wait itself.
+    //RENAME note find_cycle
     fn note(&self, wait: &Wait) -> Option<Vec<Wait>> {
-        let circle = self.graph.borrow_mut().wait(executor::now(), wait.clone())?;
-        Some(std::iter::once(wait.clone()).chain(circle).collect())
+        let cycle = self.graph.borrow_mut().wait(executor::now(), wait.clone())?;
+        Some(std::iter::once(wait.clone()).chain(cycle).collect())
     }
 
-    /// All waits of a transaction for another one on one key: a client may have sent its request twice.
+    /// Returns all waiters with the same transaction, holder and key as `wait`. A client may send a request twice.
+    //RENAME same duplicates
     fn same(&self, wait: &Wait) -> Vec<(TimeStamp, u64)> {
-        let own = self.own.borrow();
-        let of_txn = own.range((wait.txn, 0)..=(wait.txn, u64::MAX));
-        let same = of_txn.filter(|(_, held)| held.wait.holder == wait.holder && held.wait.key == wait.key);
-        same.map(|(name, _)| *name).collect()
+        let waiters = self.own.borrow();
+        let of_txn = waiters.range((wait.txn, 0)..=(wait.txn, u64::MAX));
+        let duplicates = of_txn.filter(|(_, waiter)| waiter.wait.holder == wait.holder && waiter.wait.key == wait.key);
+        duplicates.map(|(id, _)| *id).collect()
     }
 
-    fn refuse(&self, wait: &Wait, circle: &[Wait]) {
-        for name in self.same(wait) {
-            let refused = self.own.borrow_mut().get_mut(&name).and_then(|waiting| waiting.refused.take());
-            if let Some(reply) = refused {
-                reply.send(circle.to_vec());
+    //RENAME refuse report_deadlock
+    fn refuse(&self, wait: &Wait, cycle: &[Wait]) {
+        for id in self.same(wait) {
+            let on_deadlock = self.own.borrow_mut().get_mut(&id).and_then(|waiter| waiter.refused.take());
+            if let Some(reply) = on_deadlock {
+                reply.send(cycle.to_vec());
             }
         }
     }
 
+    //RENAME tell enqueue
     fn tell(&self, tp: Tp, wait: &Wait) {
         let mut queue = self.queue.borrow_mut();
         if queue.len() >= QUEUE_MAX {
@@ -128,71 +144,78 @@ impl Detector {
         self.wake.notify();
     }
 
-    /// What the leader says of a circle.
-    fn take_answer(&self, answer: &DeadlockResponse) {
-        if let Some(entry) = &answer.entry {
-            let circle: Vec<Wait> = answer.wait_chain.iter().map(wait_of).collect();
-            self.refuse(&wait_of(entry), &circle);
+    /// Passes a deadlock that the leader found to the waiters.
+    //RENAME take_answer handle_response
+    fn take_answer(&self, response: &DeadlockResponse) {
+        if let Some(entry) = &response.entry {
+            let cycle: Vec<Wait> = response.wait_chain.iter().map(wait_of).collect();
+            self.refuse(&wait_of(entry), &cycle);
         }
     }
 
-    /// Nobody knows any more what was told.
+    /// Forgets the leader and marks all waits as unreported.
+    //RENAME forget_told reset
     fn forget_told(&self) {
         self.queue.borrow_mut().clear();
-        self.own.borrow_mut().values_mut().for_each(|waiting| waiting.told = None);
+        self.own.borrow_mut().values_mut().for_each(|waiter| waiter.told = None);
         self.place.set(None);
     }
 
+    //RENAME known_place cached_leader
     fn known_place(&self) -> Option<Place> {
-        let (place, since) = self.place.get()?;
-        (executor::now().since(since) <= PLACE_LASTS).then_some(place)
+        let (leader, since) = self.place.get()?;
+        (executor::now().since(since) <= PLACE_LASTS).then_some(leader)
     }
 }
 
 impl Coordinator {
-    /// A request of this node begins to wait, under a name that no other one bears. `refused` hears of it if that closes a
-    /// circle.
-    pub(crate) fn begin_wait(self: &Rc<Self>, name: u64, wait: Wait, refused: Option<Reply<Vec<Wait>>>) {
-        let (name, may_close) = ((wait.txn, name), refused.is_some());
-        let waiting = Waiting { wait, since: executor::now(), told: None, refused };
-        self.detector.own.borrow_mut().insert(name, waiting);
-        if !may_close {
+    /// Registers a local lock wait under a unique `id`. If the wait closes a cycle, `on_deadlock` receives the cycle.
+    //RENAME begin_wait add_wait
+    pub(crate) fn begin_wait(self: &Rc<Self>, id: u64, wait: Wait, on_deadlock: Option<Reply<Vec<Wait>>>) {
+        let (id, needs_detection) = ((wait.txn, id), on_deadlock.is_some());
+        let waiter = Waiting { wait, since: executor::now(), told: None, refused: on_deadlock };
+        self.detector.own.borrow_mut().insert(id, waiter);
+        if !needs_detection {
             return;
         }
         match self.detector.known_place() {
-            Some(place) => self.submit(place, name),
+            Some(leader) => self.submit(leader, id),
             None => self.look_for_place(),
         }
     }
 
-    /// It waits no more.
-    pub(crate) fn end_wait(&self, txn: TimeStamp, name: u64) {
+    /// Removes a finished wait.
+    //RENAME end_wait remove_wait
+    pub(crate) fn end_wait(&self, txn: TimeStamp, id: u64) {
         let detector = &self.detector;
-        let Some(Waiting { wait, told, .. }) = detector.own.borrow_mut().remove(&(txn, name)) else { return };
+        let Some(Waiting { wait, told: reported_to, .. }) = detector.own.borrow_mut().remove(&(txn, id)) else {
+            return;
+        };
         if !detector.same(&wait).is_empty() {
             return;
         }
-        match told {
+        match reported_to {
             Some(Place::Here) => detector.graph.borrow_mut().end_wait(wait.txn, wait.holder, &wait.key),
             Some(Place::At(_)) => detector.tell(Tp::CleanUpWaitFor, &wait),
             None => {}
         }
     }
 
-    fn submit(self: &Rc<Self>, place: Place, name: (TimeStamp, u64)) {
+    //RENAME submit submit_wait
+    fn submit(self: &Rc<Self>, leader: Place, id: (TimeStamp, u64)) {
         let detector = &self.detector;
         let wait = {
-            let mut own = detector.own.borrow_mut();
-            let Some(waiting) = own.get_mut(&name).filter(|waiting| waiting.refused.is_some()) else { return };
-            if waiting.told.replace(place) == Some(place) {
+            let mut waiters = detector.own.borrow_mut();
+            let Some(waiter) = waiters.get_mut(&id).filter(|waiter| waiter.refused.is_some()) else { return };
+            if waiter.told.replace(leader) == Some(leader) {
                 return;
             }
-            waiting.wait.clone()
+            waiter.wait.clone()
         };
-        match place {
+        match leader {
             Place::Here => {
-                if let Some(circle) = detector.note(&wait) {
-                    detector.refuse(&wait, &circle);
+                if let Some(cycle) = detector.note(&wait) {
+                    detector.refuse(&wait, &cycle);
                 }
             }
             Place::At(store) => {
@@ -202,7 +225,8 @@ impl Coordinator {
         }
     }
 
-    /// Finds out who leads the first region, and tells of all waits there; goes on until that is known or nobody waits.
+    /// Looks up the detector leader and reports all waits to it. Retries until it is found or no waiter is left.
+    //RENAME look_for_place refresh_detector_leader
     fn look_for_place(self: &Rc<Self>) {
         if self.detector.is_searching.replace(true) {
             return;
@@ -211,17 +235,17 @@ impl Coordinator {
         executor::spawn_local(Class::Foreground, async move {
             let detector = &coordinator.detector;
             while detector.has_listeners() {
-                let Some(place) = coordinator.find_place().await else {
+                let Some(leader) = coordinator.find_place().await else {
                     executor::sleep(PAUSE).await;
                     continue;
                 };
-                detector.place.set(Some((place, executor::now())));
-                let names: Vec<_> = detector.own.borrow().keys().copied().collect();
-                names.into_iter().for_each(|name| coordinator.submit(place, name));
-                if let Place::At(store) = place
+                detector.place.set(Some((leader, executor::now())));
+                let ids: Vec<_> = detector.own.borrow().keys().copied().collect();
+                ids.into_iter().for_each(|id| coordinator.submit(leader, id));
+                if let Place::At(store) = leader
                     && !detector.queue.borrow().is_empty()
                 {
-                    // Some may have been told while the last stream was on its way out.
+                    // Requests may have been queued while the previous stream was closing.
                     coordinator.keep_line(store);
                 }
                 break;
@@ -230,27 +254,29 @@ impl Coordinator {
         });
     }
 
-    /// Where the first region is led, as its peer here knows it, else as the placement driver does.
+    /// Returns the leader of the first region according to its local peer, or else according to PD.
+    //RENAME find_place find_detector_leader
     async fn find_place(&self) -> Option<Place> {
         let host = self.host().ok()?;
-        let held = self.directory.borrow().within(RegionId(0), b"", &[0]).first().copied();
-        if let Some((region, shard)) = held {
-            let (reply, answer) = reply();
+        let waiter = self.directory.borrow().within(RegionId(0), b"", &[0]).first().copied();
+        if let Some((region, shard)) = waiter {
+            let (reply, response) = reply();
             host.control(host.core_of(shard), Control::WhoIs { shard, region, reply });
-            if let Some(leader) = answer.wait().await.flatten().and_then(|view| view.leader) {
-                return Some(self.place_of(leader.store_id.into()));
+            if let Some(peer) = response.wait().await.flatten().and_then(|view| view.leader) {
+                return Some(self.place_of(peer.store_id.into()));
             }
         }
-        let (_, leader) = self.pd().ok()?.region(Bytes::new()).await.ok()??;
-        // Only its own peer knows whether this node leads.
-        leader.map(|leader| self.place_of(leader.store_id.into())).filter(|place| *place != Place::Here)
+        let (_, peer) = self.pd().ok()?.region(Bytes::new()).await.ok()??;
+        // Only the local peer can confirm that this node is the leader.
+        peer.map(|peer| self.place_of(peer.store_id.into())).filter(|leader| *leader != Place::Here)
     }
 
-    /// Whether this node leads the cluster's first region, as far as it knows.
+    /// Returns whether this node believes that it leads the first region.
     pub(crate) async fn leads_first_region(&self) -> bool {
         self.find_place().await == Some(Place::Here)
     }
 
+    //RENAME place_of detector_leader_at
     fn place_of(&self, store: StoreId) -> Place {
         match self.host() {
             Ok(host) if host.node.store == store => Place::Here,
@@ -258,7 +284,8 @@ impl Coordinator {
         }
     }
 
-    /// Starts a stream to `store`, if there is none.
+    /// Opens a stream to `store` unless a stream is already open.
+    //RENAME keep_line ensure_detect_stream
     fn keep_line(self: &Rc<Self>, store: StoreId) {
         if self.detector.line.get().is_some() {
             return;
@@ -267,7 +294,7 @@ impl Coordinator {
         let coordinator = self.clone();
         executor::spawn_local(Class::Foreground, async move {
             if let Err(status) = coordinator.run_line(store).await {
-                tracing::debug!(%store, %status, "waits are not told to the detector of deadlocks");
+                tracing::debug!(%store, %status, "the stream to the deadlock detector failed");
             }
             coordinator.detector.forget_told();
             executor::sleep(PAUSE).await;
@@ -276,24 +303,25 @@ impl Coordinator {
         });
     }
 
+    //RENAME run_line run_detect_stream
     async fn run_line(&self, store: StoreId) -> Result<(), Status> {
         let unknown = || Status::unavailable("the store's address is unknown");
         let shard = self.host().ok().and_then(|host| host.shards().first().cloned()).ok_or_else(unknown)?;
         let channel = shard.outlet.channel(store).await.ok_or_else(unknown)?;
-        let (out, mut answers) = DeadlockClient::new(channel).detect(CallContext::default()).await?;
+        let (requests, mut responses) = DeadlockClient::new(channel).detect(CallContext::default()).await?;
         loop {
-            // Another store leads by now.
-            if self.detector.place.get().is_some_and(|(place, _)| place != Place::At(store)) {
+            // The leader has changed.
+            if self.detector.place.get().is_some_and(|(leader, _)| leader != Place::At(store)) {
                 return Ok(());
             }
             let next = self.detector.queue.borrow_mut().pop_front();
             if let Some(request) = next {
-                out.send(&request).await?;
+                requests.send(&request).await?;
                 continue;
             }
             futures_util::select_biased! {
-                answer = answers.next().fuse() => match answer? {
-                    Some(answer) => self.detector.take_answer(&answer),
+                response = responses.next().fuse() => match response? {
+                    Some(response) => self.detector.take_answer(&response),
                     None => return Ok(()),
                 },
                 () = self.detector.wake.notified().fuse() => {}
@@ -301,7 +329,7 @@ impl Coordinator {
         }
     }
 
-    /// One message of another store's stream; what is to be answered, if anything.
+    /// Handles one request of another store's stream. The reply holds a response only if a deadlock is found.
     pub(crate) fn detect(
         self: &Rc<Self>,
         request: DeadlockRequest,
@@ -312,10 +340,10 @@ impl Coordinator {
             _ => {
                 let coordinator = self.clone();
                 executor::spawn_local(Class::Foreground, async move {
-                    let place = coordinator.find_place().await;
-                    if place != Some(Place::Here) {
-                        let why = "this store does not lead the first region";
-                        return reply.send(Err(Status::new(Code::FailedPrecondition, why)));
+                    let leader = coordinator.find_place().await;
+                    if leader != Some(Place::Here) {
+                        let reason = "this store does not lead the first region";
+                        return reply.send(Err(Status::new(Code::FailedPrecondition, reason)));
                     }
                     coordinator.detector.place.set(Some((Place::Here, executor::now())));
                     reply.send(Ok(coordinator.detect_here(&request)));
@@ -324,17 +352,18 @@ impl Coordinator {
         }
     }
 
+    //RENAME detect_here detect_locally
     fn detect_here(&self, request: &DeadlockRequest) -> Option<DeadlockResponse> {
         let entry = request.entry.as_ref()?;
         let wait = wait_of(entry);
         match request.tp() {
             Tp::Detect => {
-                let circle = self.detector.note(&wait)?;
-                let deadlock_key = circle.last().map(|wait| wait.key.clone()).unwrap_or_default();
+                let cycle = self.detector.note(&wait)?;
+                let deadlock_key = cycle.last().map(|wait| wait.key.clone()).unwrap_or_default();
                 Some(DeadlockResponse {
                     entry: Some(entry.clone()),
                     deadlock_key_hash: key_hash(&deadlock_key),
-                    wait_chain: circle.iter().map(entry_of).collect(),
+                    wait_chain: cycle.iter().map(entry_of).collect(),
                     deadlock_key,
                 })
             }

@@ -1,8 +1,8 @@
-//! Core 0's eye on the disk: how full it is, for all cores and PD, and the reserve file.
+//! Monitors free disk space for all cores and for PD, and manages the reserve file.
 //!
-//! The reserve file takes an eighth of the reserve, or what a start needs if that is more, while there is room. When the disk is exhausted it is removed, at the
-//! latest at the next start: so flushes and compactions, which free more, have room though others filled the disk, and a
-//! node starts with zero bytes free.
+//! The reserve file holds an eighth of the reserved space, or the space needed to start if that is more. It is deleted
+//! when the disk is exhausted, at the latest on the next start. Flushes and compactions can then run even if another
+//! process filled the disk, and a node can start with zero bytes free.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -14,25 +14,26 @@ use shard::DiskUsage;
 use crate::coordinator::Coordinator;
 use crate::{Node, NodeConfig};
 
-/// Time between two looks. Half of the default reserve takes a fast disk longer to fill.
+/// The polling interval. Even a fast disk takes longer than this to fill half of the default reserved space.
+//RENAME LOOK_EVERY POLL_INTERVAL
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// What a start may need of the reserve file for each shard: RocksDB allocates 4 MiB for a manifest.
+/// The space needed to open one shard. RocksDB preallocates 4 MiB for a manifest.
 const START_BYTES: u64 = 8 << 20;
-/// The default reserve, unless that is more than a twentieth of the disk.
+/// The default reserved space, unless it exceeds a twentieth of the disk.
 const RESERVE_BYTES: u64 = 5 << 30;
 
-/// How much of the disk a node takes.
+/// Limits on a node's disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskConfig {
-    /// The most that the SSTs and Raft logs of the store take, in bytes (`raftstore.capacity`); 0 is all that the disk has.
+    /// The maximum size of the store's SSTs and Raft logs, in bytes (`raftstore.capacity`). 0 means the whole disk.
     pub capacity_bytes: u64,
-    /// What stays free, in bytes (`storage.reserve-space`): below it clients may write nothing that takes room. By
-    /// default 5 GiB or a twentieth of the capacity, whichever is less, but up to a tenth of it for a node of many cores: see
-    /// `reserve`. 0 switches it off.
+    /// The space to keep free, in bytes (`storage.reserve-space`). With less free, client writes that add data are
+    /// rejected. The default is 5 GiB or a twentieth of the capacity, whichever is less, but up to a tenth of the
+    /// capacity on a node with many cores. 0 disables the check.
     pub reserve_bytes: Option<u64>,
 }
 
-/// A disk at one moment, in bytes.
+/// The capacity and free space of a disk, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Space {
     pub(crate) capacity: u64,
@@ -40,7 +41,8 @@ pub(crate) struct Space {
 }
 
 impl DiskConfig {
-    /// What is the store's of a disk on which it holds `used` bytes.
+    /// Limits `disk` to the configured capacity, of which the store occupies `used` bytes.
+    //RENAME share limit
     fn share(&self, disk: Space, used: u64) -> Space {
         if self.capacity_bytes == 0 {
             return disk;
@@ -50,30 +52,32 @@ impl DiskConfig {
     }
 }
 
-/// What stays free of `capacity` bytes. By default at least the replay caps of all shards, twice: what one flush of each writes,
-/// and the compaction of it.
+/// Returns the space to keep free. Up to a tenth of `capacity`, the default covers twice the replay caps of all shards:
+/// one flush of each shard, and the compaction of its output.
 fn reserve(config: &NodeConfig, capacity: u64) -> u64 {
     let flushes = 2 * config.cores.max(1) as u64 * config.shard.replay_cap_bytes;
-    let usual = RESERVE_BYTES.min(capacity / 20).max(flushes.min(capacity / 10));
-    config.disk.reserve_bytes.unwrap_or(usual)
+    let default_bytes = RESERVE_BYTES.min(capacity / 20).max(flushes.min(capacity / 10));
+    config.disk.reserve_bytes.unwrap_or(default_bytes)
 }
 
 fn reserve_file(config: &NodeConfig) -> PathBuf {
     config.data_dir.join("reserve")
 }
 
-/// What the disk of the data folder has; `None` if it does not say.
+/// Returns the space of the data directory's file system, or `None` if the query fails.
+//RENAME look query_space
 async fn look(config: &NodeConfig) -> Option<Space> {
     match executor::fs::disk_space(&config.data_dir).await {
         Ok((capacity, available)) => Some(Space { capacity, available }),
         Err(error) => {
-            tracing::warn!(%error, "the disk does not say what is free");
+            tracing::warn!(%error, "failed to query free disk space");
             None
         }
     }
 }
 
-/// Gives up the reserve file if the disk is too full to open the shards.
+/// Deletes the reserve file if the disk is too full to open the shards.
+//RENAME make_room_to_start free_space_for_startup
 pub(crate) async fn make_room_to_start(config: &NodeConfig) {
     let Some(disk) = look(config).await else { return };
     if disk.available < reserve(config, disk.capacity) / 8 {
@@ -81,33 +85,35 @@ pub(crate) async fn make_room_to_start(config: &NodeConfig) {
     }
 }
 
+//RENAME give_up_reserve remove_reserve_file
 async fn give_up_reserve(config: &NodeConfig) {
     match executor::fs::remove_file(reserve_file(config)).await {
-        Ok(()) => tracing::warn!("the disk is exhausted: the reserve file is given up"),
+        Ok(()) => tracing::warn!("deleted the reserve file because the disk is full"),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => tracing::warn!(%error, "the reserve file cannot be removed"),
+        Err(error) => tracing::warn!(%error, "failed to delete the reserve file"),
     }
 }
 
-/// Makes the reserve file if it is not there; answers whether that need not be tried again for now.
+/// Creates the reserve file unless it exists. Returns false if the caller should retry.
+//RENAME take_reserve create_reserve_file
 async fn take_reserve(config: &NodeConfig, bytes: u64) -> bool {
     match executor::fs::allocate(reserve_file(config), bytes).await {
         Ok(()) => true,
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => true,
         Err(error) => {
-            tracing::warn!(%error, "no reserve file: a full disk may keep this node from starting");
+            tracing::warn!(%error, "failed to create the reserve file; a full disk may keep this node from starting");
             error.kind() == std::io::ErrorKind::Unsupported
         }
     }
 }
 
-/// The store's share of its disk, for PD.
+/// Returns the store's capacity and free space, as reported to PD.
 pub(crate) async fn space(node: &Node, coordinator: &Coordinator) -> Space {
     let used = coordinator.host().map_or(0, |host| host.node.storage.file_bytes());
     look(&node.config).await.map_or(Space::default(), |disk| node.config.disk.share(disk, used))
 }
 
-/// Looks again and again, and tells all cores and PD of what has changed.
+/// Polls the disk, and publishes changes of its usage level to all cores and to PD.
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let Ok(host) = coordinator.host() else { return };
     let (gauge, config) = (&host.node.disk, &node.config);
@@ -128,7 +134,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
                     unflushed,
                     capacity,
                     reserve,
-                    "how full the disk is has changed"
+                    "the disk usage level changed"
                 );
                 coordinator.wake_store_heartbeat.notify();
             }
@@ -136,7 +142,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
                 give_up_reserve(config).await;
                 has_reserve = false;
             }
-            // With room for it besides the reserve.
+            // Create the file only if it fits on top of the reserved space.
             if !has_reserve && usage == DiskUsage::Normal && space.available > reserve.saturating_add(reserve / 4) {
                 let bytes = (reserve / 8).max(START_BYTES * host.node.mail.len() as u64);
                 has_reserve = take_reserve(config, bytes).await;

@@ -1,4 +1,4 @@
-//! How every core reads its mail.
+//! Reads a core's mailbox and dispatches each message to a shard, a service or the coordinator.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,10 +13,12 @@ use shard::{Control, CoreHost, CoreMail, compare, destroy_range, moves, note_vot
 use crate::coordinator::Coordinator;
 use crate::{Node, status};
 
-/// Regions that one letter reports, and that are looked at before other tasks get their turn.
+/// The maximum number of region reports per message. The reporting task yields after each message.
+//RENAME REPORTS_PER_LETTER REPORTS_PER_MESSAGE
 const REPORTS_PER_LETTER: usize = 256;
 
-/// What reads the mail of a core, and what serves the connections that come with it.
+/// A core's mailbox reader, and the gRPC server for the connections that it receives.
+//RENAME Mailroom Dispatcher
 pub(crate) struct Mailroom {
     pub(crate) reader: Task<()>,
     /// Keeps `max_ts` synced.
@@ -25,12 +27,13 @@ pub(crate) struct Mailroom {
     pub(crate) health: Rc<net::Health>,
 }
 
-/// Starts reading the mail of `host`'s core; `zero` on core 0.
+/// Starts the dispatcher of `host`'s core. `coordinator` is set only on core 0.
+//RENAME read start
 pub(crate) fn read(
     node: &Arc<Node>,
     host: &Rc<CoreHost>,
     coordinator: Option<&Rc<Coordinator>>,
-    mail: MailReceiver<CoreMail>,
+    mailbox: MailReceiver<CoreMail>,
 ) -> Mailroom {
     let service = TikvService::new(host.clone(), &node.config.shard);
     let max_ts_sync = executor::spawn_local(Class::Foreground, service.clone().keep_max_ts_synced());
@@ -41,11 +44,11 @@ pub(crate) fn read(
     let metrics = Rc::new(net::NetMetrics::default());
     let server = Rc::new(net::Server::new(Rc::new(router), None, node.config.server.clone(), metrics.clone()));
     let (handler_host, coordinator) = (host.clone(), coordinator.cloned());
-    let serving = server.clone();
-    let handler = move |letter: CoreMail| match letter {
-        CoreMail::Connection(placed) => {
-            let server = serving.clone();
-            executor::spawn_local(Class::Foreground, async move { server.serve_placed(placed).await });
+    let handler_server = server.clone();
+    let handler = move |message: CoreMail| match message {
+        CoreMail::Connection(connection) => {
+            let server = handler_server.clone();
+            executor::spawn_local(Class::Foreground, async move { server.serve_placed(connection).await });
         }
         CoreMail::Requests { from, requests } => service::serve_remote(&service, from, requests),
         CoreMail::Control(control) => match *control {
@@ -60,13 +63,13 @@ pub(crate) fn read(
             | Control::MoveFlush { .. }
             | Control::MoveInstall { .. }) => moves::handle(&handler_host, control),
             Control::Report => report(&handler_host),
-            Control::Order(order) => orders::begin(&handler_host, order),
-            // It came here because this core has the region, or because this is core 0 and nobody has it.
-            Control::Raft(letter) => match (handler_host.local(RegionId(letter.region_id)), &coordinator) {
-                (Err(_), Some(coordinator)) if handler_host.route(RegionId(letter.region_id)) == CoreId(0) => {
-                    coordinator.handle(Control::Raft(letter));
+            Control::Order(operator) => orders::begin(&handler_host, operator),
+            // Raft messages are routed to the region's core, or to core 0 if the region is unknown.
+            Control::Raft(message) => match (handler_host.local(RegionId(message.region_id)), &coordinator) {
+                (Err(_), Some(coordinator)) if handler_host.route(RegionId(message.region_id)) == CoreId(0) => {
+                    coordinator.handle(Control::Raft(message));
                 }
-                _ => handler_host.deliver(letter),
+                _ => handler_host.deliver(message),
             },
             control @ (Control::SnapshotTable { .. }
             | Control::SnapshotInstall { .. }
@@ -91,13 +94,13 @@ pub(crate) fn read(
                     if let Some(shard) = shard
                         && let Err(error) = shard.destroy(region, peer).await
                     {
-                        tracing::debug!(%region, %error, "a peer without a group did not end");
+                        tracing::debug!(%region, %error, "failed to destroy a stale peer");
                     }
                     reply.send(());
                 });
             }
             Control::DestroyRange { start, end, reply } => destroy_range::begin(&handler_host, start, end, reply),
-            Control::TxnStatus(told) => service.note_fates(&told),
+            Control::TxnStatus(statuses) => service.note_fates(&statuses),
             Control::SafeTs { start, end, reply } => reply.send(service.least_safe_ts(&start, &end)),
             Control::Resolve { fresh, reply } => {
                 let service = service.clone();
@@ -133,11 +136,12 @@ pub(crate) fn read(
         },
         CoreMail::Replies(_) => {}
     };
-    let reader = executor::spawn_local(Class::Foreground, host.clone().read_mail(mail, handler));
+    let reader = executor::spawn_local(Class::Foreground, host.clone().read_mail(mailbox, handler));
     Mailroom { max_ts_sync, reader, server, health }
 }
 
-/// Reports all leaders of this core to core 0, some at a time: a core may have thousands.
+/// Sends the reports of this core's leaders to the coordinator, in batches because there may be thousands.
+//RENAME report report_regions
 fn report(host: &Rc<CoreHost>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {

@@ -6,55 +6,55 @@ use pd_client::PdClientError;
 
 use crate::IdentError;
 
-/// Why a node could not start.
+/// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// Its identity does not fit.
+    /// The node's identity is unreadable or does not match the cluster or the configuration.
     #[error(transparent)]
     Ident(#[from] IdentError),
-    /// A file or socket.
+    /// A file or socket operation failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: String,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// PD could not be reached.
-    #[error("placement driver: {0}")]
+    #[error("failed to reach PD: {0}")]
     Pd(String),
-    /// PD will not have this node.
-    #[error("the placement driver refuses this node: {0}")]
+    /// PD rejected the node.
+    #[error("PD rejected this node: {0}")]
     Refused(String),
-    /// It was to join a cluster that is not there.
-    #[error("there is no cluster yet to join: start its first node with --pd")]
+    /// The node may only join a cluster, but none has been bootstrapped.
+    #[error("there is no cluster yet to join; start its first node with --pd")]
     NoCluster,
-    /// The folder lacks what the node has had.
-    #[error("{} lacks what store {store} has had: a folder that was wiped is a new node, so remove node.json, too", dir.display())]
+    /// The data directory has the identity of a registered store, but not its shards.
+    #[error("{} lacks the shards of store {store}; remove node.json to start a wiped directory as a new store", dir.display())]
     Wiped {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// The store.
+        /// The store id.
         store: u64,
     },
-    /// The store was started elsewhere after the folder was copied.
+    /// The data directory is a copy taken before the store's last start.
     #[error(
-        "{} is a stale copy: it lacks what store {store} has promised since its start at {last}. Start the original folder or, if that is lost, an empty one as a new node. To go on without what is lacking, set \"start_timestamp\": {last} in node.json",
+        "{} is a stale copy: it lacks the votes and writes of store {store} since its start at {last}; start from the original directory or, if that is lost, from an empty one as a new store; to accept the data loss, set \"start_timestamp\": {last} in node.json",
         dir.display()
     )]
     Stale {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// The store.
+        /// The store id.
         store: u64,
-        /// Its last start, in seconds since the epoch, as PD knows it.
+        /// The store's last start according to PD, in Unix seconds.
         last: i64,
     },
     /// A shard could not be opened.
     #[error(transparent)]
     Open(#[from] shard::OpenError),
-    /// Another core gave up.
-    #[error("another core stopped during the start")]
+    /// Another core stopped.
+    #[error("another core stopped during start-up")]
     Stopped,
 }
 

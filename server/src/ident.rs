@@ -1,4 +1,4 @@
-//! Who a node is: the file `node.json`, read before anything else and written at every start.
+//! The node's identity: the file `node.json`, which is read first and rewritten on every start.
 
 use std::path::Path;
 
@@ -11,54 +11,54 @@ use shard::ApiMode;
 use crate::error::pd_error;
 use crate::{Node, NodeConfig, NodeError, shard_dir};
 
-/// Contents of `node.json`. See docs/formats.md.
+/// The contents of `node.json`. See docs/reference/formats.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdent {
-    /// Version of this file's format; 1.
+    /// The version of the file format, which is 1.
     pub format: u32,
     /// The cluster that the node belongs to.
     pub cluster_id: u64,
-    /// The node's id in it.
+    /// The node's store id.
     pub store_id: u64,
     /// `V1`, `V1TTL` or `V2`.
     pub api: String,
-    /// Number of shard folders. It only grows.
+    /// The number of shard directories. It never decreases.
     pub shards: u32,
-    /// Starts so far. PD refuses a folder that knows of fewer than have happened: it is a stale copy.
+    /// The number of starts. PD rejects a data directory that has recorded too few, because it is a stale copy.
     #[serde(default)]
     pub starts: u64,
-    /// The `start_timestamp` by which PD knows the last start, in seconds since the epoch; each is later than the one
-    /// before, whatever the clock says. It is here before PD hears of it, so PD never knows a later one, unless the folder is
-    /// a stale copy. That also a stock PD tells. 0 if no start was noted yet.
+    /// The `start_timestamp` of the last start in Unix seconds, or 0 if none is recorded. It increases with each start,
+    /// even if the clock does not. It is persisted before it is sent to PD, so a later value in PD reveals a stale
+    /// copy. This check also works with upstream PD.
     #[serde(default)]
     pub start_timestamp: u64,
 }
 
-/// Why an identity does not fit.
+/// The reason why a node's identity cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentError {
-    /// The file is not one of ours, or from a later version.
-    #[error("node.json cannot be read: {0}")]
+    /// The file is malformed or has a newer format.
+    #[error("failed to parse node.json: {0}")]
     Unreadable(String),
     /// The data belongs to another cluster.
-    #[error("cluster ID mismatch: the data is of cluster {ours}, PD is of cluster {theirs}")]
+    #[error("cluster ID mismatch: the data belongs to cluster {ours}, but PD belongs to cluster {theirs}")]
     Cluster {
-        /// In the file.
+        /// The cluster id in the file.
         ours: u64,
-        /// PD's.
+        /// PD's cluster id.
         theirs: u64,
     },
     /// The data was written in another API mode.
-    #[error("storage.api-version: the data was written as {stored}, the configuration says {configured}")]
+    #[error("storage.api-version: the data was written as {stored}, but the configuration sets {configured}")]
     Api {
-        /// In the file.
+        /// The API mode in the file.
         stored: String,
-        /// In the configuration.
+        /// The API mode in the configuration.
         configured: String,
     },
 }
 
-/// The name of an API mode in `node.json`.
+/// Returns the name of an API mode in `node.json`.
 pub(crate) fn api_name(api: ApiMode) -> &'static str {
     match api {
         ApiMode::V1 => "V1",
@@ -68,48 +68,48 @@ pub(crate) fn api_name(api: ApiMode) -> &'static str {
 }
 
 impl NodeIdent {
-    /// Reads the file in `data_dir`; `None` if there is none, which means a first start.
+    /// Reads `node.json` from `data_dir`. Returns `None` if it does not exist, as on the first start.
     ///
     /// # Errors
-    /// [`NodeError`] if it cannot be read or is of a format that we do not know.
+    /// Returns [`NodeError`] if the file is unreadable or has an unknown format.
     pub async fn load(data_dir: &Path) -> Result<Option<NodeIdent>, NodeError> {
         let path = data_dir.join("node.json");
         let text = match executor::fs::read(&path).await {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(NodeError::Io { what: format!("read {}", path.display()), source }),
+            Err(source) => return Err(NodeError::Io { what: format!("failed to read {}", path.display()), source }),
         };
         let ident: NodeIdent =
             serde_json::from_slice(&text).map_err(|error| IdentError::Unreadable(error.to_string()))?;
         if ident.format != 1 {
-            return Err(IdentError::Unreadable(format!("format {} is not known", ident.format)).into());
+            return Err(IdentError::Unreadable(format!("unknown format {}", ident.format)).into());
         }
         Ok(Some(ident))
     }
 
-    /// The number of shards in `data_dir`, for sizing a node before its cores start. 0 if the file cannot be read:
-    /// [`load`](Self::load) reports why.
+    /// Returns the number of shards in `data_dir`, for sizing a node before its cores start. Returns 0 if the file is
+    /// unreadable, in which case [`load`](Self::load) reports the error.
     pub fn stored_shards(data_dir: &Path) -> usize {
         let text = std::fs::read(data_dir.join("node.json")).unwrap_or_default();
         serde_json::from_slice(&text).map_or(0, |ident: NodeIdent| ident.shards as usize)
     }
 
-    /// Writes the file, durable when this returns.
+    /// Writes the file atomically and durably.
     ///
     /// # Errors
-    /// [`NodeError::Io`].
+    /// Returns [`NodeError::Io`] if the write fails.
     pub async fn store(&self, data_dir: &Path) -> Result<(), NodeError> {
         let path = data_dir.join("node.json");
         let text = serde_json::to_vec_pretty(self).map_err(|error| IdentError::Unreadable(error.to_string()))?;
         executor::fs::write_atomic(&path, &text)
             .await
-            .map_err(|source| NodeError::Io { what: format!("write {}", path.display()), source })
+            .map_err(|source| NodeError::Io { what: format!("failed to write {}", path.display()), source })
     }
 
     /// Checks the identity against PD's cluster and the configuration.
     ///
     /// # Errors
-    /// [`IdentError`].
+    /// Returns [`IdentError`] if the cluster id or the API mode differs.
     pub fn check(&self, cluster_id: u64, api: ApiMode) -> Result<(), IdentError> {
         if self.cluster_id != cluster_id {
             return Err(IdentError::Cluster { ours: self.cluster_id, theirs: cluster_id });
@@ -120,7 +120,7 @@ impl NodeIdent {
         Ok(())
     }
 
-    /// The identity for a start on `cores` cores at `now`, in seconds since the epoch.
+    /// Returns the identity for a start on `cores` cores at `now`, in Unix seconds.
     fn started(&self, cores: u32, now: u64) -> NodeIdent {
         NodeIdent {
             shards: self.shards.max(cores),
@@ -130,14 +130,15 @@ impl NodeIdent {
         }
     }
 
-    /// Whether PD knows the store by a start that this folder does not know of.
-    fn is_stale(&self, known: &metapb::Store) -> bool {
-        self.start_timestamp > 0 && u64::try_from(known.start_timestamp).is_ok_and(|last| last > self.start_timestamp)
+    /// Returns whether PD has seen a later start of the store than this data directory has.
+    fn is_stale(&self, registered: &metapb::Store) -> bool {
+        self.start_timestamp > 0
+            && u64::try_from(registered.start_timestamp).is_ok_and(|last| last > self.start_timestamp)
     }
 }
 
-/// Reads who we are, or becomes somebody: a store id from PD, written down before anything is done under it. Each start
-/// is counted; without room on the disk for that, PD is not told of it.
+/// Loads the identity, or allocates a store id from PD and persists it before it is used. Each start is counted in the
+/// file. If the disk is too full for that, the start is not reported to PD.
 pub(crate) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let config = &node.config;
     let cores = u32::try_from(node.mail.len()).unwrap_or(1);
@@ -165,20 +166,21 @@ pub(crate) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, O
             Ok((started, Some(start)))
         }
         Err(error) if started.shards > ident.shards => Err(error),
-        // A full disk is no reason not to start.
+        // A full disk must not prevent a start.
         Err(error) => {
-            tracing::warn!(%error, "this start is not counted");
+            tracing::warn!(%error, "failed to record this start in node.json");
             Ok((ident, None))
         }
     }
 }
 
-/// An identity is not taken without the shards that PD has seen, nor with those from before the store's last start: its
-/// peers would have forgotten votes and entries.
+/// Rejects a data directory that lacks the shards of a registered store, or that predates the store's last start. Its
+/// peers would have lost votes and log entries.
+//RENAME refuse_other_folders check_data_dir
 async fn refuse_other_folders(ident: &NodeIdent, config: &NodeConfig, pd: &PdClient) -> Result<(), NodeError> {
-    let known = match pd.store(ident.store_id).await {
-        Ok(known) => known,
-        // It never got so far as to be known.
+    let registered = match pd.store(ident.store_id).await {
+        Ok(registered) => registered,
+        // The store was never registered.
         Err(PdClientError::Refused { .. }) => return Ok(()),
         Err(error) => return Err(pd_error(error)),
     };
@@ -186,8 +188,8 @@ async fn refuse_other_folders(ident: &NodeIdent, config: &NodeConfig, pd: &PdCli
     if !executor::fs::exists(&shard_dir(&dir, ShardId(0)).join("log")).await.unwrap_or(true) {
         return Err(NodeError::Wiped { dir, store });
     }
-    if ident.is_stale(&known) {
-        return Err(NodeError::Stale { dir, store, last: known.start_timestamp });
+    if ident.is_stale(&registered) {
+        return Err(NodeError::Stale { dir, store, last: registered.start_timestamp });
     }
     Ok(())
 }
@@ -196,33 +198,35 @@ async fn refuse_other_folders(ident: &NodeIdent, config: &NodeConfig, pd: &PdCli
 mod tests {
     use super::*;
 
+    //RENAME known registered
     fn known(start_timestamp: u64) -> metapb::Store {
         metapb::Store { start_timestamp: start_timestamp as i64, ..Default::default() }
     }
 
+    //RENAME folder ident
     fn folder(start_timestamp: u64) -> NodeIdent {
         let api = api_name(ApiMode::V1).into();
         NodeIdent { format: 1, cluster_id: 7, store_id: 1, api, shards: 2, starts: 3, start_timestamp }
     }
 
     #[test]
-    fn a_copy_from_before_the_last_start_is_stale_and_a_restart_never() {
+    fn old_copy_is_stale_but_a_restart_is_not() {
         let copy = folder(100);
-        // Within the same second, and with a clock that was set back.
+        // Includes a restart within the same second, and one after the clock was set back.
         for now in [100, 50, 500] {
             let started = copy.started(1, now);
             assert_eq!((started.shards, started.starts), (2, 4));
             assert!(started.start_timestamp > copy.start_timestamp && started.start_timestamp >= now);
-            assert!(copy.is_stale(&known(started.start_timestamp)), "a start at {now} is not in the copy");
-            // PD may have heard of this start, or of the one before if the node crashed in between.
+            assert!(copy.is_stale(&known(started.start_timestamp)), "the copy lacks the start at {now}");
+            // PD knows this start, or the previous one if the node crashed before registering.
             assert!(!started.is_stale(&known(started.start_timestamp)) && !started.is_stale(&known(100)));
         }
     }
 
     #[test]
-    fn a_folder_without_a_note_is_taken() {
+    fn file_without_a_start_timestamp_is_accepted() {
         let text = r#"{"format":1,"cluster_id":7,"store_id":1,"api":"V1","shards":2,"starts":3}"#;
-        let older: NodeIdent = serde_json::from_str(text).expect("a former version's file");
+        let older: NodeIdent = serde_json::from_str(text).expect("an older version's file parses");
         assert_eq!(older, folder(0));
         assert!(!older.is_stale(&known(100)));
     }

@@ -1,4 +1,4 @@
-//! Damaged raft logs of a node that does not run: what is wrong, and going on regardless.
+//! Offline inspection and repair of a node's corrupt Raft logs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ use shard::{Acceptance, DamageReport, OpenError, examine};
 
 use crate::{EngineSource, NodeError, NodeIdent, shard_dir};
 
-/// Looks for damage in every shard below `data_dir`; with `accept`, regions with one replica serve again from the next
-/// start on, without what was lost. It is all regions as the placement driver knows them, see [`Acceptance::shared`].
+/// Checks every shard in `data_dir` for log corruption. With `accept`, which lists all regions known to PD (see
+/// [`Acceptance::shared`]), single-replica regions serve again from the next start, without the lost data.
 ///
 /// # Errors
-/// [`NodeError`]; also if a node runs on this folder, or none ever has.
+/// Returns [`NodeError`] if a shard cannot be opened, the directory is in use, or no node has ever used it.
+//RENAME examine_node check_node_logs
 pub fn examine_node<'a>(
     data_dir: &'a Path,
     source: Arc<dyn EngineSource>,
@@ -29,31 +30,31 @@ pub fn examine_node<'a>(
             let what = format!("{what} {}", data_dir.display());
             move |source| NodeError::Io { what, source }
         };
-        let none = || io("no node has run on")(std::io::ErrorKind::NotFound.into());
-        let ident = NodeIdent::load(data_dir).await?.ok_or_else(none)?;
-        let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
+        let not_found = || io("found no node.json in")(std::io::ErrorKind::NotFound.into());
+        let ident = NodeIdent::load(data_dir).await?.ok_or_else(not_found)?;
+        let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("failed to lock the data directory"))?;
         let mut engines = Vec::new();
         for shard in (0..ident.shards).map(ShardId) {
             let (source, dir) = (source.clone(), shard_dir(data_dir, shard).join("engine"));
             let opened = executor::blocking(Class::Background, move || source.open(shard, &dir)).await;
             engines.push((shard, opened.map_err(|why| OpenError::Engine { shard, why })?));
         }
-        let look = async |shard: ShardId, engine: &Engine, accept: Option<&Acceptance>| {
+        let check = async |shard: ShardId, engine: &Engine, accept: Option<&Acceptance>| {
             let dir = shard_dir(data_dir, shard);
             let (log_dir, snap_dir) = (dir.join("log"), dir.join("snap"));
             examine(shard, ident.store_id.into(), engine, &log_dir, &snap_dir, log.clone(), accept).await
         };
         let mut reports = Vec::new();
         for (shard, engine) in &engines {
-            reports.push((*shard, look(*shard, engine, None).await?));
+            reports.push((*shard, check(*shard, engine, None).await?));
         }
         let is_shared = |region: &&metapb::Region| region.peers.iter().any(|peer| peer.store_id != ident.store_id);
         let range = |region: &metapb::Region| (region.start_key.clone(), region.end_key.clone());
         let shared: Vec<_> = accept.unwrap_or_default().iter().filter(is_shared).map(range).collect();
-        for (at, (shard, engine)) in engines.iter().enumerate().filter(|_| accept.is_some()) {
-            let others = reports.iter().enumerate().filter(|(other, _)| *other != at);
+        for (index, (shard, engine)) in engines.iter().enumerate().filter(|_| accept.is_some()) {
+            let others = reports.iter().enumerate().filter(|(other, _)| *other != index);
             let elsewhere = others.flat_map(|(_, (_, report))| report.peers.iter().copied()).collect();
-            reports[at].1 = look(*shard, engine, Some(&Acceptance { elsewhere, shared: shared.clone() })).await?;
+            reports[index].1 = check(*shard, engine, Some(&Acceptance { elsewhere, shared: shared.clone() })).await?;
         }
         for (shard, engine) in engines {
             let closed = executor::blocking(Class::Background, move || engine.close()).await;

@@ -1,11 +1,11 @@
 //! The node handle that all cores share, and the messages that start and stop them.
 //!
 //! ```text
-//!  core 0                                     every core
-//!  identity, PD ──── Begin{shared, shards} ──▶ open shards, replay
-//!  settle claims ◀── Opened{claims} ───────────┘
-//!      └──────────── Serve{erase, routes} ───▶ erase, start, read mail
-//!  register at PD ◀─ Started ──────────────────┘
+//!  coordinator (core 0)                        every core
+//!  identity, PD ───── Open{shared, shards} ──▶ open shards, replay logs
+//!  resolve claims ◀── Opened{claims} ──────────┘
+//!      └───────────── Serve{erase, routes} ──▶ erase stale copies, start shards, read the mailbox
+//!  register in PD ◀── Started ─────────────────┘
 //!  listen, heartbeats, balance
 //! ```
 
@@ -20,115 +20,134 @@ use shard::{CoreMail, NodeShared};
 
 use crate::{NodeConfig, NodeIdent};
 
-/// Opens the engine of a shard in its folder.
+/// Opens the storage engines of a node's shards.
 pub trait EngineSource: Send + Sync + 'static {
-    /// Opens or creates; runs on a helper.
+    /// Opens or creates the engine of `shard` in `dir`. Runs on the blocking pool.
     ///
     /// # Errors
-    /// What the engine said.
+    /// Returns the engine's error message.
     fn open(&self, shard: ShardId, dir: &Path) -> Result<Engine, String>;
-    /// Told the wall clock every now and then, for values that expire.
+    /// Receives the wall-clock time periodically, for TTL expiry.
     fn tick(&self, _unix_seconds: u64) {}
-    /// Told of each peer that begins to lead, with its term: for tests, which compare them.
+    /// Called when a peer becomes leader. Tests use it to check that a term has only one leader.
+    //RENAME leads on_leader
     fn leads(&self, _region: RegionId, _peer: PeerId, _term: u64) {}
 }
 
-/// What a running node tells whoever started it.
+/// The description of a node that is ready to serve.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct NodeReady {
     /// The store id.
     pub store_id: u64,
-    /// Where clients connect.
+    /// The advertised gRPC address.
     pub address: String,
-    /// Where the status page is.
+    /// The URL of the status port.
     pub status: String,
-    /// Cores.
+    /// The number of cores.
     pub cores: usize,
-    /// Shards.
+    /// The number of shards.
     pub shards: u32,
     /// The I/O backend, and why it was chosen.
     pub io: String,
 }
 
+/// A start-up or shutdown command from the coordinator to a core.
 pub(crate) enum ToCore {
+    //RENAME Begin Open
     Begin { shared: Arc<NodeShared>, shards: u32, ident: NodeIdent },
     Serve { erase: Vec<(ShardId, RegionId)>, routes: Vec<(RegionId, Option<ShardId>)> },
     Close,
 }
 
+/// A core's progress report to the coordinator during start-up or shutdown.
 pub(crate) enum FromCore {
     Opened {
         claims: Vec<Claim>,
+        //RENAME buried tombstones
         buried: Tombstones,
-        /// Shards whose logs take no records.
+        /// Shards whose logs are corrupt and accept no records.
+        //RENAME damaged corrupt
         damaged: Vec<ShardId>,
-        /// Peers that only those logs know.
+        /// Peers that are known only from those logs.
         lost: Vec<(RegionId, PeerId)>,
     },
     Started,
     Failed,
-    /// The core leads nothing any more that another node could lead, or has no time left for it.
+    /// The core has transferred every leader that another node can take, or has timed out.
+    //RENAME HandedOver LeadersEvicted
     HandedOver(CoreId),
-    /// The core has no calls under way any more, or has ended.
+    /// The core has no RPCs in flight, or has exited.
     Drained(CoreId),
 }
 
+/// The receivers that a core takes when it starts.
 pub(crate) struct CoreStart {
+    //RENAME begin commands
     pub(crate) begin: MailReceiver<ToCore>,
+    //RENAME mail mailbox
     pub(crate) mail: MailReceiver<CoreMail>,
 }
 
-/// A node between its cores: what is handed to each of them once.
+/// The state that all cores of a node share.
 pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) source: Arc<dyn EngineSource>,
     pub(crate) io: executor::Io,
+    //RENAME mail mailboxes
     pub(crate) mail: Vec<MailSender<CoreMail>>,
+    //RENAME begin to_cores
     pub(crate) begin: Vec<MailSender<ToCore>>,
+    //RENAME up to_coordinator
     pub(crate) up: MailSender<FromCore>,
     starts: Mutex<Vec<Option<CoreStart>>>,
     pub(crate) from_cores: Mutex<Option<MailReceiver<FromCore>>>,
+    //RENAME ready on_ready
     pub(crate) ready: Box<dyn Fn(NodeReady) + Send + Sync>,
     failure: Mutex<Option<String>>,
     pub(crate) connections: Vec<net::ConnectionCounter>,
 }
 
 impl Node {
-    /// A node that has not started. `ready` is called once, when clients can connect.
+    /// Creates a node without starting it. `on_ready` is called once, when clients can connect.
     pub fn new(
         config: NodeConfig,
         source: Arc<dyn EngineSource>,
         io: executor::Io,
-        ready: impl Fn(NodeReady) + Send + Sync + 'static,
+        on_ready: impl Fn(NodeReady) + Send + Sync + 'static,
     ) -> Arc<Node> {
         let cores = config.cores.max(1);
-        let (mail, mail_in): (Vec<_>, Vec<_>) = (0..cores).map(|_| executor::mailbox(config.mailbox_letters)).unzip();
-        let (begin, begin_in): (Vec<_>, Vec<_>) = (0..cores).map(|_| executor::mailbox(4)).unzip();
-        let (up, from_cores) = executor::mailbox(cores * 4);
-        let starts = mail_in.into_iter().zip(begin_in).map(|(mail, begin)| Some(CoreStart { begin, mail })).collect();
+        let (mailboxes, mailbox_receivers): (Vec<_>, Vec<_>) =
+            (0..cores).map(|_| executor::mailbox(config.mailbox_letters)).unzip();
+        let (to_cores, command_receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| executor::mailbox(4)).unzip();
+        let (to_coordinator, from_cores) = executor::mailbox(cores * 4);
+        let starts = mailbox_receivers
+            .into_iter()
+            .zip(command_receivers)
+            .map(|(mailbox, commands)| Some(CoreStart { begin: commands, mail: mailbox }))
+            .collect();
         Arc::new(Node {
             config,
             source,
             io,
-            mail,
-            begin,
-            up,
+            mail: mailboxes,
+            begin: to_cores,
+            up: to_coordinator,
             starts: Mutex::new(starts),
             from_cores: Mutex::new(Some(from_cores)),
-            ready: Box::new(ready),
+            ready: Box::new(on_ready),
             failure: Mutex::new(None),
             connections: (0..cores).map(|_| net::ConnectionCounter::new()).collect(),
         })
     }
 
-    /// What stopped the node, if anything did.
+    /// Returns the error that stopped the node, if any.
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn fail(&self, why: String) {
-        tracing::error!(%why, "node stops");
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(why);
+    pub(crate) fn fail(&self, reason: String) {
+        tracing::error!(%reason, "stopping the node after a fatal error");
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
         executor::request_shutdown();
     }
 
@@ -137,7 +156,7 @@ impl Node {
     }
 }
 
-/// The folder of a shard.
+/// Returns the directory of a shard.
 pub fn shard_dir(data_dir: &Path, shard: ShardId) -> PathBuf {
     data_dir.join(format!("shard-{:03}", shard.0))
 }

@@ -1,4 +1,4 @@
-//! Handing leaders away before a stop, so that clients wait for a transfer and not for an election.
+//! Graceful shutdown: evicts leaders, so that clients wait for a transfer instead of an election, then drains RPCs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,37 +10,40 @@ use shard::CoreHost;
 use crate::dispatch::Mailroom;
 use crate::node::{FromCore, Node, ToCore};
 
-/// How long that may take. A transfer takes a few round trips; what is not away by then is elected elsewhere once this
-/// node is gone.
+/// The time limit for leader eviction. A transfer takes a few round trips. Regions that are still led by this node
+/// afterwards hold an election once it is gone.
+//RENAME LIMIT EVICT_LIMIT
 pub(crate) const LIMIT: Duration = Duration::from_secs(3);
-/// Time between two looks.
+//RENAME ROUND POLL_INTERVAL
 const ROUND: Duration = Duration::from_millis(20);
-/// How long none leads here before the node goes. Clients still hear from here who leads instead.
+/// How long the node stays up without leaders, so that it can redirect clients to the new ones.
+//RENAME LAST_WORDS REDIRECT_PERIOD
 const LAST_WORDS: Duration = Duration::from_millis(100);
-/// Leaders that are asked to go at a time, per shard: each makes another node campaign.
+/// The maximum number of transfers that a shard starts per round. Each makes another node campaign.
 const LEADERS_PER_ROUND: usize = 64;
 
-/// How long calls under way may take once the node is asked to stop. Clients that go away when they are told to are gone
-/// within a round trip; less than what a supervisor gives a process (`basalt dev`: 20 s).
+/// The time limit for in-flight RPCs at shutdown. Clients that honour GOAWAY disconnect within a round trip. The limit
+/// is below the time that a supervisor allows a process (`basalt dev`: 20 s).
 pub(crate) const DRAIN_LIMIT: Duration = Duration::from_secs(5);
-/// What core 0 and the others grant each other beyond that.
+/// The extra time that the coordinator and the cores allow each other beyond a limit.
 pub(crate) const DRAIN_GRACE: Duration = Duration::from_secs(1);
 
-/// Hands all leaders of this core to followers that answer and have the log. Returns at once if there are none, as on a
-/// cluster of one node.
+/// Transfers all leaders of this core to responsive, up-to-date followers. Returns immediately if no leader can be
+/// transferred, as in a single-node cluster.
+//RENAME hand_over evict_leaders
 pub(crate) async fn hand_over(host: &CoreHost) {
-    let until = executor::now() + LIMIT;
-    let mut first = None;
+    let deadline = executor::now() + LIMIT;
+    let mut initial = None;
     let mut quiet_since = None;
     loop {
         let left: usize = host.shards().iter().map(|shard| shard.hand_leaders_over(LEADERS_PER_ROUND)).sum();
-        let (first, now) = (*first.get_or_insert(left), executor::now());
-        // Some that were under way to this node may still come, and go again.
+        let (initial, now) = (*initial.get_or_insert(left), executor::now());
+        // Transfers to this node may still be in flight. Those leaders are evicted too.
         quiet_since = (left == 0).then(|| quiet_since.unwrap_or(now));
-        let is_done = first == 0 || quiet_since.is_some_and(|since| now.since(since) >= LAST_WORDS);
-        if is_done || now >= until {
-            if first > 0 {
-                let handed_over = first.saturating_sub(left);
+        let is_done = initial == 0 || quiet_since.is_some_and(|since| now.since(since) >= LAST_WORDS);
+        if is_done || now >= deadline {
+            if initial > 0 {
+                let handed_over = initial.saturating_sub(left);
                 tracing::info!(core = host.core.0, handed_over, left, "leaders were handed to other nodes");
             }
             return;
@@ -49,32 +52,33 @@ pub(crate) async fn hand_over(host: &CoreHost) {
     }
 }
 
-/// Finishes the calls of this core's connections, then waits until the other cores have done so: their calls may need our
+/// Finishes the RPCs on this core's connections, then waits for the other cores, whose RPCs may need this core's
 /// shards.
-pub(crate) async fn drain(node: &Node, core: CoreId, mailroom: &Mailroom, begin: &mut MailReceiver<ToCore>) {
-    mailroom.health.stop();
-    let left = mailroom.server.stop(DRAIN_LIMIT).await;
+pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Mailroom, commands: &mut MailReceiver<ToCore>) {
+    dispatcher.health.stop();
+    let left = dispatcher.server.stop(DRAIN_LIMIT).await;
     if left > 0 {
-        tracing::warn!(core = core.0, connections = left, "cut off: their calls took too long for a stop");
+        tracing::warn!(core = core.0, connections = left, "closed connections whose RPCs outlasted the shutdown limit");
     }
-    // Core 0 may be gone; then there is nobody to wait for.
+    // If core 0 has exited, no `Close` command will arrive.
     if node.up.send(FromCore::Drained(core)).await.is_ok() {
-        let _ = executor::timeout(DRAIN_LIMIT + 2 * DRAIN_GRACE, begin.recv()).await;
+        let _ = executor::timeout(DRAIN_LIMIT + 2 * DRAIN_GRACE, commands.recv()).await;
     }
 }
 
-/// Waits until each of `cores` leads nothing any more, or has ended; notes those that have.
+/// Waits until every core has evicted its leaders or exited. Adds the drained cores to `drained`.
+//RENAME all_handed_over wait_all_evicted
 pub(crate) async fn all_handed_over(
     from_cores: &mut MailReceiver<FromCore>,
     drained: &mut BTreeSet<CoreId>,
     cores: usize,
 ) {
-    let mut handed_over = BTreeSet::new();
-    while handed_over.len() < cores {
+    let mut evicted = BTreeSet::new();
+    while evicted.len() < cores {
         match from_cores.recv().await {
-            Some(FromCore::HandedOver(core)) => drop(handed_over.insert(core)),
+            Some(FromCore::HandedOver(core)) => drop(evicted.insert(core)),
             Some(FromCore::Drained(core)) => {
-                handed_over.insert(core);
+                evicted.insert(core);
                 drained.insert(core);
             }
             Some(_) => {}
@@ -83,7 +87,8 @@ pub(crate) async fn all_handed_over(
     }
 }
 
-/// Waits until each of `cores` has said that it has no calls under way.
+/// Waits until every core has reported that it has no RPCs in flight.
+//RENAME all_drained wait_all_drained
 pub(crate) async fn all_drained(from_cores: &mut MailReceiver<FromCore>, drained: &mut BTreeSet<CoreId>, cores: usize) {
     while drained.len() < cores {
         match from_cores.recv().await {

@@ -1,7 +1,7 @@
-//! Core 0's part in spreading regions over the cores: by number at once, by load after a while, one move at a time.
+//! Balances regions across the cores by migrating them between shards, one at a time.
 //!
-//! What the cores have to do is asked once a beat; [`Spread`](shard::spread::Spread) decides. What it wishes waits
-//! for the move that is under way.
+//! Region counts are evened out immediately. Load is sampled periodically and passed to the policy, [`Spread`]. A
+//! migration that the policy proposes waits for the one in progress.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Write as _;
@@ -16,25 +16,31 @@ use shard::{Control, DiskUsage, RegionWork, reply};
 
 use crate::coordinator::Coordinator;
 
-/// How often the number of regions is looked at when nobody asks for it.
+/// How often region counts are checked if nothing wakes the balancer.
 const BALANCE_PERIOD: Duration = Duration::from_secs(1);
-/// The wait after a move that did not come about.
+/// The pause after a failed migration.
+//RENAME FAILED_PAUSE FAILURE_BACKOFF
 const FAILED_PAUSE: Duration = Duration::from_millis(100);
 
-/// What is known of load, and what was done about it.
+/// The balancer's state and counters.
 #[derive(Default)]
+//RENAME Balancing Balancer
 pub(crate) struct Balancing {
+    //RENAME spread policy
     spread: RefCell<Spread>,
+    //RENAME wish proposal
     wish: Cell<Option<Wish>>,
-    /// Moves that were carried out because of load, and because of number.
+    /// Completed migrations, by cause: load or region count.
     by_load_total: Cell<u64>,
+    //RENAME by_number_total by_count_total
     by_number_total: Cell<u64>,
 }
 
 impl Balancing {
-    /// The shards that take part in moves, with their cores.
-    pub(crate) fn begin(&self, config: SpreadConfig, homes: impl IntoIterator<Item = (ShardId, CoreId)>) {
-        *self.spread.borrow_mut() = Spread::new(config, homes);
+    /// Registers the shards that take part in migrations, each with its core.
+    //RENAME begin init
+    pub(crate) fn begin(&self, config: SpreadConfig, shard_cores: impl IntoIterator<Item = (ShardId, CoreId)>) {
+        *self.spread.borrow_mut() = Spread::new(config, shard_cores);
     }
 
     pub(crate) fn metrics_text(&self, out: &mut String) {
@@ -46,69 +52,73 @@ impl Balancing {
 }
 
 impl Coordinator {
-    /// The move that is wished for because of load, else the next one that evens out numbers; and whether it is the first.
+    /// Reserves the migration proposed for load, or else one that evens out region counts. The flag is true for load.
+    //RENAME next_move next_migration
     fn next_move(&self) -> Option<(MoveTicket, bool)> {
         if self.host().is_ok_and(|host| host.node.disk.usage() > DiskUsage::AlmostFull) {
-            // A move takes room for a second copy, and stands still halfway without it.
+            // A migration needs free space for a second copy, and stalls halfway without it.
             return None;
         }
-        let mut directory = self.directory.borrow_mut();
-        let wish = self.balancing.wish.take().filter(|wish| !self.is_pinned(wish.region));
-        if let Some(ticket) = wish.and_then(|wish| directory.reserve(wish.region, wish.target)) {
+        let mut region_map = self.directory.borrow_mut();
+        let proposal = self.balancing.wish.take().filter(|proposal| !self.is_pinned(proposal.region));
+        if let Some(ticket) = proposal.and_then(|proposal| region_map.reserve(proposal.region, proposal.target)) {
             return Some((ticket, true));
         }
-        let (spread, now) = (self.balancing.spread.borrow(), executor::now());
-        let ticket = directory.next_balancing_move(|region, target| {
-            if self.is_pinned(region) { None } else { spread.price(now, region, target) }
+        let (policy, now) = (self.balancing.spread.borrow(), executor::now());
+        let ticket = region_map.next_balancing_move(|region, target| {
+            if self.is_pinned(region) { None } else { policy.price(now, region, target) }
         });
         Some((ticket?, false))
     }
 
-    /// What all regions have cost since the last call; nothing if the node is closing.
+    /// Returns the load of each region since the last call, or `None` if the node is shutting down.
+    //RENAME take_work take_loads
     async fn take_work(&self) -> Option<Vec<RegionWork>> {
         let host = self.host().ok()?;
-        let ask = |core| {
-            let (reply, answer) = reply();
+        let request = |core| {
+            let (reply, response) = reply();
             host.control(CoreId(core), Control::TakeWork { reply });
-            answer
+            response
         };
-        let answers: Vec<_> = (0..host.node.mail.len()).map(|core| ask(core as u16)).collect();
-        let mut counted = Vec::new();
-        for answer in answers {
-            counted.extend(answer.wait().await?);
+        let responses: Vec<_> = (0..host.node.mail.len()).map(|core| request(core as u16)).collect();
+        let mut loads = Vec::new();
+        for response in responses {
+            loads.extend(response.wait().await?);
         }
-        Some(counted)
+        Some(loads)
     }
 
-    fn look_at_load(&self, counted: &[RegionWork]) {
-        let may_move = |region| !self.is_pinned(region) && !self.directory.borrow().is_moving(region);
-        let wish = self.balancing.spread.borrow_mut().beat(executor::now(), counted, may_move);
-        if let Some(wish) = wish {
+    //RENAME look_at_load check_load
+    fn look_at_load(&self, loads: &[RegionWork]) {
+        let may_migrate = |region| !self.is_pinned(region) && !self.directory.borrow().is_moving(region);
+        let proposal = self.balancing.spread.borrow_mut().beat(executor::now(), loads, may_migrate);
+        if let Some(proposal) = proposal {
             tracing::info!(
-                region = wish.region.0,
-                shard = wish.target.0,
-                "a region is to leave a core that has too much"
+                region = proposal.region.0,
+                shard = proposal.target.0,
+                "scheduling a migration from an overloaded core"
             );
-            self.balancing.wish.set(Some(wish));
+            self.balancing.wish.set(Some(proposal));
             self.wake_balancer.notify();
         }
     }
 }
 
-/// Asks the cores what they have to do, once a beat; never if that is zero, or if there is only one core.
-pub(crate) async fn watch_load(coordinator: Rc<Coordinator>, beat: Duration) {
+/// Samples the load of all cores once per `interval`. Does nothing if `interval` is zero or the node has one core.
+pub(crate) async fn watch_load(coordinator: Rc<Coordinator>, interval: Duration) {
     let cores = coordinator.host().map_or(0, |host| host.node.mail.len());
-    if beat.is_zero() || cores < 2 {
+    if interval.is_zero() || cores < 2 {
         return;
     }
     loop {
-        executor::sleep(beat).await;
-        let Some(counted) = coordinator.take_work().await else { return };
-        coordinator.look_at_load(&counted);
+        executor::sleep(interval).await;
+        let Some(loads) = coordinator.take_work().await else { return };
+        coordinator.look_at_load(&loads);
     }
 }
 
-/// Carries out moves, one at a time.
+/// Runs migrations, one at a time.
+//RENAME carry_out_moves run_migrations
 pub(crate) async fn carry_out_moves(coordinator: Rc<Coordinator>) {
     loop {
         let Some((ticket, is_for_load)) = coordinator.next_move() else {
@@ -120,14 +130,14 @@ pub(crate) async fn carry_out_moves(coordinator: Rc<Coordinator>) {
         };
         match coordinator.carry_out(&ticket, false).await {
             Some(Ok(())) => {
-                tracing::debug!(?ticket, is_for_load, "region moved");
-                let balancing = &coordinator.balancing;
-                let counter = if is_for_load { &balancing.by_load_total } else { &balancing.by_number_total };
+                tracing::debug!(?ticket, is_for_load, "migrated a region");
+                let balancer = &coordinator.balancing;
+                let counter = if is_for_load { &balancer.by_load_total } else { &balancer.by_number_total };
                 counter.set(counter.get() + 1);
-                balancing.spread.borrow_mut().moves(executor::now(), ticket.region);
+                balancer.spread.borrow_mut().moves(executor::now(), ticket.region);
             }
             Some(Err(error)) => {
-                tracing::debug!(?ticket, %error, "region stays");
+                tracing::debug!(?ticket, %error, "failed to migrate a region");
                 coordinator.balancing.spread.borrow_mut().stays(executor::now(), ticket.region);
                 executor::sleep(FAILED_PAUSE).await;
             }

@@ -7,24 +7,23 @@ use proto::{metapb, pdpb};
 use super::Coordinator;
 use crate::error::{NodeError, pd_error};
 
-/// Of a cluster's first region.
 const FIRST_EPOCH: metapb::RegionEpoch = metapb::RegionEpoch { conf_ver: 1, version: 1 };
 
 impl Coordinator {
-    /// Makes the cluster's first region, if this is its first node. The region is durable here before PD hears of it,
-    /// so a crash in between finds it and goes on.
-    pub(super) async fn bootstrap(&self, store: &metapb::Store, joins: bool) -> Result<(), NodeError> {
+    /// Creates the cluster's first region unless the cluster is already bootstrapped. The region is durable before PD
+    /// learns of it, so a node that crashes in between resumes with the same region.
+    pub(super) async fn bootstrap(&self, store: &metapb::Store, join_only: bool) -> Result<(), NodeError> {
         let pd = self.pd()?;
         if pd.is_bootstrapped().await.map_err(pd_error)? {
             return self.drop_the_losing_region().await;
         }
-        if joins {
+        if join_only {
             return Err(NodeError::NoCluster);
         }
         let host = self.host()?;
         let shard = host.shard(ShardId(0)).ok_or(NodeError::Stopped)?;
-        let held = self.directory.borrow().routes().next();
-        let region = match held {
+        let local = self.directory.borrow().routes().next();
+        let region = match local {
             Some((region, _)) => shard.region_by_id(region).map(|region| (*region).clone()),
             None => None,
         };
@@ -47,28 +46,30 @@ impl Coordinator {
             }
         };
         match pd.bootstrap(store.clone(), region).await {
-            // An earlier try got through, and its answer was lost; or another node was first.
+            // An earlier attempt succeeded and its response was lost, or another node bootstrapped first.
             Err(PdClientError::Refused { kind: pdpb::ErrorType::AlreadyBootstrapped, .. }) => {
                 self.drop_the_losing_region().await
             }
-            done => done.map_err(pd_error),
+            result => result.map_err(pd_error),
         }
     }
 
-    /// Nodes that start together each make a first region, and one of them wins. The others end theirs here, before
-    /// anybody hears of it: a region that has everything, and was never changed, though the cluster has another one.
+    /// Destroys the local first region if another node bootstrapped the cluster. Nodes that start together each create
+    /// a region with the full key range and the initial epoch. The losers destroy theirs before reporting it to PD.
+    //RENAME drop_the_losing_region destroy_unused_first_region
     async fn drop_the_losing_region(&self) -> Result<(), NodeError> {
         let Some((region, shard)) = self.directory.borrow().routes().next() else { return Ok(()) };
         let Some(shard) = self.host()?.shard(shard) else { return Ok(()) };
-        let Some(held) = shard.region_by_id(region) else { return Ok(()) };
-        let is_first = held.region_epoch == Some(FIRST_EPOCH) && held.start_key.is_empty() && held.end_key.is_empty();
-        let [peer] = held.peers[..] else { return Ok(()) };
+        let Some(local) = shard.region_by_id(region) else { return Ok(()) };
+        let is_first =
+            local.region_epoch == Some(FIRST_EPOCH) && local.start_key.is_empty() && local.end_key.is_empty();
+        let [peer] = local.peers[..] else { return Ok(()) };
         if !is_first {
             return Ok(());
         }
-        let known = self.pd()?.first_region().await.map_err(pd_error)?;
-        if known.is_some_and(|known| known.id != region.0) {
-            tracing::info!(%region, "another node has made the cluster's first region");
+        let first = self.pd()?.first_region().await.map_err(pd_error)?;
+        if first.is_some_and(|first| first.id != region.0) {
+            tracing::info!(%region, "another node bootstrapped the cluster; destroying the local first region");
             shard.destroy(region, PeerId(peer.id)).await.map_err(|error| NodeError::Pd(error.to_string()))?;
         }
         Ok(())

@@ -12,13 +12,13 @@ use super::Coordinator;
 use crate::error::{NodeError, pd_error};
 
 impl Coordinator {
-    /// A letter that is for core 0 alone.
+    /// Handles a control message that is addressed to the coordinator.
     pub(crate) fn handle(self: &Rc<Self>, control: Control) {
         match control {
             Control::Heartbeats(reports) => reports.into_iter().for_each(|report| self.heartbeat(report)),
             Control::Sizes(sizes) => {
-                let mut directory = self.directory.borrow_mut();
-                sizes.into_iter().for_each(|(region, bytes)| directory.note(region, bytes));
+                let mut region_map = self.directory.borrow_mut();
+                sizes.into_iter().for_each(|(region, bytes)| region_map.note(region, bytes));
             }
             Control::AskSplit { region, count, reply } => {
                 let coordinator = self.clone();
@@ -26,17 +26,19 @@ impl Coordinator {
                     reply.send(coordinator.ask_split(region, count).await.map_err(|error| error.to_string()));
                 });
             }
-            Control::SplitDone { shard, leads, regions, bytes } => self.split_done(shard, leads, regions, bytes),
+            Control::SplitDone { shard, leads: is_leader, regions, bytes } => {
+                self.split_done(shard, is_leader, regions, bytes)
+            }
             Control::Arrived { ticket, reply } => {
                 self.arrived(&ticket);
                 reply.send(Ok(()));
             }
             Control::Timestamps { count, reply } => self.timestamps(count, reply),
-            Control::Wait { name, wait, refused } => self.begin_wait(name, wait, refused),
-            Control::WaitEnded { txn, name } => self.end_wait(txn, name),
+            Control::Wait { name: wait_id, wait, refused: on_deadlock } => self.begin_wait(wait_id, wait, on_deadlock),
+            Control::WaitEnded { txn, name: wait_id } => self.end_wait(txn, wait_id),
             Control::Waits { reply } => reply.send(self.detector.list()),
             Control::Detect { request, reply } => self.detect(*request, reply),
-            Control::Raft(letter) => self.answer_for_absent(&letter),
+            Control::Raft(message) => self.answer_for_absent(&message),
             Control::StoreAddress { store, lookup, reply } => self.store_address(store, lookup, reply),
             Control::StoreAt { address, reply } => {
                 let coordinator = self.clone();
@@ -45,9 +47,11 @@ impl Coordinator {
                     async move { reply.send(coordinator.store_at(&address).await) },
                 );
             }
-            Control::Reserve { region, peer, term, reply } => reply.send(self.begin_snapshot(&region, peer, term)),
+            Control::Reserve { region, peer, term, reply } => {
+                reply.send(self.begin_snapshot(&region, peer, term).map_err(|error| error.to_string()));
+            }
             Control::Release { region } => {
-                tracing::debug!(%region, "a snapshot has come in, or was given up");
+                tracing::debug!(%region, "finished or aborted receiving a snapshot");
                 self.directory.borrow_mut().end_snapshot(region);
             }
             Control::Born { shard, region, bytes } => self.born(shard, &region, bytes),
@@ -73,20 +77,23 @@ impl Coordinator {
         self.pd()?.ask_batch_split(region, count).await.map_err(pd_error)
     }
 
+    //RENAME store_at find_store_by_address
     async fn store_at(&self, address: &str) -> Option<StoreId> {
         let stores = self.pd().ok()?.stores().await.ok()?;
-        let here = |store: &&metapb::Store| store.address == address && store.state() != metapb::StoreState::Tombstone;
-        stores.iter().find(here).map(|store| store.id.into())
+        let has_address =
+            |store: &&metapb::Store| store.address == address && store.state() != metapb::StoreState::Tombstone;
+        stores.iter().find(has_address).map(|store| store.id.into())
     }
 
+    //RENAME timestamps fetch_timestamps
     fn timestamps(self: &Rc<Self>, count: u32, reply: Reply<Result<u64, String>>) {
         let coordinator = self.clone();
         executor::spawn_local(Class::Foreground, async move {
-            let answer = match coordinator.pd() {
+            let result = match coordinator.pd() {
                 Ok(pd) => pd.timestamps(count).await.map_err(|error| error.to_string()),
                 Err(error) => Err(error.to_string()),
             };
-            reply.send(answer);
+            reply.send(result);
         });
     }
 }

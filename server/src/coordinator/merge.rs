@@ -1,4 +1,4 @@
-//! Core 0's part in merges: source and target come to one shard, and peers that a merge has left behind are ended.
+//! The coordinator's part in merges: co-locates source and target on one shard, and destroys stale source peers.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,25 +11,28 @@ use shard::{Control, MoveError, PeerView, reply};
 
 use super::Coordinator;
 
-/// Regions of a merge stay where they are for so long after they were asked to come together.
+/// How long the balancer leaves the regions of a merge in place after a co-location request.
+//RENAME PINNED PIN_DURATION
 const PINNED: Duration = Duration::from_secs(5);
-/// Regions that may be pinned. Beyond, balancing may part some of them, and they come together again.
+/// The maximum number of pinned regions. Beyond it, the balancer may separate a pair, which is then co-located again.
 const PINS_MAX: usize = 1024;
-/// For how long it is known that a snapshot was refused. Its sender tries again sooner.
+/// How long a rejected snapshot is remembered. Its sender retries sooner than this.
+//RENAME REFUSED_FOR REJECTION_TTL
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 
 impl Coordinator {
-    /// Regions that balancing leaves where they are.
+    /// Returns whether the balancer must leave `region` on its shard.
     pub(crate) fn is_pinned(&self, region: RegionId) -> bool {
         self.pinned.borrow().get(&region).is_some_and(|until| executor::now() < *until)
     }
 
-    /// Moves `source` to the shard of `target`, unless it is there or on its way. A target that was itself merged away
-    /// leaves a source that waits in vain: `version` is the target's when the merge was prepared.
+    /// Migrates `source` to the shard of `target`, unless it is there or already migrating. If either region is gone,
+    /// the other is notified. `version` is the target's version when the merge was prepared.
+    //RENAME bring_together colocate
     pub(super) fn bring_together(self: &Rc<Self>, source: RegionId, target: RegionId, version: u64) {
         let (has_source, has_target) = {
-            let directory = self.directory.borrow();
-            (directory.placement(source).is_some(), directory.placement(target).is_some())
+            let region_map = self.directory.borrow();
+            (region_map.placement(source).is_some(), region_map.placement(target).is_some())
         };
         if !has_target {
             self.void(source, target, version);
@@ -49,10 +52,10 @@ impl Coordinator {
             }
         }
         let ticket = {
-            let mut directory = self.directory.borrow_mut();
-            let goal = directory.placement(target).map(|held| held.shard);
-            match goal.filter(|_| !directory.is_moving(target)) {
-                Some(goal) => directory.reserve(source, goal),
+            let mut region_map = self.directory.borrow_mut();
+            let target_shard = region_map.placement(target).map(|placement| placement.shard);
+            match target_shard.filter(|_| !region_map.is_moving(target)) {
+                Some(target_shard) => region_map.reserve(source, target_shard),
                 None => None,
             }
         };
@@ -60,82 +63,90 @@ impl Coordinator {
         let coordinator = self.clone();
         executor::spawn_local(Class::Background, async move {
             match coordinator.carry_out(&ticket, true).await {
-                Some(Ok(())) => tracing::debug!(?ticket, "a source has come to its target"),
-                Some(Err(error)) => tracing::debug!(?ticket, %error, "a source stays"),
+                Some(Ok(())) => tracing::debug!(?ticket, "migrated a merge source to its target's shard"),
+                Some(Err(error)) => tracing::debug!(?ticket, %error, "failed to migrate a merge source"),
                 None => {}
             }
         });
     }
 
-    /// Tells a source that its target has ended without it, if the target had followed its log since `version`.
+    /// Notifies a source that its target was merged into another region without it. That is certain only if the local
+    /// target peer had followed its log since `version`.
+    //RENAME void notify_target_merged
     fn void(&self, source: RegionId, target: RegionId, version: u64) {
         let merged = self.buried.borrow().get(&target).and_then(|tombstone| tombstone.merged.clone());
         let since = merged.map(|merged| merged.began_version);
-        let placed = self.directory.borrow().placement(source).map(|held| held.shard);
-        if let (Some(since), Some(shard), Ok(host)) = (since, placed, self.host())
+        let source_shard = self.directory.borrow().placement(source).map(|placement| placement.shard);
+        if let (Some(since), Some(shard), Ok(host)) = (since, source_shard, self.host())
             && since <= version
         {
             host.control(host.core_of(shard), Control::VoidMerge { shard, region: source, target });
         }
     }
 
-    /// Tells a target that its source has ended here without it.
+    /// Notifies a target that its local source peer was destroyed before the merge was applied.
+    //RENAME give_up notify_source_destroyed
     fn give_up(&self, source: RegionId, target: RegionId) {
-        let placed = self.directory.borrow().placement(target).map(|held| held.shard);
+        let target_shard = self.directory.borrow().placement(target).map(|placement| placement.shard);
         let Some(tombstone) = self.buried.borrow().get(&source).cloned() else { return };
-        if let (Some(shard), Ok(host)) = (placed, self.host()) {
+        if let (Some(shard), Ok(host)) = (target_shard, self.host()) {
             let peer = tombstone.peer;
             host.control(host.core_of(shard), Control::SourceEnded { shard, region: target, source, peer });
         }
     }
 
-    /// Carries a reserved move out, `at_once` though its group has no leader; `None` if the node is closing.
-    pub(crate) async fn carry_out(&self, ticket: &MoveTicket, at_once: bool) -> Option<Result<(), MoveError>> {
+    /// Runs a reserved migration, with `force` even if the region has no leader. Returns `None` during shutdown.
+    //RENAME carry_out migrate
+    pub(crate) async fn carry_out(&self, ticket: &MoveTicket, force: bool) -> Option<Result<(), MoveError>> {
         let host = self.host().ok()?;
-        let (reply, answer) = reply();
-        host.control(host.core_of(ticket.source), Control::Move { ticket: ticket.clone(), at_once, reply });
-        let result = answer.wait().await;
+        let (reply, response) = reply();
+        host.control(host.core_of(ticket.source), Control::Move { ticket: ticket.clone(), at_once: force, reply });
+        let result = response.wait().await;
         self.directory.borrow_mut().release(ticket);
         result
     }
 
-    /// A region has another range or version.
+    /// Records a region's new range or version.
+    //RENAME reranged on_range_changed
     pub(super) fn reranged(&self, shard: ShardId, region: &metapb::Region, bytes: u64) {
         self.born(shard, region, bytes);
         self.wake_balancer.notify();
     }
 
-    /// A snapshot of `region` cannot come in, since others here have keys of its range. If it is the target of a merge
-    /// that left them behind, they end: the target does not come by them with its log any more.
+    /// Records that a snapshot of `region` was rejected because it overlaps other local regions. If those are sources
+    /// that `region` has merged, they must be destroyed: the target can no longer reach the merge through its log.
+    //RENAME note_refused record_rejected_snapshot
     pub(super) fn note_refused(&self, region: &metapb::Region) {
         let now = executor::now();
-        let mut refused = self.refused.borrow_mut();
-        refused.retain(|_, (until, _)| now < *until);
-        if refused.len() < PINS_MAX {
-            refused.insert(RegionId(region.id), (now + REFUSED_FOR, version(region)));
+        let mut rejected = self.refused.borrow_mut();
+        rejected.retain(|_, (until, _)| now < *until);
+        if rejected.len() < PINS_MAX {
+            rejected.insert(RegionId(region.id), (now + REFUSED_FOR, version(region)));
         }
     }
 
-    /// What a shard's peer knows of its region.
+    /// Returns the state of the region's local peer.
+    //RENAME view peer_view
     async fn view(&self, region: RegionId) -> Option<PeerView> {
         let host = self.host().ok()?;
         let shard = self.directory.borrow().placement(region)?.shard;
-        let (reply, answer) = reply();
+        let (reply, response) = reply();
         host.control(host.core_of(shard), Control::WhoIs { shard, region, reply });
-        answer.wait().await?
+        response.wait().await?
     }
 
-    /// Ends a peer whose region has merged into `target`, which had this epoch and range before, unless that takes it
-    /// over here by its log.
+    /// Destroys a peer whose region has merged into `target`, unless the local target peer will still apply the merge
+    /// from its log. `target` has the epoch and range from before the merge.
     ///
-    /// The merge is committed, so a quorum of the target's members has it in their logs, and these keep their peer of the
-    /// source until it is taken over: the target is there, and followed its log from before the merge on. Where it came
-    /// later, by a snapshot, or comes no more, nobody waits for the source. Where it is there and waits for a snapshot
-    /// that is past the merge, since the log before that is gone, the source is in the way: its sender has the source's
-    /// data, and the third member still keeps them.
+    /// The merge is committed, so a quorum of the target's peers have it in their logs. Their nodes keep the source
+    /// peer until the merge is applied: the target is present and has followed its log since before the merge. If the
+    /// target was created later by a snapshot, or will never be created, the source is not needed. If the target waits
+    /// for a snapshot from after the merge because the log is truncated, the source blocks that snapshot. The sender
+    /// has the source's data, and the third replica still keeps it.
     ///
-    /// Of several that are left behind none waits for another one to give birth to its target: whoever ends too soon is made up
-    /// for by a snapshot.
+    /// A stale source never waits for another stale source to create its target by a split. If a source is destroyed
+    /// too early, a snapshot restores its data.
+    //RENAME end_if_merged_elsewhere destroy_stale_source
     pub(super) async fn end_if_merged_elsewhere(
         &self,
         shard: ShardId,
@@ -144,25 +155,25 @@ impl Coordinator {
         target: &metapb::Region,
     ) {
         let id = RegionId(target.id);
-        let is_here = self.directory.borrow().placement(id).is_some();
+        let has_target = self.directory.borrow().placement(id).is_some();
         {
-            let directory = self.directory.borrow();
+            let region_map = self.directory.borrow();
             let mut merged = self.merged_elsewhere.borrow_mut();
-            merged.retain(|region| directory.placement(*region).is_some());
+            merged.retain(|region| region_map.placement(*region).is_some());
             merged.insert(region);
         }
-        let refused = self.refused.borrow().get(&id).map(|(_, version)| *version);
-        // What is broken cannot be taken over: the target gets a snapshot.
+        let rejected = self.refused.borrow().get(&id).map(|(_, version)| *version);
+        // A corrupt source cannot be merged, so the target needs a snapshot.
         let is_broken = self.view(region).await.is_some_and(|source| source.is_broken);
-        let takes = !is_broken
+        let will_merge = !is_broken
             && match self.view(id).await {
-                Some(here) => {
-                    here.began_version <= version(target) && refused.is_none_or(|later| later <= version(target))
+                Some(local) => {
+                    local.began_version <= version(target) && rejected.is_none_or(|later| later <= version(target))
                 }
-                None => is_here || self.directory.borrow().may_bear(region, target, &self.merged_elsewhere.borrow()),
+                None => has_target || self.directory.borrow().may_bear(region, target, &self.merged_elsewhere.borrow()),
             };
-        let Some(host) = self.host().ok().filter(|_| !takes) else { return };
-        tracing::info!(%region, target = target.id, "a merge has left this peer behind");
+        let Some(host) = self.host().ok().filter(|_| !will_merge) else { return };
+        tracing::info!(%region, target = target.id, "destroying a stale peer whose region was merged on other stores");
         let (reply, _) = reply();
         host.control(host.core_of(shard), Control::End { shard, region, peer, reply });
     }

@@ -1,4 +1,4 @@
-//! What only core 0 does: identity, PD, the directory, the listener, balancing.
+//! The coordinator: node-wide state and tasks on core 0, such as the region map, the PD client and the balancer.
 
 mod bootstrap;
 mod control;
@@ -27,44 +27,54 @@ use crate::pd::response::PdEvents;
 
 pub(crate) use startup::run;
 
-/// Core 0's own state, shared by its tasks.
+/// The state that the coordinator's tasks share.
 pub(crate) struct Coordinator {
+    //RENAME directory region_map
     pub(crate) directory: RefCell<Directory>,
     pd: OnceCell<PdClient>,
     host: OnceCell<Rc<CoreHost>>,
+    //RENAME traffic flow
     pub(crate) traffic: Traffic,
     pub(crate) addresses: Rc<StoreAddresses>,
+    //RENAME balancing balancer
     pub(crate) balancing: Balancing,
     pub(crate) wake_balancer: executor::Notify,
-    /// Splits that PD has not been told of yet, in order. Bounded by the splits that one round trip to PD lets happen.
+    /// Splits not yet reported to PD, oldest first. Bounded by the number of splits during one round trip to PD.
+    //RENAME splits unreported_splits
     pub(crate) splits: RefCell<VecDeque<(ShardId, Vec<metapb::Region>)>>,
-    /// Regions that splits have made here, with the parent of each, of which PD has not heard yet by heartbeats.
+    /// Regions created by local splits for which PD has had no heartbeat yet, each with its parent's id.
     pub(crate) unannounced: RefCell<Vec<(u64, metapb::Region)>>,
+    //RENAME wake_reporter wake_split_reporter
     pub(crate) wake_reporter: executor::Notify,
     pub(crate) wake_store_heartbeat: executor::Notify,
-    /// The node hands its leaders away and then stops.
+    /// Whether the node is evicting its leaders in order to shut down.
+    //RENAME is_leaving is_stopping
     pub(crate) is_leaving: Cell<bool>,
+    //RENAME pd_events pd_metrics
     pub(crate) pd_events: PdEvents,
-    /// PD has this store, and what begins the cluster is settled: only now does it hear of regions.
+    /// Whether the store is registered with PD and bootstrap is complete. No region is reported before that.
     pub(crate) registered: Cell<bool>,
-    /// The last peer of each region that ended on this node.
+    /// The last destroyed peer of each region on this node.
+    //RENAME buried tombstones
     pub(crate) buried: RefCell<Tombstones>,
     pub(crate) detector: Detector,
-    /// Regions that balancing leaves where they are, and until when.
+    /// Regions that the balancer must not migrate, each with the expiry of its pin.
     pub(crate) pinned: RefCell<BTreeMap<RegionId, base::Instant>>,
-    /// Regions here of which others say that they have merged away.
+    /// Local regions that other stores report as merged.
     pub(crate) merged_elsewhere: RefCell<BTreeSet<RegionId>>,
-    /// Peers that others look for here.
+    /// Peers that receive Raft messages on this node but have no data yet.
+    //RENAME absent uninitialized
     pub(crate) absent: RefCell<AbsentPeers>,
-    /// Regions whose snapshots met others in their range, and until when that is not looked into again.
+    /// Snapshots rejected for overlapping local regions: the record's expiry and the snapshot's region version.
+    //RENAME refused rejected_snapshots
     pub(crate) refused: RefCell<BTreeMap<RegionId, (base::Instant, u64)>>,
 }
 
 impl Coordinator {
     pub(crate) fn new() -> Rc<Coordinator> {
-        let (directory, _) = Directory::settle([], Vec::new(), &BTreeMap::new());
+        let (region_map, _) = Directory::settle([], Vec::new(), &BTreeMap::new());
         Rc::new(Coordinator {
-            directory: RefCell::new(directory),
+            directory: RefCell::new(region_map),
             pd: OnceCell::new(),
             host: OnceCell::new(),
             traffic: Traffic::default(),
@@ -87,9 +97,9 @@ impl Coordinator {
         })
     }
 
-    /// Gives core 0's duties the core's shards and routes.
+    /// Gives the coordinator access to the shards and routes of core 0.
     pub(crate) fn attach(&self, host: Rc<CoreHost>) {
-        // Once per start.
+        // This is called only once.
         let _ = self.host.set(host);
     }
 

@@ -23,24 +23,26 @@ use crate::pd::{addresses, keyspace_bounds, resolved_ts};
 use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, all_drained, all_handed_over};
 use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, balance, disk_monitor, gc, status};
 
-/// Pause before PD is asked again at the start.
+/// The pause between attempts to reach PD during start-up.
+//RENAME PD_PAUSE PD_RETRY_INTERVAL
 const PD_PAUSE: Duration = Duration::from_millis(500);
 
-/// Core 0's part of the start, and its duties until the node stops. If they fail, the node stops.
+/// Runs the coordinator from start-up to shutdown. An error stops the node.
 pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>, mut from_cores: MailReceiver<FromCore>) {
     let mut drained = BTreeSet::new();
     if let Err(error) = do_duties(&node, coordinator, &mut from_cores, &mut drained).await {
         node.fail(error.to_string());
     }
     let drained = all_drained(&mut from_cores, &mut drained, node.begin.len());
-    // A core that takes longer is cut off by the others' closing.
+    // A core that takes longer is cut off when the other cores close.
     let _ = executor::timeout(DRAIN_LIMIT + DRAIN_GRACE, drained).await;
-    for begin in &node.begin {
-        // A core that has ended reads no mail.
-        let _ = begin.send(ToCore::Close).await;
+    for sender in &node.begin {
+        // The core may have exited already.
+        let _ = sender.send(ToCore::Close).await;
     }
 }
 
+//RENAME do_duties serve
 async fn do_duties(
     node: &Arc<Node>,
     coordinator: Rc<Coordinator>,
@@ -49,11 +51,11 @@ async fn do_duties(
 ) -> Result<(), NodeError> {
     let data_dir = &node.config.data_dir;
     let io = |what: &str| {
-        let what = format!("{what} {}", data_dir.display());
+        let what = format!("failed to {what} the data directory {}", data_dir.display());
         move |source| NodeError::Io { what, source }
     };
     executor::fs::create_dir_all(data_dir).await.map_err(io("create"))?;
-    // Two processes on one folder would be two stores with one id.
+    // Two processes sharing a data directory would be two stores with the same id.
     let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
     disk_monitor::make_room_to_start(&node.config).await;
     let starting = start(node, &coordinator, from_cores);
@@ -61,7 +63,7 @@ async fn do_duties(
         started = starting.fuse() => started?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
     };
-    let listener = listen(node.config.listen, "listen").await?;
+    let listener = listen(node.config.listen, "gRPC port").await?;
     let status_listener = listen(node.config.status_listen, "status port").await?;
     let address = advertised(&node.config.advertise, &listener)?;
     let status_address = advertised("", &status_listener)?;
@@ -85,7 +87,7 @@ async fn do_duties(
         coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)
     });
     futures_util::select_biased! {
-        done = registered.fuse() => done?,
+        result = registered.fuse() => result?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
     }
     let host = coordinator.host()?;
@@ -128,17 +130,17 @@ async fn do_duties(
         io: format!("{:?}: {}", node.io.kind, node.io.reason),
     });
     executor::shutdown_signal().await;
-    // Clients and other nodes connect as before until all leaders are away.
+    // Keep accepting connections until all leaders are evicted.
     coordinator.say_goodbye();
-    let handed_over = all_handed_over(from_cores, drained, node.begin.len());
-    let _ = executor::timeout(shutdown::LIMIT + DRAIN_GRACE, handed_over).await;
+    let evicted = all_handed_over(from_cores, drained, node.begin.len());
+    let _ = executor::timeout(shutdown::LIMIT + DRAIN_GRACE, evicted).await;
     for task in tasks {
         task.cancel();
     }
     Ok(())
 }
 
-/// From nothing to shards that run on every core.
+/// Connects to PD, loads the node's identity, and starts the shards on all cores.
 async fn start(
     node: &Arc<Node>,
     coordinator: &Rc<Coordinator>,
@@ -146,7 +148,7 @@ async fn start(
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let pd = patiently(async || connect(&node.config).await).await?;
     let (ident, start) = patiently(async || identify(node, &pd).await).await?;
-    // Core 0 sets this once.
+    // This is set only once.
     let _ = coordinator.pd.set(pd);
     let shared = Arc::new(NodeShared {
         cluster: ident.cluster_id.into(),
@@ -163,16 +165,16 @@ async fn start(
     });
     tell_cores(node, || ToCore::Begin { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;
     let mut claims: Vec<Claim> = Vec::new();
-    let mut all_buried = Tombstones::new();
+    let mut all_tombstones = Tombstones::new();
     let mut all_lost = Vec::new();
     let mut shards: BTreeSet<ShardId> = (0..ident.shards).map(ShardId).collect();
     for _ in &node.begin {
         match from_cores.recv().await {
-            Some(FromCore::Opened { claims: more, buried, damaged, lost }) => {
-                claims.extend(more);
+            Some(FromCore::Opened { claims: core_claims, buried: tombstones, damaged: corrupt, lost }) => {
+                claims.extend(core_claims);
                 all_lost.extend(lost);
-                bury(&mut all_buried, &buried);
-                shards.retain(|shard| !damaged.contains(shard));
+                bury(&mut all_tombstones, &tombstones);
+                shards.retain(|shard| !corrupt.contains(shard));
             }
             _ => return Err(NodeError::Stopped),
         }
@@ -180,13 +182,13 @@ async fn start(
     coordinator
         .balancing
         .begin(node.config.spread, shards.iter().map(|shard| (*shard, core_of(*shard, node.mail.len()))));
-    let (directory, erase) = Directory::settle(shards, claims, &all_buried);
-    let routes: Vec<Route> = directory.routes().map(|(region, shard)| (region, Some(shard))).collect();
-    // Until an operator has accepted the damage. One that moved before is known to its new shard.
-    let lost = all_lost.into_iter().filter(|(region, _)| directory.placement(*region).is_none());
-    bury(&mut all_buried, &lost.map(|(region, peer)| (region, Tombstone::of(peer))).collect());
-    *coordinator.directory.borrow_mut() = directory;
-    *coordinator.buried.borrow_mut() = all_buried;
+    let (region_map, erase) = Directory::settle(shards, claims, &all_tombstones);
+    let routes: Vec<Route> = region_map.routes().map(|(region, shard)| (region, Some(shard))).collect();
+    // Lost peers count as destroyed until the data loss is accepted, unless they had migrated to another shard.
+    let lost = all_lost.into_iter().filter(|(region, _)| region_map.placement(*region).is_none());
+    bury(&mut all_tombstones, &lost.map(|(region, peer)| (region, Tombstone::of(peer))).collect());
+    *coordinator.directory.borrow_mut() = region_map;
+    *coordinator.buried.borrow_mut() = all_tombstones;
     tell_cores(node, || ToCore::Serve { erase: erase.clone(), routes: routes.clone() }).await?;
     for _ in &node.begin {
         match from_cores.recv().await {
@@ -202,53 +204,57 @@ async fn connect(config: &NodeConfig) -> Result<PdClient, NodeError> {
     let cluster_id = NodeIdent::load(&config.data_dir).await?.map(|ident| ident.cluster_id);
     let connect = |cluster_id| PdClient::connect_with(&config.pd, config.channels(), config.pd_options, cluster_id);
     match connect(cluster_id).await {
-        // No endpoint is of our cluster. `identify` refuses the start, and says why.
+        // No endpoint belongs to this node's cluster. Connect anyway, so that `identify` reports the mismatch.
         Err(PdClientError::OtherCluster { .. }) => connect(None).await.map_err(pd_error),
         connected => connected.map_err(pd_error),
     }
 }
 
-async fn tell_cores(node: &Node, letter: impl Fn() -> ToCore) -> Result<(), NodeError> {
-    for begin in &node.begin {
-        begin.send(letter()).await.map_err(|_| NodeError::Stopped)?;
+//RENAME tell_cores send_to_cores
+async fn tell_cores(node: &Node, message: impl Fn() -> ToCore) -> Result<(), NodeError> {
+    for sender in &node.begin {
+        sender.send(message()).await.map_err(|_| NodeError::Stopped)?;
     }
     Ok(())
 }
 
 async fn listen(address: std::net::SocketAddr, what: &str) -> Result<executor::net::TcpListener, NodeError> {
-    let io = |source| NodeError::Io { what: format!("{what} {address}"), source };
+    let io = |source| NodeError::Io { what: format!("failed to bind the {what} to {address}"), source };
     executor::net::TcpListener::bind(address).await.map_err(io)
 }
 
+//RENAME advertised advertised_address
 fn advertised(configured: &str, listener: &executor::net::TcpListener) -> Result<String, NodeError> {
     if !configured.is_empty() {
         return Ok(configured.into());
     }
-    let io = |source| NodeError::Io { what: "address of a listener".into(), source };
+    let io = |source| NodeError::Io { what: "failed to get a listener's local address".into(), source };
     Ok(listener.local_addr().map_err(io)?.to_string())
 }
 
-/// Tries until PD answers: a node may be started before its PD, and PD may be away for a while.
+/// Retries `attempt` while PD is unreachable: a node may start before PD, or during a PD outage.
+//RENAME patiently retry_while_pd_is_down
 async fn patiently<T>(attempt: impl AsyncFn() -> Result<T, NodeError>) -> Result<T, NodeError> {
     loop {
         match attempt().await {
-            Err(NodeError::Pd(why)) => {
-                tracing::warn!(%why, "waiting for the placement driver");
+            Err(NodeError::Pd(reason)) => {
+                tracing::warn!(%reason, "waiting for PD");
                 executor::sleep(PD_PAUSE).await;
             }
-            done => return done,
+            result => return result,
         }
     }
 }
 
-/// Hands each connection to the core with the fewest.
+/// Returns an acceptor that assigns each connection to the core with the fewest connections.
+//RENAME accept acceptor
 fn accept(node: &Node, host: &CoreHost) -> net::Acceptor {
-    let targets = host.node.mail.iter().zip(&node.connections).map(|(mail, counter)| {
-        let mail = mail.clone();
-        net::Target::new(counter.clone(), move |placed| {
-            mail.try_send(CoreMail::Connection(placed)).map_err(|full| match full.0 {
-                CoreMail::Connection(placed) => placed,
-                _ => unreachable!("a refused letter comes back as it was"),
+    let targets = host.node.mail.iter().zip(&node.connections).map(|(mailbox, counter)| {
+        let mailbox = mailbox.clone();
+        net::Target::new(counter.clone(), move |connection| {
+            mailbox.try_send(CoreMail::Connection(connection)).map_err(|full| match full.0 {
+                CoreMail::Connection(connection) => connection,
+                _ => unreachable!("a full mailbox returns the message unchanged"),
             })
         })
     });

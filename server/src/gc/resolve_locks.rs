@@ -1,8 +1,7 @@
-//! Settles what old transactions have left locked, as clients do with locks that they meet.
+//! Resolves the locks of old transactions, in the same way as a client that encounters them.
 //!
-//! The primary's region says whether a transaction has committed, and rolls it back if it has not; of an async commit whose
-//! primary is still locked, all secondaries together say so. The locks that were found are resolved accordingly. Every step may
-//! be repeated, and done by a client at the same time.
+//! CheckTxnStatus on the primary key returns the commit timestamp or rolls the transaction back. If the primary of an
+//! async commit is still locked, its secondaries decide. Steps are idempotent and may race with clients.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,32 +12,35 @@ use bytes::Bytes;
 use mvcc::txn::{holder_infos, key};
 use pd_client::PdClient;
 use proto::command::RegionCommand;
-use proto::rpc::CallContext;
+use proto::rpc::{CallContext, Status};
 use proto::{kvrpcpb as kv, tikvpb::TikvClient};
 use shard::{ApiMode, Outlet};
 
 use super::worker::GcWorkerError;
 
-/// How long one call may take.
+/// The timeout of one RPC.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Attempts of one call, with pauses of up to a second: longer than a region is without a leader.
+/// The number of attempts per RPC. With pauses of up to a second, they outlast an election.
+//RENAME TRIES ATTEMPTS_MAX
 const TRIES: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Locks that are looked at in one go: with keys of 8 KiB and as many secondaries as an async commit has, some megabytes.
+/// The number of locks per scan. With 8 KiB keys and the secondaries of async commits, a page takes a few megabytes.
 const PAGE_LOCKS: u32 = 256;
-/// Pages of one region of which each begins with the same lock, after which it counts as one that cannot be settled.
+/// The number of consecutive scans without progress after which a region's locks count as unresolvable.
+//RENAME SAME_PAGES STALLED_SCANS_MAX
 const SAME_PAGES: u32 = 5;
 
-/// What became of a transaction.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Fate TxnStatus
 enum Fate {
     Committed(u64),
     RolledBack,
 }
 
 impl Fate {
-    /// As `ResolveLockRequest.commit_version` has it.
+    /// Returns the value for `ResolveLockRequest.commit_version`.
     fn commit_version(self) -> u64 {
         match self {
             Fate::Committed(ts) => ts,
@@ -47,28 +49,46 @@ impl Fate {
     }
 }
 
-/// What a primary says.
+/// The result of CheckTxnStatus.
+//RENAME Told PrimaryStatus
 enum Told {
+    //RENAME Fate Decided
     Fate(Fate),
-    /// Its secondaries decide.
+    /// The transaction uses async commit, so its secondaries decide.
     Async(Box<kv::LockInfo>),
-    /// The lock that was met names a key that is no primary.
+    /// The key that the lock names as its primary is not the primary.
+    //RENAME NoPrimary Mismatch
     NoPrimary,
+}
+
+/// The reason why one attempt of an RPC failed. All of these errors are retried.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttemptError {
+    #[error("the region has no known leader")]
+    NoLeader,
+    #[error("the address of store {0} is unknown")]
+    UnknownStore(u64),
+    #[error(transparent)]
+    Rpc(Status),
+    #[error("{0}")]
+    Region(String),
 }
 
 fn is_pessimistic(lock: &kv::LockInfo) -> bool {
     lock.lock_type() == kv::Op::PessimisticLock
 }
 
-fn unsettled(start_ts: u64, why: &dyn std::fmt::Debug) -> GcWorkerError {
-    GcWorkerError::Unsettled { start_ts, why: format!("{why:?}") }
+//RENAME unsettled unresolved
+fn unsettled(start_ts: u64, reason: &dyn std::fmt::Debug) -> GcWorkerError {
+    GcWorkerError::Unsettled { start_ts, reason: format!("{reason:?}") }
 }
 
-/// Fails if a store refuses a step for a reason that is no region's.
+/// Converts a key error in a response into a failure.
 fn check(start_ts: u64, error: Option<kv::KeyError>) -> Result<(), GcWorkerError> {
     error.map_or(Ok(()), |error| Err(unsettled(start_ts, &error)))
 }
 
+//RENAME Settler LockResolver
 pub(super) struct Settler {
     pd: PdClient,
     outlet: Rc<dyn Outlet>,
@@ -80,18 +100,20 @@ impl Settler {
         Settler { pd, outlet, api }
     }
 
-    /// Settles every lock of transactions that began up to `safe_point`; how many there were.
+    /// Resolves all locks with a start timestamp up to `safe_point`. Returns their number.
     ///
     /// # Errors
-    /// [`GcWorkerError`]: then some may be left.
+    /// Returns [`GcWorkerError`] if some locks may remain.
+    //RENAME settle_all resolve_all
     pub(super) async fn settle_all(&self, safe_point: u64) -> Result<u64, GcWorkerError> {
         self.settle_range(b"", b"", safe_point).await
     }
 
-    /// As [`settle_all`](Self::settle_all), for the encoded keys `[start, end)`. An empty end is infinity.
+    /// Like [`Self::resolve_all`], for the encoded keys `[start, end)`. An empty `end` is unbounded.
     ///
     /// # Errors
-    /// [`GcWorkerError`]: then some may be left.
+    /// Returns [`GcWorkerError`] if some locks may remain.
+    //RENAME settle_range resolve_range
     pub(super) async fn settle_range(&self, start: &[u8], end: &[u8], safe_point: u64) -> Result<u64, GcWorkerError> {
         let user_key = |bound: &[u8]| if bound.is_empty() { Ok(Bytes::new()) } else { key::decode(bound) };
         let request = kv::ScanLockRequest {
@@ -101,41 +123,42 @@ impl Settler {
             limit: PAGE_LOCKS,
             ..Default::default()
         };
-        let (mut at, mut settled) = (Bytes::copy_from_slice(start), 0);
+        let (mut at, mut resolved) = (Bytes::copy_from_slice(start), 0);
         loop {
             let (region_end, count) = self.settle_region(&at, &request).await?;
-            settled += count;
+            resolved += count;
             if region_end.is_empty() || (!end.is_empty() && region_end[..] >= *end) {
-                return Ok(settled);
+                return Ok(resolved);
             }
             at = region_end;
         }
     }
 
-    /// Settles the locks that `request` finds in the region of the stored key `at`; where it ends, and their number.
+    /// Resolves the locks that `request` finds in the region of the encoded key `at`. Returns the end key and count.
+    //RENAME settle_region resolve_region
     async fn settle_region(&self, at: &Bytes, request: &kv::ScanLockRequest) -> Result<(Bytes, u64), GcWorkerError> {
-        let (mut settled, mut first, mut same) = (0, None, 0);
+        let (mut resolved, mut first, mut stalled_scans) = (0, None, 0);
         loop {
-            let (answer, end) = self.call_at(at, request).await?;
-            if let Some(error) = answer.error {
-                // One of them is being written at this moment.
-                same += 1;
-                if same >= SAME_PAGES {
+            let (response, end) = self.call_at(at, request).await?;
+            if let Some(error) = response.error {
+                // One of the locks is being written.
+                stalled_scans += 1;
+                if stalled_scans >= SAME_PAGES {
                     return Err(unsettled(0, &error));
                 }
                 executor::sleep(PAUSE_MAX).await;
                 continue;
             }
-            let found: Vec<kv::LockInfo> = answer.locks.iter().flat_map(holder_infos).cloned().collect();
-            let Some(lock) = found.first() else { return Ok((end, settled)) };
+            let found: Vec<kv::LockInfo> = response.locks.iter().flat_map(holder_infos).cloned().collect();
+            let Some(lock) = found.first() else { return Ok((end, resolved)) };
             // The shared locks of one key may fill many pages.
-            let name = Some((lock.key.clone(), lock.lock_version));
-            same = if name == first { same + 1 } else { 0 };
-            if same >= SAME_PAGES {
+            let lock_id = Some((lock.key.clone(), lock.lock_version));
+            stalled_scans = if lock_id == first { stalled_scans + 1 } else { 0 };
+            if stalled_scans >= SAME_PAGES {
                 return Err(unsettled(lock.lock_version, lock));
             }
-            first = name;
-            settled += found.len() as u64;
+            first = lock_id;
+            resolved += found.len() as u64;
             let mut txns: BTreeMap<(u64, bool), Vec<kv::LockInfo>> = BTreeMap::new();
             for lock in found {
                 txns.entry((lock.lock_version, is_pessimistic(&lock))).or_default().push(lock);
@@ -146,18 +169,19 @@ impl Settler {
         }
     }
 
-    /// Settles locks of one transaction in one region, either all pessimistic or none.
+    /// Resolves locks of one transaction in one region. Either all of them are pessimistic or none is.
+    //RENAME settle resolve_txn
     async fn settle(&self, locks: &[kv::LockInfo]) -> Result<(), GcWorkerError> {
         let lock = &locks[0];
-        let fate = match self.ask(lock, false).await? {
-            Told::Fate(fate) => fate,
+        let status = match self.ask(lock, false).await? {
+            Told::Fate(status) => status,
             Told::NoPrimary if is_pessimistic(lock) => Fate::RolledBack,
             Told::NoPrimary => return Err(unsettled(lock.lock_version, lock)),
             Told::Async(primary) => match self.ask_secondaries(&primary).await? {
-                Some(fate) => fate,
-                // It goes on as if it had never been async.
+                Some(status) => status,
+                // Fall back to two-phase commit.
                 None => match self.ask(lock, true).await? {
-                    Told::Fate(fate) => fate,
+                    Told::Fate(status) => status,
                     _ => return Err(unsettled(lock.lock_version, lock)),
                 },
             },
@@ -165,18 +189,19 @@ impl Settler {
         let keys: Vec<Bytes> = locks.iter().map(|lock| lock.key.clone()).collect();
         let start_version = lock.lock_version;
         if is_pessimistic(lock) {
-            // What was only locked has nothing to commit.
+            // A pessimistic lock has nothing to commit.
             let for_update_ts = u64::MAX;
             let request = kv::PessimisticRollbackRequest { start_version, for_update_ts, keys, ..Default::default() };
-            let answer = self.call(&lock.key, &request).await?;
-            return answer.errors.into_iter().try_for_each(|error| check(start_version, Some(error)));
+            let response = self.call(&lock.key, &request).await?;
+            return response.errors.into_iter().try_for_each(|error| check(start_version, Some(error)));
         }
-        let commit_version = fate.commit_version();
+        let commit_version = status.commit_version();
         let request = kv::ResolveLockRequest { start_version, commit_version, keys, ..Default::default() };
         check(start_version, self.call(&lock.key, &request).await?.error)
     }
 
-    /// Asks the primary of `lock`, and has its transaction rolled back if it is undecided.
+    /// Checks the primary of `lock`, and rolls the transaction back if it is undecided.
+    //RENAME ask check_txn_status
     async fn ask(&self, lock: &kv::LockInfo, force_sync_commit: bool) -> Result<Told, GcWorkerError> {
         let request = kv::CheckTxnStatusRequest {
             primary_key: lock.primary_lock.clone(),
@@ -188,21 +213,22 @@ impl Settler {
             verify_is_primary: true,
             ..Default::default()
         };
-        let answer = self.call(&lock.primary_lock, &request).await?;
-        if answer.error.as_ref().is_some_and(|error| error.primary_mismatch.is_some()) {
+        let response = self.call(&lock.primary_lock, &request).await?;
+        if response.error.as_ref().is_some_and(|error| error.primary_mismatch.is_some()) {
             return Ok(Told::NoPrimary);
         }
-        check(lock.lock_version, answer.error)?;
-        match answer.lock_info {
+        check(lock.lock_version, response.error)?;
+        match response.lock_info {
             Some(primary) if primary.use_async_commit && !force_sync_commit => Ok(Told::Async(Box::new(primary))),
-            _ if answer.lock_ttl > 0 => Err(unsettled(lock.lock_version, &"its primary stays locked")),
-            _ if answer.commit_version > 0 => Ok(Told::Fate(Fate::Committed(answer.commit_version))),
+            _ if response.lock_ttl > 0 => Err(unsettled(lock.lock_version, &"the primary is still locked")),
+            _ if response.commit_version > 0 => Ok(Told::Fate(Fate::Committed(response.commit_version))),
             _ => Ok(Told::Fate(Fate::RolledBack)),
         }
     }
 
-    /// Asks the secondaries of an async commit, all of them: missing ones cannot come any more. `None` if one was not written
-    /// as part of an async commit.
+    /// Checks the secondaries of an async commit, which also prevents late prewrites of missing ones. Returns `None` if
+    /// a secondary was not written with async commit.
+    //RENAME ask_secondaries check_secondaries
     async fn ask_secondaries(&self, primary: &kv::LockInfo) -> Result<Option<Fate>, GcWorkerError> {
         let mut commit_ts = primary.min_commit_ts;
         for key in &primary.secondaries {
@@ -211,30 +237,30 @@ impl Settler {
                 start_version: primary.lock_version,
                 ..Default::default()
             };
-            let answer = self.call(key, &request).await?;
-            check(primary.lock_version, answer.error)?;
-            match answer.locks.first() {
+            let response = self.call(key, &request).await?;
+            check(primary.lock_version, response.error)?;
+            match response.locks.first() {
                 Some(lock) if lock.use_async_commit => commit_ts = commit_ts.max(lock.min_commit_ts),
                 Some(_) => return Ok(None),
-                None if answer.commit_ts > 0 => return Ok(Some(Fate::Committed(answer.commit_ts))),
+                None if response.commit_ts > 0 => return Ok(Some(Fate::Committed(response.commit_ts))),
                 None => return Ok(Some(Fate::RolledBack)),
             }
         }
         Ok(Some(Fate::Committed(commit_ts)))
     }
 
-    /// Calls the leader of a key's region until there is an answer.
+    /// Sends `command` to the leader of the key's region, with retries.
     async fn call<C: RegionCommand>(&self, user_key: &[u8], command: &C) -> Result<C::Answer, GcWorkerError> {
         Ok(self.call_at(&key::encode(user_key), command).await?.0)
     }
 
-    /// As [`call`](Self::call), for a key as it is stored; with the end of its region.
+    /// Like [`Self::call`], for an encoded key. Also returns the region's end key.
     async fn call_at<C: RegionCommand>(&self, at: &Bytes, command: &C) -> Result<(C::Answer, Bytes), GcWorkerError> {
-        let (mut pause, mut last) = (PAUSE_MIN, String::new());
+        let (mut pause, mut last) = (PAUSE_MIN, AttemptError::NoLeader);
         for _ in 0..TRIES {
             match self.attempt(at, command).await? {
-                Ok(done) => return Ok(done),
-                Err(why) => last = why,
+                Ok(response) => return Ok(response),
+                Err(error) => last = error,
             }
             executor::sleep(pause).await;
             pause = (2 * pause).min(PAUSE_MAX);
@@ -246,12 +272,12 @@ impl Settler {
         &self,
         at: &Bytes,
         command: &C,
-    ) -> Result<Result<(C::Answer, Bytes), String>, GcWorkerError> {
+    ) -> Result<Result<(C::Answer, Bytes), AttemptError>, GcWorkerError> {
         let Some((region, Some(leader))) = self.pd.region(at.clone()).await? else {
-            return Ok(Err("no leader is known".into()));
+            return Ok(Err(AttemptError::NoLeader));
         };
         let Some(channel) = self.outlet.channel(StoreId(leader.store_id)).await else {
-            return Ok(Err(format!("the address of store {} is unknown", leader.store_id)));
+            return Ok(Err(AttemptError::UnknownStore(leader.store_id)));
         };
         let mut command = command.clone();
         *command.context() = Some(kv::Context {
@@ -266,10 +292,10 @@ impl Settler {
         });
         let cx = CallContext::with_deadline(executor::now() + CALL_TIMEOUT);
         Ok(match command.send(&TikvClient::new(channel), cx).await {
-            Err(status) => Err(status.to_string()),
-            Ok(mut answer) => match C::region_error(&mut answer) {
-                Some(error) => Err(error.message),
-                None => Ok((answer, region.end_key)),
+            Err(status) => Err(AttemptError::Rpc(status)),
+            Ok(mut response) => match C::region_error(&mut response) {
+                Some(error) => Err(AttemptError::Region(error.message)),
+                None => Ok((response, region.end_key)),
             },
         })
     }

@@ -1,7 +1,7 @@
-//! Core 0 asks the placement driver up to where garbage may be collected, and tells all cores.
+//! Polls PD for the GC safe points and broadcasts them to all cores.
 //!
-//! Who holds garbage back (services, barriers, the oldest transaction) does so at the placement driver: its safe point is
-//! never above what they hold. It may be asked of a stock one as well. An answer that does not come changes nothing.
+//! PD keeps the safe point below service safe points, GC barriers and the oldest transaction. Upstream PD supports the
+//! same requests. A failed request changes nothing.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use shard::{ApiMode, Control};
 use crate::Node;
 use crate::coordinator::Coordinator;
 
-/// Asks again and again, and tells all cores of what has risen.
+/// Polls the safe points, and broadcasts them whenever they change.
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     let mut known = None;
@@ -22,24 +22,25 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         match ask(&pd, node.config.api).await {
             Ok(safe_points) if known.as_ref() != Some(&safe_points) => {
                 known = Some(safe_points.clone());
-                tracing::info!(safe_point = safe_points.cluster, "garbage may be collected up to here");
+                tracing::info!(safe_point = safe_points.cluster, "updated the GC safe point");
                 for core in 0..host.node.mail.len() {
                     host.control(CoreId(core as u16), Control::SafePoint(safe_points.clone()));
                 }
             }
             Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "no safe point"),
+            Err(error) => tracing::debug!(%error, "failed to fetch the GC safe point"),
         }
-        // The nodes of a cluster start together; they need not ask and collect together.
+        // Add jitter, so that nodes that started together do not poll and run GC at the same time.
         let percent = executor::with_rng(|rng| rng.range(80, 121));
         executor::sleep(node.config.shard.gc.poll * percent as u32 / 100).await;
     }
 }
 
-/// The cluster's safe point, and those of keyspaces that have their own. A keyspace that is created between the two requests has
-/// only data above the first answer.
+/// Fetches the safe point of the cluster and of each keyspace that has its own. A keyspace created between the two
+/// requests has only data above the cluster's safe point.
+//RENAME ask fetch
 async fn ask(pd: &PdClient, api: ApiMode) -> Result<SafePoints, PdClientError> {
     let cluster = pd.gc_safe_point().await?;
-    let own = if api == ApiMode::V2 { pd.keyspace_safe_points().await? } else { Vec::new() };
-    Ok(SafePoints { cluster, keyspaces: own.into_iter().collect() })
+    let keyspaces = if api == ApiMode::V2 { pd.keyspace_safe_points().await? } else { Vec::new() };
+    Ok(SafePoints { cluster, keyspaces: keyspaces.into_iter().collect() })
 }

@@ -1,7 +1,8 @@
-//! The addresses of other stores, which core 0 keeps for all cores so that elections go on while PD is down.
+//! Caches the addresses of other stores for all cores, so that elections continue while PD is down.
 //!
-//! An address is fetched when a local region gets a peer on its store, and again after a connection to it has failed. The whole
-//! list is fetched periodically, since a follower does not notice that another follower has moved. Only a newer address replaces one.
+//! An address is fetched when a local region gains a peer on that store, and again after a connection fails. The whole
+//! list is also fetched periodically, because a follower does not notice another follower's address change. Entries
+//! never expire.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use shard::{Lookup, Reply};
 
 use crate::coordinator::Coordinator;
 
-/// How long a refresh is waited for when an address is known. A later answer is kept for the next look-up.
+/// How long a lookup waits for PD if an address is cached. A later response is kept for the next lookup.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
 
 /// The last known address of each store.
@@ -35,7 +36,7 @@ impl StoreAddresses {
         }
     }
 
-    /// The address of `store`. `fetch` asks PD, and is polled only if that is needed.
+    /// Returns the address of `store`. `fetch` queries PD, and is polled only when needed.
     async fn find(
         self: Rc<Self>,
         store: StoreId,
@@ -61,7 +62,7 @@ impl StoreAddresses {
 }
 
 impl Coordinator {
-    /// Answers a core that asks for a store's address.
+    /// Replies to a core's request for a store's address.
     pub(crate) fn store_address(&self, store: StoreId, lookup: Lookup, reply: Reply<Option<String>>) {
         let pd = self.pd();
         let fetch = async move { pd.ok()?.store(store.0).await.ok() };
@@ -70,13 +71,13 @@ impl Coordinator {
     }
 }
 
-/// Fetches the addresses of all stores, now and once per `period`.
+/// Fetches the addresses of all stores, immediately and then once per `period`.
 pub(crate) async fn refresh(coordinator: Rc<Coordinator>, period: Duration) {
     let Ok(pd) = coordinator.pd() else { return };
     loop {
         match pd.stores().await {
             Ok(stores) => stores.into_iter().for_each(|store| coordinator.addresses.update(store)),
-            Err(error) => tracing::debug!(%error, "store addresses were not refreshed; the last ones stay in use"),
+            Err(error) => tracing::debug!(%error, "failed to refresh store addresses; using the cached ones"),
         }
         executor::sleep(period).await;
     }
@@ -92,32 +93,37 @@ mod tests {
 
     const STORE: StoreId = StoreId(4);
 
+    //RENAME at store_at
     async fn at(address: &'static str) -> Option<metapb::Store> {
         Some(metapb::Store { id: STORE.0, address: address.into(), ..Default::default() })
     }
 
     #[test]
-    fn the_last_address_outlives_failed_and_slow_refreshes() {
+    fn cached_address_survives_failed_and_slow_refreshes() {
         let sim = Sim::new(1, SimConfig::default());
         let node = sim.add_node("node", "10.0.0.1".parse().expect("an address"));
         let test = async {
             let addresses = Rc::new(StoreAddresses::default());
-            let all = || addresses.clone();
-            assert_eq!(all().find(STORE, Lookup::Cached, ready(None)).await, None);
-            assert_eq!(all().find(STORE, Lookup::Cached, at("a:1")).await.as_deref(), Some("a:1"));
-            assert_eq!(all().find(STORE, Lookup::Cached, at("b:1")).await.as_deref(), Some("a:1"), "PD is not asked");
-            assert_eq!(all().find(STORE, Lookup::Fresh, ready(None)).await.as_deref(), Some("a:1"));
-            assert_eq!(all().find(STORE, Lookup::Fresh, pending()).await.as_deref(), Some("a:1"));
-            assert_eq!(all().find(STORE, Lookup::Fresh, at("")).await.as_deref(), Some("a:1"));
-            assert_eq!(all().find(STORE, Lookup::Fresh, at("b:1")).await.as_deref(), Some("b:1"));
+            let cache = || addresses.clone();
+            assert_eq!(cache().find(STORE, Lookup::Cached, ready(None)).await, None);
+            assert_eq!(cache().find(STORE, Lookup::Cached, at("a:1")).await.as_deref(), Some("a:1"));
+            assert_eq!(
+                cache().find(STORE, Lookup::Cached, at("b:1")).await.as_deref(),
+                Some("a:1"),
+                "PD is not queried"
+            );
+            assert_eq!(cache().find(STORE, Lookup::Fresh, ready(None)).await.as_deref(), Some("a:1"));
+            assert_eq!(cache().find(STORE, Lookup::Fresh, pending()).await.as_deref(), Some("a:1"));
+            assert_eq!(cache().find(STORE, Lookup::Fresh, at("")).await.as_deref(), Some("a:1"));
+            assert_eq!(cache().find(STORE, Lookup::Fresh, at("b:1")).await.as_deref(), Some("b:1"));
             let late = async {
                 executor::sleep(2 * REFRESH_WAIT).await;
                 at("c:1").await
             };
-            assert_eq!(all().find(STORE, Lookup::Fresh, late).await.as_deref(), Some("b:1"));
+            assert_eq!(cache().find(STORE, Lookup::Fresh, late).await.as_deref(), Some("b:1"));
             executor::sleep(2 * REFRESH_WAIT).await;
-            assert_eq!(addresses.cached(STORE).as_deref(), Some("c:1"), "a late answer is kept");
+            assert_eq!(addresses.cached(STORE).as_deref(), Some("c:1"), "a late response is kept");
         };
-        sim.block_on(node, test, Duration::from_secs(60)).expect("no look-up waits for a silent PD");
+        sim.block_on(node, test, Duration::from_secs(60)).expect("no lookup blocks on an unresponsive PD");
     }
 }

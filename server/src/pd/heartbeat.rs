@@ -1,4 +1,4 @@
-//! What core 0 tells the placement driver of its own accord: regions, the store, splits.
+//! Sends region heartbeats, store heartbeats and split reports to PD.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,14 +14,16 @@ use crate::Node;
 use crate::coordinator::Coordinator;
 use crate::disk_monitor::{self, Space};
 
-/// Less than the term of any leader.
+/// A term below that of any leader.
 const FIRST_TERM: u64 = 1;
-/// A store's slow score, from 1 to 100; from 80 on PD takes it for slow.
+/// A store's slow score ranges from 1 to 100. PD treats 80 or more as slow.
+//RENAME HEALTHY HEALTHY_SCORE
 const HEALTHY: u64 = 1;
+//RENAME SLOW SLOW_SCORE
 const SLOW: u64 = 100;
 
 impl Coordinator {
-    /// Passes a leader's report on to PD.
+    /// Forwards a leader's report to PD as a region heartbeat.
     pub(crate) fn heartbeat(&self, report: RegionReport) {
         // PD divides by the interval.
         let now = executor::unix_time().seconds().max(report.counted_since + 1);
@@ -32,7 +34,7 @@ impl Coordinator {
             self.directory.borrow_mut().note(region, report.approximate_bytes);
         }
         let Ok(pd) = self.pd() else { return };
-        // The first region that a node makes may be one too many, and end again.
+        // Until the store is registered, its first region may still lose the bootstrap race.
         if !self.registered.get() || self.split_is_unreported(&report.region) {
             return;
         }
@@ -59,9 +61,9 @@ impl Coordinator {
         });
     }
 
-    /// With the first report of a region after its split, PD hears of those that were split off, in the name of their peers
-    /// here, which are about to lead: a stock PD does not take them from the report of the split, and until their leaders
-    /// report it would know nobody for their keys.
+    /// Sends heartbeats for the regions split off from `region`, on behalf of their local peers, which are about to
+    /// become leaders. Upstream PD ignores the regions in a split report, so it would have no route for their keys
+    /// until their leaders report.
     fn announce_children(&self, pd: &PdClient, region: &metapb::Region) {
         let mut due = Vec::new();
         self.unannounced.borrow_mut().retain(|(parent, child)| {
@@ -69,25 +71,25 @@ impl Coordinator {
             if is_due {
                 due.push(child.clone());
             }
-            // Who reports needs no announcement.
+            // A child that has sent its own heartbeat needs no announcement.
             !is_due && child.id != region.id
         });
         let store = self.host().map_or(0, |host| host.node.store.0);
         for child in due {
-            // A report without a leader would end the stream.
+            // PD closes the stream on a heartbeat without a leader.
             let Some(leader) = child.peers.iter().find(|peer| peer.store_id == store).copied() else { continue };
             pd.region_heartbeat(pdpb::RegionHeartbeatRequest {
                 region: Some(child),
                 leader: Some(leader),
-                // Any leader's own report replaces it.
+                // The real leader's heartbeat has a higher term and replaces this one.
                 term: FIRST_TERM,
                 ..Default::default()
             });
         }
     }
 
-    /// True if PD must hear of `region` by the report of its split first: a heartbeat of one part alone would leave a
-    /// hole where the others are.
+    /// Returns whether the split of `region` must be reported first. A heartbeat for one part alone would leave a hole
+    /// in PD's key space.
     fn split_is_unreported(&self, region: &metapb::Region) -> bool {
         let version = region.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
         let id = RegionId(region.id);
@@ -96,20 +98,20 @@ impl Coordinator {
     }
 
     fn store_stats(&self, store: u64, started: u64, interval: (u64, u64), space: Space) -> pdpb::StoreStats {
-        let directory = self.directory.borrow();
+        let region_map = self.directory.borrow();
         let Space { capacity, available } = space;
         let host = self.host();
         let is_slow = host.as_ref().is_ok_and(|host| host.node.stalls.load(Ordering::Relaxed) > 0);
         let used_size = host.as_ref().map_or(0, |host| host.node.storage.file_bytes());
         let is_full = host.is_ok_and(|host| host.node.disk.usage() > DiskUsage::Normal);
-        // No place for more replicas or leaders. That it stops, a stock PD does not look at everywhere.
+        // A busy store gets no new replicas or leaders. Upstream PD does not check `is_stopping` everywhere.
         let is_busy = is_slow || is_full || self.is_leaving.get();
         let mut stats = pdpb::StoreStats {
             store_id: store,
             capacity,
             available,
             used_size,
-            region_count: u32::try_from(directory.routes().count()).unwrap_or(u32::MAX),
+            region_count: u32::try_from(region_map.routes().count()).unwrap_or(u32::MAX),
             receiving_snap_count: self.snapshots_under_way(),
             start_time: u32::try_from(started).unwrap_or(0),
             interval: Some(pdpb::TimeInterval { start_timestamp: interval.0, end_timestamp: interval.1 }),
@@ -122,14 +124,15 @@ impl Coordinator {
         stats
     }
 
-    /// Tells PD that the node is about to stop, so that it sends no leaders here.
+    /// Reports to PD that the node is stopping, so that PD transfers no leaders to it.
+    //RENAME say_goodbye report_stopping
     pub(crate) fn say_goodbye(&self) {
         self.is_leaving.set(true);
         self.wake_store_heartbeat.notify();
     }
 }
 
-/// Tells PD of splits, one after the other, and then lets the leaders report themselves.
+/// Reports splits to PD in order. After each report, it requests heartbeats from the leaders on the split's core.
 pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
     loop {
         let next = coordinator.splits.borrow().front().cloned();
@@ -138,10 +141,10 @@ pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
             continue;
         };
         if let Err(error) = pd.report_batch_split(regions.clone()).await {
-            tracing::debug!(%error, "split was not reported; heartbeats will tell");
+            tracing::debug!(%error, "failed to report a split; heartbeats will update PD");
         }
         coordinator.splits.borrow_mut().pop_front();
-        // The parent is the oldest of them, and ids rise.
+        // Ids increase, so the parent has the lowest.
         if let Some(parent) = regions.iter().map(|region| region.id).min() {
             let children = regions.into_iter().filter(|region| region.id != parent);
             coordinator.unannounced.borrow_mut().extend(children.map(|child| (parent, child)));
@@ -150,7 +153,7 @@ pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
     }
 }
 
-/// Reports the store's numbers, once per period and whenever the stream to PD is new.
+/// Sends a store heartbeat once per period, and also after a reconnect, on a disk usage change and at shutdown.
 pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinator>, start_timestamp: u64) {
     let mut since = executor::unix_time().seconds();
     loop {
@@ -170,7 +173,7 @@ pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinato
     }
 }
 
-/// Asks every core for its leaders' reports, once per period.
+/// Requests the leader reports of all cores once per period.
 pub(crate) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
     loop {
         executor::sleep(node.config.region_heartbeat).await;
@@ -178,7 +181,8 @@ pub(crate) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
     }
 }
 
-/// Has every core report all regions that lead there.
+/// Requests a report for each leader on each core.
+//RENAME ask_for_reports request_reports
 pub(crate) fn ask_for_reports(host: &CoreHost) {
     for core in 0..host.node.mail.len() {
         host.control(CoreId(core as u16), Control::Report);

@@ -1,4 +1,4 @@
-//! Has PD split an API V2 cluster at the bounds of the default keyspace. Basalt's PD then adds those of the others.
+//! Requests splits at the default keyspace's bounds under API V2. Basalt's PD then splits the other keyspaces off.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use shard::ApiMode;
 
 use crate::coordinator::Coordinator;
 
-/// How long the start waits for the splits. The regions may have no quorum until other nodes have started.
+/// How long start-up waits for the splits. The regions may have no quorum until other nodes have started.
 const START_WAIT: Duration = Duration::from_secs(2);
 /// Pause after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);

@@ -1,4 +1,4 @@
-//! The node's traffic with PD. All of it runs on core 0.
+//! The node's communication with PD. All of it runs on core 0.
 
 pub(crate) mod addresses;
 pub(crate) mod flow;

@@ -1,5 +1,5 @@
-//! Core 0 has all cores resolve their regions (`service/txn/resolved.rs`), and tells the placement driver how far the store is.
-//! Clients ask there how old a stale read must be, and TiDB up to when it may flash back.
+//! Advances the resolved timestamps on all cores, and reports the store's minimum to PD. Clients use the minimum to
+//! choose stale read timestamps, and TiDB uses it to bound a flashback.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,32 +11,37 @@ use shard::{Control, CoreHost, Resolved};
 
 use crate::coordinator::Coordinator;
 
-/// One round after each `pause`; none if that is zero.
+/// Runs a round after each `pause`. Does nothing if `pause` is zero.
 pub(crate) async fn advance(coordinator: Rc<Coordinator>, pause: Duration) {
     let (Ok(host), Ok(pd), false) = (coordinator.host(), coordinator.pd(), pause.is_zero()) else { return };
     loop {
         executor::sleep(pause).await;
         if let Err(error) = round(&coordinator, &host, &pd).await {
-            tracing::debug!(%error, "the resolved timestamp stays");
+            tracing::debug!(%error, "failed to advance the resolved timestamp");
         }
     }
 }
 
 async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
     let fresh = TimeStamp(pd.timestamps(1).await?);
-    let Some(of_cores) = host.ask_all(|reply| Control::Resolve { fresh, reply }).await else { return Ok(()) };
-    let known: Resolved = of_cores.into_iter().flatten().collect();
-    let least = least(coordinator.directory.borrow().versions(), &known, fresh);
-    match least {
-        Some(least) => pd.report_min_resolved_ts(host.node.store.0, least.0).await,
+    let Some(per_core) = host.ask_all(|reply| Control::Resolve { fresh, reply }).await else { return Ok(()) };
+    let resolved: Resolved = per_core.into_iter().flatten().collect();
+    let min_ts = least(coordinator.directory.borrow().versions(), &resolved, fresh);
+    match min_ts {
+        Some(min_ts) => pd.report_min_resolved_ts(host.node.store.0, min_ts.0).await,
         None => Ok(()),
     }
 }
 
-/// Up to when all of these regions are resolved; `None` if that is not known of one. It may be new here, or have changed its core
-/// or its range during the round; and the placement driver takes nothing back that it was told.
-fn least(mut regions: impl Iterator<Item = (RegionId, u64)>, known: &Resolved, fresh: TimeStamp) -> Option<TimeStamp> {
-    regions.try_fold(fresh, |least, region| Some(least.min(*known.get(&region)?)))
+/// Returns the minimum resolved timestamp of `regions`, or `None` if one is unknown: a region may have been created,
+/// migrated, split or merged during the round. PD never lowers a reported value, so a partial minimum is unsafe.
+//RENAME least min_resolved_ts
+fn least(
+    mut regions: impl Iterator<Item = (RegionId, u64)>,
+    resolved: &Resolved,
+    fresh: TimeStamp,
+) -> Option<TimeStamp> {
+    regions.try_fold(fresh, |min_ts, region| Some(min_ts.min(*resolved.get(&region)?)))
 }
 
 #[cfg(test)]
@@ -44,13 +49,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_says_nothing_unless_it_knows_of_each_region_as_that_is_now() {
+    fn minimum_requires_every_region_at_its_current_version() {
         let (one, two) = ((RegionId(1), 5), (RegionId(2), 5));
-        let known = Resolved::from([(one, TimeStamp(30)), (two, TimeStamp(20))]);
-        let of = |regions: &[(RegionId, u64)]| least(regions.iter().copied(), &known, TimeStamp(40));
-        assert_eq!(of(&[]), Some(TimeStamp(40)));
-        assert_eq!(of(&[one, two]), Some(TimeStamp(20)));
-        assert_eq!(of(&[one, (RegionId(2), 6)]), None, "it has merged");
-        assert_eq!(of(&[one, two, (RegionId(3), 5)]), None, "it was on its way between two cores");
+        let resolved = Resolved::from([(one, TimeStamp(30)), (two, TimeStamp(20))]);
+        let min_of = |regions: &[(RegionId, u64)]| least(regions.iter().copied(), &resolved, TimeStamp(40));
+        assert_eq!(min_of(&[]), Some(TimeStamp(40)));
+        assert_eq!(min_of(&[one, two]), Some(TimeStamp(20)));
+        assert_eq!(min_of(&[one, (RegionId(2), 6)]), None, "region 2 has merged");
+        assert_eq!(min_of(&[one, two, (RegionId(3), 5)]), None, "region 3 was migrating");
     }
 }

@@ -1,7 +1,7 @@
-//! What the placement driver says on the stream of region heartbeats, and what core 0 does with it.
+//! Handles PD's responses on the region heartbeat stream.
 //!
-//! A new stream may lead to a placement driver that has forgotten who leads, or that never heard: everything is
-//! reported at once. Orders go to the core of their region.
+//! Operators are routed to the core of their region. When the stream reconnects, all regions are reported at once,
+//! because the new PD leader may not know their leaders.
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -18,10 +18,11 @@ use super::heartbeat::ask_for_reports;
 use crate::NodeError;
 use crate::coordinator::Coordinator;
 
-/// What a message of the stream is. If it asks for several things, the first in this order counts, as in TiKV.
+/// The kind of a response. If it holds several operators, the first in this order applies, as in TiKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// A report was refused; the header says why.
+    /// PD rejected a heartbeat. The header holds the error.
+    //RENAME Refusal Rejection
     Refusal,
     ChangePeer,
     TransferLeader,
@@ -29,7 +30,7 @@ enum Kind {
     Merge,
     SwitchWitnesses,
     ChangeSplit,
-    /// A sign of life.
+    /// A keepalive.
     Empty,
 }
 
@@ -45,29 +46,31 @@ impl Kind {
         (Kind::Empty, "empty"),
     ];
 
-    fn of(order: &RegionHeartbeatResponse) -> Kind {
-        let refused = order.header.as_ref().is_some_and(|header| header.error.is_some());
-        let asked = [
-            (refused, Kind::Refusal),
-            (order.change_peer.is_some() || order.change_peer_v2.is_some(), Kind::ChangePeer),
-            (order.transfer_leader.is_some(), Kind::TransferLeader),
-            (order.split_region.is_some(), Kind::SplitRegion),
-            (order.merge.is_some(), Kind::Merge),
-            (order.switch_witnesses.is_some(), Kind::SwitchWitnesses),
-            (order.change_split.is_some(), Kind::ChangeSplit),
+    fn of(response: &RegionHeartbeatResponse) -> Kind {
+        let is_rejected = response.header.as_ref().is_some_and(|header| header.error.is_some());
+        let candidates = [
+            (is_rejected, Kind::Refusal),
+            (response.change_peer.is_some() || response.change_peer_v2.is_some(), Kind::ChangePeer),
+            (response.transfer_leader.is_some(), Kind::TransferLeader),
+            (response.split_region.is_some(), Kind::SplitRegion),
+            (response.merge.is_some(), Kind::Merge),
+            (response.switch_witnesses.is_some(), Kind::SwitchWitnesses),
+            (response.change_split.is_some(), Kind::ChangeSplit),
         ];
-        asked.into_iter().find(|(is, _)| *is).map_or(Kind::Empty, |(_, kind)| kind)
+        candidates.into_iter().find(|(is_set, _)| *is_set).map_or(Kind::Empty, |(_, kind)| kind)
     }
 }
 
 /// Counters of the stream.
 #[derive(Debug, Default)]
+//RENAME PdEvents PdStreamMetrics
 pub(crate) struct PdEvents {
-    /// Times that the stream was opened.
+    /// The number of times that the stream was opened.
     streams_total: Cell<u64>,
-    /// Messages, by kind in the order of [`Kind::ALL`].
+    /// Responses by kind, in the order of [`Kind::ALL`].
+    //RENAME orders_total responses_total
     orders_total: [Cell<u64>; 8],
-    /// Orders of kinds that are not carried out.
+    /// Operators of unsupported kinds.
     ignored_total: Cell<u64>,
 }
 
@@ -76,7 +79,7 @@ impl PdEvents {
         cell.set(cell.get() + 1);
     }
 
-    /// The counters as lines of the Prometheus text format.
+    /// Appends the counters in the Prometheus text format.
     pub(crate) fn metrics_text(&self, out: &mut String) {
         // Writing to a string cannot fail.
         let _ = writeln!(out, "basalt_pd_streams_total{{core=\"0\"}} {}", self.streams_total.get());
@@ -88,21 +91,22 @@ impl PdEvents {
 }
 
 impl Coordinator {
-    /// Hears the client's events from now on. To be called when the placement driver knows this store; if the stream
-    /// is open by then, everything is reported at once.
+    /// Subscribes to the PD client's events. Call it after the store is registered: if the stream is already open, all
+    /// regions are reported immediately.
     pub(crate) fn listen_to_pd(self: &Rc<Self>) -> Result<(), NodeError> {
-        // The client is ours: what it holds of us must not keep us alive.
+        // The coordinator owns the client, so a strong reference would form a cycle.
         let coordinator = Rc::downgrade(self);
         self.pd()?.listen(move |event| {
             let Some(coordinator) = coordinator.upgrade() else { return };
             match event {
                 PdEvent::Connected => coordinator.report_everything(),
-                PdEvent::Order(order) => coordinator.take_order(order),
+                PdEvent::Order(response) => coordinator.take_order(response),
             }
         });
         Ok(())
     }
 
+    //RENAME report_everything on_pd_connected
     fn report_everything(&self) {
         PdEvents::count(&self.pd_events.streams_total);
         if let Ok(host) = self.host() {
@@ -111,50 +115,52 @@ impl Coordinator {
         self.wake_store_heartbeat.notify();
     }
 
-    fn take_order(&self, order: RegionHeartbeatResponse) {
-        let kind = Kind::of(&order);
-        let at = Kind::ALL.iter().position(|(other, _)| *other == kind).expect("every kind is in the table");
-        PdEvents::count(&self.pd_events.orders_total[at]);
-        let region = RegionId(order.region_id);
-        let epoch = order.region_epoch.unwrap_or_default();
-        match (kind, order.split_region) {
+    //RENAME take_order handle_pd_response
+    fn take_order(&self, response: RegionHeartbeatResponse) {
+        let kind = Kind::of(&response);
+        let index = Kind::ALL.iter().position(|(other, _)| *other == kind).expect("every kind is in the table");
+        PdEvents::count(&self.pd_events.orders_total[index]);
+        let region = RegionId(response.region_id);
+        let epoch = response.region_epoch.unwrap_or_default();
+        match (kind, response.split_region) {
             (Kind::Empty, _) => {}
             (Kind::ChangePeer, _) => {
                 let change = |change: pdpb::ChangePeer| raft_cmdpb::ChangePeerRequest {
                     change_type: change.change_type,
                     peer: change.peer,
                 };
-                let several = order.change_peer_v2.map(|changes| changes.changes);
-                let changes = several.unwrap_or_else(|| order.change_peer.into_iter().collect());
+                let changes_v2 = response.change_peer_v2.map(|changes| changes.changes);
+                let changes = changes_v2.unwrap_or_else(|| response.change_peer.into_iter().collect());
                 self.order(region, Order::Peers { region, epoch, changes: changes.into_iter().map(change).collect() });
             }
             (Kind::TransferLeader, _) => {
-                let transfer = order.transfer_leader.unwrap_or_default();
+                let transfer = response.transfer_leader.unwrap_or_default();
                 let to = transfer.peer.iter().chain(&transfer.peers).map(|peer| PeerId(peer.id)).collect();
                 self.order(region, Order::Transfer { region, to });
             }
             (Kind::Refusal, _) => {
-                let error = order.header.and_then(|header| header.error).unwrap_or_default();
-                tracing::debug!(region = order.region_id, error = error.message, "a region's report is refused");
+                let error = response.header.and_then(|header| header.error).unwrap_or_default();
+                tracing::debug!(region = response.region_id, error = error.message, "PD rejected a region heartbeat");
             }
             (Kind::SplitRegion, Some(split)) => {
                 let policy = split.policy();
                 self.order(region, Order::Split(SplitOrder { region, epoch, policy, keys: split.keys }));
             }
             (Kind::Merge, _) => {
-                let target = order.merge.and_then(|merge| merge.target).unwrap_or_default();
+                let target = response.merge.and_then(|merge| merge.target).unwrap_or_default();
                 self.order(region, Order::Merge { region, epoch, target: Box::new(target) });
             }
             (kind, _) => {
                 PdEvents::count(&self.pd_events.ignored_total);
-                tracing::debug!(%region, ?kind, "an order of this kind is not carried out");
+                tracing::debug!(%region, ?kind, "ignoring an unsupported operator");
             }
         }
     }
 
-    fn order(&self, region: RegionId, order: Order) {
+    //RENAME order send_operator
+    fn order(&self, region: RegionId, operator: Order) {
         if let Ok(host) = self.host() {
-            host.control(host.route(region), Control::Order(order));
+            host.control(host.route(region), Control::Order(operator));
         }
     }
 }
@@ -164,17 +170,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_of_several_orders_counts() {
-        let mut order = RegionHeartbeatResponse::default();
-        assert_eq!(Kind::of(&order), Kind::Empty);
-        order.merge = Some(pdpb::Merge::default());
-        assert_eq!(Kind::of(&order), Kind::Merge);
-        order.split_region = Some(pdpb::SplitRegion::default());
-        assert_eq!(Kind::of(&order), Kind::SplitRegion);
-        // An empty list of changes is an order too: it leaves a joint configuration.
-        order.change_peer_v2 = Some(pdpb::ChangePeerV2::default());
-        assert_eq!(Kind::of(&order), Kind::ChangePeer);
-        order.header = Some(pdpb::ResponseHeader { error: Some(pdpb::Error::default()), ..Default::default() });
-        assert_eq!(Kind::of(&order), Kind::Refusal);
+    fn first_of_several_operators_applies() {
+        let mut response = RegionHeartbeatResponse::default();
+        assert_eq!(Kind::of(&response), Kind::Empty);
+        response.merge = Some(pdpb::Merge::default());
+        assert_eq!(Kind::of(&response), Kind::Merge);
+        response.split_region = Some(pdpb::SplitRegion::default());
+        assert_eq!(Kind::of(&response), Kind::SplitRegion);
+        // An empty list of changes is an operator too: it leaves a joint configuration.
+        response.change_peer_v2 = Some(pdpb::ChangePeerV2::default());
+        assert_eq!(Kind::of(&response), Kind::ChangePeer);
+        response.header = Some(pdpb::ResponseHeader { error: Some(pdpb::Error::default()), ..Default::default() });
+        assert_eq!(Kind::of(&response), Kind::Refusal);
     }
 }

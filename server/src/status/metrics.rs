@@ -25,7 +25,7 @@ impl Status {
         out
     }
 
-    /// The memory of the whole process, and its injected fault.
+    /// Renders the memory usage of the process and its injected fault.
     fn process_text(&self) -> String {
         let budget = &self.node.config.memory_budget;
         let fault = LogFault::injected();
@@ -43,7 +43,7 @@ impl Status {
         out
     }
 
-    /// TLS on the status port, and the certificates of the whole node.
+    /// Renders the TLS counters of the status port and the node's certificate reloads.
     fn tls_text(&self) -> String {
         let mut out = String::new();
         let mut line = |name: &str, labels: &str, value: u64| {
@@ -68,7 +68,7 @@ fn tls_cells(net: &NetMetrics) -> [(&'static str, &Cell<u64>); 2] {
     ]
 }
 
-/// The counters of one core as lines of the Prometheus text format.
+/// Renders the metrics of one core.
 pub(crate) fn metrics_text(host: &CoreHost, net: &NetMetrics, service: &TikvService) -> String {
     let core = host.core.0;
     let mut out = String::new();

@@ -1,4 +1,4 @@
-//! The status port: metrics, configuration, and a page for people. HTTP/1.1 on core 0.
+//! The status port: metrics, configuration and an HTML overview, served over HTTP/1.1 on core 0.
 
 mod metrics;
 mod page;
@@ -18,25 +18,25 @@ use page::page;
 
 pub(crate) use metrics::metrics_text;
 
-/// The node as `/status` and the page show it.
+/// The node's state, as shown by `/status` and the HTML page.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct StatusReport {
-    /// The program's version.
+    /// The Basalt version.
     pub version: String,
-    /// The version that the protocol is told.
+    /// The TiKV version reported to PD and clients.
     pub announced_version: String,
-    /// The cluster.
+    /// The cluster id.
     pub cluster_id: u64,
-    /// The node.
+    /// The store id.
     pub store_id: u64,
-    /// The I/O backend, and why.
+    /// The I/O backend, and why it was chosen.
     pub io: String,
-    /// `raft-kv`: what PD calls an engine whose regions share a database.
+    /// Always `raft-kv`, PD's name for an engine whose regions share a database.
     pub engine_type: String,
-    /// The fault that `--plant` injects.
+    /// The fault that `--inject-fault` injects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub injected_fault: Option<&'static str>,
-    /// Shards, by core.
+    /// The shards, in order of id.
     pub shards: Vec<ShardDescription>,
 }
 
@@ -45,7 +45,7 @@ struct Status {
     node: Arc<Node>,
     host: Rc<CoreHost>,
     ident: NodeIdent,
-    /// Of the status port itself.
+    /// The network metrics of the status port itself.
     port: Rc<NetMetrics>,
 }
 
@@ -74,7 +74,7 @@ impl HttpHandler for Status {
         let status = self.clone();
         Box::pin(async move {
             if request.method != "GET" {
-                return HttpResponse::text(405, "only GET is answered here\n");
+                return HttpResponse::text(405, "only GET is supported\n");
             }
             match request.path.as_str() {
                 "/metrics" => HttpResponse::text(200, status.metrics().await),
@@ -102,26 +102,29 @@ fn to_json(value: &impl serde::Serialize) -> String {
     serde_json::to_string_pretty(value).unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
 }
 
-/// The number that a query names so.
+/// Returns the numeric query parameter `name`.
+//RENAME named query_number
 fn named(query: &str, name: &str) -> Option<u64> {
     query.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
 }
 
+//RENAME named_region query_region
 fn named_region(query: &str) -> Option<RegionId> {
     named(query, "region").map(RegionId)
 }
 
+//RENAME which_region missing_region
 fn which_region() -> HttpResponse {
-    HttpResponse::text(400, "say which region: ?region=ID\n")
+    HttpResponse::text(400, "missing or invalid region parameter; use ?region=ID\n")
 }
 
 impl Status {
     async fn report(&self) -> StatusReport {
         let mut shards = Vec::new();
         for core in 0..self.host.node.mail.len() {
-            let (place, answer) = reply();
-            self.host.control(CoreId(core as u16), Control::Describe { reply: place });
-            shards.extend(answer.wait().await.unwrap_or_default());
+            let (sender, response) = reply();
+            self.host.control(CoreId(core as u16), Control::Describe { reply: sender });
+            shards.extend(response.wait().await.unwrap_or_default());
         }
         shards.sort_by_key(|shard: &ShardDescription| shard.shard);
         StatusReport {
@@ -136,26 +139,27 @@ impl Status {
         }
     }
 
-    /// Has the replicas of a region that leads here hashed: `region=ID`. The answer names the index at which they are.
-    /// With `safe_point=TS` what is garbage there is left out: replicas differ in that.
+    /// Handles `/consistency?region=ID`: makes all replicas of a locally led region compute a hash, and returns its log
+    /// index. With `safe_point=TS`, the hash excludes garbage at that safe point, in which replicas may differ.
+    //RENAME compare compute_hash
     async fn compare(&self, query: &str) -> HttpResponse {
         let Some(region) = named_region(query) else { return which_region() };
-        let (place, answer) = reply();
+        let (sender, response) = reply();
         let safe_point = named(query, "safe_point").unwrap_or(0);
-        let control = Control::ComputeHash { region, safe_point, reply: place };
+        let control = Control::ComputeHash { region, safe_point, reply: sender };
         self.host.control(self.host.route(region), control);
-        match answer.wait().await.unwrap_or_else(|| Err("the core is closing".into())) {
+        match response.wait().await.unwrap_or_else(|| Err("the node is shutting down".into())) {
             Ok(index) => HttpResponse::json(200, format!("{{\"region\": {region}, \"index\": {index}}}")),
-            Err(why) => HttpResponse::text(409, format!("{why}\n")),
+            Err(reason) => HttpResponse::text(409, format!("{reason}\n")),
         }
     }
 
-    /// One region of this node: `region=ID`.
+    /// Handles `/region?region=ID`: describes one local region.
     async fn region(&self, query: &str) -> HttpResponse {
         let Some(region) = named_region(query) else { return which_region() };
-        let (place, answer) = reply();
-        self.host.control(self.host.route(region), Control::Describe { reply: place });
-        let shards = answer.wait().await.unwrap_or_default();
+        let (sender, response) = reply();
+        self.host.control(self.host.route(region), Control::Describe { reply: sender });
+        let shards = response.wait().await.unwrap_or_default();
         let found = shards.into_iter().flat_map(|shard| shard.regions).find(|found| found.id == region.0);
         match found {
             Some(found) => HttpResponse::json(200, to_json(&found)),

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::{StatusReport, fault_notice};
 
-/// The page for people: plain HTML, nothing loaded from elsewhere.
+/// Renders the page as self-contained HTML.
 pub(super) fn page(report: &StatusReport) -> String {
     let mut rows = String::new();
     for shard in &report.shards {
@@ -20,7 +20,7 @@ pub(super) fn page(report: &StatusReport) -> String {
                 short(&region.start_key, "first"),
                 short(&region.end_key, "last"),
                 region.epoch,
-                if region.leader { "leads" } else { "follows" },
+                if region.leader { "leader" } else { "follower" },
                 region.applied_index,
                 region.approximate_bytes,
                 region.approximate_keys,
@@ -46,7 +46,7 @@ pub(super) fn page(report: &StatusReport) -> String {
          td,th{{border:1px solid #ccc;padding:.2em .6em;text-align:left}}</style>\
          <h1>Basalt store {store}</h1>{fault}<p>Cluster {cluster}, version {version}, announced as {announced}, I/O {io}.</p>\
          <p><a href=\"/metrics\">metrics</a> <a href=\"/status\">status</a> <a href=\"/config\">config</a></p>\
-         <h2>Shards</h2><table><tr><th>core<th>shard<th>regions<th>log bytes<th>of them unflushed<th>memtable bytes</tr>\
+         <h2>Shards</h2><table><tr><th>core<th>shard<th>regions<th>log bytes<th>unflushed log bytes<th>memtable bytes</tr>\
          {cores}</table>\
          <h2>Regions</h2><table><tr><th>core<th>shard<th>region<th>start<th>end<th>epoch<th>role<th>applied\
          <th>bytes<th>keys</tr>{rows}</table>",
@@ -59,6 +59,7 @@ pub(super) fn page(report: &StatusReport) -> String {
     )
 }
 
+//RENAME short abbreviate
 fn short(key: &str, empty: &str) -> String {
     match key.len() {
         0 => format!("({empty})"),
