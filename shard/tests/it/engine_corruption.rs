@@ -1,4 +1,4 @@
-//! RocksDB with a flipped bit: the file is found, writes go on, and it can be dropped once its range is rewritten.
+//! RocksDB with a flipped bit: the corrupt SST is detected, writes continue, and it can be dropped after a rewrite.
 
 use std::path::Path;
 
@@ -10,7 +10,9 @@ use mvcc::Cf;
 const KEYS: u32 = 2000;
 
 fn open(dir: &Path) -> Engine {
-    RocksEngine::open(&dir.join("db"), &BlockCache::new(1 << 20), &RocksOptions::default()).expect("it opens").into()
+    RocksEngine::open(&dir.join("db"), &BlockCache::new(1 << 20), &RocksOptions::default())
+        .expect("open the engine")
+        .into()
 }
 
 fn key(number: u32) -> Bytes {
@@ -24,7 +26,7 @@ fn fill(engine: &Engine, byte: u8) {
     engine.flush().expect("flushed");
 }
 
-/// A closed database whose only SST, in level 0, has a flipped bit at `offset(length)`.
+/// Creates a closed database whose only SST, in level 0, has a flipped bit at `offset(length)`.
 fn corrupt_database(dir: &Path, offset: fn(usize) -> usize) -> SstFile {
     let engine = open(dir);
     fill(&engine, 1);
@@ -33,8 +35,8 @@ fn corrupt_database(dir: &Path, offset: fn(usize) -> usize) -> SstFile {
     drop(engine);
     let path = dir.join(format!("db/{:06}.sst", file.number));
     let mut bytes = std::fs::read(&path).expect("read");
-    let at = offset(bytes.len());
-    bytes[at] ^= 4;
+    let position = offset(bytes.len());
+    bytes[position] ^= 4;
     std::fs::write(&path, bytes).expect("written");
     file
 }
@@ -46,7 +48,7 @@ fn scrub(engine: &Engine, file: &SstFile) -> Vec<u64> {
 }
 
 #[test]
-fn a_corrupt_file_is_dropped_after_its_range_is_replaced() {
+fn corrupt_sst_is_dropped_after_its_range_is_replaced() {
     // A data block, the metadata, and the footer's magic number.
     let offsets: [fn(usize) -> usize; 3] = [|_| 100, |length| length - 100, |length| length - 2];
     for offset in offsets {
@@ -60,10 +62,10 @@ fn a_corrupt_file_is_dropped_after_its_range_is_replaced() {
         batch.delete_range(Cf::Default, b"z", b"{");
         engine.write(batch, WriteMode::Helper).expect("written");
         engine.flush().expect("flushed");
-        let table = dir.path().join("snapshot.default");
+        let sst_path = dir.path().join("snapshot.default");
         let entries = (0..KEYS / 2).map(|number| (key(number), Bytes::from_static(b"new")));
-        engine.build_table(Cf::Default, &table, entries).expect("built");
-        engine.ingest(Cf::Default, &[table]).expect("ingested over the corrupt file");
+        engine.build_table(Cf::Default, &sst_path, entries).expect("built");
+        engine.ingest(Cf::Default, &[sst_path]).expect("ingested over the corrupt file");
         let before = engine.snapshot();
         engine.drop_sst_files(&[file.number]).expect("dropped");
         assert_eq!(before.get(Cf::Default, &key(5), Tier::Disk), Ok(Some("new".into())));
@@ -83,19 +85,19 @@ fn a_corrupt_file_is_dropped_after_its_range_is_replaced() {
 }
 
 #[test]
-fn a_compaction_that_meets_corruption_stops_no_writes() {
+fn writes_continue_after_a_compaction_hits_corruption() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = corrupt_database(dir.path(), |length| length / 2);
     let engine = open(dir.path());
     fill(&engine, 2);
-    engine.compact(Cf::Default, b"", b"").expect("tried");
+    engine.compact(Cf::Default, b"", b"").expect("start the compaction");
     assert!(engine.corruption().take().contains(&file.number));
     fill(&engine, 3);
     assert_eq!(engine.get(Cf::Default, &key(0), Tier::Disk), Ok(Some(vec![3; 100].into())));
 }
 
 #[test]
-fn a_file_without_a_checksum_is_scrubbed_by_its_blocks() {
+fn sst_without_a_file_checksum_is_scrubbed_by_block() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = SstFile { checksum: None, ..corrupt_database(dir.path(), |length| length / 2) };
     assert_eq!(scrub(&open(dir.path()), &file), [file.number]);

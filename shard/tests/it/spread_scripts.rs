@@ -1,14 +1,15 @@
-//! Scripts of who is asked to move because of load: commands, a line `---`, and what each command answers, a line each.
+//! Scripted tests of the load balancing policy. A script has commands, `---`, and one output line per command.
 //!
 //! ```text
-//! node cores=2 [shards=4] [min=100]   a new node; 100 seconds rest, 3 beats, 130 percent
-//! bind 7 8                            these regions are bound to their place from now on
-//! beat 0:1=50 0:2=50 1:3=10           a beat of a second, in which region 1 did 50 units on shard 0, ...
-//! price 1 to=1                        what the move of region 1 to shard 1 would bring there
-//! moves 1                             region 1 moves for another reason
+//! node cores=2 [shards=4] [min=100]   resets the policy: 100 s cooldown, 3 samples, threshold of 130 percent
+//! pin 7 8                             pins these regions to their shards
+//! sample 0:1=50 0:2=50 1:3=10         one second of load, as shard:region=load
+//! sleep 100                           advances the clock by 100 s
+//! cost 1 to=1                         the load that migrating region 1 would add to shard 1
+//! migrated 1                          records that region 1 migrated for another reason
 //! ```
 //!
-//! A beat that asks for a move is followed by beats in which the region is where it was asked to be only if the script says so.
+//! A proposed migration takes effect only if later samples list the region on its new shard.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -19,32 +20,37 @@ use base::{CoreId, Instant, RegionId, ShardId};
 use shard::RegionWork;
 use shard::spread::{Spread, SpreadConfig};
 
+//RENAME Scene Interpreter
 struct Scene {
+    //RENAME spread policy
     spread: Spread,
     now: Instant,
+    //RENAME bound pinned
     bound: BTreeSet<RegionId>,
 }
 
 fn number(text: &str) -> u64 {
-    text.parse().unwrap_or_else(|_| panic!("{text} is no number"))
+    text.parse().unwrap_or_else(|_| panic!("{text} is not a number"))
 }
 
-fn setting(words: &[&str], name: &str, usual: u64) -> u64 {
+fn setting(words: &[&str], name: &str, default: u64) -> u64 {
     let found = words.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
-    found.map_or(usual, number)
+    found.map_or(default, number)
 }
 
 fn shard(text: &str) -> ShardId {
     ShardId(number(text) as u32)
 }
 
-/// `shard:region=work`
+/// Parses `shard:region=load`.
+//RENAME work parse_load
 fn work(word: &str) -> RegionWork {
-    let (place, work) = word.split_once('=').unwrap_or_else(|| panic!("{word} has no ="));
-    let (home, region) = place.split_once(':').unwrap_or_else(|| panic!("{word} has no :"));
-    RegionWork { shard: shard(home), region: RegionId(number(region)), work: number(work) }
+    let (location, load) = word.split_once('=').unwrap_or_else(|| panic!("{word} has no ="));
+    let (shard_id, region) = location.split_once(':').unwrap_or_else(|| panic!("{word} has no :"));
+    RegionWork { shard: shard(shard_id), region: RegionId(number(region)), work: number(load) }
 }
 
+//RENAME node new_policy
 fn node(words: &[&str]) -> Spread {
     let cores = setting(words, "cores", 2);
     let config = SpreadConfig {
@@ -66,51 +72,51 @@ impl Scene {
                 self.spread = node(settings);
                 "ok".into()
             }
-            ["bind", regions @ ..] => {
+            ["pin", regions @ ..] => {
                 self.bound = regions.iter().map(|region| RegionId(number(region))).collect();
                 "ok".into()
             }
-            ["beat", counted @ ..] => {
+            ["sample", loads @ ..] => {
                 self.now = self.now + Duration::from_secs(1);
-                let counted: Vec<RegionWork> = counted.iter().map(|word| work(word)).collect();
-                match self.spread.beat(self.now, &counted, |region| !self.bound.contains(&region)) {
-                    Some(wish) => format!("region {} to shard {}", wish.region.0, wish.target.0),
-                    None => "stay".into(),
+                let loads: Vec<RegionWork> = loads.iter().map(|word| work(word)).collect();
+                match self.spread.beat(self.now, &loads, |region| !self.bound.contains(&region)) {
+                    Some(proposal) => format!("region {} to shard {}", proposal.region.0, proposal.target.0),
+                    None => "no migration".into(),
                 }
             }
             ["sleep", seconds] => {
                 self.now = self.now + Duration::from_secs(number(seconds));
                 "ok".into()
             }
-            ["price", region, settings @ ..] => {
+            ["cost", region, settings @ ..] => {
                 let target = ShardId(setting(settings, "to", 0) as u32);
-                let price = self.spread.price(self.now, RegionId(number(region)), target);
-                price.map_or("stays".into(), |price| price.to_string())
+                let cost = self.spread.price(self.now, RegionId(number(region)), target);
+                cost.map_or("not allowed".into(), |cost| cost.to_string())
             }
-            ["moves", region] => {
+            ["migrated", region] => {
                 self.spread.moves(self.now, RegionId(number(region)));
                 "ok".into()
             }
-            other => panic!("no command: {other:?}"),
+            other => panic!("unknown command: {other:?}"),
         }
     }
 }
 
 #[test]
-fn scripts_answer_as_written() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/spread");
-    let entries = std::fs::read_dir(folder).expect("scripts");
+fn scripts_produce_the_expected_output() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/spread");
+    let entries = std::fs::read_dir(dir).expect("scripts");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();
-    assert!(paths.len() >= 8, "the scripts are here");
+    assert!(paths.len() >= 8, "some scripts are missing");
     for path in paths {
         let text = std::fs::read_to_string(&path).expect("a script");
         let (commands, expected) =
             text.split_once("\n---\n").unwrap_or_else(|| panic!("{} has no ---", path.display()));
-        let mut scene = Scene { spread: Spread::default(), now: Instant(1_000_000_000), bound: BTreeSet::new() };
+        let mut interpreter = Scene { spread: Spread::default(), now: Instant(1_000_000_000), bound: BTreeSet::new() };
         let mut got = String::new();
         for line in commands.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            writeln!(got, "{}", scene.run(line)).expect("a string");
+            writeln!(got, "{}", interpreter.run(line)).expect("a string");
         }
         assert_eq!(got.trim_end(), expected.trim_end(), "{}\n{got}", path.display());
     }

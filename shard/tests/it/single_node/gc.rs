@@ -1,5 +1,4 @@
-//! A shard that collects garbage, life after life: each is killed at some moment, and what the next one finds is right for
-//! every reader at or above the safe point.
+//! GC across random crashes: after each restart, all reads at or above the safe point return the correct value.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,7 +24,8 @@ const REGION: RegionId = RegionId(2);
 const KEYS: u64 = 12;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A shard that is in no node.
+/// An outlet for a shard that runs without a node.
+//RENAME Alone NullOutlet
 struct Alone;
 
 impl Outlet for Alone {
@@ -56,22 +56,26 @@ pub(super) async fn start(engine: Engine, config: ShardConfig, seed: u64) -> Rc<
     let log = LogConfig { segment_bytes: 64 << 10, ..LogConfig::default() };
     let (log_dir, snap_dir) = (Path::new("/log"), Path::new("/snap"));
     let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, Rc::new(Alone), seed).await;
-    opened.expect("it opens").start(&[]).await.expect("it starts")
+    opened.expect("open the shard").start(&[]).await.expect("start the shard")
 }
 
-/// What was committed: of each key by commit timestamp, `None` is a removal.
+/// The expected state, which is kept across restarts.
 #[derive(Default)]
+//RENAME Truth Model
 struct Truth {
+    // Committed values by key and commit timestamp. `None` is a delete.
     versions: BTreeMap<Bytes, BTreeMap<u64, Option<Bytes>>>,
     /// A write that was not acknowledged.
     pending: Option<(Bytes, u64, Option<Bytes>)>,
     now: u64,
     safe_point: u64,
+    //RENAME lives runs
     lives: u64,
     deleted: u64,
     dropped: u64,
 }
 
+//RENAME World Harness
 struct World {
     seed: u64,
     sim: Sim,
@@ -79,26 +83,30 @@ struct World {
     disk: TwinDisk,
     engine: Option<TwinEngine>,
     prng: Prng,
+    //RENAME planted bug
     planted: Option<PlantedFault>,
+    //RENAME truth model
     truth: Rc<RefCell<Truth>>,
 }
 
 impl World {
-    fn new(seed: u64, planted: Option<PlantedFault>) -> World {
+    fn new(seed: u64, bug: Option<PlantedFault>) -> World {
         let mut prng = Prng::new(seed);
         let sim = Sim::new(prng.next_u64(), SimConfig::arbitrary(&mut prng));
         let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
-        let truth = Rc::new(RefCell::new(Truth { now: 10, ..Truth::default() }));
-        World { seed, sim, node, disk: TwinDisk::new(), engine: None, prng, planted, truth }
+        let model = Rc::new(RefCell::new(Truth { now: 10, ..Truth::default() }));
+        World { seed, sim, node, disk: TwinDisk::new(), engine: None, prng, planted: bug, truth: model }
     }
 
-    /// One life, which ends after `lasts` at the latest.
+    /// Starts the shard, runs a workload and kills the node. Only the `last` run is guaranteed to finish.
+    //RENAME live run_once
     fn live(&mut self, last: bool) {
         let faults = TwinFaults::arbitrary(&mut self.prng);
-        let engine = TwinEngine::open(&self.disk, self.prng.next_u64(), faults).expect("the disk is free");
+        let engine =
+            TwinEngine::open(&self.disk, self.prng.next_u64(), faults).expect("no other engine has the disk open");
         self.engine = Some(engine.clone());
-        let ended = Rc::new(RefCell::new(false));
-        let life = Life {
+        let finished = Rc::new(RefCell::new(false));
+        let run = Life {
             what: format!("seed {}", self.seed),
             engine: engine.into(),
             prng: self.prng.fork(),
@@ -106,28 +114,33 @@ impl World {
             truth: self.truth.clone(),
             shard: None,
         };
-        let done = ended.clone();
+        let done = finished.clone();
         self.sim.spawn_on(self.node, async move {
-            life.run(last).await;
+            run.run(last).await;
             *done.borrow_mut() = true;
         });
-        // Ordinary lives are cut short anywhere.
-        let lasts = if last { LIMIT } else { Duration::from_millis(self.prng.range(20, 3000)) };
-        self.sim.run_until(lasts, || *ended.borrow());
-        assert!(!last || *ended.borrow(), "seed {}: the last life hangs", self.seed);
-        let garbage = self.engine.take().expect("just opened");
-        self.truth.borrow_mut().dropped += Engine::Twin(garbage.clone()).garbage().dropped_total();
+        // All other runs crash at a random time.
+        let duration = if last { LIMIT } else { Duration::from_millis(self.prng.range(20, 3000)) };
+        self.sim.run_until(duration, || *finished.borrow());
+        assert!(!last || *finished.borrow(), "seed {}: the last run hangs", self.seed);
+        let engine_handle = self.engine.take().expect("just opened");
+        self.truth.borrow_mut().dropped += Engine::Twin(engine_handle.clone()).garbage().dropped_total();
         self.sim.kill(self.node);
-        garbage.kill();
+        engine_handle.kill();
         self.sim.run_for(Duration::from_millis(100));
     }
 }
 
+/// One run of the shard, from its start to a crash.
+//RENAME Life ShardRun
 struct Life {
+    //RENAME what label
     what: String,
     engine: Engine,
     prng: Prng,
+    //RENAME planted bug
     planted: Option<PlantedFault>,
+    //RENAME truth model
     truth: Rc<RefCell<Truth>>,
     shard: Option<Rc<Shard>>,
 }
@@ -143,7 +156,7 @@ impl Life {
         let shard = start(self.engine.clone(), config, self.prng.next_u64()).await;
         self.shard = Some(shard.clone());
         if shard.region_by_id(REGION).is_none() {
-            shard.create(region()).await.expect("it is not there");
+            shard.create(region()).await.expect("create the region");
         }
         while shard.region(&context()).is_err() {
             executor::sleep(Duration::from_millis(5)).await;
@@ -157,9 +170,9 @@ impl Life {
                 0..=4 => self.write(&shard).await,
                 5 if self.prng.one_in(4) => {
                     let ts = {
-                        let mut truth = self.truth.borrow_mut();
-                        truth.safe_point = self.prng.range(truth.safe_point, truth.now + 1);
-                        truth.safe_point
+                        let mut model = self.truth.borrow_mut();
+                        model.safe_point = self.prng.range(model.safe_point, model.now + 1);
+                        model.safe_point
                     };
                     shard.raise_safe_point(ts);
                 }
@@ -174,14 +187,14 @@ impl Life {
         self.check_all();
     }
 
-    /// A transaction on one key that commits, or is rolled back, in one entry.
+    /// Writes the result of a single-key transaction, committed or rolled back, in one Raft entry.
     async fn write(&mut self, shard: &Rc<Shard>) {
         let name = Bytes::from(format!("key-{:02}", self.prng.below(KEYS)));
         let encoded = key::encode(&name);
         let (start_ts, commit_ts) = {
-            let mut truth = self.truth.borrow_mut();
-            truth.now += 2;
-            (truth.now - 1, truth.now)
+            let mut model = self.truth.borrow_mut();
+            model.now += 2;
+            (model.now - 1, model.now)
         };
         let kind = [WriteKind::Put, WriteKind::Put, WriteKind::Delete, WriteKind::Rollback, WriteKind::Lock]
             [self.prng.below(5) as usize];
@@ -189,38 +202,40 @@ impl Life {
         let value = Bytes::from(format!("{start_ts} ").repeat(if long { 100 } else { 1 }));
         let short = (kind == WriteKind::Put && !long).then(|| value.clone());
         let record = WriteRecord::new(kind, TimeStamp(start_ts), short);
-        let place = if kind == WriteKind::Rollback { start_ts } else { commit_ts };
+        let record_ts = if kind == WriteKind::Rollback { start_ts } else { commit_ts };
         let put = |cf, ts, value| Modify::Put { cf, key: key::versioned(&encoded, TimeStamp(ts)), value };
-        let mut changes = vec![put(Cf::Write, place, record.encode())];
+        let mut changes = vec![put(Cf::Write, record_ts, record.encode())];
         if record.has_long_value() {
             changes.push(put(Cf::Default, start_ts, value.clone()));
         }
         if kind.is_data() {
-            let held = (kind == WriteKind::Put).then_some(value);
-            self.truth.borrow_mut().pending = Some((name, commit_ts, held));
+            let new_value = (kind == WriteKind::Put).then_some(value);
+            self.truth.borrow_mut().pending = Some((name, commit_ts, new_value));
         }
-        shard.write(&context(), changes, true, None).await.expect("it leads");
-        let mut truth = self.truth.borrow_mut();
-        if let Some((name, commit_ts, held)) = truth.pending.take() {
-            truth.versions.entry(name).or_default().insert(commit_ts, held);
+        shard.write(&context(), changes, true, None).await.expect("the peer is the leader");
+        let mut model = self.truth.borrow_mut();
+        if let Some((name, commit_ts, new_value)) = model.pending.take() {
+            model.versions.entry(name).or_default().insert(commit_ts, new_value);
         }
     }
 
-    /// What the life before had not acknowledged has happened or not, from now on for good.
+    /// Determines whether the previous run's unacknowledged write took effect, and updates the model.
+    //RENAME settle resolve_pending_write
     fn settle(&self) {
-        let mut truth = self.truth.borrow_mut();
-        let Some((name, commit_ts, held)) = truth.pending.take() else { return };
-        let place = base::keys::data_key(&key::versioned(&key::encode(&name), TimeStamp(commit_ts)));
-        if self.engine.get(Cf::Write, &place, Tier::Disk).expect("readable").is_some() {
-            truth.versions.entry(name).or_default().insert(commit_ts, held);
+        let mut model = self.truth.borrow_mut();
+        let Some((name, commit_ts, new_value)) = model.pending.take() else { return };
+        let write_key = base::keys::data_key(&key::versioned(&key::encode(&name), TimeStamp(commit_ts)));
+        if self.engine.get(Cf::Write, &write_key, Tier::Disk).expect("readable").is_some() {
+            model.versions.entry(name).or_default().insert(commit_ts, new_value);
         }
     }
 
+    //RENAME check_some check_random_read
     fn check_some(&mut self) {
         let name = Bytes::from(format!("key-{:02}", self.prng.below(KEYS)));
         let ts = {
-            let truth = self.truth.borrow();
-            self.prng.range(truth.safe_point, truth.now + 2)
+            let model = self.truth.borrow();
+            self.prng.range(model.safe_point, model.now + 2)
         };
         self.check(&name, ts);
     }
@@ -237,19 +252,19 @@ impl Life {
         let view = RegionView::new(self.engine.snapshot(), Tier::Disk, Bytes::new(), Bytes::new());
         let options = ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() };
         let found = get(&Reader::new(&view), name, &options).expect("readable");
-        let truth = self.truth.borrow();
-        let versions = truth.versions.get(name);
+        let model = self.truth.borrow();
+        let versions = model.versions.get(name);
         let newest = versions.and_then(|versions| versions.range(..=ts).next_back());
         let expected = newest.and_then(|(_, value)| value.clone());
-        assert_eq!(found, expected, "{}: {name:?} at {ts}, safe point {}", self.what, truth.safe_point);
+        assert_eq!(found, expected, "{}: {name:?} at {ts}, safe point {}", self.what, model.safe_point);
     }
 
-    /// In the end nothing is left that goes at the safe point.
+    /// Raises the safe point to the present and waits until all garbage is collected.
     async fn wait_until_clean(&self, shard: &Rc<Shard>) {
         let safe_point = {
-            let mut truth = self.truth.borrow_mut();
-            truth.safe_point = truth.now;
-            truth.now
+            let mut model = self.truth.borrow_mut();
+            model.safe_point = model.now;
+            model.now
         };
         shard.raise_safe_point(safe_point);
         let started = executor::now();
@@ -258,26 +273,27 @@ impl Life {
             if all == living_data(&self.engine, b"z", b"{", safe_point).expect("readable") {
                 return;
             }
-            assert!(executor::now().since(started) < LIMIT / 2, "{}: garbage stays", self.what);
+            assert!(executor::now().since(started) < LIMIT / 2, "{}: garbage was not collected", self.what);
             executor::sleep(Duration::from_millis(100)).await;
         }
     }
 }
 
-/// Some lives; what was removed by the shard, and dropped by its engine.
-fn tell(seed: u64, planted: Option<PlantedFault>) -> (u64, u64) {
-    let mut world = World::new(seed, planted);
+/// Runs the shard six times. Returns the numbers of versions removed by the GC worker and by the compaction filter.
+//RENAME tell run_scenario
+fn tell(seed: u64, bug: Option<PlantedFault>) -> (u64, u64) {
+    let mut harness = World::new(seed, bug);
     for _ in 0..5 {
-        world.live(false);
+        harness.live(false);
     }
-    world.live(true);
-    let truth = world.truth.borrow();
-    assert!(truth.lives > 1, "seed {seed}: {} lives", truth.lives);
-    (truth.deleted, truth.dropped)
+    harness.live(true);
+    let model = harness.truth.borrow();
+    assert!(model.lives > 1, "seed {seed}: only {} runs", model.lives);
+    (model.deleted, model.dropped)
 }
 
 #[test]
-fn readers_miss_nothing_and_garbage_goes_in_the_end() {
+fn gc_keeps_visible_versions_and_eventually_removes_garbage() {
     let (mut deleted, mut dropped) = (0, 0);
     for seed in 0..60 {
         let (by_shard, by_engine) = tell(seed, None);
@@ -289,44 +305,48 @@ fn readers_miss_nothing_and_garbage_goes_in_the_end() {
 }
 
 #[test]
-fn a_collector_that_drops_what_lives_is_found() {
+fn injected_bug_that_drops_live_versions_is_caught() {
     let found = (0..10).filter(|seed| {
-        let told = std::panic::AssertUnwindSafe(|| tell(*seed, Some(PlantedFault::GcDropsLive)));
-        std::panic::catch_unwind(told).is_err()
+        let scenario = std::panic::AssertUnwindSafe(|| tell(*seed, Some(PlantedFault::GcDropsLive)));
+        std::panic::catch_unwind(scenario).is_err()
     });
     let found = found.count();
     assert!(found >= 8, "only {found} of 10");
 }
 
 #[test]
-fn the_region_whose_reads_step_over_most_is_collected_first() {
+fn region_whose_reads_skip_the_most_versions_is_collected_first() {
     const NAMES: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
-    let story = async |read: usize| {
-        let engine =
-            TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default()).map(Engine::Twin).expect("the disk is free");
+    let scenario = async |read_region: usize| {
+        let engine = TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default())
+            .map(Engine::Twin)
+            .expect("no other engine has the disk open");
         let shard = start(engine.clone(), ShardConfig::default(), 1).await;
-        let place = |at: usize, ts| key::versioned(&key::encode(NAMES[at]), TimeStamp(ts));
-        for at in 0..3 {
-            let (id, start_key, end_key) = (10 + at as u64, key::encode(NAMES[at]), key::encode(NAMES[at + 1]));
-            shard.create(metapb::Region { id, start_key, end_key, ..region() }).await.expect("it is not there");
+        let write_key = |index: usize, ts| key::versioned(&key::encode(NAMES[index]), TimeStamp(ts));
+        for index in 0..3 {
+            let (id, start_key, end_key) =
+                (10 + index as u64, key::encode(NAMES[index]), key::encode(NAMES[index + 1]));
+            shard.create(metapb::Region { id, start_key, end_key, ..region() }).await.expect("create the region");
             executor::sleep(Duration::from_secs(1)).await;
             let record = |ts| WriteRecord::new(WriteKind::Put, TimeStamp(ts - 1), Some("v".into())).encode();
-            let versions = [10, 20].map(|ts| Modify::Put { cf: Cf::Write, key: place(at, ts), value: record(ts) });
+            let versions =
+                [10, 20].map(|ts| Modify::Put { cf: Cf::Write, key: write_key(index, ts), value: record(ts) });
             let context = kvrpcpb::Context { region_id: id, ..context() };
-            shard.write(&context, versions.into(), true, None).await.expect("it leads");
+            shard.write(&context, versions.into(), true, None).await.expect("the peer is the leader");
         }
-        shard.note_stepped(RegionId(10 + read as u64), 100, 1);
+        shard.note_stepped(RegionId(10 + read_region as u64), 100, 1);
         shard.raise_safe_point(30);
         while shard.metrics.gc_deleted_total.get() == 0 {
             executor::sleep(Duration::from_micros(1)).await;
         }
-        let is_gone =
-            |at: &usize| engine.get(Cf::Write, &base::keys::data_key(&place(*at, 10)), Tier::Disk) == Ok(None);
+        let is_gone = |index: &usize| {
+            engine.get(Cf::Write, &base::keys::data_key(&write_key(*index, 10)), Tier::Disk) == Ok(None)
+        };
         (0..3).filter(is_gone).collect::<Vec<_>>()
     };
-    for read in 0..3 {
+    for read_region in 0..3 {
         let sim = Sim::new(1, SimConfig::default());
         let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
-        assert_eq!(sim.block_on(node, async move { story(read).await }, LIMIT), Some(vec![read]));
+        assert_eq!(sim.block_on(node, async move { scenario(read_region).await }, LIMIT), Some(vec![read_region]));
     }
 }

@@ -1,5 +1,5 @@
-//! Ten thousand regions that are written once and then rest, and one that writes on: the shard's log stays small, a
-//! restart replays no more than it ever did, and no sleeping peer loses what it has promised.
+//! Ten thousand idle regions and one hot region: the Raft log stays small, replay after a restart stays within its cap,
+//! and no idle peer loses its hard state.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -25,6 +25,7 @@ const VALUE: usize = 16 << 10;
 const LOG: &str = "/data/log";
 const LIMIT: Duration = Duration::from_secs(3600);
 
+//RENAME Alone NullOutlet
 struct Alone;
 
 impl Outlet for Alone {
@@ -44,9 +45,9 @@ struct Machine {
 }
 
 impl Machine {
-    /// Opens the shard after whatever happened before.
+    /// Opens the shard, and recovers it after a crash.
     fn open(&mut self) -> Opened {
-        let engine = TwinEngine::open(&self.disk, 1, TwinFaults::default()).expect("the disk is free");
+        let engine = TwinEngine::open(&self.disk, 1, TwinFaults::default()).expect("no other engine has the disk open");
         self.engine = Some(engine.clone());
         let config = ShardConfig { replay_cap_bytes: CAP, flush_at_bytes: CAP / 2, ..ShardConfig::default() };
         let log = LogConfig {
@@ -59,7 +60,7 @@ impl Machine {
             let (log_dir, snap_dir) = (Path::new(LOG), Path::new("/data/snap"));
             open(ShardId(0), StoreId(1), engine.into(), log_dir, snap_dir, config, log, Rc::new(Alone), 1).await
         };
-        let opened = self.sim.block_on(self.node, opening, LIMIT).expect("in time").expect("it opens");
+        let opened = self.sim.block_on(self.node, opening, LIMIT).expect("in time").expect("open the shard");
         assert_eq!(opened.damage, None);
         opened
     }
@@ -69,7 +70,7 @@ impl Machine {
     }
 
     fn start(&self, opened: Opened) -> Rc<Shard> {
-        let shard = self.run(async move { opened.start(&[]).await.expect("it starts") });
+        let shard = self.run(async move { opened.start(&[]).await.expect("start the shard") });
         let serving = shard.clone();
         self.run(async move {
             while serving.reports(RegionId(0), usize::MAX).0.len() < serving.regions()
@@ -83,7 +84,7 @@ impl Machine {
 
     fn lose_power(&mut self) {
         self.sim.kill(self.node);
-        self.engine.take().expect("it runs").kill();
+        self.engine.take().expect("the engine is open").kill();
     }
 }
 
@@ -98,16 +99,17 @@ fn serves(shard: &Shard, region: &metapb::Region) -> bool {
 
 fn regions(shard: &Shard) -> Vec<metapb::Region> {
     let described = shard.describe(CoreId(0)).regions;
-    let metas = described.iter().map(|region| shard.region_by_id(RegionId(region.id)).expect("described"));
+    let metas = described.iter().map(|region| shard.region_by_id(RegionId(region.id)).expect("the region exists"));
     metas.map(|meta| (*meta).clone()).collect()
 }
 
 fn states(shard: &Shard) -> BTreeMap<u64, HardState> {
     let described = shard.describe(CoreId(0)).regions;
-    described.iter().map(|r| (r.id, shard.hard_state(RegionId(r.id)).expect("described"))).collect()
+    described.iter().map(|r| (r.id, shard.hard_state(RegionId(r.id)).expect("the region exists"))).collect()
 }
 
-/// What peers have promised to others: term and vote.
+/// Returns the term and vote of each region.
+//RENAME promises terms_and_votes
 fn promises(states: &BTreeMap<u64, HardState>) -> BTreeMap<u64, (u64, u64)> {
     states.iter().map(|(region, state)| (*region, (state.term, state.vote))).collect()
 }
@@ -121,12 +123,12 @@ fn first_region() -> metapb::Region {
     }
 }
 
-/// Cuts the last region, which keeps the id 1, a hundred times at once until there are enough.
+/// Splits the last region, which keeps id 1, at a hundred keys at a time until there are [`REGIONS`] regions.
 async fn split_all(shard: Rc<Shard>) {
     shard.create(first_region()).await.expect("created");
     let mut next = 2;
     while next <= REGIONS {
-        let last = shard.region_by_id(RegionId(1)).expect("it is there");
+        let last = shard.region_by_id(RegionId(1)).expect("the region exists");
         let ids = next..(next + 100).min(REGIONS + 1);
         let requests = ids.clone().map(|id| raft_cmdpb::SplitRequest {
             split_key: format!("{id:08}").into_bytes().into(),
@@ -136,7 +138,7 @@ async fn split_all(shard: Rc<Shard>) {
         });
         match shard.split(&last, requests.collect()).await {
             Ok(_) => next = ids.end,
-            // It does not lead yet.
+            // The peer is not the leader yet.
             Err(_) => executor::sleep(Duration::from_millis(1)).await,
         }
     }
@@ -148,8 +150,8 @@ fn put(region: &metapb::Region, key: &[u8], value: Vec<u8>) -> Modify {
 }
 
 async fn write_each_once(shard: Rc<Shard>) {
-    for some in regions(&shard).chunks(500) {
-        let writes = some.iter().map(|region| {
+    for chunk in regions(&shard).chunks(500) {
+        let writes = chunk.iter().map(|region| {
             let (shard, context, change) = (shard.clone(), context(region), put(region, b"k", vec![7; 20]));
             async move { shard.write(&context, vec![change], true, None).await }
         });
@@ -159,14 +161,14 @@ async fn write_each_once(shard: Rc<Shard>) {
     }
 }
 
-/// Writes ten times the cap to the last region; returns the greatest length of the log's files on the way.
+/// Writes ten times the replay cap to the last region. Returns the peak size of the log files.
 async fn write_hot(shard: Rc<Shard>, disk: SimDisk) -> u64 {
-    let hot = shard.region_by_id(RegionId(1)).expect("it is there");
+    let hot = shard.region_by_id(RegionId(1)).expect("the region exists");
     let mut largest = 0u64;
     for round in 0..10 * CAP / VALUE as u64 / 8 {
-        let writes = (0..8u8).map(|at| {
+        let writes = (0..8u8).map(|index| {
             let (shard, context) = (shard.clone(), context(&hot));
-            let change = put(&hot, &[at], vec![round as u8; VALUE]);
+            let change = put(&hot, &[index], vec![round as u8; VALUE]);
             async move { shard.write(&context, vec![change], true, None).await }
         });
         for written in join_all(writes).await {
@@ -180,7 +182,7 @@ async fn write_hot(shard: Rc<Shard>, disk: SimDisk) -> u64 {
 }
 
 #[test]
-fn ten_thousand_sleeping_regions_and_a_hot_one_leave_the_log_small_and_every_promise_kept() {
+fn idle_regions_keep_their_hard_state_while_the_log_stays_small() {
     let sim = Sim::new(1, SimConfig::default());
     let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
     let mut machine = Machine { sim, node, disk: TwinDisk::new(), engine: None };
@@ -197,14 +199,14 @@ fn ten_thousand_sleeping_regions_and_a_hot_one_leave_the_log_small_and_every_pro
             executor::sleep(Duration::from_millis(50)).await;
         }
     });
-    let asleep = states(&shard);
-    assert_eq!(asleep.len() as u64, REGIONS);
+    let idle_states = states(&shard);
+    assert_eq!(idle_states.len() as u64, REGIONS);
     drop(shard);
     machine.lose_power();
 
-    // A restart of the sleeping regions alone, for comparison.
+    // Restart with only the idle regions, as a baseline.
     let opened = machine.open();
-    assert_eq!(states(&opened.shard), asleep, "a restart changes no promise");
+    assert_eq!(states(&opened.shard), idle_states, "a restart changed a hard state");
     let shard = machine.start(opened);
     let disk = machine.sim.disk(machine.node);
     let largest = machine.run(write_hot(shard.clone(), disk));
@@ -219,8 +221,8 @@ fn ten_thousand_sleeping_regions_and_a_hot_one_leave_the_log_small_and_every_pro
     println!("{} entries were replayed", opened.replayed);
     assert!(opened.replayed * VALUE as u64 <= CAP + CAP / 4, "{} entries to replay", opened.replayed);
     let after = states(&opened.shard);
-    assert_eq!(promises(&after), promises(&before), "no sleeping peer forgot its term or vote");
-    // Recovery knows that what the engine has applied was committed.
+    assert_eq!(promises(&after), promises(&before), "an idle peer lost its term or vote");
+    // Recovery treats every entry that the engine has applied as committed.
     assert!(before.iter().all(|(region, state)| after[region].commit >= state.commit));
     let shard = machine.start(opened);
     machine.run(async move {

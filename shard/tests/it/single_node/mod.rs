@@ -1,4 +1,4 @@
-//! One shard on the engine's twin, which is killed and opened again.
+//! Tests of shards on one simulated node, most of them across crashes and restarts.
 
 mod gc;
 mod idle_regions;
@@ -12,12 +12,13 @@ use base::{ClusterId, StoreId, TokenBucket};
 use executor::MailSender;
 use shard::{ApiMode, CoreMail, NodeShared};
 
-/// What the cores of a node know that have these mailboxes.
-fn node(store: StoreId, mail: Vec<MailSender<CoreMail>>) -> Arc<NodeShared> {
+/// Returns the shared state of a node whose cores have these mailboxes.
+//RENAME node node_shared
+fn node(store: StoreId, mailboxes: Vec<MailSender<CoreMail>>) -> Arc<NodeShared> {
     Arc::new(NodeShared {
         cluster: ClusterId(1),
         store,
-        mail,
+        mail: mailboxes,
         api: ApiMode::V1,
         disk: Default::default(),
         storage: Default::default(),

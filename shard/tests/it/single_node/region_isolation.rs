@@ -1,4 +1,4 @@
-//! One shard with several regions: an ingest holds back only its own, and each keyspace is collected by its own safe point.
+//! Isolation within a shard: an ingest blocks only its own region, and each keyspace has its own safe point.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -22,24 +22,28 @@ use super::gc::{context, region, start};
 
 const SECOND: Duration = Duration::from_secs(1);
 
+//RENAME twin sim_engine
 fn twin() -> Engine {
-    TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default()).expect("the disk is free").into()
+    TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default()).expect("no other engine has the disk open").into()
 }
 
 fn run(test: impl Future<Output = ()> + 'static) {
     let sim = Sim::new(1, SimConfig::default());
     let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
-    assert_eq!(sim.block_on(node, test, 120 * SECOND), Some(()), "the test does not end");
+    assert_eq!(sim.block_on(node, test, 120 * SECOND), Some(()), "the test timed out");
 }
 
 async fn create(shard: &Shard, id: u64, start_key: Bytes, end_key: Bytes) {
-    shard.create(metapb::Region { id, start_key, end_key, ..region() }).await.expect("it is not there");
+    shard.create(metapb::Region { id, start_key, end_key, ..region() }).await.expect("create the region");
     executor::sleep(SECOND).await;
 }
 
 async fn put(shard: &Shard, region_id: u64, key: Bytes, value: Bytes) {
     let changes = vec![Modify::Put { cf: Cf::Default, key, value }];
-    shard.write(&kvrpcpb::Context { region_id, ..context() }, changes, true, None).await.expect("it leads");
+    shard
+        .write(&kvrpcpb::Context { region_id, ..context() }, changes, true, None)
+        .await
+        .expect("the peer is the leader");
 }
 
 /// An engine that runs out of space after a number of flushes and ingests.
@@ -59,7 +63,7 @@ impl EngineHook for Limited {
 
     fn before_durable_change(&self) -> Result<(), EngineError> {
         let taken = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
-        taken.map(drop).map_err(|_| EngineError::NoSpace("by the test".into()))
+        taken.map(drop).map_err(|_| EngineError::NoSpace("injected by the test".into()))
     }
 }
 
@@ -98,7 +102,7 @@ fn other_regions_are_written_while_a_snapshot_is_ingested() {
 }
 
 #[test]
-fn raw_versions_go_by_the_safe_point_of_their_keyspace() {
+fn raw_versions_are_collected_at_their_keyspace_safe_point() {
     run(async {
         let engine = twin();
         let shard = start(engine.clone(), ShardConfig { versioned_raw_keys: true, ..ShardConfig::default() }, 1).await;

@@ -1,4 +1,4 @@
-//! An engine whose every durable step is counted, and which dies before one of them.
+//! Counts a node's durable steps, and crashes its engines before a chosen step.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -6,49 +6,52 @@ use std::sync::{Arc, Mutex};
 use base::Prng;
 use engine::{EncodedBatch, Engine, EngineError, EngineHook, WriteError, WriteMode};
 
-/// Counts the steps of one life: engine writes, flushes, ingests, table files, writes and syncs of the log. The life
-/// is over before the step with the number it was given.
+/// Counts the steps of one run: engine writes, flushes, ingests, SST builds, and log writes and syncs.
 pub(crate) struct Steps {
     engine: AtomicU64,
     disk: AtomicU64,
-    end_before: u64,
-    /// An engine write comes with a flush once in so many times; never if 0.
+    crash_before: u64,
+    /// One in this many engine writes is accompanied by a flush. 0 means never.
     flush_one_in: u64,
+    //RENAME whims prng
     whims: Mutex<Prng>,
-    /// Lets go of the engines.
+    /// Callbacks that drop the engines.
     closers: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
 }
 
 impl Steps {
-    /// A life that ends before step `end_before`, counted from 0.
-    pub(crate) fn new(end_before: u64, flush_one_in: u64, seed: u64) -> Arc<Steps> {
+    /// Creates a counter for a run that crashes before step `crash_before`, counted from 0.
+    pub(crate) fn new(crash_before: u64, flush_one_in: u64, seed: u64) -> Arc<Steps> {
         Arc::new(Steps {
             engine: AtomicU64::new(0),
             disk: AtomicU64::new(0),
-            end_before,
+            crash_before,
             flush_one_in,
             whims: Mutex::new(Prng::new(seed)),
             closers: Mutex::default(),
         })
     }
 
-    /// Steps so far.
+    /// Returns the number of steps so far.
     pub(crate) fn count(&self) -> u64 {
         self.engine.load(Ordering::Relaxed) + self.disk.load(Ordering::Relaxed)
     }
 
-    /// Whether the life has come to its end.
+    /// Returns whether the run has reached its crash point.
+    //RENAME over has_crashed
     pub(crate) fn over(&self) -> bool {
-        self.count() >= self.end_before
+        self.count() >= self.crash_before
     }
 
-    /// The process has ended: its engines go with it, whoever still holds a handle.
+    /// Drops the engines as a process exit would, even if handles to them remain.
+    //RENAME end drop_engines
     pub(crate) fn end(&self) {
         let closers = std::mem::take(&mut *self.closers.lock().expect("no closer panics"));
         closers.into_iter().for_each(|close| close());
     }
 
-    /// What the disk did in this life so far.
+    /// Records the number of disk writes and syncs in this run so far.
+    //RENAME note_disk set_disk_steps
     pub(crate) fn note_disk(&self, steps: u64) {
         self.disk.store(steps, Ordering::Relaxed);
     }
@@ -61,25 +64,27 @@ impl Steps {
         Ok(())
     }
 
-    /// Whether a write comes with a flush, and whether before it.
+    /// Returns whether to flush along with the next write, and whether to flush before it.
+    //RENAME flushes draw_flush
     fn flushes(&self) -> (bool, bool) {
-        let mut whims = self.whims.lock().expect("no call panics while it holds them");
-        (whims.one_in(self.flush_one_in), whims.one_in(2))
+        let mut prng = self.whims.lock().expect("no call panics while it holds the PRNG");
+        (prng.one_in(self.flush_one_in), prng.one_in(2))
     }
 }
 
-/// See the module.
+/// An engine hook that counts durable steps and fails them from the crash point on.
+//RENAME Killable CrashHook
 pub(crate) struct Killable {
     inner: Arc<Mutex<Option<Engine>>>,
     steps: Arc<Steps>,
 }
 
 impl Killable {
-    /// Puts `engine` behind a hook that counts in `steps`.
+    /// Wraps `engine` in a hook that counts its steps in `steps`.
     pub(crate) fn wrap(engine: Engine, steps: Arc<Steps>) -> Engine {
         let inner = Arc::new(Mutex::new(Some(engine)));
-        let held = inner.clone();
-        let close = move || drop(held.lock().expect("no call panics while it holds the engine").take());
+        let slot = inner.clone();
+        let close = move || drop(slot.lock().expect("no call panics while it holds the engine").take());
         steps.closers.lock().expect("no closer panics").push(Box::new(close));
         Engine::Hooked(Arc::new(Killable { inner, steps }))
     }
@@ -93,7 +98,7 @@ impl Killable {
 impl EngineHook for Killable {
     fn engine(&self) -> Engine {
         let inner = self.inner.lock().expect("no call panics while it holds the engine");
-        inner.clone().expect("nothing runs after the end of the process")
+        inner.clone().expect("nothing runs after the process is killed")
     }
 
     fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {

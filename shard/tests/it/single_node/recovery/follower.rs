@@ -1,4 +1,4 @@
-//! A region with members on other nodes, whose leader is this test.
+//! Scenarios for a follower. The test plays the region's leader and its other peers.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use shard::directory::MoveTicket;
 use shard::records::{ApplyingRecord, HomeRecord};
 use shard::{AbsentVote, MoveError, moves, note_vote, reply};
 
-use super::harness::{Life, STORE, Store};
+use super::harness::{Backend, RunningNode, STORE};
 
 const REGION: RegionId = RegionId(7);
 const OWN: PeerId = PeerId(71);
 const LEADER: u64 = 72;
 const TERM: u64 = 9;
-/// Where the log begins, what the follower acknowledges, and where the snapshot ends that comes then.
-const BEGIN: u64 = 10;
+/// The follower's log starts at `FIRST`, it acknowledges entries up to `LAST`, and a late snapshot ends at `MIDDLE`.
+const FIRST: u64 = 10;
 const LAST: u64 = 30;
 const MIDDLE: u64 = 20;
 const LIMIT: Duration = Duration::from_secs(5);
@@ -38,10 +38,12 @@ fn region() -> metapb::Region {
     }
 }
 
+//RENAME letter from_leader
 fn letter(message: Message) -> Box<raft_serverpb::RaftMessage> {
     letter_from(LEADER, TERM, message)
 }
 
+//RENAME letter_from raft_message
 fn letter_from(from: u64, term: u64, message: Message) -> Box<raft_serverpb::RaftMessage> {
     let region = region();
     let message = Message { from, to: OWN.0, term, ..message };
@@ -68,11 +70,12 @@ fn snapshot(index: u64, term: u64) -> ApplyingRecord {
 }
 
 /// Waits until the peer has applied up to `index`.
-async fn applies<S: Store>(life: &Life<S>, index: u64) -> Result<(), String> {
+//RENAME applies wait_applied
+async fn applies<S: Backend>(node: &RunningNode<S>, index: u64) -> Result<(), String> {
     let started = executor::now();
     loop {
-        let regions = life.shard(0).describe(base::CoreId(0)).regions;
-        let applied = regions.iter().find(|held| held.id == REGION.0).map(|held| held.applied_index);
+        let regions = node.shard(0).describe(base::CoreId(0)).regions;
+        let applied = regions.iter().find(|region| region.id == REGION.0).map(|region| region.applied_index);
         if applied == Some(index) {
             return Ok(());
         }
@@ -83,61 +86,66 @@ async fn applies<S: Store>(life: &Life<S>, index: u64) -> Result<(), String> {
     }
 }
 
-/// The peer comes by a snapshot, takes entries, and then gets a snapshot that ends in the midst of them: in the turn that
-/// takes them, or, if it `is_late`, when they are durable.
-pub(crate) async fn gets_a_snapshot<S: Store>(life: Life<S>, is_late: bool) -> Result<(), String> {
-    let shard = life.shard(0);
-    shard.ingest(snapshot(BEGIN, TERM - 1)).await.map_err(|error| error.to_string())?;
-    applies(&life, BEGIN).await?;
+/// Initializes the peer from a snapshot, appends entries, and installs a snapshot that ends amid them. The snapshot
+/// arrives in the same turn as the entries or, with `is_late`, after they are durable.
+//RENAME gets_a_snapshot install_snapshot_amid_entries
+pub(crate) async fn gets_a_snapshot<S: Backend>(node: RunningNode<S>, is_late: bool) -> Result<(), String> {
+    let shard = node.shard(0);
+    shard.ingest(snapshot(FIRST, TERM - 1)).await.map_err(|error| error.to_string())?;
+    applies(&node, FIRST).await?;
     shard.push_raft(letter(Message {
         msg_type: MessageType::MsgAppend as i32,
-        index: BEGIN,
+        index: FIRST,
         log_term: TERM - 1,
-        commit: BEGIN + 1,
-        entries: (BEGIN + 1..=LAST).map(|index| Entry { index, term: TERM, ..Entry::default() }).collect(),
+        commit: FIRST + 1,
+        entries: (FIRST + 1..=LAST).map(|index| Entry { index, term: TERM, ..Entry::default() }).collect(),
         ..Message::default()
     }));
     if is_late {
-        applies(&life, BEGIN + 1).await?;
+        applies(&node, FIRST + 1).await?;
     }
     shard.ingest(snapshot(MIDDLE, TERM)).await.map_err(|error| error.to_string())?;
-    applies(&life, MIDDLE).await
+    applies(&node, MIDDLE).await
 }
 
-/// After a restart the leader says that what was acknowledged is committed.
-pub(crate) async fn goes_on<S: Store>(life: Life<S>) -> Result<(), String> {
-    applies(&life, MIDDLE).await?;
+/// After a restart, the leader commits all acknowledged entries, and the follower must apply them.
+//RENAME goes_on commit_acknowledged_entries
+pub(crate) async fn goes_on<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+    applies(&node, MIDDLE).await?;
     let heartbeat = Message { msg_type: MessageType::MsgHeartbeat as i32, commit: LAST, ..Message::default() };
-    life.shard(0).push_raft(letter(heartbeat));
-    applies(&life, LAST).await
+    node.shard(0).push_raft(letter(heartbeat));
+    applies(&node, LAST).await
 }
 
-/// What a helper takes for each call while the engine is slow, and how long a follower may then be silent.
+/// The delay of each blocking call while the engine is slow, and the longest that a follower may take to respond.
+//RENAME CALL BLOCKING_DELAY
 pub(crate) const CALL: Duration = Duration::from_secs(2);
+//RENAME SILENCE_MAX RESPONSE_TIME_MAX
 const SILENCE_MAX: Duration = Duration::from_millis(500);
 
-/// The region's neighbour comes as a file, which takes the engine several calls. Meanwhile the follower takes entries and says
-/// so; what is committed of them is applied in the end.
-pub(crate) async fn answers_while_files_come_in<S: Store>(life: Life<S>) -> Result<(), String> {
-    let shard = life.shard(0);
-    shard.ingest(snapshot(BEGIN, TERM)).await.map_err(|error| error.to_string())?;
-    applies(&life, BEGIN).await?;
+/// Ingests an adjacent region's SST, which takes several engine calls. Meanwhile the follower must acknowledge appends,
+/// and it must eventually apply the committed ones.
+//RENAME answers_while_files_come_in respond_during_ingest
+pub(crate) async fn answers_while_files_come_in<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+    let shard = node.shard(0);
+    shard.ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
+    applies(&node, FIRST).await?;
     let name = format!("neighbour.{}", Cf::Default.name());
     let (engine, path) = (shard.engine.clone(), shard.snap_dir.join(&name));
     let entries = vec![(Bytes::from(base::keys::data_key(b"n")), Bytes::from_static(b"value"))];
     let built = executor::blocking(Class::Background, move || engine.build_table(Cf::Default, &path, entries)).await;
     built.map_err(|error| error.to_string())?;
-    let mut record = snapshot(BEGIN, TERM);
+    let mut record = snapshot(FIRST, TERM);
     record.files.push(name);
     if let Some(neighbour) = record.home.as_mut().and_then(|home| home.region.as_mut()) {
         (neighbour.id, neighbour.start_key, neighbour.end_key) = (REGION.0 + 1, "m".into(), Bytes::new());
     }
-    let filling = shard.clone();
-    let ingest = executor::spawn_local(Class::Background, async move { filling.ingest(record).await });
+    let ingesting = shard.clone();
+    let ingest = executor::spawn_local(Class::Background, async move { ingesting.ingest(record).await });
 
-    let (begun, mut index, mut longest) = (executor::now(), BEGIN, Duration::ZERO);
+    let (started, mut index, mut longest) = (executor::now(), FIRST, Duration::ZERO);
     while !ingest.is_done() {
-        let (asked, sent) = (executor::now(), shard.metrics.raft_sent_total.get());
+        let (appended_at, sent) = (executor::now(), shard.metrics.raft_sent_total.get());
         shard.push_raft(letter(Message {
             msg_type: MessageType::MsgAppend as i32,
             index,
@@ -150,100 +158,106 @@ pub(crate) async fn answers_while_files_come_in<S: Store>(life: Life<S>) -> Resu
         while shard.metrics.raft_sent_total.get() == sent {
             executor::sleep(Duration::from_millis(1)).await;
         }
-        longest = longest.max(executor::now().since(asked));
+        longest = longest.max(executor::now().since(appended_at));
         executor::sleep(Duration::from_millis(20)).await;
     }
     ingest.await.map_err(|error| error.to_string())?;
-    let took = executor::now().since(begun);
+    let took = executor::now().since(started);
     if took < 3 * CALL || longest > SILENCE_MAX {
         return Err(format!("the follower was silent for {longest:?} of {took:?}"));
     }
-    applies(&life, index - 1).await
+    applies(&node, index - 1).await
 }
 
-/// The term in which the peer votes before it is here, and for whom.
+/// The term in which the uninitialized peer votes, and its candidate.
+//RENAME VOTED VOTE_TERM
 const VOTED: u64 = TERM + 3;
 const CANDIDATE: PeerId = PeerId(73);
 
-/// Whether the node votes in the peer's name.
-async fn votes<S: Store>(life: &Life<S>, term: u64, candidate: PeerId) -> bool {
-    let (reply, answer) = reply();
-    note_vote(&life.host, AbsentVote { region: REGION, peer: OWN, term, candidate }, reply);
-    answer.wait().await == Some(true)
+/// Returns whether the node grants a vote on behalf of the uninitialized peer.
+//RENAME votes request_vote
+async fn votes<S: Backend>(node: &RunningNode<S>, term: u64, candidate: PeerId) -> bool {
+    let (reply, response) = reply();
+    note_vote(&node.host, AbsentVote { region: REGION, peer: OWN, term, candidate }, reply);
+    response.wait().await == Some(true)
 }
 
-/// It votes once in a term.
-pub(crate) async fn votes_before_it_is_here<S: Store>(life: Life<S>) -> Result<(), String> {
-    let votes = [
-        votes(&life, VOTED, CANDIDATE).await,
-        votes(&life, VOTED, CANDIDATE).await,
-        votes(&life, VOTED, PeerId(LEADER)).await,
-        votes(&life, VOTED - 1, PeerId(LEADER)).await,
+/// An uninitialized peer votes for only one candidate per term.
+//RENAME votes_before_it_is_here vote_while_uninitialized
+pub(crate) async fn votes_before_it_is_here<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+    let granted = [
+        votes(&node, VOTED, CANDIDATE).await,
+        votes(&node, VOTED, CANDIDATE).await,
+        votes(&node, VOTED, PeerId(LEADER)).await,
+        votes(&node, VOTED - 1, PeerId(LEADER)).await,
     ];
-    if votes == [true, true, false, false] { Ok(()) } else { Err(format!("{votes:?}")) }
+    if granted == [true, true, false, false] { Ok(()) } else { Err(format!("{granted:?}")) }
 }
 
-/// After a restart it comes by the snapshot of a leader of an older term, and has cast that vote.
-pub(crate) async fn comes_with_its_vote<S: Store>(life: Life<S>) -> Result<(), String> {
-    if votes(&life, VOTED, PeerId(LEADER)).await {
-        return Err("it voted twice in a term".into());
+/// After a restart, a snapshot from an older term initializes the peer. The peer must keep its earlier vote.
+//RENAME comes_with_its_vote keep_vote_after_initialization
+pub(crate) async fn comes_with_its_vote<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+    if votes(&node, VOTED, PeerId(LEADER)).await {
+        return Err("the peer voted twice in a term".into());
     }
-    life.shard(1).ingest(snapshot(BEGIN, TERM)).await.map_err(|error| error.to_string())?;
-    let state = life.shard(1).hard_state(REGION).map(|state| (state.term, PeerId(state.vote)));
+    node.shard(1).ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
+    let state = node.shard(1).hard_state(REGION).map(|state| (state.term, PeerId(state.vote)));
     if state != Some((VOTED, CANDIDATE)) {
-        return Err(format!("it came with {state:?}"));
+        return Err(format!("the peer was initialized with {state:?}"));
     }
-    if votes(&life, VOTED + 1, PeerId(LEADER)).await {
-        return Err("the node voted in the name of a peer that is here".into());
+    if votes(&node, VOTED + 1, PeerId(LEADER)).await {
+        return Err("the node voted on behalf of an initialized peer".into());
     }
     Ok(())
 }
 
-/// Begins to move the peer from shard 0 to shard 1, whoever leads its group.
-fn moving<S: Store>(life: &Life<S>) -> Task<Result<(), MoveError>> {
+/// Starts migrating the peer from shard 0 to shard 1, even if its region has no leader.
+//RENAME moving start_migration
+fn moving<S: Backend>(node: &RunningNode<S>) -> Task<Result<(), MoveError>> {
     let (host, ticket) =
-        (life.host.clone(), MoveTicket { region: REGION, source: ShardId(0), target: ShardId(1), move_number: 1 });
+        (node.host.clone(), MoveTicket { region: REGION, source: ShardId(0), target: ShardId(1), move_number: 1 });
     executor::spawn_local(Class::Background, async move { moves::move_away(&host, &ticket, true).await })
 }
 
-/// It moves to the other shard, which has a copy already, and still takes what its leader sends. None of that is lost on the way.
-pub(crate) async fn follows_while_it_is_copied<S: Store>(life: Life<S>) -> Result<(), String> {
+/// Appends an entry during a migration, after the pre-copy has reached the target shard. The entry must not be lost.
+//RENAME follows_while_it_is_copied append_during_precopy
+pub(crate) async fn follows_while_it_is_copied<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
     let old = raft_serverpb::KeyValue {
         key: [&[Cf::Default.index() as u8][..], &base::keys::data_key(b"kept")].concat().into(),
         value: "1".into(),
     };
-    let data = ApplyingRecord { pairs: vec![old], ..snapshot(BEGIN, TERM - 1) };
-    life.shard(0).ingest(data).await.map_err(|error| error.to_string())?;
-    applies(&life, BEGIN).await?;
-    let moving = moving(&life);
+    let data = ApplyingRecord { pairs: vec![old], ..snapshot(FIRST, TERM - 1) };
+    node.shard(0).ingest(data).await.map_err(|error| error.to_string())?;
+    applies(&node, FIRST).await?;
+    let migration = moving(&node);
     let is_copied = || {
-        let copy = life.shard(1).engine.snapshot().get(Cf::Default, &base::keys::data_key(b"kept"), Tier::Disk);
+        let copy = node.shard(1).engine.snapshot().get(Cf::Default, &base::keys::data_key(b"kept"), Tier::Disk);
         copy.is_ok_and(|value| value.is_some())
     };
     while !is_copied() {
-        if moving.is_done() {
-            return Err(format!("it did not move: {:?}", moving.await));
+        if migration.is_done() {
+            return Err(format!("the migration finished without a pre-copy: {:?}", migration.await));
         }
         executor::sleep(Duration::from_micros(10)).await;
     }
     let header = Header {
         region_id: REGION.0,
         peer_id: LEADER,
-        epoch: region().region_epoch.expect("it has one"),
+        epoch: region().region_epoch.expect("the region has an epoch"),
         ..Header::default()
     };
     let new = WriteOp::Put { cf: CfName::Default, key: "late", value: "2" };
     let data = encode_write(&header, &[new]);
-    life.shard(0).push_raft(letter(Message {
+    node.shard(0).push_raft(letter(Message {
         msg_type: MessageType::MsgAppend as i32,
-        index: BEGIN,
+        index: FIRST,
         log_term: TERM - 1,
-        commit: BEGIN + 1,
-        entries: vec![Entry { index: BEGIN + 1, term: TERM, data, ..Entry::default() }],
+        commit: FIRST + 1,
+        entries: vec![Entry { index: FIRST + 1, term: TERM, data, ..Entry::default() }],
         ..Message::default()
     }));
-    moving.await.map_err(|error| error.to_string())?;
-    let found = life.found()?;
+    migration.await.map_err(|error| error.to_string())?;
+    let found = node.found()?;
     let region = found.get(&REGION.0).ok_or("the region is gone")?;
     let data: Vec<_> = region.data[Cf::Default.index()].keys().map(|key| key.escape_ascii().to_string()).collect();
     if region.shard != 1 || data != ["kept", "late"] {
@@ -252,35 +266,40 @@ pub(crate) async fn follows_while_it_is_copied<S: Store>(life: Life<S>) -> Resul
     Ok(())
 }
 
-/// The longest lease, and the shortest time without a leader after which another one is elected.
+/// The longest lease, and the shortest election timeout.
 const LEASE: Duration = Duration::from_millis(450);
 const ELECTION: Duration = Duration::from_millis(600);
 
-/// It moves when it has not heard of its leader for the time of `silence`, and then votes for another one: not before the leader's
-/// lease is over, and no later than if it had stayed. Its new core does not even tick yet.
-pub(crate) async fn keeps_its_word_when_it_moves<S: Store>(life: Life<S>, silence: Duration) -> Result<(), String> {
-    life.shard(0).ingest(snapshot(BEGIN, TERM)).await.map_err(|error| error.to_string())?;
-    applies(&life, BEGIN).await?;
-    let heard = executor::now();
-    let heartbeat = Message { msg_type: MessageType::MsgHeartbeat as i32, commit: BEGIN, ..Message::default() };
-    life.shard(0).push_raft(letter(heartbeat));
+/// Migrates the peer `silence` after the leader's last heartbeat, then requests its vote. The peer must not vote before
+/// the lease expires, nor later than without the migration. Its new shard is not being ticked yet.
+//RENAME keeps_its_word_when_it_moves respect_lease_after_migration
+pub(crate) async fn keeps_its_word_when_it_moves<S: Backend>(
+    node: RunningNode<S>,
+    silence: Duration,
+) -> Result<(), String> {
+    node.shard(0).ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
+    applies(&node, FIRST).await?;
+    let last_heartbeat = executor::now();
+    let heartbeat = Message { msg_type: MessageType::MsgHeartbeat as i32, commit: FIRST, ..Message::default() };
+    node.shard(0).push_raft(letter(heartbeat));
     executor::sleep(silence).await;
-    moving(&life).await.map_err(|error| error.to_string())?;
-    let latest = executor::now().since(heard).max(ELECTION) + Duration::from_millis(100);
+    moving(&node).await.map_err(|error| error.to_string())?;
+    let latest = executor::now().since(last_heartbeat).max(ELECTION) + Duration::from_millis(100);
     loop {
-        let question = Message {
+        let vote_request = Message {
             msg_type: MessageType::MsgRequestVote as i32,
-            index: BEGIN,
+            index: FIRST,
             log_term: TERM,
             ..Message::default()
         };
-        life.shard(1).push_raft(letter_from(CANDIDATE.0, VOTED, question));
+        node.shard(1).push_raft(letter_from(CANDIDATE.0, VOTED, vote_request));
         executor::sleep(Duration::from_millis(10)).await;
-        let (vote, since) = (life.shard(1).hard_state(REGION).map(|state| state.vote), executor::now().since(heard));
+        let (vote, since) =
+            (node.shard(1).hard_state(REGION).map(|state| state.vote), executor::now().since(last_heartbeat));
         match vote == Some(CANDIDATE.0) {
-            true if since < LEASE => return Err(format!("it voted after {since:?}")),
+            true if since < LEASE => return Err(format!("the peer voted after {since:?}")),
             true => return Ok(()),
-            false if since > latest => return Err(format!("it has not voted after {since:?}")),
+            false if since > latest => return Err(format!("the peer has not voted after {since:?}")),
             false => {}
         }
     }

@@ -1,4 +1,4 @@
-//! One node in the simulator, life after life: two shards on one core, and what a test does to them.
+//! The test harness: a simulated node with two shards on one core. A *run* lasts from its start until it is killed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,38 +28,40 @@ use super::model::{Model, Region};
 
 pub(crate) const STORE: StoreId = StoreId(1);
 pub(crate) const SHARDS: u32 = 2;
-/// How long a region may take until it serves.
+/// The time limit for a region to start serving.
 const SERVE_LIMIT: Duration = Duration::from_secs(10);
-/// How long a life may take; a life that does not end in time hangs.
+/// The time limit for a run. A run that exceeds it counts as hung.
+//RENAME LIFE_LIMIT RUN_LIMIT
 const LIFE_LIMIT: Duration = Duration::from_secs(120);
 
-/// Where the engines keep what they keep.
-pub(crate) trait Store: 'static {
+/// The storage behind the engines, which outlives a run.
+pub(crate) trait Backend: 'static {
     fn open(&self, shard: ShardId, seed: u64) -> Engine;
-    /// The end of the process that has them open.
+    /// Simulates the death of the process that has the engines open.
     fn kill(&self);
-    /// Where table files lie.
+    /// Returns the directory for a shard's snapshot SSTs.
     fn snap_dir(&self, shard: ShardId) -> PathBuf;
 }
 
 #[derive(Default)]
-pub(crate) struct Twins {
+pub(crate) struct SimBackend {
     disks: RefCell<BTreeMap<ShardId, TwinDisk>>,
     open: RefCell<Vec<TwinEngine>>,
 }
 
-impl Twins {
-    /// With true, no flush has room.
+impl SimBackend {
+    /// Makes all flushes fail for lack of space while `is_full` is set.
     pub(crate) fn set_full(&self, is_full: bool) {
         self.disks.borrow().values().for_each(|disk| disk.set_full(is_full));
     }
 }
 
-impl Store for Twins {
+impl Backend for SimBackend {
     fn open(&self, shard: ShardId, seed: u64) -> Engine {
         let faults = TwinFaults { incomplete_one_in: 10, not_cached_one_in: 4, ..TwinFaults::default() };
         let mut disks = self.disks.borrow_mut();
-        let engine = TwinEngine::open(disks.entry(shard).or_default(), seed, faults).expect("the disk is free");
+        let engine =
+            TwinEngine::open(disks.entry(shard).or_default(), seed, faults).expect("no other engine has the disk open");
         self.open.borrow_mut().push(engine.clone());
         engine.into()
     }
@@ -73,25 +75,26 @@ impl Store for Twins {
     }
 }
 
-/// RocksDB in a folder. What was not flushed is lost when its handles go, as it is when the process is killed
-/// (`engine_differential` kills processes to prove it).
-pub(crate) struct Rocks {
+/// RocksDB in a temporary directory. Dropping its handles loses unflushed data, just as killing the process does. The
+/// engine's differential test verifies that with real processes.
+pub(crate) struct RocksBackend {
+    //RENAME folder dir
     folder: tempfile::TempDir,
     cache: BlockCache,
 }
 
-impl Rocks {
-    pub(crate) fn new() -> Rocks {
-        // No power is lost in this test, so memory is as good as a disk, and syncs cost nothing.
-        let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a folder");
+impl RocksBackend {
+    pub(crate) fn new() -> RocksBackend {
+        // This test simulates no power loss, so tmpfs is as good as a disk, and its syncs are free.
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory");
         for shard in 0..SHARDS {
-            std::fs::create_dir_all(folder.path().join(format!("snap-{shard}"))).expect("a folder");
+            std::fs::create_dir_all(dir.path().join(format!("snap-{shard}"))).expect("a directory");
         }
-        Rocks { folder, cache: BlockCache::new(1 << 20) }
+        RocksBackend { folder: dir, cache: BlockCache::new(1 << 20) }
     }
 }
 
-impl Store for Rocks {
+impl Backend for RocksBackend {
     fn open(&self, shard: ShardId, _seed: u64) -> Engine {
         let options = RocksOptions { memtable_bytes_max: 64 << 10, ..RocksOptions::default() };
         let path = self.folder.path().join(format!("engine-{shard}"));
@@ -105,43 +108,43 @@ impl Store for Rocks {
     }
 }
 
-/// What a life is told.
+/// The plan for one run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
-    /// Things to do before it ends by itself.
+    /// The number of operations to perform.
     pub(crate) ops: u64,
-    /// It ends before this step.
-    pub(crate) end_before: u64,
-    /// It ends by closing its shards, if it comes to its end.
+    /// The run crashes before this step.
+    pub(crate) crash_before: u64,
+    /// Whether to close the shards cleanly if the run does not crash.
     pub(crate) close: bool,
 }
 
-/// See the module.
-pub(crate) struct World<S: Store> {
+/// Starts and kills the simulated node.
+pub(crate) struct Harness<S: Backend> {
     pub(crate) sim: Sim,
     node: SimNode,
     prng: Prng,
-    inner: Rc<Inner<S>>,
+    shared: Rc<Shared<S>>,
 }
 
-/// What a life sees of the world.
-pub(crate) struct Inner<S: Store> {
-    pub(crate) store: S,
+/// The state that all runs share.
+pub(crate) struct Shared<S: Backend> {
+    pub(crate) backend: S,
     pub(crate) model: RefCell<Model>,
     pub(crate) config: ShardConfig,
     pub(crate) log: LogConfig,
-    /// What happened at all, over all lives.
-    pub(crate) marks: RefCell<BTreeMap<&'static str, u64>>,
+    /// How often each kind of event has occurred, over all runs.
+    pub(crate) events: RefCell<BTreeMap<&'static str, u64>>,
 }
 
-impl<S: Store> Inner<S> {
-    pub(crate) fn mark(&self, what: &'static str) {
-        *self.marks.borrow_mut().entry(what).or_default() += 1;
+impl<S: Backend> Shared<S> {
+    pub(crate) fn record_event(&self, event: &'static str) {
+        *self.events.borrow_mut().entry(event).or_default() += 1;
     }
 }
 
-impl<S: Store> World<S> {
-    pub(crate) fn new(seed: u64, store: S, planted: Option<PlantedFault>) -> World<S> {
+impl<S: Backend> Harness<S> {
+    pub(crate) fn new(seed: u64, backend: S, bug: Option<PlantedFault>) -> Harness<S> {
         let mut prng = Prng::new(seed);
         let sim = Sim::new(prng.next_u64(), SimConfig::arbitrary(&mut prng));
         let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
@@ -156,106 +159,110 @@ impl<S: Store> World<S> {
             flush_at_bytes: [4 << 10, 64 << 10][prng.below(2) as usize],
             replay_cap_bytes: 128 << 10,
             copy_ahead_bytes: [0, 1000, u64::MAX][(seed % 3) as usize],
-            planted,
+            planted: bug,
             ..ShardConfig::default()
         };
-        let inner = Inner { store, model: RefCell::new(Model::default()), config, log, marks: RefCell::default() };
-        World { sim, node, prng, inner: Rc::new(inner) }
+        let shared = Shared { backend, model: RefCell::new(Model::default()), config, log, events: RefCell::default() };
+        Harness { sim, node, prng, shared: Rc::new(shared) }
     }
 
-    /// A number of this world's.
+    /// Returns a random number below `below`.
     pub(crate) fn draw(&mut self, below: u64) -> u64 {
         self.prng.below(below)
     }
 
-    pub(crate) fn marks(&self) -> BTreeMap<&'static str, u64> {
-        self.inner.marks.borrow().clone()
+    pub(crate) fn events(&self) -> BTreeMap<&'static str, u64> {
+        self.shared.events.borrow().clone()
     }
 
-    /// From now on each call of a helper takes so much longer.
+    /// Delays each later call on the blocking pool by `by`.
+    //RENAME slow_helpers slow_blocking_pool
     pub(crate) fn slow_helpers(&self, by: Duration) {
         self.sim.slow_helpers(self.node, by);
     }
 
-    /// Spoils the beginning of one of a log's blocks, acknowledged or not.
+    /// Corrupts the start of a random log block, which may or may not be acknowledged.
+    //RENAME spoil_a_block corrupt_log_block
     pub(crate) fn spoil_a_block(&mut self) {
         let disk = self.sim.disk(self.node);
         let mut blocks = Vec::new();
         for (path, _) in disk.files().into_iter().filter(|(path, _)| path.to_string_lossy().starts_with("/log-")) {
             let bytes = disk.bytes(&path).unwrap_or_default();
             let used = bytes.chunks(4096).enumerate().filter(|(_, unit)| unit.iter().any(|byte| *byte != 0));
-            blocks.extend(used.map(|(at, _)| (path.clone(), at as u64 * 4096)));
+            blocks.extend(used.map(|(index, _)| (path.clone(), index as u64 * 4096)));
         }
-        let (path, at) = &blocks[self.draw(blocks.len() as u64) as usize];
-        disk.corrupt(path, at + 8, &[0xA5; 16]);
+        let (path, index) = &blocks[self.draw(blocks.len() as u64) as usize];
+        disk.corrupt(path, index + 8, &[0xA5; 16]);
     }
 
-    /// A life that looks for damage and accepts it; it ends before step `end_before`. Returns whether there was any,
-    /// or `None` if it was cut short.
-    pub(crate) fn accept(&mut self, end_before: u64) -> Result<Option<bool>, String> {
-        // What a lost block promised is lost with it.
-        self.inner.model.borrow_mut().forget_promises();
-        let steps = Steps::new(end_before, 0, self.prng.next_u64());
-        let (inner, life_steps, seed) = (self.inner.clone(), steps.clone(), self.prng.next_u64());
+    /// Checks the logs offline and accepts any data loss, crashing before step `crash_before`. Returns whether a log
+    /// was corrupt, or `None` if the run crashed.
+    //RENAME accept accept_data_loss
+    pub(crate) fn accept(&mut self, crash_before: u64) -> Result<Option<bool>, String> {
+        // The hard states in a lost block are lost too.
+        self.shared.model.borrow_mut().forget_promises();
+        let steps = Steps::new(crash_before, 0, self.prng.next_u64());
+        let (shared, run_steps, seed) = (self.shared.clone(), steps.clone(), self.prng.next_u64());
         let outcome = self.run(&steps, async move {
             let open = |shard: ShardId| {
-                let engine = inner.store.open(shard, seed ^ u64::from(shard.0));
-                (shard, Killable::wrap(engine, life_steps.clone()))
+                let engine = shared.backend.open(shard, seed ^ u64::from(shard.0));
+                (shard, Killable::wrap(engine, run_steps.clone()))
             };
             let engines: Vec<_> = (0..SHARDS).map(ShardId).map(open).collect();
-            let look = async |at: usize, accept: Option<&Acceptance>| {
-                let (shard, engine) = &engines[at];
-                let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), inner.store.snap_dir(*shard));
-                let report = examine(*shard, STORE, engine, &log_dir, &snap_dir, inner.log.clone(), accept).await;
+            let check = async |index: usize, accept: Option<&Acceptance>| {
+                let (shard, engine) = &engines[index];
+                let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), shared.backend.snap_dir(*shard));
+                let report = examine(*shard, STORE, engine, &log_dir, &snap_dir, shared.log.clone(), accept).await;
                 report.map_err(|error| error.to_string())
             };
-            let mut damaged = false;
-            for at in 0..engines.len() {
+            let mut is_corrupt = false;
+            for index in 0..engines.len() {
                 let mut accept = Acceptance::default();
-                for other in (0..engines.len()).filter(|other| *other != at) {
-                    accept.elsewhere.extend(look(other, None).await?.peers);
+                for other in (0..engines.len()).filter(|other| *other != index) {
+                    accept.elsewhere.extend(check(other, None).await?.peers);
                 }
-                damaged |= !look(at, Some(&accept)).await?.is_whole();
+                is_corrupt |= !check(index, Some(&accept)).await?.is_whole();
             }
-            Ok(damaged)
+            Ok(is_corrupt)
         });
         match outcome {
             _ if steps.over() => Ok(None),
             Some(result) => result.map(Some),
-            None => Err(format!("accepting hangs after {} steps", steps.count())),
+            None => Err(format!("the log repair hangs after {} steps", steps.count())),
         }
     }
 
-    /// A life in which whatever is left serves; the model goes on from there. False if it cannot: one shard has lost the
-    /// end of a region in whose range the other one has another, which only the placement driver can settle.
+    /// Starts the node after a repair and resets the model to the surviving data. Returns false if regions overlap: one
+    /// shard lost the destruction of a region whose range the other shard reuses, which only PD can resolve.
+    //RENAME give_up restart_after_repair
     pub(crate) fn give_up(&mut self) -> Result<bool, String> {
         let steps = Steps::new(u64::MAX, 0, self.prng.next_u64());
-        let (inner, life_steps, seed) = (self.inner.clone(), steps.clone(), self.prng.next_u64());
+        let (shared, run_steps, seed) = (self.shared.clone(), steps.clone(), self.prng.next_u64());
         let outcome = self.run(&steps, async move {
-            let life = Life::start(inner.clone(), life_steps, seed).await?;
-            let found = life.found()?;
-            *inner.marks.borrow_mut().entry("kept").or_default() += found.len() as u64;
-            inner.model.borrow_mut().give_up(&found)?;
+            let node = RunningNode::start(shared.clone(), run_steps, seed).await?;
+            let found = node.found()?;
+            *shared.events.borrow_mut().entry("kept").or_default() += found.len() as u64;
+            shared.model.borrow_mut().give_up(&found)?;
             let overlap = |a: &Region, b: &Region| {
                 let (a, b) = (&a.meta, &b.meta);
                 a.id != b.id && base::keys::overlaps(&a.start_key, &a.end_key, &b.start_key, &b.end_key)
             };
             Ok(!found.values().any(|a| found.values().any(|b| overlap(a, b))))
         });
-        outcome.unwrap_or_else(|| Err("a life after damage hangs".into()))
+        outcome.unwrap_or_else(|| Err("the run after the repair hangs".into()))
     }
 
-    /// Runs a life until it ends or is cut short, and kills its process.
-    fn run<T: 'static>(&mut self, steps: &Arc<Steps>, life: impl Future<Output = T> + 'static) -> Option<T> {
+    /// Runs `task` until it finishes or crashes, and then kills the process.
+    fn run<T: 'static>(&mut self, steps: &Arc<Steps>, task: impl Future<Output = T> + 'static) -> Option<T> {
         let outcome = Rc::new(RefCell::new(None));
-        let task = {
+        let wrapper = {
             let outcome = outcome.clone();
             async move {
-                let result = life.await;
+                let result = task.await;
                 *outcome.borrow_mut() = Some(result);
             }
         };
-        self.sim.spawn_on(self.node, task);
+        self.sim.spawn_on(self.node, wrapper);
         let disk = self.sim.disk(self.node);
         let disk_steps = || disk.counters().writes_total + disk.counters().syncs_total;
         let before = disk_steps();
@@ -269,62 +276,66 @@ impl<S: Store> World<S> {
             self.sim.kill_process(self.node);
         }
         steps.end();
-        self.inner.store.kill();
-        // What helpers had begun is dropped when it would be done; until then it may hold a database open.
+        self.shared.backend.kill();
+        // A blocking call in progress may keep a database open until its scheduled completion.
         self.sim.run_for(Duration::from_millis(100));
         outcome.take()
     }
 
-    /// One life of a node whose regions need not lead here; `story` is what happens in it.
-    pub(crate) fn tell<F>(&mut self, story: impl FnOnce(Life<S>) -> F + 'static) -> Result<(), String>
+    /// Starts the node and runs `scenario` on it, without waiting for its regions to have local leaders.
+    //RENAME tell run_scenario
+    pub(crate) fn tell<F>(&mut self, scenario: impl FnOnce(RunningNode<S>) -> F + 'static) -> Result<(), String>
     where
         F: Future<Output = Result<(), String>>,
     {
         let steps = Steps::new(u64::MAX, 0, self.prng.next_u64());
-        let (inner, life_steps, seed) = (self.inner.clone(), steps.clone(), self.prng.next_u64());
-        let life = async move { story(Life::begin(inner, life_steps, seed).await?).await };
-        self.run(&steps, life).unwrap_or_else(|| Err("the story hangs".into()))
+        let (shared, run_steps, seed) = (self.shared.clone(), steps.clone(), self.prng.next_u64());
+        let task = async move { scenario(RunningNode::begin(shared, run_steps, seed).await?).await };
+        self.run(&steps, task).unwrap_or_else(|| Err("the scenario hangs".into()))
     }
 
-    /// One life: everything is opened and compared with the model, then `plan` is followed. Returns its steps.
+    /// Starts the node, checks it against the model, and follows `plan`. Returns the number of steps.
+    //RENAME live run_plan
     pub(crate) fn live(&mut self, plan: Plan) -> Result<u64, String> {
         let flush_one_in = [0, 4, 30][self.prng.below(3) as usize];
-        let steps = Steps::new(plan.end_before, flush_one_in, self.prng.next_u64());
-        let life = super::scenario::live(self.inner.clone(), steps.clone(), plan, self.prng.fork());
-        let outcome = self.run(&steps, life);
+        let steps = Steps::new(plan.crash_before, flush_one_in, self.prng.next_u64());
+        let task = super::scenario::live(self.shared.clone(), steps.clone(), plan, self.prng.fork());
+        let outcome = self.run(&steps, task);
         match outcome {
             _ if steps.over() => Ok(steps.count()),
             Some(result) => result.map(|()| steps.count()),
-            None => Err(format!("the life hangs after {} steps", steps.count())),
+            None => Err(format!("the run hangs after {} steps", steps.count())),
         }
     }
 }
 
-/// The node of one life.
-pub(crate) struct Life<S: Store> {
-    pub(crate) world: Rc<Inner<S>>,
+/// The node during one run.
+pub(crate) struct RunningNode<S: Backend> {
+    pub(crate) shared: Rc<Shared<S>>,
     pub(crate) host: Rc<CoreHost>,
     failure: Rc<RefCell<Option<String>>>,
 }
 
-impl<S: Store> Life<S> {
-    /// Starts, and compares with the model.
-    pub(crate) async fn open(world: Rc<Inner<S>>, steps: Arc<Steps>, seed: u64) -> Result<Life<S>, String> {
-        let life = Life::start(world, steps, seed).await?;
-        life.check()?;
-        Ok(life)
+impl<S: Backend> RunningNode<S> {
+    /// Starts the node and checks it against the model.
+    //RENAME open start_and_check
+    pub(crate) async fn open(shared: Rc<Shared<S>>, steps: Arc<Steps>, seed: u64) -> Result<RunningNode<S>, String> {
+        let node = RunningNode::start(shared, steps, seed).await?;
+        node.check()?;
+        Ok(node)
     }
 
-    /// Opens all shards, settles who has what, starts them, and waits until every region serves.
-    pub(crate) async fn start(world: Rc<Inner<S>>, steps: Arc<Steps>, seed: u64) -> Result<Life<S>, String> {
-        let life = Life::begin(world, steps, seed).await?;
-        life.serve().await?;
-        Ok(life)
+    /// Starts the node and waits until every region serves.
+    pub(crate) async fn start(shared: Rc<Shared<S>>, steps: Arc<Steps>, seed: u64) -> Result<RunningNode<S>, String> {
+        let node = RunningNode::begin(shared, steps, seed).await?;
+        node.serve().await?;
+        Ok(node)
     }
 
-    /// Opens all shards, settles who has what, and starts them.
-    async fn begin(world: Rc<Inner<S>>, steps: Arc<Steps>, seed: u64) -> Result<Life<S>, String> {
-        let (sender, mail) = executor::mailbox(1024);
+    /// Opens all shards, resolves their claims to regions, and starts them.
+    //RENAME begin start_shards
+    async fn begin(shared: Rc<Shared<S>>, steps: Arc<Steps>, seed: u64) -> Result<RunningNode<S>, String> {
+        let (sender, receiver) = executor::mailbox(1024);
         let host = CoreHost::new(CoreId(0), crate::single_node::node(STORE, vec![sender]));
         let failure: Rc<RefCell<Option<String>>> = Rc::default();
         let outlet = {
@@ -341,94 +352,97 @@ impl<S: Store> Life<S> {
         };
         let mut opened = Vec::new();
         for shard in (0..SHARDS).map(ShardId) {
-            let engine = Killable::wrap(world.store.open(shard, seed ^ u64::from(shard.0)), steps.clone());
-            let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), world.store.snap_dir(shard));
-            let (config, log) = (world.config.clone(), world.log.clone());
+            let engine = Killable::wrap(shared.backend.open(shard, seed ^ u64::from(shard.0)), steps.clone());
+            let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), shared.backend.snap_dir(shard));
+            let (config, log) = (shared.config.clone(), shared.log.clone());
             let result =
                 open(shard, STORE, engine.clone(), &log_dir, &snap_dir, config, log, outlet.clone(), seed).await;
             let shard = result.map_err(|error| error.to_string())?;
             if let Some(damage) = &shard.damage {
-                return Err(format!("damage: {damage:?}"));
+                return Err(format!("corrupt log: {damage:?}"));
             }
             let left = engine.tables(&snap_dir).map_err(|error| error.to_string())?;
             if !left.is_empty() {
-                return Err(format!("{left:?} were left behind"));
+                return Err(format!("leftover snapshot SSTs: {left:?}"));
             }
             opened.push(shard);
         }
         let claims: Vec<Claim> = opened.iter().flat_map(|shard| shard.claims.iter().cloned()).collect();
-        let mut buried = BTreeMap::new();
-        opened.iter().for_each(|shard| bury(&mut buried, &shard.buried));
-        let (_, erase) = Directory::settle((0..SHARDS).map(ShardId), claims, &buried);
-        check_promises(&world, &opened, &erase)?;
+        let mut tombstones = BTreeMap::new();
+        opened.iter().for_each(|shard| bury(&mut tombstones, &shard.buried));
+        let (_, erase) = Directory::settle((0..SHARDS).map(ShardId), claims, &tombstones);
+        check_promises(&shared, &opened, &erase)?;
         let handler = {
             let host = host.clone();
-            move |letter| {
-                if let CoreMail::Control(control) = letter {
+            move |message| {
+                if let CoreMail::Control(control) = message {
                     handle(&host, *control);
                 }
             }
         };
-        executor::spawn_local(executor::Class::Foreground, host.clone().read_mail(mail, handler));
+        executor::spawn_local(executor::Class::Foreground, host.clone().read_mail(receiver, handler));
         for shard in opened {
             let id = shard.shard.id;
-            let gone: Vec<RegionId> = erase.iter().filter(|(on, _)| *on == id).map(|(_, region)| *region).collect();
-            host.add_shard(shard.start(&gone).await.map_err(|error| error.to_string())?);
+            let to_erase: Vec<RegionId> = erase.iter().filter(|(on, _)| *on == id).map(|(_, region)| *region).collect();
+            host.add_shard(shard.start(&to_erase).await.map_err(|error| error.to_string())?);
         }
-        Ok(Life { world, host, failure })
+        Ok(RunningNode { shared, host, failure })
     }
 
     pub(crate) fn shard(&self, shard: u32) -> Rc<Shard> {
-        self.host.shard(ShardId(shard)).expect("all shards are here")
+        self.host.shard(ShardId(shard)).expect("all shards are on this core")
     }
 
-    /// Waits until every region that is here serves.
+    /// Waits until every local region serves requests.
+    //RENAME serve wait_until_serving
     pub(crate) async fn serve(&self) -> Result<(), String> {
         let started = executor::now();
         loop {
             if let Some(why) = self.failure.borrow().clone() {
                 return Err(why);
             }
-            let refusal = self.host.shards().iter().find_map(|shard| {
+            let rejection = self.host.shards().iter().find_map(|shard| {
                 let regions = shard.describe(CoreId(0)).regions;
                 regions.iter().find_map(|region| {
                     let meta = shard.region_by_id(RegionId(region.id))?;
                     shard.region(&context(&meta)).err().map(|error| format!("region {}: {error}", region.id))
                 })
             });
-            let Some(refusal) = refusal else { return Ok(()) };
+            let Some(rejection) = rejection else { return Ok(()) };
             if executor::now().since(started) > SERVE_LIMIT {
-                return Err(refusal);
+                return Err(rejection);
             }
             executor::sleep(Duration::from_millis(1)).await;
         }
     }
 
-    /// Compares what is here with the model.
+    /// Checks the node's regions against the model.
     pub(crate) fn check(&self) -> Result<(), String> {
-        self.world.model.borrow_mut().check(&self.found()?)?;
+        self.shared.model.borrow_mut().check(&self.found()?)?;
         self.note_promises()
     }
 
-    /// The regions that are here.
+    /// Returns the node's regions with their data.
+    //RENAME found regions
     pub(crate) fn found(&self) -> Result<BTreeMap<u64, Region>, String> {
         let mut found = BTreeMap::new();
         for shard in self.host.shards() {
             for region in regions_of(&shard)? {
-                if let Some(twice) = found.insert(region.id(), region) {
-                    return Err(format!("two copies of {twice:?}"));
+                if let Some(duplicate) = found.insert(region.id(), region) {
+                    return Err(format!("two copies of {duplicate:?}"));
                 }
             }
         }
         Ok(found)
     }
 
-    /// Checks that no peer has taken anything back, and notes what they promise now. All regions serve.
+    /// Checks that no hard state has regressed, and records the current ones. All regions must be serving.
+    //RENAME note_promises record_hard_states
     pub(crate) fn note_promises(&self) -> Result<(), String> {
-        let mut model = self.world.model.borrow_mut();
+        let mut model = self.shared.model.borrow_mut();
         for shard in self.host.shards() {
             for region in shard.describe(CoreId(0)).regions {
-                let state = shard.hard_state(RegionId(region.id)).ok_or("a region without a state")?;
+                let state = shard.hard_state(RegionId(region.id)).ok_or("a region has no hard state")?;
                 model.keeps(region.id, region.peer, state, true)?;
                 model.promise(region.id, region.peer, state);
             }
@@ -437,22 +451,27 @@ impl<S: Store> Life<S> {
     }
 }
 
-fn check_promises<S: Store>(world: &Inner<S>, opened: &[Opened], erase: &[(ShardId, RegionId)]) -> Result<(), String> {
-    let model = world.model.borrow();
+//RENAME check_promises check_hard_states
+fn check_promises<S: Backend>(
+    shared: &Shared<S>,
+    opened: &[Opened],
+    erase: &[(ShardId, RegionId)],
+) -> Result<(), String> {
+    let model = shared.model.borrow();
     for shard in opened {
         let shard = &shard.shard;
         for region in shard.describe(CoreId(0)).regions {
             if erase.contains(&(shard.id, RegionId(region.id))) {
                 continue;
             }
-            let state = shard.hard_state(RegionId(region.id)).ok_or("a region without a state")?;
+            let state = shard.hard_state(RegionId(region.id)).ok_or("a region has no hard state")?;
             model.keeps(region.id, region.peer, state, false)?;
         }
     }
     Ok(())
 }
 
-/// The request context of a client that knows `region` well.
+/// Returns a request context with the current epoch and peer of `region`.
 pub(crate) fn context(region: &proto::metapb::Region) -> kvrpcpb::Context {
     kvrpcpb::Context {
         region_id: region.id,
@@ -462,6 +481,7 @@ pub(crate) fn context(region: &proto::metapb::Region) -> kvrpcpb::Context {
     }
 }
 
+//RENAME handle handle_migration
 fn handle(host: &Rc<CoreHost>, control: Control) {
     if let Control::MovePrepare { .. }
     | Control::MoveCancel { .. }
@@ -474,11 +494,11 @@ fn handle(host: &Rc<CoreHost>, control: Control) {
     }
 }
 
-/// All regions of a shard with their data; an error if there is data of none of them.
+/// Returns all regions of a shard with their data. Fails if a key belongs to none of them.
 fn regions_of(shard: &Shard) -> Result<Vec<Region>, String> {
     let mut regions = Vec::new();
     for description in shard.describe(CoreId(0)).regions {
-        let meta = shard.region_by_id(RegionId(description.id)).ok_or("a region without a meta")?;
+        let meta = shard.region_by_id(RegionId(description.id)).ok_or("a region has no metadata")?;
         regions.push(Region {
             meta: (*meta).clone(),
             shard: shard.id.0,
@@ -489,13 +509,13 @@ fn regions_of(shard: &Shard) -> Result<Vec<Region>, String> {
     let snapshot = shard.engine.snapshot();
     for cf in Cf::DATA {
         let mut iter = snapshot.iter(cf, b"", b"", Tier::Disk, false);
-        let mut at = iter.first().map_err(|error| error.to_string())?;
-        while let Some((key, value)) = at {
-            let key = base::keys::origin_key(key).ok_or("a key of no region")?;
+        let mut entry = iter.first().map_err(|error| error.to_string())?;
+        while let Some((key, value)) = entry {
+            let key = base::keys::origin_key(key).ok_or("a key lacks the data prefix")?;
             let owner = regions.iter_mut().find(|region| region.contains(key));
             let owner = owner.ok_or_else(|| format!("{} of shard {} is in no region", key.escape_ascii(), shard.id))?;
             owner.data[cf.index()].insert(key.to_vec(), value.to_vec());
-            at = iter.next().map_err(|error| error.to_string())?;
+            entry = iter.next().map_err(|error| error.to_string())?;
         }
     }
     Ok(regions)

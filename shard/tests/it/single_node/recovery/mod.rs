@@ -1,13 +1,12 @@
-//! Random lives of a node whose two shards share overlapping ranges over time: writes, splits, destroyed peers, peers
-//! that come with all their data, as files or in a record, moves between the shards, flushes at any write. Each story is told again and again, and ends
-//! before each of its durable steps in turn; recovery, which may be cut short as well, must then lead to what a naive
-//! model allows. RocksDB, its twin and the model agree.
+//! Randomized crash recovery tests for a node whose two shards hold overlapping ranges over time. A scenario mixes
+//! writes, splits, peer destruction, snapshots (as SSTs or inline), migrations and flushes. It is repeated with a crash
+//! before each durable step in turn, and recovery may crash too. The result must be a state that a naive model allows,
+//! on both RocksDB and the simulated engine.
 //!
-//! What is compared: the set of regions with their ranges, epochs, peers and shards; all data, so that nothing
-//! acknowledged is missing and nothing of an ended peer is back; and that no peer takes back a term, a vote or a commit.
+//! The tests compare the regions (range, epoch, peers and shard) and all data: no acknowledged write is missing, and no
+//! data of a destroyed peer reappears. They also check that no term, vote or commit index regresses.
 //!
-//! More seeds: `BASALT_RECOVERY_SEEDS=200 cargo test --release -p shard --test it single_node::recovery`.
-//! Found by it: a vote that was forgotten when a peer's data came again as files (seed 51, cut before step 151).
+//! To run more seeds: `BASALT_RECOVERY_SEEDS=200 cargo test --release -p shard --test it single_node::recovery`.
 
 mod crash_points;
 mod disk_full;
@@ -21,213 +20,217 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use base::hash::fold;
-use harness::{Plan, Rocks, Store, Twins, World};
+use harness::{Backend, Harness, Plan, RocksBackend, SimBackend};
 use shard::PlantedFault;
 
-type Marks = BTreeMap<&'static str, u64>;
+type EventCounts = BTreeMap<&'static str, u64>;
 
-/// Things that happen in the life that is cut short.
+/// The number of operations in the run that crashes.
 const OPS: u64 = 20;
-/// Things that happen after the recovery, which show that what was recovered works.
+/// The number of operations after recovery, to show that the recovered node works.
 const OPS_AFTER: u64 = 4;
 const NEVER: u64 = u64::MAX;
 
-/// Tells the story of `seed` up to step `end_before`, and what follows. Returns the steps of the first life.
-fn tell<S: Store>(
+/// Runs the scenario of `seed`, crashes before step `crash_before`, and recovers. Returns the steps of the first run.
+//RENAME tell crash_and_recover
+fn tell<S: Backend>(
     seed: u64,
-    end_before: u64,
-    store: S,
-    fault: Option<PlantedFault>,
-    marks: &mut Marks,
+    crash_before: u64,
+    backend: S,
+    bug: Option<PlantedFault>,
+    events: &mut EventCounts,
 ) -> Result<u64, String> {
-    let mut world = World::new(seed, store, fault);
-    let steps = world.live(Plan { ops: OPS, end_before, close: false })?;
-    if end_before != NEVER {
-        // From here on the story depends on where it was cut.
-        let mut draw = fold(seed, end_before);
+    let mut harness = Harness::new(seed, backend, bug);
+    let steps = harness.live(Plan { ops: OPS, crash_before, close: false })?;
+    if crash_before != NEVER {
+        // The rest of the scenario depends on the crash point.
+        let mut draw = fold(seed, crash_before);
         while draw % 2 == 1 {
-            // Recovery is cut short, too.
+            // Crash during recovery, too.
             draw = fold(draw, 1);
-            world.live(Plan { ops: 1, end_before: (draw >> 8) & 31, close: false })?;
+            harness.live(Plan { ops: 1, crash_before: (draw >> 8) & 31, close: false })?;
         }
-        let close = world.draw(3) == 0;
-        world.live(Plan { ops: OPS_AFTER, end_before: NEVER, close })?;
+        let close = harness.draw(3) == 0;
+        harness.live(Plan { ops: OPS_AFTER, crash_before: NEVER, close })?;
     }
-    world.live(Plan { ops: 0, end_before: NEVER, close: false })?;
-    for (mark, count) in world.marks() {
-        *marks.entry(mark).or_default() += count;
+    harness.live(Plan { ops: 0, crash_before: NEVER, close: false })?;
+    for (event, count) in harness.events() {
+        *events.entry(event).or_default() += count;
     }
     Ok(steps)
 }
 
-/// [`tell`], where a panic is a failure like others.
-fn told<S: Store>(seed: u64, end_before: u64, store: S, fault: Option<PlantedFault>) -> Result<u64, String> {
-    let story = AssertUnwindSafe(|| tell(seed, end_before, store, fault, &mut Marks::new()));
-    std::panic::catch_unwind(story).unwrap_or_else(|_| Err("a panic".into()))
+/// Like [`crash_and_recover`], but turns a panic into an error.
+//RENAME told crash_and_recover_catching
+fn told<S: Backend>(seed: u64, crash_before: u64, backend: S, bug: Option<PlantedFault>) -> Result<u64, String> {
+    let scenario = AssertUnwindSafe(|| tell(seed, crash_before, backend, bug, &mut EventCounts::new()));
+    std::panic::catch_unwind(scenario).unwrap_or_else(|_| Err("a panic".into()))
 }
 
-fn must<T>(result: Result<T, String>, seed: u64, end_before: u64) -> T {
-    result.unwrap_or_else(|why| panic!("seed {seed}, cut before step {end_before}: {why}"))
+fn must<T>(result: Result<T, String>, seed: u64, crash_before: u64) -> T {
+    result.unwrap_or_else(|why| panic!("seed {seed}, crash before step {crash_before}: {why}"))
 }
 
-fn seeds(usual: u64) -> u64 {
-    std::env::var("BASALT_RECOVERY_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
+fn seeds(default: u64) -> u64 {
+    std::env::var("BASALT_RECOVERY_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// Everything worth testing happened at all.
-fn check_marks(marks: &Marks) {
-    println!("{marks:?}");
-    for mark in [
+/// Checks that every kind of event occurred at least once.
+fn check_coverage(events: &EventCounts) {
+    println!("{events:?}");
+    for event in [
         "write",
         "split",
         "destroy",
         "ingest",
         "create",
         "replace",
-        "without files",
-        "move",
-        "refusal",
+        "inline snapshot",
+        "migrate",
+        "recreate",
         "flush",
         "close",
     ] {
-        assert!(marks.contains_key(mark), "no {mark} in {marks:?}");
+        assert!(events.contains_key(event), "no {event} in {events:?}");
     }
 }
 
 #[test]
-fn the_twin_is_killed_at_every_step_and_recovers_what_the_model_says() {
-    let mut marks = Marks::new();
-    let mut cuts = 0;
-    // Besides the first ones, a story that found something.
+fn sim_engine_recovers_from_a_crash_at_every_step() {
+    let mut events = EventCounts::new();
+    let mut crash_points = 0;
+    // Seed 51 checks that a vote survives when a snapshot replaces the peer's data.
     for seed in (0..seeds(6)).chain([51]) {
-        let steps = must(tell(seed, NEVER, Twins::default(), None, &mut marks), seed, NEVER);
-        for end_before in 0..steps {
-            must(tell(seed, end_before, Twins::default(), None, &mut marks), seed, end_before);
+        let steps = must(tell(seed, NEVER, SimBackend::default(), None, &mut events), seed, NEVER);
+        for crash_before in 0..steps {
+            must(tell(seed, crash_before, SimBackend::default(), None, &mut events), seed, crash_before);
         }
-        cuts += steps;
+        crash_points += steps;
     }
-    println!("{cuts} cuts");
-    check_marks(&marks);
+    println!("{crash_points} crash points");
+    check_coverage(&events);
 }
 
-/// Many stories, each cut in a few places only.
+/// Covers many scenarios, with only a few crash points each.
 #[test]
-fn the_twin_is_killed_somewhere_in_many_stories() {
-    let mut marks = Marks::new();
+fn sim_engine_recovers_from_random_crashes_in_many_scenarios() {
+    let mut events = EventCounts::new();
     for seed in 1000..1000 + 10 * seeds(12) {
-        let steps = must(tell(seed, NEVER, Twins::default(), None, &mut marks), seed, NEVER);
+        let steps = must(tell(seed, NEVER, SimBackend::default(), None, &mut events), seed, NEVER);
         for draw in 0..6 {
-            let end_before = fold(seed, draw) % steps;
-            must(tell(seed, end_before, Twins::default(), None, &mut marks), seed, end_before);
+            let crash_before = fold(seed, draw) % steps;
+            must(tell(seed, crash_before, SimBackend::default(), None, &mut events), seed, crash_before);
         }
     }
-    check_marks(&marks);
+    check_coverage(&events);
 }
 
 #[test]
-fn rocksdb_is_killed_at_many_steps_and_recovers_what_the_model_says() {
-    let mut marks = Marks::new();
+fn rocksdb_recovers_from_random_crashes() {
+    let mut events = EventCounts::new();
     for seed in 0..seeds(9) {
-        let steps = must(tell(seed, NEVER, Rocks::new(), None, &mut marks), seed, NEVER);
+        let steps = must(tell(seed, NEVER, RocksBackend::new(), None, &mut events), seed, NEVER);
         for draw in 0..10 {
-            let end_before = fold(seed, draw) % steps;
-            must(tell(seed, end_before, Rocks::new(), None, &mut marks), seed, end_before);
+            let crash_before = fold(seed, draw) % steps;
+            must(tell(seed, crash_before, RocksBackend::new(), None, &mut events), seed, crash_before);
         }
     }
-    check_marks(&marks);
+    check_coverage(&events);
 }
 
-/// A block of a log is spoiled after a life, whichever it is; an operator accepts what is lost, perhaps not at the first
-/// try; everything that is left serves, and the story goes on.
+/// Corrupts a random log block after a run, then accepts the data loss. The repair itself may crash and be repeated.
+/// All surviving regions must serve, and the scenario continues.
 #[test]
-fn what_a_damaged_log_leaves_serves_once_an_operator_says_so() {
-    let (mut damaged, mut kept, mut overlapping) = (0, 0, 0);
+fn surviving_regions_serve_after_log_repair() {
+    let (mut corrupt, mut kept, mut overlapping) = (0, 0, 0);
     for seed in 0..40 * seeds(6) {
-        let mut world = World::new(seed, Twins::default(), None);
-        must(world.live(Plan { ops: OPS, end_before: NEVER, close: seed % 3 == 0 }), seed, NEVER);
-        world.spoil_a_block();
-        let mut is_damaged = false;
+        let mut harness = Harness::new(seed, SimBackend::default(), None);
+        must(harness.live(Plan { ops: OPS, crash_before: NEVER, close: seed % 3 == 0 }), seed, NEVER);
+        harness.spoil_a_block();
+        let mut is_corrupt = false;
         if seed % 5 == 0 {
-            // A node that starts with a damaged log changes nothing.
-            let opened = world.live(Plan { ops: 0, end_before: NEVER, close: false });
-            is_damaged = opened.is_err_and(|why| why.contains("damage"));
+            // Starting with a corrupt log must not change anything on disk.
+            let opened = harness.live(Plan { ops: 0, crash_before: NEVER, close: false });
+            is_corrupt = opened.is_err_and(|why| why.contains("corrupt log"));
         }
         if seed % 2 == 0 {
-            let end_before = world.draw(12);
-            is_damaged |= must(world.accept(end_before), seed, end_before).unwrap_or(false);
+            let crash_before = harness.draw(12);
+            is_corrupt |= must(harness.accept(crash_before), seed, crash_before).unwrap_or(false);
         }
-        is_damaged |= must(world.accept(NEVER), seed, NEVER).expect("not cut short");
-        if !must(world.give_up(), seed, NEVER) {
+        is_corrupt |= must(harness.accept(NEVER), seed, NEVER).expect("the run does not crash");
+        if !must(harness.give_up(), seed, NEVER) {
             overlapping += 1;
             continue;
         }
-        let again = must(world.accept(NEVER), seed, NEVER).expect("not cut short");
-        assert!(!again, "seed {seed}: accepted damage is still there");
-        must(world.live(Plan { ops: OPS_AFTER, end_before: NEVER, close: false }), seed, NEVER);
-        must(world.live(Plan { ops: 0, end_before: NEVER, close: false }), seed, NEVER);
-        damaged += u64::from(is_damaged);
-        kept += world.marks().get("kept").copied().unwrap_or(0);
+        let again = must(harness.accept(NEVER), seed, NEVER).expect("the run does not crash");
+        assert!(!again, "seed {seed}: the log is still corrupt after the repair");
+        must(harness.live(Plan { ops: OPS_AFTER, crash_before: NEVER, close: false }), seed, NEVER);
+        must(harness.live(Plan { ops: 0, crash_before: NEVER, close: false }), seed, NEVER);
+        corrupt += u64::from(is_corrupt);
+        kept += harness.events().get("kept").copied().unwrap_or(0);
     }
-    println!("{damaged} damaged logs, {kept} regions kept, {overlapping} stories that end with two owners of a key");
-    assert!(damaged > 20, "{damaged} of the stories had a damaged log");
-    assert!(overlapping < damaged / 4, "{overlapping} of {damaged}");
+    println!("{corrupt} corrupt logs, {kept} regions kept, {overlapping} scenarios with overlapping regions");
+    assert!(corrupt > 20, "only {corrupt} scenarios had a corrupt log");
+    assert!(overlapping < corrupt / 4, "{overlapping} of {corrupt}");
 }
 
-/// A follower has acknowledged more than a snapshot holds that comes late. The leader counts on that.
+/// A late snapshot may end before the last entry that a follower has acknowledged. The leader relies on those entries.
 #[test]
-fn what_a_follower_acknowledged_behind_a_snapshot_stays() {
+fn acknowledged_entries_survive_a_late_snapshot() {
     for seed in 0..8 {
-        let mut world = World::new(seed, Twins::default(), None);
+        let mut harness = Harness::new(seed, SimBackend::default(), None);
         let is_late = seed % 2 == 0;
-        must(world.tell(move |life| follower::gets_a_snapshot(life, is_late)), seed, NEVER);
-        must(world.tell(follower::goes_on), seed, NEVER);
+        must(harness.tell(move |node| follower::gets_a_snapshot(node, is_late)), seed, NEVER);
+        must(harness.tell(follower::goes_on), seed, NEVER);
     }
 }
 
-/// A snapshot's files keep the engine busy, and no region of its shard silent.
+/// Ingesting a snapshot keeps the engine busy, but must not stall Raft for the shard's other regions.
 #[test]
-fn a_follower_answers_while_files_of_another_region_come_in() {
+fn follower_responds_while_another_region_ingests_a_snapshot() {
     for seed in 0..4 {
-        let mut world = World::new(seed, Twins::default(), None);
-        world.slow_helpers(follower::CALL);
-        must(world.tell(follower::answers_while_files_come_in), seed, NEVER);
+        let mut harness = Harness::new(seed, SimBackend::default(), None);
+        harness.slow_helpers(follower::CALL);
+        must(harness.tell(follower::answers_while_files_come_in), seed, NEVER);
     }
 }
 
-/// What has no room on the disk waits in the log, and a restart changes nothing about that.
+/// Writes that cannot be flushed stay in the log, also across a restart.
 #[test]
-fn a_shard_without_room_for_a_flush_serves_until_there_is_some() {
+fn shard_serves_while_the_disk_is_too_full_to_flush() {
     for seed in 0..8 {
-        let mut world = World::new(seed, Twins::default(), None);
-        must(world.tell(disk_full::fills), seed, NEVER);
-        must(world.tell(disk_full::empties), seed, NEVER);
+        let mut harness = Harness::new(seed, SimBackend::default(), None);
+        must(harness.tell(disk_full::fills), seed, NEVER);
+        must(harness.tell(disk_full::empties), seed, NEVER);
     }
 }
 
-/// A follower that moves between the shards of its node is missed by its leader for as short a time as can be.
+/// A migrating follower should be unavailable to its leader as briefly as possible.
 #[test]
-fn a_follower_goes_on_while_it_is_copied_and_keeps_its_word() {
-    // Those whose regions are copied ahead however small they are.
+fn migrating_follower_keeps_appending_and_respects_the_lease() {
+    // These seeds pre-copy regions of any size.
     for seed in (0..30).step_by(3) {
-        must(World::new(seed, Twins::default(), None).tell(follower::follows_while_it_is_copied), seed, NEVER);
+        must(Harness::new(seed, SimBackend::default(), None).tell(follower::follows_while_it_is_copied), seed, NEVER);
         for silence in [0, 150, 420, 900].map(Duration::from_millis) {
-            let mut world = World::new(seed, Twins::default(), None);
-            must(world.tell(move |life| follower::keeps_its_word_when_it_moves(life, silence)), seed, NEVER);
+            let mut harness = Harness::new(seed, SimBackend::default(), None);
+            must(harness.tell(move |node| follower::keeps_its_word_when_it_moves(node, silence)), seed, NEVER);
         }
     }
 }
 
-/// A region that lost a member may need the vote of one that is still to come. It comes on whichever shard, and keeps its word.
+/// A region that lost a peer may need the vote of an uninitialized one. The vote must hold on whichever shard the peer
+/// is later initialized.
 #[test]
-fn a_vote_outlasts_the_beginning_of_its_voter() {
+fn vote_of_an_uninitialized_peer_survives_its_initialization() {
     for seed in 0..4 {
-        let mut world = World::new(seed, Twins::default(), None);
-        must(world.tell(follower::votes_before_it_is_here), seed, NEVER);
-        must(world.tell(follower::comes_with_its_vote), seed, NEVER);
+        let mut harness = Harness::new(seed, SimBackend::default(), None);
+        must(harness.tell(follower::votes_before_it_is_here), seed, NEVER);
+        must(harness.tell(follower::comes_with_its_vote), seed, NEVER);
     }
 }
 
-/// What one shard alone can do wrong, and this test can see. The rest of the planted faults is for whole clusters.
+/// The injected bugs that affect a single shard and are visible to this test. The others need a whole cluster.
+//RENAME FAULTS BUGS
 const FAULTS: [PlantedFault; 10] = [
     PlantedFault::AnswerBeforeLog,
     PlantedFault::ForgetTail,
@@ -241,23 +244,23 @@ const FAULTS: [PlantedFault; 10] = [
     PlantedFault::NoRedo,
 ];
 
-/// The test of this test: what recovery and the turn could do wrong is noticed.
+/// Validates the test itself: it must catch bugs injected into recovery and the Raft loop.
 #[test]
-fn every_planted_fault_is_caught() {
-    for fault in FAULTS {
+fn every_injected_bug_is_caught() {
+    for bug in FAULTS {
         let caught = (0..3000).find_map(|seed| {
-            let steps = match told(seed, NEVER, Twins::default(), Some(fault)) {
+            let steps = match told(seed, NEVER, SimBackend::default(), Some(bug)) {
                 Ok(steps) => steps,
                 Err(why) => return Some((seed, NEVER, why)),
             };
             (0..12).find_map(|draw| {
-                let end_before = fold(seed, draw) % steps;
-                let why = told(seed, end_before, Twins::default(), Some(fault)).err()?;
-                Some((seed, end_before, why))
+                let crash_before = fold(seed, draw) % steps;
+                let why = told(seed, crash_before, SimBackend::default(), Some(bug)).err()?;
+                Some((seed, crash_before, why))
             })
         });
-        let (seed, end_before, why) = caught.unwrap_or_else(|| panic!("{fault:?} was not noticed"));
+        let (seed, crash_before, why) = caught.unwrap_or_else(|| panic!("{bug:?} was not caught"));
         let why: String = why.chars().take(100).collect();
-        println!("{fault:?} is noticed at seed {seed}, cut before step {end_before}: {why}");
+        println!("{bug:?} is caught at seed {seed}, crash before step {crash_before}: {why}");
     }
 }

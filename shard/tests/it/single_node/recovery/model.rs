@@ -1,4 +1,4 @@
-//! The naive model: what a node holds, as maps, and what it may hold after a kill.
+//! A naive model of a node's regions and data, and of the states that are allowed after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use mvcc::Modify;
 use proto::metapb;
 use raftlog::HardState;
 
-/// A region's data by family.
+/// A region's data, by CF.
 pub(crate) type Data = [BTreeMap<Vec<u8>, Vec<u8>>; 3];
 
 /// A region as the node holds it.
@@ -31,63 +31,70 @@ impl Region {
         base::keys::contains(&self.meta.start_key, &self.meta.end_key, key)
     }
 
-    /// This region after one more write.
+    /// Returns this region with `changes` applied.
+    //RENAME after with_changes
     pub(crate) fn after(&self, changes: &[Modify]) -> Region {
         let mut region = self.clone();
         for change in changes {
-            let family = &mut region.data[change.cf().index()];
+            let cf_data = &mut region.data[change.cf().index()];
             match change {
-                Modify::Put { key, value, .. } => drop(family.insert(key.to_vec(), value.to_vec())),
-                Modify::Delete { key, .. } => drop(family.remove(key.as_ref())),
-                Modify::DeleteRange { start, end, .. } => family.retain(|key, _| key < start || key >= end),
+                Modify::Put { key, value, .. } => drop(cf_data.insert(key.to_vec(), value.to_vec())),
+                Modify::Delete { key, .. } => drop(cf_data.remove(key.as_ref())),
+                Modify::DeleteRange { start, end, .. } => cf_data.retain(|key, _| key < start || key >= end),
             }
         }
         region
     }
 
-    /// The part of this region's data in `[start, end)`.
+    /// Returns this region's data in `[start, end)`.
+    //RENAME part data_in
     pub(crate) fn part(&self, start: &[u8], end: &[u8]) -> Data {
         let mut data = self.data.clone();
-        data.iter_mut().for_each(|family| family.retain(|key, _| base::keys::contains(start, end, key)));
+        data.iter_mut().for_each(|cf_data| cf_data.retain(|key, _| base::keys::contains(start, end, key)));
         data
     }
 }
 
-/// Something that was asked for and not answered: the regions that it touches are in one of several states.
+/// An unacknowledged operation. The regions that it touches are in one of several states.
 #[derive(Clone, Debug)]
 struct Pending {
     regions: BTreeSet<u64>,
     states: Vec<Vec<Region>>,
 }
 
-/// See the module.
+/// The expected state of the node.
 #[derive(Debug, Default)]
 pub(crate) struct Model {
     pub(crate) regions: BTreeMap<u64, Region>,
-    /// Regions that ended, and perhaps began again.
+    /// Regions that were destroyed, and possibly created again.
+    //RENAME ended destroyed
     ended: BTreeSet<u64>,
-    /// What each peer of a region was seen to have promised.
+    /// The last observed hard state, by region and peer.
+    //RENAME promises hard_states
     promises: BTreeMap<(u64, u64), HardState>,
     pending: BTreeMap<u64, Pending>,
     last_id: u64,
-    /// Every value that a key was ever given, by family.
+    /// Every `(CF, key, value)` that was ever written.
+    //RENAME given written
     given: BTreeSet<(usize, Vec<u8>, Vec<u8>)>,
 }
 
 impl Model {
-    /// A number that no region, peer or file had.
+    /// Returns an id that no region, peer or file has used.
     pub(crate) fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
 
-    /// Regions that ended and did not begin again.
+    /// Returns the regions that were destroyed and not created again.
+    //RENAME graves tombstones
     pub(crate) fn graves(&self) -> impl Iterator<Item = u64> + '_ {
         self.ended.iter().copied().filter(|id| !self.regions.contains_key(id))
     }
 
-    /// Something begins that leads through `states`, from what is to what shall be; each is all of the regions with
-    /// one of the ids in any of them. Regions of what goes on at once are not the same. Returns its number.
+    /// Starts an operation that passes through `states`, from the current to the final one, and returns its id. Each
+    /// state lists all affected regions that exist in it. Concurrent operations must affect disjoint regions.
+    //RENAME begin start_op
     pub(crate) fn begin(&mut self, states: Vec<Vec<Region>>) -> u64 {
         let regions: BTreeSet<u64> = states.iter().flatten().map(Region::id).collect();
         assert!(self.pending.values().all(|other| other.regions.is_disjoint(&regions)));
@@ -95,20 +102,25 @@ impl Model {
             let pairs = region.data.iter().enumerate().flat_map(|(cf, data)| data.iter().map(move |pair| (cf, pair)));
             self.given.extend(pairs.map(|(cf, (key, value))| (cf, key.clone(), value.clone())));
         }
-        let number = self.next_id();
-        self.pending.insert(number, Pending { regions, states });
-        number
+        let op_id = self.next_id();
+        self.pending.insert(op_id, Pending { regions, states });
+        op_id
     }
 
-    /// Goes on from what is left after a damage that was accepted: every value must be one that its key had. What
-    /// ended, was promised or asked for before is forgotten.
+    /// Resets the model to the data that survived a log repair, and forgets destroyed regions and pending operations.
+    /// Fails if a key has a value that was never written to it.
+    //RENAME give_up reset_to
     pub(crate) fn give_up(&mut self, found: &BTreeMap<u64, Region>) -> Result<(), String> {
         for region in found.values() {
             for (cf, data) in region.data.iter().enumerate() {
                 let wrong =
                     data.iter().find(|(key, value)| !self.given.contains(&(cf, (*key).clone(), (*value).clone())));
                 if let Some((key, _)) = wrong {
-                    return Err(format!("{} of region {} was never so", key.escape_ascii(), region.id()));
+                    return Err(format!(
+                        "{} of region {} has a value that was never written",
+                        key.escape_ascii(),
+                        region.id()
+                    ));
                 }
             }
         }
@@ -118,25 +130,25 @@ impl Model {
         Ok(())
     }
 
-    /// The next state is acknowledged. After the last one it is over.
-    pub(crate) fn advance(&mut self, number: u64) {
-        let pending = self.pending.get_mut(&number).expect("it was begun");
+    /// Acknowledges the next state of an operation. The last state completes it.
+    pub(crate) fn advance(&mut self, op_id: u64) {
+        let pending = self.pending.get_mut(&op_id).expect("the operation is pending");
         pending.states.remove(0);
-        let now = pending.states[0].clone();
+        let current = pending.states[0].clone();
         let regions = pending.regions.clone();
         if pending.states.len() == 1 {
-            self.pending.remove(&number);
+            self.pending.remove(&op_id);
         }
-        self.set(&regions, now);
+        self.set(&regions, current);
     }
 
-    fn set(&mut self, regions: &BTreeSet<u64>, now: Vec<Region>) {
+    fn set(&mut self, regions: &BTreeSet<u64>, current: Vec<Region>) {
         let before: Vec<u64> = regions.iter().filter(|id| self.regions.remove(id).is_some()).copied().collect();
         self.ended.extend(before);
-        self.regions.extend(now.into_iter().map(|region| (region.id(), region)));
+        self.regions.extend(current.into_iter().map(|region| (region.id(), region)));
     }
 
-    /// Compares what a restart found with what it may find, and goes on from there.
+    /// Checks the regions found after a restart against the allowed states, and adopts them.
     pub(crate) fn check(&mut self, found: &BTreeMap<u64, Region>) -> Result<(), String> {
         for mut pending in std::mem::take(&mut self.pending).into_values() {
             let part: Vec<Region> = pending.regions.iter().filter_map(|id| found.get(id).cloned()).collect();
@@ -155,23 +167,27 @@ impl Model {
         Ok(())
     }
 
-    /// Whatever was promised is void.
+    /// Forgets all recorded hard states.
+    //RENAME forget_promises clear_hard_states
     pub(crate) fn forget_promises(&mut self) {
         self.promises.clear();
     }
 
-    /// Notes what a peer that serves has promised.
+    /// Records the hard state of a serving peer.
+    //RENAME promise record_hard_state
     pub(crate) fn promise(&mut self, region: u64, peer: u64, state: HardState) {
         self.promises.insert((region, peer), state);
     }
 
-    /// Whether a peer keeps what it promised. `served` says that it has applied all that it knew.
-    pub(crate) fn keeps(&self, region: u64, peer: u64, now: HardState, served: bool) -> Result<(), String> {
+    /// Checks that a peer's hard state has not regressed. The commit index is checked only if the peer `is_serving`.
+    //RENAME keeps check_hard_state
+    pub(crate) fn keeps(&self, region: u64, peer: u64, current: HardState, is_serving: bool) -> Result<(), String> {
         let Some(before) = self.promises.get(&(region, peer)) else { return Ok(()) };
-        let kept = now.term > before.term || (now.term == before.term && (now.vote == before.vote || before.vote == 0));
-        if kept && (!served || now.commit >= before.commit) {
+        let kept = current.term > before.term
+            || (current.term == before.term && (current.vote == before.vote || before.vote == 0));
+        if kept && (!is_serving || current.commit >= before.commit) {
             return Ok(());
         }
-        Err(format!("peer {peer} of region {region} had promised {before:?} and now says {now:?}"))
+        Err(format!("the hard state of peer {peer} of region {region} regressed from {before:?} to {current:?}"))
     }
 }

@@ -1,4 +1,4 @@
-//! One life of the node: what is asked of it, in random order, and what the model says of it.
+//! The random workload of one run. Each operation is applied to both the node and the model.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,50 +18,53 @@ use shard::records::{ApplyingRecord, HomeRecord};
 use shard::{Done, RegionError};
 
 use super::crash_points::Steps;
-use super::harness::{Inner, Life, Plan, SHARDS, STORE, Store, context};
+use super::harness::{Backend, Plan, RunningNode, SHARDS, STORE, Shared, context};
 use super::model::{Data, Region};
 
-/// Opens the node, follows `plan`, and compares with the model at the beginning and at the end.
-pub(crate) async fn live<S: Store>(
-    world: Rc<Inner<S>>,
+/// Starts the node, follows `plan`, and checks the node against the model before and after.
+//RENAME live run
+pub(crate) async fn live<S: Backend>(
+    shared: Rc<Shared<S>>,
     steps: Arc<Steps>,
     plan: Plan,
     mut prng: Prng,
 ) -> Result<(), String> {
-    let life = Life::open(world.clone(), steps, prng.next_u64()).await?;
-    let mut script = Script { life, prng, writing: BTreeMap::new() };
+    let node = RunningNode::open(shared.clone(), steps, prng.next_u64()).await?;
+    let mut workload = Script { node, prng, writing: BTreeMap::new() };
     for _ in 0..plan.ops {
-        script.act().await?;
-        script.life.serve().await?;
-        script.life.note_promises()?;
+        workload.act().await?;
+        workload.node.serve().await?;
+        workload.node.note_promises()?;
     }
-    script.life.check()?;
+    workload.node.check()?;
     if plan.close {
-        for shard in script.life.host.shards() {
+        for shard in workload.node.host.shards() {
             shard.close().await;
         }
-        world.mark("close");
+        shared.record_event("close");
     }
     Ok(())
 }
 
-struct Script<S: Store> {
-    life: Life<S>,
+//RENAME Script Workload
+struct Script<S: Backend> {
+    node: RunningNode<S>,
     prng: Prng,
-    /// Regions that are written to.
+    /// The write tasks in progress, by region.
     writing: BTreeMap<u64, executor::Task<Result<(), String>>>,
 }
 
-impl<S: Store> Script<S> {
-    /// One thing, often beside writes to other regions.
+impl<S: Backend> Script<S> {
+    /// Performs one random operation, often concurrently with writes to other regions.
+    //RENAME act random_op
     async fn act(&mut self) -> Result<(), String> {
-        let act = self.prng.below(100);
-        if act < 40 || self.prng.one_in(2) {
+        let roll = self.prng.below(100);
+        if roll < 40 || self.prng.one_in(2) {
             self.begin_writes();
         }
-        match act {
-            _ if self.life.world.model.borrow().regions.is_empty() => {
-                let (start, end) = self.gap().ok_or("no region and no room")?;
+        match roll {
+            _ if self.node.shared.model.borrow().regions.is_empty() => {
+                let (start, end) = self.gap().ok_or("no region and no free range")?;
                 self.create(start, end).await?;
             }
             0..40 => {}
@@ -81,44 +84,46 @@ impl<S: Store> Script<S> {
         Ok(())
     }
 
-    /// A region that nothing is written to.
+    /// Picks a random region without writes in progress.
+    //RENAME quiet_region idle_region
     fn quiet_region(&mut self) -> Option<Region> {
-        let model = self.life.world.model.borrow();
-        let quiet: Vec<&Region> = model.regions.values().filter(|r| !self.writing.contains_key(&r.id())).collect();
-        self.prng.pick(&quiet).map(|region| (*region).clone())
+        let model = self.node.shared.model.borrow();
+        let idle: Vec<&Region> = model.regions.values().filter(|r| !self.writing.contains_key(&r.id())).collect();
+        self.prng.pick(&idle).map(|region| (*region).clone())
     }
 
-    /// Begins to write to one to three regions: a few entries each, at once or with pauses.
+    /// Starts writing a few entries to each of one to three regions, either concurrently or with pauses.
+    //RENAME begin_writes start_writes
     fn begin_writes(&mut self) {
         for _ in 0..self.prng.range(1, 4) {
             let Some(region) = self.quiet_region() else { return };
             let mut states = vec![region.clone()];
-            let mut asked = Vec::new();
+            let mut batches = Vec::new();
             for _ in 0..self.prng.range(1, 6) {
                 let changes: Vec<Modify> = (0..self.prng.range(1, 5)).map(|_| self.change(&region)).collect();
-                states.push(states.last().expect("one at least").after(&changes));
-                asked.push(changes);
+                states.push(states.last().expect("the initial state is present").after(&changes));
+                batches.push(changes);
             }
             let longest_pause = [0, 300, 3000][self.prng.below(3) as usize];
-            let (shard, context, mut prng) = (self.life.shard(region.shard), context(&region.meta), self.prng.fork());
-            let world = self.life.world.clone();
-            let number = world.model.borrow_mut().begin(states.into_iter().map(|state| vec![state]).collect());
+            let (shard, context, mut prng) = (self.node.shard(region.shard), context(&region.meta), self.prng.fork());
+            let shared = self.node.shared.clone();
+            let op_id = shared.model.borrow_mut().begin(states.into_iter().map(|state| vec![state]).collect());
             let writing = async move {
-                let acknowledge = |answer: Result<Done, RegionError>| -> Result<(), String> {
-                    answer.map_err(|error| format!("write: {error}"))?;
-                    world.model.borrow_mut().advance(number);
-                    world.mark("write");
+                let acknowledge = |result: Result<Done, RegionError>| -> Result<(), String> {
+                    result.map_err(|error| format!("write: {error}"))?;
+                    shared.model.borrow_mut().advance(op_id);
+                    shared.record_event("write");
                     Ok(())
                 };
                 if longest_pause == 0 {
                     let (shard, context, acknowledge) = (&shard, &context, &acknowledge);
-                    let answers = asked.into_iter().map(|changes| async move {
-                        let answer = shard.write(context, changes, true, None).await;
-                        acknowledge(answer)
+                    let results = batches.into_iter().map(|changes| async move {
+                        let result = shard.write(context, changes, true, None).await;
+                        acknowledge(result)
                     });
-                    return join_all(answers).await.into_iter().collect();
+                    return join_all(results).await.into_iter().collect();
                 }
-                for changes in asked {
+                for changes in batches {
                     executor::sleep(Duration::from_micros(prng.below(longest_pause))).await;
                     acknowledge(shard.write(&context, changes, true, None).await)?;
                 }
@@ -128,13 +133,15 @@ impl<S: Store> Script<S> {
         }
     }
 
+    //RENAME begin start_op
     fn begin(&self, before: Vec<Region>, after: Vec<Region>) -> u64 {
-        self.life.world.model.borrow_mut().begin(vec![before, after])
+        self.node.shared.model.borrow_mut().begin(vec![before, after])
     }
 
-    fn done(&self, number: u64, what: &'static str) -> Result<(), String> {
-        self.life.world.model.borrow_mut().advance(number);
-        self.life.world.mark(what);
+    //RENAME done finish_op
+    fn done(&self, op_id: u64, event: &'static str) -> Result<(), String> {
+        self.node.shared.model.borrow_mut().advance(op_id);
+        self.node.shared.record_event(event);
         Ok(())
     }
 
@@ -163,7 +170,7 @@ impl<S: Store> Script<S> {
         (0..2).map(|_| b'a' + self.prng.below(16) as u8).collect()
     }
 
-    /// A key of the region: one of the few hundred there are, if one of them happens to be in it.
+    /// Returns a random key of the region, from the 256 two-letter keys if possible.
     fn key_in(&mut self, region: &Region) -> Vec<u8> {
         for _ in 0..200 {
             let key = self.key();
@@ -177,7 +184,7 @@ impl<S: Store> Script<S> {
     }
 
     fn new_peer(&self) -> metapb::Peer {
-        let id = 1000 + self.life.world.model.borrow_mut().next_id();
+        let id = 1000 + self.node.shared.model.borrow_mut().next_id();
         metapb::Peer { id, store_id: STORE.0, ..Default::default() }
     }
 
@@ -191,14 +198,14 @@ impl<S: Store> Script<S> {
         if keys.is_empty() {
             return Ok(());
         }
-        let mut epoch = parent.meta.region_epoch.expect("it has one");
+        let mut epoch = parent.meta.region_epoch.expect("the region has an epoch");
         epoch.version += keys.len() as u64;
         let mut rest = parent.clone();
         rest.meta.region_epoch = Some(epoch);
         let mut after = Vec::new();
         let mut requests = Vec::new();
         for key in keys {
-            let id = self.life.world.model.borrow_mut().next_id();
+            let id = self.node.shared.model.borrow_mut().next_id();
             let peer = self.new_peer();
             let key = Bytes::from(key);
             let mut child = Region { move_number: 0, ..rest.clone() };
@@ -216,32 +223,32 @@ impl<S: Store> Script<S> {
             });
         }
         after.push(rest);
-        let (shard, meta) = (self.life.shard(parent.shard), parent.meta.clone());
-        let number = self.begin(vec![parent], after);
+        let (shard, meta) = (self.node.shard(parent.shard), parent.meta.clone());
+        let op_id = self.begin(vec![parent], after);
         shard.split(&meta, requests).await.map_err(|error| format!("split: {error}"))?;
-        self.done(number, "split")
+        self.done(op_id, "split")
     }
 
     async fn destroy(&mut self) -> Result<(), String> {
         let Some(region) = self.quiet_region() else { return Ok(()) };
-        let shard = self.life.shard(region.shard);
+        let shard = self.node.shard(region.shard);
         let (id, peer) = (RegionId(region.id()), PeerId(region.peer()));
         if self.prng.one_in(4) {
             let error = shard.destroy(id, PeerId(peer.0 + 1)).await;
             let expected = RegionError::MismatchPeerId { region: id, request: PeerId(peer.0 + 1), actual: peer };
             if error != Err(expected) {
-                return Err(format!("the wrong peer of {id}: {error:?}"));
+                return Err(format!("destroying the wrong peer of {id} returned: {error:?}"));
             }
         }
-        let number = self.begin(vec![region], vec![]);
+        let op_id = self.begin(vec![region], vec![]);
         shard.destroy(id, peer).await.map_err(|error| format!("destroy: {error}"))?;
-        self.done(number, "destroy")
+        self.done(op_id, "destroy")
     }
 
-    /// A range that belongs to no region: all of some gap, or a part of it.
+    /// Returns a random range that belongs to no region: a whole gap or part of one.
     fn gap(&mut self) -> Option<(Bytes, Bytes)> {
         let mut taken: Vec<(Bytes, Bytes)> = {
-            let model = self.life.world.model.borrow();
+            let model = self.node.shared.model.borrow();
             model.regions.values().map(|r| (r.meta.start_key.clone(), r.meta.end_key.clone())).collect()
         };
         taken.sort();
@@ -268,17 +275,18 @@ impl<S: Store> Script<S> {
         Some((start, end))
     }
 
-    /// A new region in a gap: a new id, or one whose peer ended here, with a newer peer.
+    /// Creates a region in a gap, either with a new id or as a newer peer of a destroyed region.
+    //RENAME fill fill_gap
     async fn fill(&mut self) -> Result<(), String> {
         let Some((start, end)) = self.gap() else { return Ok(()) };
         if self.prng.one_in(4) {
             return self.create(start, end).await;
         }
-        let graves: Vec<u64> = self.life.world.model.borrow().graves().collect();
-        let id = if graves.is_empty() || self.prng.one_in(2) {
-            self.life.world.model.borrow_mut().next_id()
+        let tombstones: Vec<u64> = self.node.shared.model.borrow().graves().collect();
+        let id = if tombstones.is_empty() || self.prng.one_in(2) {
+            self.node.shared.model.borrow_mut().next_id()
         } else {
-            graves[self.prng.below(graves.len() as u64) as usize]
+            tombstones[self.prng.below(tombstones.len() as u64) as usize]
         };
         let region = self.region(id, start, end);
         let index = self.prng.range(6, 40);
@@ -300,25 +308,25 @@ impl<S: Store> Script<S> {
     }
 
     async fn create(&mut self, start: Bytes, end: Bytes) -> Result<(), String> {
-        let id = self.life.world.model.borrow_mut().next_id();
+        let id = self.node.shared.model.borrow_mut().next_id();
         let region = self.region(id, start, end);
-        let (shard, meta) = (self.life.shard(region.shard), region.meta.clone());
-        let number = self.begin(vec![], vec![region]);
+        let (shard, meta) = (self.node.shard(region.shard), region.meta.clone());
+        let op_id = self.begin(vec![], vec![region]);
         shard.create(meta).await.map_err(|error| format!("create: {error}"))?;
-        self.done(number, "create")
+        self.done(op_id, "create")
     }
 
-    /// The same peer of a region comes again as files, with a later state, and perhaps another range.
+    /// Replaces a peer's data with a newer snapshot, possibly with a smaller range.
     async fn replace(&mut self) -> Result<(), String> {
         let Some(before) = self.quiet_region() else { return Ok(()) };
-        let shard = self.life.shard(before.shard);
+        let shard = self.node.shard(before.shard);
         let descriptions = shard.describe(base::CoreId(0)).regions;
-        let now = descriptions.iter().find(|r| r.id == before.id()).ok_or("the region is described")?;
-        let (index, term) = (now.applied_index + self.prng.range(1, 10), now.term + self.prng.below(2));
+        let current = descriptions.iter().find(|r| r.id == before.id()).ok_or("the region is described")?;
+        let (index, term) = (current.applied_index + self.prng.range(1, 10), current.term + self.prng.below(2));
         let mut after = before.clone();
         if self.prng.one_in(2) {
             let key = Bytes::from(self.key_in(&before));
-            let epoch = after.meta.region_epoch.as_mut().expect("it has one");
+            let epoch = after.meta.region_epoch.as_mut().expect("the region has an epoch");
             epoch.version += 1;
             if key > after.meta.start_key {
                 after.meta.start_key = key;
@@ -327,24 +335,24 @@ impl<S: Store> Script<S> {
         self.ingest(Some(before), after, index, term, "replace").await
     }
 
-    /// Gives `after` a random lot of data and has it ingested: as files, or, in half of the cases, in its record.
+    /// Gives `after` random data and ingests it as a snapshot: as SSTs or, in half of the cases, inline.
     async fn ingest(
         &mut self,
         before: Option<Region>,
         mut after: Region,
         index: u64,
         term: u64,
-        what: &'static str,
+        event: &'static str,
     ) -> Result<(), String> {
         after.move_number = before.as_ref().map_or(0, |before| before.move_number);
         after.data = Data::default();
         for _ in 0..self.prng.below(12) {
-            let family = self.prng.below(3) as usize;
+            let cf_index = self.prng.below(3) as usize;
             let (key, value) = (self.key_in(&after), self.value().to_vec());
-            after.data[family].insert(key, value);
+            after.data[cf_index].insert(key, value);
         }
-        let shard = self.life.shard(after.shard);
-        // Not drawn, so that stories which found something stay what they were.
+        let shard = self.node.shard(after.shard);
+        // Derived by hashing, so that it does not shift the PRNG sequence of regression seeds.
         let is_small = base::hash::fold(after.id(), index).is_multiple_of(2);
         let mut files = Vec::new();
         let mut pairs = Vec::new();
@@ -360,7 +368,7 @@ impl<S: Store> Script<S> {
                 files.push(String::new());
                 continue;
             }
-            let name = format!("{}.{}", self.life.world.model.borrow_mut().next_id(), cf.name());
+            let name = format!("{}.{}", self.node.shared.model.borrow_mut().next_id(), cf.name());
             let path = shard.snap_dir.join(&name);
             let entries: Vec<(Bytes, Bytes)> = data
                 .iter()
@@ -368,7 +376,7 @@ impl<S: Store> Script<S> {
                 .collect();
             let engine = shard.engine.clone();
             let built = executor::blocking(Class::Background, move || engine.build_table(cf, &path, entries)).await;
-            built.map_err(|error| format!("table: {error}"))?;
+            built.map_err(|error| format!("build SST: {error}"))?;
             files.push(name);
         }
         let home = HomeRecord {
@@ -381,19 +389,20 @@ impl<S: Store> Script<S> {
             ..Default::default()
         };
         let record = ApplyingRecord { home: Some(home), files, pairs };
-        let number = self.begin(before.into_iter().collect(), vec![after]);
-        shard.ingest(record).await.map_err(|error| format!("{what}: {error}"))?;
+        let op_id = self.begin(before.into_iter().collect(), vec![after]);
+        shard.ingest(record).await.map_err(|error| format!("{event}: {error}"))?;
         let left = shard.engine.tables(&shard.snap_dir).map_err(|error| error.to_string())?;
         if !left.is_empty() {
-            return Err(format!("{left:?} were left behind"));
+            return Err(format!("leftover snapshot SSTs: {left:?}"));
         }
         if is_small {
-            self.life.world.mark("without files");
+            self.node.shared.record_event("inline snapshot");
         }
-        self.done(number, what)
+        self.done(op_id, event)
     }
 
-    /// Moves a region to the other shard.
+    /// Migrates a region to the other shard.
+    //RENAME relocate migrate
     async fn relocate(&mut self) -> Result<(), String> {
         let Some(before) = self.quiet_region() else { return Ok(()) };
         let mut after = before.clone();
@@ -405,36 +414,38 @@ impl<S: Store> Script<S> {
             target: ShardId(after.shard),
             move_number: after.move_number,
         };
-        let number = self.begin(vec![before], vec![after]);
-        moves::move_away(&self.life.host, &ticket, true).await.map_err(|error| format!("move: {error}"))?;
-        self.done(number, "move")
+        let op_id = self.begin(vec![before], vec![after]);
+        moves::move_away(&self.node.host, &ticket, true).await.map_err(|error| format!("migrate: {error}"))?;
+        self.done(op_id, "migrate")
     }
 
-    /// A peer that was destroyed shall not come back, whatever still asks for it.
+    /// Checks that a destroyed peer cannot be created again.
+    //RENAME raise_the_dead recreate_destroyed_peer
     async fn raise_the_dead(&mut self) -> Result<(), String> {
         let Some((start, end)) = self.gap() else { return Ok(()) };
-        let graves: Vec<u64> = self.life.world.model.borrow().graves().collect();
-        if graves.is_empty() {
+        let tombstones: Vec<u64> = self.node.shared.model.borrow().graves().collect();
+        if tombstones.is_empty() {
             return self.create(start, end).await;
         }
-        let id = graves[self.prng.below(graves.len() as u64) as usize];
+        let id = tombstones[self.prng.below(tombstones.len() as u64) as usize];
         let mut region = self.region(id, start, end);
-        // The shard that buried it knows; that the others hear of it is for the directory.
-        let buried = |shard: u32| Some((self.life.shard(shard), self.life.shard(shard).buried(RegionId(id))?));
-        let (shard, peer) = (0..SHARDS).find_map(buried).ok_or_else(|| format!("nobody knows that {id} ended"))?;
+        // Only the shard that destroyed the peer has its tombstone. In a real node, the coordinator covers the others.
+        let find_tombstone = |shard: u32| Some((self.node.shard(shard), self.node.shard(shard).buried(RegionId(id))?));
+        let (shard, peer) =
+            (0..SHARDS).find_map(find_tombstone).ok_or_else(|| format!("no shard has a tombstone for region {id}"))?;
         region.meta.peers[0].id = peer.0;
-        let refusal = shard.create(region.meta).await;
-        if refusal != Err(RegionError::StaleCommand) {
-            return Err(format!("peer {peer} of region {id} came back: {refusal:?}"));
+        let rejection = shard.create(region.meta).await;
+        if rejection != Err(RegionError::StaleCommand) {
+            return Err(format!("peer {peer} of region {id} was created again: {rejection:?}"));
         }
-        self.life.world.mark("refusal");
+        self.node.shared.record_event("recreate");
         Ok(())
     }
 
     async fn flush(&mut self) -> Result<(), String> {
         let shard = self.prng.below(u64::from(SHARDS)) as u32;
-        self.life.shard(shard).flush().await.map_err(|error| format!("flush: {error}"))?;
-        self.life.world.mark("flush");
+        self.node.shard(shard).flush().await.map_err(|error| format!("flush: {error}"))?;
+        self.node.shared.record_event("flush");
         Ok(())
     }
 }
