@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::rocks::RocksEngine;
-use super::twin::TwinEngine;
+use super::sim::TwinEngine;
 use super::{
     CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, Garbage, ScrubCursor,
     SstFile, TableInfo, Tier, TtlFilter, WriteError, WriteMode,

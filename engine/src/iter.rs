@@ -4,7 +4,7 @@ use mvcc::ReadError;
 
 use super::Entry;
 use super::rocks::RocksIter;
-use super::twin::TwinIter;
+use super::sim::TwinIter;
 
 /// A place among the entries of a family. It has no `valid()`: each move says where it arrived, `None` past either
 /// end, or why it cannot know. After an error every step repeats it until the next seek.

@@ -1,7 +1,7 @@
 //! The storage engine of a shard: four families of sorted keys, without a log of its own.
 //!
 //! [`Engine`] is the enum that the rest of the shard is written against. [`rocks::RocksEngine`] is RocksDB with
-//! its write-ahead log off; [`twin::TwinEngine`] is the same in plain Rust for the simulator, with RocksDB's habits
+//! its write-ahead log off; [`sim::TwinEngine`] is the same in plain Rust for the simulator, with RocksDB's habits
 //! that matter after a crash and a seeded choice of when they show.
 //!
 //! What both promise (and `tests/it/engine_differential` compares):
@@ -20,32 +20,32 @@
 //! region's keys without it.
 
 mod batch;
+mod compaction_filter;
 mod dispatch;
-mod garbage;
 mod hook;
 mod horizons;
 mod iter;
-mod order;
 pub mod rocks;
 mod safe_points;
+pub mod sim;
 mod snapshot;
+mod sort;
 mod sst;
 mod ttl;
-pub mod twin;
 mod view;
 
 use base::keys;
 pub use mvcc::ReadError;
 
 pub use batch::{BatchMark, BatchOp, EncodedBatch};
+pub use compaction_filter::{Garbage, GarbageFilter, GarbageHold};
 pub use dispatch::Engine;
-pub use garbage::{Garbage, GarbageFilter, GarbageHold};
 pub use hook::EngineHook;
 pub use horizons::{HorizonRecord, Horizons};
 pub use iter::EngineIter;
-pub use order::in_key_order;
 pub use safe_points::SafePoints;
 pub use snapshot::EngineSnapshot;
+pub use sort::in_key_order;
 pub use sst::{CorruptionReports, ScrubCursor, SstFile};
 pub use ttl::{RawFormat, TtlFilter, Verdict};
 pub use view::{RegionCursor, RegionView};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::rocks::RocksSnapshot;
-use super::twin::TwinSnapshot;
+use super::sim::TwinSnapshot;
 use super::{EngineIter, Tier, versions_range};
 
 /// A frozen state of an engine. Clones share it; it can go to a helper while the core keeps one.

@@ -19,8 +19,8 @@
 mod block;
 mod disk;
 mod index;
-mod maintain;
 mod open;
+mod purge;
 mod read;
 mod record;
 mod recover;
@@ -34,8 +34,8 @@ use base::{Instant, PeerId, RegionId, ShardId};
 use executor::LogSync;
 
 pub use disk::{Disk, DiskFile, Files, SyncProbe};
-pub use maintain::Maintained;
 pub use open::{Damage, EngineState, OpenError, Recovered, RecoveredPeer, RecoveryStats};
+pub use purge::Maintained;
 pub use read::ReadError;
 pub use record::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, Record, Scope};
 pub use write::Durable;

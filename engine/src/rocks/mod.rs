@@ -4,14 +4,14 @@
 //! its thread's CPUs. They give way to the cores. The choice of the binding stands in `docs/decisions/0001-rocksdb-binding.md`.
 
 mod admission;
-mod calls;
+mod call_counts;
 mod ffi;
 mod manifest;
 mod open;
 mod options;
 mod owned;
-mod pace;
 mod repair;
+mod throttle;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ use super::{
     WriteMode,
 };
 
-pub use calls::{EngineCalls, with_calls};
+pub use call_counts::{EngineCalls, with_calls};
 use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
@@ -130,7 +130,7 @@ impl RocksEngine {
                 instance_use: RwLock::new(()),
             }),
         };
-        pace::hurry_if_behind(&engine.stats());
+        throttle::hurry_if_behind(&engine.stats());
         Ok(engine)
     }
 
@@ -191,7 +191,7 @@ impl RocksEngine {
             WriteMode::Core => (&self.shared.core_writes, None),
             WriteMode::Helper => (&self.shared.helper_writes, Some(self.hold_cores_back())),
         };
-        calls::count(|calls| &calls.writes_total, batch.count());
+        call_counts::count(|calls| &calls.writes_total, batch.count());
         let encoded = rocksdb::WriteBatch::from_data(batch.encoded());
         match self.handle().db().write_opt(encoded, options) {
             Ok(()) => {
@@ -248,10 +248,10 @@ impl RocksEngine {
         flushed.inspect_err(|_| {
             memtable.fetch_add(bytes, Ordering::Relaxed);
             // Compactions may make the room that it lacks.
-            pace::hurry();
+            throttle::hurry();
         })?;
         self.shared.flushed_sequence.fetch_max(sequence, Ordering::AcqRel);
-        pace::hurry_if_behind(&self.stats());
+        throttle::hurry_if_behind(&self.stats());
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use rocksdb::{
     CompactionDecision, DBCompressionType, Error, InfoLogger, LogLevel, Options, SliceTransform,
 };
 
-use super::pace::Pace;
+use super::throttle::Pace;
 use crate::ttl::TOMBSTONE_V2;
 use crate::{Garbage, GarbageFilter, TtlFilter, Verdict};
 use mvcc::Cf;

@@ -13,7 +13,7 @@ use mvcc::{Cf, ReadError};
 use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot};
 
 use super::admission::Admission;
-use super::calls::count;
+use super::call_counts::count;
 use super::is_corruption;
 use super::options::BlockCache;
 use crate::{CorruptionReports, Entry, Tier, versions_range};

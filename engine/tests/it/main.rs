@@ -2,4 +2,4 @@
 
 mod differential;
 mod rocks;
-mod twin;
+mod sim;

@@ -1,7 +1,7 @@
 //! The integration tests of `raftlog`, in one binary so that they are compiled and linked once.
 
+mod corruption;
 mod crash;
-mod damage;
 mod files;
 mod malformed;
 mod model;

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use base::Prng;
 use engine::Engine;
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
 use model::Model;
 use script::{Marks, Script};
 

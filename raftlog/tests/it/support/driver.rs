@@ -11,7 +11,7 @@ use raftlog::{
 };
 
 use super::disk::{FaultyDisk, Survival};
-use super::twin::Twin;
+use super::model::Twin;
 use super::{block_on, block_on_both};
 
 pub(crate) const SHARD: ShardId = ShardId(4);

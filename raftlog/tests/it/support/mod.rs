@@ -2,7 +2,7 @@
 
 pub(crate) mod disk;
 pub(crate) mod driver;
-pub(crate) mod twin;
+pub(crate) mod model;
 
 use std::future::Future;
 use std::pin::{Pin, pin};

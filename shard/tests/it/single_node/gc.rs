@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base::{Prng, RegionId, ShardId, StoreId};
 use bytes::Bytes;
-use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
 use engine::{Engine, RegionView, Tier};
 use executor::sim::{Sim, SimConfig, SimNode};
 use mvcc::txn::{ReadOptions, Reader, TimeStamp, WriteKind, WriteRecord, get, key};

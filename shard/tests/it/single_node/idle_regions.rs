@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base::{CoreId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
-use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
 use executor::LogSync;
 use executor::sim::{Sim, SimConfig, SimDisk, SimNode};
 use futures_util::future::join_all;

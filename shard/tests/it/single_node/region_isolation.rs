@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
 use engine::{EncodedBatch, Engine, EngineError, EngineHook, SafePoints, WriteError, WriteMode};
 use executor::Class;
 use executor::sim::{Sim, SimConfig};

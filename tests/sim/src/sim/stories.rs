@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::twin::TwinFaults;
+use engine::sim::TwinFaults;
 use proto::metapb;
 use shard::PlantedFault;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{PeerId, Prng, RegionId, ShardId};
 use engine::Engine;
-use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
 use executor::sim::{Sim, SimNode};
 use executor::{Io, IoKind};
 use server::{EngineSource, Node, NodeConfig, run_core};

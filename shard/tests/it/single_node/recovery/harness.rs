@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::{CoreId, Prng, RegionId, ShardId, StoreId};
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
 use engine::{Engine, Tier};
 use executor::LogSync;
 use executor::sim::{Sim, SimConfig, SimNode};

@@ -6,7 +6,7 @@ use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::twin::TwinFaults;
+use engine::sim::TwinFaults;
 use proto::command::RegionCommand;
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::PessimisticAction;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use base::Prng;
 use bytes::Bytes;
-use engine::twin::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
 use engine::{Engine, EngineError, ReadError, Tier, WriteError, WriteMode};
 use mvcc::Cf;
 
