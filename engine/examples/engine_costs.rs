@@ -1,7 +1,6 @@
-//! What the engine's calls cost on this machine: nanoseconds per operation of RocksDB through `engine`, nothing
-//! else around it. One thread, data in a temporary folder.
+//! Microbenchmark of the RocksDB engine: nanoseconds per operation, on one thread, with data in a temporary directory.
 //!
-//! `cargo run --release -p shard --example engine_costs -- [keys]` (default 1,000,000 keys of 20 bytes with values of 100)
+//! `cargo run --release -p engine --example engine_costs -- [keys]` (default: 1,000,000 20-byte keys, 100-byte values)
 
 use base::Prng;
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
@@ -17,7 +16,7 @@ fn key(number: u64) -> [u8; 20] {
     key
 }
 
-/// Nanoseconds that this thread has had a CPU: the honest measure on a machine that does other things too.
+/// Returns this thread's CPU time in nanoseconds, which other load on the machine does not distort.
 fn cpu_nanos() -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let first = text.split(' ').next().and_then(|number| number.parse().ok());
@@ -28,9 +27,9 @@ fn cpu_nanos() -> u64 {
 fn measure(name: &str, count: u64, work: impl FnOnce(u64)) {
     let (start, cpu_start) = (executor::now(), cpu_nanos());
     work(count);
-    let spent = (executor::now().0 - start.0) as f64 / count as f64;
+    let elapsed = (executor::now().0 - start.0) as f64 / count as f64;
     let cpu = (cpu_nanos() - cpu_start) as f64 / count as f64;
-    println!("{name:<44} {cpu:>9.0} ns of CPU {spent:>9.0} ns in all, of {count}");
+    println!("{name:<44} {cpu:>9.0} ns CPU {elapsed:>9.0} ns elapsed, {count} operations");
 }
 
 fn main() {
@@ -45,9 +44,9 @@ fn main() {
 }
 
 fn run(keys: u64) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let cache = BlockCache::new(1 << 30);
-    let engine = RocksEngine::open(&folder.path().join("db"), &cache, &RocksOptions::default())
+    let engine = RocksEngine::open(&dir.path().join("db"), &cache, &RocksOptions::default())
         .map(Engine::Rocks)
         .expect("the database opens");
     let mut prng = Prng::new(1);

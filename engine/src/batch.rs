@@ -1,10 +1,9 @@
-//! A batch of changes, encoded as it is made.
+//! A write batch that is encoded as it is built.
 //!
-//! The bytes are RocksDB's own form of a write batch (`db/write_batch.cc`): sequence (8 bytes, zero here), count
-//! (4 bytes, little-endian), then per change a tag, the family's number, and the key and value with varint lengths. So
-//! handing it to RocksDB costs one copy of the bytes and no call per change, and a refused batch is still ours, which
-//! the binding's own batch is not (it is consumed by the attempt). [`super::rocks`] checks the numbers and the form
-//! against the binding's encoder each time it opens a database.
+//! The bytes are in RocksDB's `WriteBatch` format: a sequence number (8 bytes, zero), a count (4 bytes, little-endian),
+//! then per operation a tag, the CF id, and the key and value with varint lengths. Passing it to RocksDB costs one copy
+//! and no FFI call per operation. A rejected batch can be retried, whereas a write consumes the binding's batch. Each
+//! open of a database checks the CF ids and the format against the binding's encoder.
 
 use base::keys;
 use mvcc::{Cf, Modify};
@@ -12,14 +11,12 @@ use mvcc::{Cf, Modify};
 const HEADER: usize = 12;
 const TAG_DELETION: u8 = 0x0;
 const TAG_VALUE: u8 = 0x1;
-const TAG_FAMILY_DELETION: u8 = 0x4;
-const TAG_FAMILY_VALUE: u8 = 0x5;
-const TAG_FAMILY_RANGE_DELETION: u8 = 0xE;
+const TAG_CF_DELETION: u8 = 0x4;
+const TAG_CF_VALUE: u8 = 0x5;
+const TAG_CF_RANGE_DELETION: u8 = 0xE;
 const TAG_RANGE_DELETION: u8 = 0xF;
 
-/// Changes that become visible together, in their order: a later one of a key wins. Engine keys, with `z`.
-///
-/// The batch of both engines: the bytes that RocksDB takes.
+/// An atomic batch of operations on engine keys (with the `z` prefix). The last operation on a key wins.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncodedBatch {
     bytes: Vec<u8>,
@@ -27,15 +24,16 @@ pub struct EncodedBatch {
     data_bytes: usize,
 }
 
-/// A place in a batch to which it can be cut back.
+/// A position to which a batch can be rolled back.
 #[derive(Clone, Copy, Debug)]
+//RENAME BatchMark SavePoint
 pub struct BatchMark {
     bytes: usize,
     count: u32,
     data_bytes: usize,
 }
 
-/// One change of a batch.
+/// One operation of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchOp<'a> {
     /// Sets a key.
@@ -47,7 +45,8 @@ pub enum BatchOp<'a> {
 }
 
 impl<'a> BatchOp<'a> {
-    /// The family, and the key or the first one of the range.
+    /// Returns the CF and the key, or the start key of the range.
+    //RENAME place cf_and_key
     pub fn place(&self) -> (Cf, &'a [u8]) {
         let (Self::Put(cf, key, _) | Self::Delete(cf, key) | Self::DeleteRange(cf, key, _)) = *self;
         (cf, key)
@@ -56,7 +55,7 @@ impl<'a> BatchOp<'a> {
 
 impl std::fmt::Debug for EncodedBatch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Not the data: it is a client's, and long.
+        // The data is omitted: it belongs to clients and can be long.
         f.debug_struct("EncodedBatch").field("count", &self.count).field("data_bytes", &self.data_bytes).finish()
     }
 }
@@ -68,102 +67,104 @@ impl Default for EncodedBatch {
 }
 
 impl EncodedBatch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn new() -> EncodedBatch {
         EncodedBatch::with_capacity(256)
     }
 
-    /// An empty batch with room for `bytes` of changes.
+    /// Creates an empty batch with capacity for `bytes` of operations.
     pub fn with_capacity(bytes: usize) -> EncodedBatch {
         let mut buffer = Vec::with_capacity(HEADER + bytes);
         buffer.resize(HEADER, 0);
         EncodedBatch { bytes: buffer, count: 0, data_bytes: 0 }
     }
 
-    /// Adds all changes of `other` behind those of this batch.
+    /// Appends all operations of `other`.
     pub fn append(&mut self, other: &EncodedBatch) {
         self.bytes.extend_from_slice(&other.bytes[HEADER..]);
         self.data_bytes += other.data_bytes;
         self.set_count(self.count + other.count);
     }
 
-    /// The batch in the engine's form.
+    /// Returns the batch in RocksDB's format.
     pub fn encoded(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The place behind the last change.
+    /// Returns a save point after the last operation.
+    //RENAME mark save_point
     pub fn mark(&self) -> BatchMark {
         BatchMark { bytes: self.bytes.len(), count: self.count, data_bytes: self.data_bytes }
     }
 
-    /// Removes the changes behind `mark`, which this batch gave and which no `clear` came after.
-    pub fn truncate(&mut self, mark: BatchMark) {
-        assert!(mark.bytes <= self.bytes.len() && mark.count <= self.count);
-        self.bytes.truncate(mark.bytes);
-        self.data_bytes = mark.data_bytes;
-        self.set_count(mark.count);
+    /// Removes the operations after `save_point`, which must come from this batch since its last `clear`.
+    //RENAME truncate rollback_to
+    pub fn truncate(&mut self, save_point: BatchMark) {
+        assert!(save_point.bytes <= self.bytes.len() && save_point.count <= self.count);
+        self.bytes.truncate(save_point.bytes);
+        self.data_bytes = save_point.data_bytes;
+        self.set_count(save_point.count);
     }
 
     /// Sets `key` to `value`.
     pub fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
-        self.record(TAG_VALUE, TAG_FAMILY_VALUE, cf);
+        self.record(TAG_VALUE, TAG_CF_VALUE, cf);
         self.string(&[key]);
         self.string(&[value]);
     }
 
     /// Removes `key`.
     pub fn delete(&mut self, cf: Cf, key: &[u8]) {
-        self.record(TAG_DELETION, TAG_FAMILY_DELETION, cf);
+        self.record(TAG_DELETION, TAG_CF_DELETION, cf);
         self.string(&[key]);
     }
 
     /// Removes all keys in `[start, end)`. An empty or inverted range adds nothing.
     pub fn delete_range(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
         if start < end {
-            self.record(TAG_RANGE_DELETION, TAG_FAMILY_RANGE_DELETION, cf);
+            self.record(TAG_RANGE_DELETION, TAG_CF_RANGE_DELETION, cf);
             self.string(&[start]);
             self.string(&[end]);
         }
     }
 
-    /// [`EncodedBatch::put`] of a region's key, to which the `z` is added.
+    /// Like [`EncodedBatch::put`], but adds the `z` prefix to the key.
     pub fn put_data(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
-        self.record(TAG_VALUE, TAG_FAMILY_VALUE, cf);
+        self.record(TAG_VALUE, TAG_CF_VALUE, cf);
         self.string(&[keys::DATA_MIN, key]);
         self.string(&[value]);
     }
 
-    /// [`EncodedBatch::delete`] of a region's key.
+    /// Like [`EncodedBatch::delete`], but adds the `z` prefix to the key.
     pub fn delete_data(&mut self, cf: Cf, key: &[u8]) {
-        self.record(TAG_DELETION, TAG_FAMILY_DELETION, cf);
+        self.record(TAG_DELETION, TAG_CF_DELETION, cf);
         self.string(&[keys::DATA_MIN, key]);
     }
 
-    /// The changes in their order.
+    /// Iterates over the operations in order.
     pub fn ops(&self) -> impl Iterator<Item = BatchOp<'_>> {
         let mut rest = &self.bytes[HEADER..];
-        (0..self.count).map(move |_| take_op(&mut rest).expect("this batch encoded itself"))
+        (0..self.count).map(move |_| take_op(&mut rest).expect("a batch holds only valid operations"))
     }
 
-    /// Number of changes.
+    /// Returns the number of operations.
     pub fn count(&self) -> usize {
         self.count as usize
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of keys and values.
     pub fn data_bytes(&self) -> usize {
         self.data_bytes
     }
 
-    /// Removes all changes and keeps the memory.
+    /// Removes all operations and keeps the allocation.
     pub fn clear(&mut self) {
         self.bytes.truncate(HEADER);
         self.data_bytes = 0;
         self.set_count(0);
     }
 
-    /// Adds a change of another batch.
+    /// Appends one operation.
     pub fn add(&mut self, op: BatchOp<'_>) {
         match op {
             BatchOp::Put(cf, key, value) => self.put(cf, key, value),
@@ -172,12 +173,12 @@ impl EncodedBatch {
         }
     }
 
-    /// True if there is nothing to write.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.count() == 0
     }
 
-    /// Adds one change of a region that ends at `region_end`: where a `DeleteRange` without an end stops.
+    /// Appends a region's modification. A `DeleteRange` without an end key stops at `region_end`.
     pub fn modify(&mut self, change: &Modify, region_end: &[u8]) {
         match change {
             Modify::Put { cf, key, value } => self.put_data(*cf, key, value),
@@ -189,16 +190,18 @@ impl EncodedBatch {
         }
     }
 
-    fn record(&mut self, default_tag: u8, family_tag: u8, cf: Cf) {
+    //RENAME record push_tag
+    fn record(&mut self, default_tag: u8, cf_tag: u8, cf: Cf) {
         self.set_count(self.count + 1);
         if cf == Cf::Default {
             self.bytes.push(default_tag);
         } else {
-            // The family's number, a varint below 128.
-            self.bytes.extend_from_slice(&[family_tag, cf as u8]);
+            // The CF id is below 128, so its varint is one byte.
+            self.bytes.extend_from_slice(&[cf_tag, cf as u8]);
         }
     }
 
+    //RENAME string push_string
     fn string(&mut self, parts: &[&[u8]]) {
         let len: usize = parts.iter().map(|part| part.len()).sum();
         self.data_bytes += len;
@@ -226,11 +229,9 @@ fn take_op<'a>(rest: &mut &'a [u8]) -> Option<BatchOp<'a>> {
         _ => *Cf::ALL.get(usize::from(take(rest, 1)?[0]))?,
     };
     Some(match tag {
-        TAG_VALUE | TAG_FAMILY_VALUE => BatchOp::Put(cf, take_string(rest)?, take_string(rest)?),
-        TAG_DELETION | TAG_FAMILY_DELETION => BatchOp::Delete(cf, take_string(rest)?),
-        TAG_RANGE_DELETION | TAG_FAMILY_RANGE_DELETION => {
-            BatchOp::DeleteRange(cf, take_string(rest)?, take_string(rest)?)
-        }
+        TAG_VALUE | TAG_CF_VALUE => BatchOp::Put(cf, take_string(rest)?, take_string(rest)?),
+        TAG_DELETION | TAG_CF_DELETION => BatchOp::Delete(cf, take_string(rest)?),
+        TAG_RANGE_DELETION | TAG_CF_RANGE_DELETION => BatchOp::DeleteRange(cf, take_string(rest)?, take_string(rest)?),
         _ => return None,
     })
 }
@@ -260,7 +261,7 @@ mod tests {
     use mvcc::Modify;
 
     #[test]
-    fn changes_come_back_in_their_order() {
+    fn ops_are_decoded_in_order() {
         let long = vec![7; 300];
         let mut batch = EncodedBatch::new();
         batch.put(Cf::Default, b"k", b"v");
@@ -280,13 +281,13 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_cut_back_to_its_mark() {
+    fn batch_rolls_back_to_save_point() {
         let mut batch = EncodedBatch::new();
         batch.put(Cf::Default, b"a", b"1");
         let before = batch.clone();
-        let mark = batch.mark();
+        let save_point = batch.mark();
         batch.delete(Cf::Lock, b"b");
-        batch.truncate(mark);
+        batch.truncate(save_point);
         assert_eq!(batch, before);
         let mut twice = before.clone();
         twice.append(&before);
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_a_region_gain_their_prefix_and_stop_at_its_end() {
+    fn modify_adds_data_prefix_and_stops_at_region_end() {
         let mut batch = EncodedBatch::new();
         let all = Modify::DeleteRange { cf: Cf::Default, start: Bytes::from_static(b"b"), end: Bytes::new() };
         batch.modify(&all, b"m");

@@ -1,15 +1,15 @@
-//! Which records of transactions a compaction of family `write` drops, and what it leaves to the shard.
+//! MVCC GC in compactions of the write CF.
 //!
-//! A filter sees a part of a key's records: those in the files that a compaction reads. It may judge by them, since what a
-//! newer record at or below the safe point hides stays hidden whatever other files hold (`mvcc::txn::Judge`). What it drops
-//! above the last level leaves a tombstone, as RocksDB does it, so no older state of the record rises.
+//! A filter sees only those versions of a key that are in the compaction's input SSTs. That is enough: a version hidden
+//! by a newer one at or below the safe point is garbage whatever other SSTs hold. Above the bottommost level RocksDB
+//! turns a dropped record into a tombstone, so no older copy of the record reappears.
 //!
-//! It drops nothing that has a value in family `default`, since the two would not go together, and no removal, since
-//! records that it hides may stand in other files. The keys of those go to the shard, which removes them in order.
+//! The filter keeps records with a value in the default CF, because it cannot remove both atomically. It keeps `Delete`
+//! records, because other SSTs may hold versions that they hide. It defers those keys to the shard's GC worker.
 //!
-//! A compaction passes over open snapshots. Who reads a transaction at or above the safe point does not miss what is
-//! dropped: a snapshot that is older than the record which hides it has that one's lock. Who compares the data themselves holds filters
-//! off ([`Garbage::hold`]) before its snapshot. A compaction that began before that has read only what the snapshot contains.
+//! Compaction filters ignore open snapshots. A read at or above the safe point is still correct: a snapshot that
+//! predates the hiding record contains that record's lock. A consistency check calls [`GcContext::pause_filters`]
+//! before it takes its snapshot. A compaction that started earlier has read only data that the snapshot contains.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
@@ -21,26 +21,31 @@ use mvcc::txn::{Judge, TimeStamp, Verdict, WriteRecord, key};
 
 use super::{Horizons, SafePoints};
 
-/// Keys that wait for the shard at most. More are left to its walk.
+/// Limit of the deferred keys. The GC worker's periodic scan finds the rest.
+//RENAME KEYS_MAX DEFERRED_KEYS_MAX
 const KEYS_MAX: usize = 4096;
-/// A run of this many entries without a removal ends a range of a filter's horizon.
+/// This many consecutive kept entries end a range whose GC horizon the filter raises.
 const HORIZON_GAP: u64 = 1024;
 
-/// An engine's safe point of garbage collection, and the keys that its compactions leave to the shard. Compactions read it
-/// on threads of their own; nobody waits for a lock of it.
+/// The GC state that an engine shares with its compaction threads: safe points, GC horizons, and the keys deferred to
+/// the GC worker. Neither side blocks on the deferred keys.
 #[derive(Debug, Default)]
+//RENAME Garbage GcContext
 pub struct Garbage {
     safe_points: RwLock<Option<Arc<SafePoints>>>,
     horizons: Horizons,
+    //RENAME holds pauses
     holds: AtomicU32,
     dropped: AtomicU64,
+    //RENAME handed_over deferred
     handed_over: AtomicU64,
     has_keys: AtomicBool,
     keys: Mutex<Vec<Bytes>>,
 }
 
-/// While it lives, compactions that begin drop no records.
+/// Compactions that start while this guard exists drop no records.
 #[derive(Debug)]
+//RENAME GarbageHold FilterPauseGuard
 pub struct GarbageHold(Arc<Garbage>);
 
 impl Drop for GarbageHold {
@@ -54,48 +59,52 @@ impl Garbage {
         Garbage { horizons, ..Garbage::default() }
     }
 
-    /// Sets the safe points; the cluster's never falls. True if they changed.
+    /// Sets the safe points and returns whether they changed. The cluster's safe point never decreases.
+    //RENAME raise set_safe_points
     pub fn raise(&self, safe_points: impl Into<SafePoints>) -> bool {
-        let mut held = self.safe_points.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.safe_points.write().unwrap_or_else(PoisonError::into_inner);
         let mut next = safe_points.into();
-        next.cluster = next.cluster.max(held.as_ref().map_or(0, |held| held.cluster));
-        let has_changed = held.as_deref() != Some(&next);
-        *held = Some(Arc::new(next));
+        next.cluster = next.cluster.max(current.as_ref().map_or(0, |current| current.cluster));
+        let has_changed = current.as_deref() != Some(&next);
+        *current = Some(Arc::new(next));
         has_changed
     }
 
-    /// The safe points; `None` until PD has answered.
+    /// Returns the safe points, or `None` until PD has reported them.
     pub fn safe_points(&self) -> Option<Arc<SafePoints>> {
         self.safe_points.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The cluster's safe point; 0 while there is none.
+    /// Returns the cluster's safe point, or 0 if there is none.
     pub fn safe_point(&self) -> u64 {
         self.safe_points().map_or(0, |points| points.cluster)
     }
 
-    /// The timestamps that removals have invalidated.
+    /// Returns the GC horizons, below which versions have been removed.
     pub fn horizons(&self) -> &Horizons {
         &self.horizons
     }
 
-    /// Holds filters of compactions that begin from now on off.
+    /// Disables the filter for compactions that start before the guard is dropped.
+    //RENAME hold pause_filters
     pub fn hold(self: &Arc<Garbage>) -> GarbageHold {
         self.holds.fetch_add(1, Ordering::SeqCst);
         GarbageHold(self.clone())
     }
 
-    /// Records that compactions dropped.
+    /// Returns the number of records that compactions have dropped.
     pub fn dropped_total(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Keys that they left to the shard.
+    /// Returns the number of keys that compactions have deferred to the GC worker.
+    //RENAME handed_over_total deferred_keys_total
     pub fn handed_over_total(&self) -> u64 {
         self.handed_over.load(Ordering::Relaxed)
     }
 
-    /// Takes the keys that compactions left: encoded ones without `z`. None while a compaction adds one.
+    /// Takes the deferred keys (encoded, without the `z` prefix). Returns nothing while a compaction is adding one.
+    //RENAME take_keys take_deferred_keys
     pub fn take_keys(&self) -> Vec<Bytes> {
         if !self.has_keys.load(Ordering::Acquire) {
             return Vec::new();
@@ -109,6 +118,7 @@ impl Garbage {
         std::mem::take(&mut *keys)
     }
 
+    //RENAME hand_over defer_key
     fn hand_over(&self, encoded: &[u8]) {
         let Ok(mut keys) = self.keys.try_lock() else { return };
         if keys.len() < KEYS_MAX {
@@ -118,25 +128,19 @@ impl Garbage {
         }
     }
 
-    /// The filter of one compaction that begins now.
+    /// Creates the filter for a new compaction.
     pub fn filter(self: &Arc<Garbage>) -> GarbageFilter {
-        let is_held = self.holds.load(Ordering::SeqCst) > 0;
-        let safe_points = self.safe_points().filter(|points| !is_held && points.highest() > 0);
-        GarbageFilter {
-            garbage: self.clone(),
-            safe_points,
-            key: None,
-            dropped: 0,
-            kept: HORIZON_GAP,
-            raised: Vec::new(),
-        }
+        let is_paused = self.holds.load(Ordering::SeqCst) > 0;
+        let safe_points = self.safe_points().filter(|points| !is_paused && points.highest() > 0);
+        GarbageFilter { gc: self.clone(), safe_points, key: None, dropped: 0, kept: HORIZON_GAP, raised: Vec::new() }
     }
 }
 
-/// The rule by which one compaction drops records. Entries come in the order of their keys.
+/// The GC filter of one compaction. It must see entries in key order.
 #[derive(Debug)]
+//RENAME GarbageFilter WriteCompactionFilter
 pub struct GarbageFilter {
-    garbage: Arc<Garbage>,
+    gc: Arc<Garbage>,
     safe_points: Option<Arc<SafePoints>>,
     key: Option<Judged>,
     dropped: u64,
@@ -146,35 +150,40 @@ pub struct GarbageFilter {
     raised: Vec<(Vec<u8>, Vec<u8>, Horizon)>,
 }
 
-/// The key under way.
+/// The user key whose versions are being filtered.
 #[derive(Debug)]
+//RENAME Judged CurrentKey
 struct Judged {
     encoded: Vec<u8>,
     judge: Judge,
-    /// Some encoder of transactional keys wrote it.
+    /// The key is a valid memcomparable key, as transactions write them.
+    //RENAME is_ours is_txn_key
     is_ours: bool,
+    //RENAME is_handed_over is_deferred
     is_handed_over: bool,
 }
 
 impl GarbageFilter {
-    /// Whether the entry of engine key `key` is to be dropped.
+    /// Returns whether to drop the entry with engine key `key`.
+    //RENAME drops should_drop
     pub fn drops(&mut self, key: &[u8], value: &[u8]) -> bool {
-        let drops = self.judge(key, value).unwrap_or(false);
-        match self.key.as_ref().filter(|_| drops) {
+        let should_drop = self.judge(key, value).unwrap_or(false);
+        match self.key.as_ref().filter(|_| should_drop) {
             None => self.kept += 1,
-            Some(judged) => {
-                let (end, horizon) = (key::after(&judged.encoded), judged.judge.horizon());
+            Some(current) => {
+                let (end, horizon) = (key::after(&current.encoded), current.judge.horizon());
                 match self.raised.last_mut().filter(|_| self.kept < HORIZON_GAP) {
                     Some(last) => (last.1, last.2) = (end, last.2.join(horizon)),
-                    None => self.raised.push((judged.encoded.clone(), end, horizon)),
+                    None => self.raised.push((current.encoded.clone(), end, horizon)),
                 }
                 (self.kept, self.dropped) = (0, self.dropped + 1);
             }
         }
-        drops
+        should_drop
     }
 
-    /// `None` for what no transaction wrote.
+    /// Returns `None` for entries that no transaction wrote, and when the filter is disabled.
+    //RENAME judge is_droppable
     fn judge(&mut self, key: &[u8], value: &[u8]) -> Option<bool> {
         let safe_points = self.safe_points.as_ref()?;
         let (encoded, commit_ts) = key::split(keys::origin_key(key)?).ok()?;
@@ -182,19 +191,19 @@ impl GarbageFilter {
         if commit_ts > safe_point {
             return Some(false);
         }
-        if self.key.as_ref().is_none_or(|judged| judged.encoded != encoded) {
-            let is_ours = key::decode(encoded).is_ok();
+        if self.key.as_ref().is_none_or(|current| current.encoded != encoded) {
+            let is_txn_key = key::decode(encoded).is_ok();
             let judge = Judge::new(safe_point);
-            self.key = Some(Judged { encoded: encoded.to_vec(), judge, is_ours, is_handed_over: false });
+            self.key = Some(Judged { encoded: encoded.to_vec(), judge, is_ours: is_txn_key, is_handed_over: false });
         }
-        let judged = self.key.as_mut().filter(|judged| judged.is_ours)?;
+        let current = self.key.as_mut().filter(|current| current.is_ours)?;
         let record = WriteRecord::decode(&Bytes::copy_from_slice(value)).ok()?;
-        let verdict = judged.judge.judge(commit_ts, &record);
-        let stays = verdict == Verdict::GoesLast || (verdict == Verdict::Goes && record.has_long_value());
-        if stays && !std::mem::replace(&mut judged.is_handed_over, true) {
-            self.garbage.hand_over(encoded);
+        let verdict = current.judge.judge(commit_ts, &record);
+        let must_defer = verdict == Verdict::GoesLast || (verdict == Verdict::Goes && record.has_long_value());
+        if must_defer && !std::mem::replace(&mut current.is_handed_over, true) {
+            self.gc.hand_over(encoded);
         }
-        Some(verdict == Verdict::Goes && !stays)
+        Some(verdict == Verdict::Goes && !must_defer)
     }
 }
 
@@ -202,11 +211,11 @@ impl Drop for GarbageFilter {
     /// RocksDB drops a filter before it installs the compaction's output.
     fn drop(&mut self) {
         if !self.raised.is_empty()
-            && let Err(error) = self.garbage.horizons.raise(&self.raised)
+            && let Err(error) = self.gc.horizons.raise(&self.raised)
         {
             tracing::error!(%error, "failed to persist the GC horizon; reads below the safe point may miss versions");
         }
-        self.garbage.dropped.fetch_add(self.dropped, Ordering::Relaxed);
+        self.gc.dropped.fetch_add(self.dropped, Ordering::Relaxed);
     }
 }
 
@@ -220,21 +229,22 @@ mod tests {
         WriteRecord::new(kind, TimeStamp(start_ts), value.map(Bytes::from_static)).encode()
     }
 
+    //RENAME place write_key
     fn place(name: &[u8], ts: u64) -> Vec<u8> {
         keys::data_key(&key::versioned(&key::encode(name), TimeStamp(ts)))
     }
 
     #[test]
-    fn what_has_no_value_elsewhere_is_dropped_and_the_rest_handed_over() {
-        let garbage = Arc::new(Garbage::default());
+    fn drops_short_values_and_defers_long_values_and_deletes() {
+        let gc = Arc::new(Garbage::default());
         let short = record(WriteKind::Put, 9, Some(b"v"));
-        assert!(!garbage.filter().drops(&place(b"k", 10), &short), "no safe point");
-        assert!(garbage.raise(30) && !garbage.raise(20) && garbage.safe_point() == 30);
-        let mut filter = garbage.filter();
+        assert!(!gc.filter().drops(&place(b"k", 10), &short), "no safe point");
+        assert!(gc.raise(30) && !gc.raise(20) && gc.safe_point() == 30);
+        let mut filter = gc.filter();
         let long = record(WriteKind::Put, 14, None);
         assert!(!filter.drops(&place(b"k", 31), &short));
         assert!(filter.drops(&place(b"k", 29), &record(WriteKind::Rollback, 29, None)));
-        assert!(!filter.drops(&place(b"k", 20), &short), "the newest one at the safe point");
+        assert!(!filter.drops(&place(b"k", 20), &short), "the newest version at the safe point");
         assert!(!filter.drops(&place(b"k", 15), &long));
         assert!(!filter.drops(&place(b"k", 14), &long));
         assert!(filter.drops(&place(b"k", 10), &short));
@@ -244,30 +254,30 @@ mod tests {
         assert!(!filter.drops(b"zraw", b"value") && !filter.drops(b"zraw-key-that-is-long", b"Pv"));
         assert!(!filter.drops(b"\x01\x02", b"value"));
         drop(filter);
-        assert_eq!(garbage.take_keys(), [key::encode(b"k"), key::encode(b"l")]);
-        assert_eq!(garbage.horizons().of(b"", b""), Horizon { read_ts: 30, write_ts: 31 });
-        assert_eq!(garbage.horizons().of(&key::encode(b"m"), b""), Horizon::default());
-        assert_eq!((garbage.take_keys().len(), garbage.dropped_total(), garbage.handed_over_total()), (0, 3, 2));
+        assert_eq!(gc.take_keys(), [key::encode(b"k"), key::encode(b"l")]);
+        assert_eq!(gc.horizons().of(b"", b""), Horizon { read_ts: 30, write_ts: 31 });
+        assert_eq!(gc.horizons().of(&key::encode(b"m"), b""), Horizon::default());
+        assert_eq!((gc.take_keys().len(), gc.dropped_total(), gc.handed_over_total()), (0, 3, 2));
     }
 
     #[test]
-    fn nothing_is_dropped_while_somebody_compares() {
-        let garbage = Arc::new(Garbage::default());
-        garbage.raise(30);
+    fn paused_filter_drops_nothing() {
+        let gc = Arc::new(Garbage::default());
+        gc.raise(30);
         let rollback = record(WriteKind::Rollback, 29, None);
-        let hold = garbage.hold();
-        let mut begun = garbage.filter();
-        drop(hold);
-        assert!(!begun.drops(&place(b"k", 29), &rollback));
-        assert!(garbage.filter().drops(&place(b"k", 29), &rollback));
+        let pause = gc.hold();
+        let mut paused_filter = gc.filter();
+        drop(pause);
+        assert!(!paused_filter.drops(&place(b"k", 29), &rollback));
+        assert!(gc.filter().drops(&place(b"k", 29), &rollback));
     }
 
     #[test]
-    fn keys_that_nobody_takes_are_bounded() {
-        let garbage = Arc::new(Garbage::default());
+    fn deferred_keys_are_bounded() {
+        let gc = Arc::new(Garbage::default());
         for number in 0..2 * KEYS_MAX {
-            garbage.hand_over(&number.to_be_bytes());
+            gc.hand_over(&number.to_be_bytes());
         }
-        assert_eq!(garbage.take_keys().len(), KEYS_MAX);
+        assert_eq!(gc.take_keys().len(), KEYS_MAX);
     }
 }

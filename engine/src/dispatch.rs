@@ -13,12 +13,13 @@ use super::{
     SstFile, TableInfo, Tier, TtlFilter, WriteError, WriteMode,
 };
 
-/// One shard's database. A handle: clones share it, and the last one to go, snapshots and iterators included, closes it.
+/// A handle to one shard's database, which closes when the last clone, snapshot and iterator are dropped.
 #[derive(Clone)]
 pub enum Engine {
     /// RocksDB.
     Rocks(RocksEngine),
     /// The simulated engine.
+    //RENAME Twin Sim
     Twin(TwinEngine),
     /// Another engine behind a test hook.
     Hooked(Arc<dyn EngineHook>),
@@ -48,15 +49,15 @@ macro_rules! dispatch {
 }
 
 impl Engine {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn batch(&self) -> EncodedBatch {
         EncodedBatch::default()
     }
 
-    /// Applies `batch` to the memtables. Not durable before the next flush.
+    /// Applies `batch` to the memtables. It is not durable until the next flush.
     ///
     /// # Errors
-    /// [`WriteError::Incomplete`] with [`WriteMode::Helper`] only while the disk is full.
+    /// With [`WriteMode::Blocking`], [`WriteError::Incomplete`] is returned only while the disk is full.
     #[inline]
     pub fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         match self {
@@ -66,7 +67,7 @@ impl Engine {
         }
     }
 
-    /// The state now. Takes a lock that background jobs take too, for about 100 ns; a single read needs none.
+    /// Takes a snapshot. Holds the DB mutex for about 100 ns; a single read needs no snapshot.
     #[inline]
     pub fn snapshot(&self) -> EngineSnapshot {
         match self {
@@ -76,31 +77,32 @@ impl Engine {
         }
     }
 
-    /// The newest value of `key`.
+    /// Returns the newest value of `key`.
     #[inline]
     pub fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
         dispatch!(self, engine => engine.get(cf, key, tier))
     }
 
-    /// The newest values of `keys`, in their order. Each key has its own answer.
+    /// Returns the newest values of `keys`, in order, with one result per key.
     pub fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
         dispatch!(self, engine => engine.multi_get(cf, keys, tier))
     }
 
-    /// Makes everything durable that was written before the call, all families together. Helpers only.
+    /// Makes all earlier writes durable, atomically across CFs. Blocks.
     ///
     /// # Errors
-    /// [`EngineError::NoSpace`]: it may be tried again, and the engine goes on taking writes if it can.
+    /// After [`EngineError::NoSpace`] the flush may be retried, and the engine accepts writes while it can.
     pub fn flush(&self) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.flush())
     }
 
-    /// Writes `entries`, which ascend strictly by engine key, to a new table file at `path` that any engine of this
-    /// kind can ingest, and syncs it. A file that is there is removed first. Helpers only. RocksDB's files are of format version 5, which TiKV reads.
+    /// Writes `entries`, in strictly ascending engine key order, to a new SST at `path` and syncs it. An existing file
+    /// is removed first. RocksDB's SSTs use format version 5, which TiKV reads. Blocks.
     ///
     /// # Errors
-    /// No entries, or entries out of order, are [`EngineError::Failed`].
+    /// [`EngineError::Failed`] if `entries` is empty or out of order.
+    //RENAME build_table build_sst
     pub fn build_table<I>(&self, cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
     where
         I: IntoIterator<Item = (Bytes, Bytes)>,
@@ -109,140 +111,141 @@ impl Engine {
         dispatch!(self, engine => engine.build_table(cf, path, entries))
     }
 
-    /// The table files in `folder`, and links to them that a crash left there; none if there is no such folder. Helpers
-    /// only.
-    pub fn tables(&self, folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
-        dispatch!(self, engine => engine.tables(folder))
+    /// Lists the SSTs in `dir`, including links that a crash left behind. A missing directory is empty. Blocks.
+    //RENAME tables external_ssts
+    pub fn tables(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
+        dispatch!(self, engine => engine.tables(dir))
     }
 
-    /// Removes a table file, if it is there. What was ingested stays. Helpers only.
+    /// Removes an external SST if it exists. Ingested data is not affected. Blocks.
+    //RENAME remove_table remove_external_sst
     pub fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.remove_table(path))
     }
 
-    /// Adds the entries of table files to `cf`, over what is there. Durable when it returns, ahead of earlier writes
-    /// that were not flushed. The files stay where they are and share their bytes with the database (hard links): they
-    /// may be removed, or ingested again, but never written to. Helpers only; writes with [`WriteMode::Core`] are
-    /// refused meanwhile.
+    /// Ingests SSTs into `cf`, overwriting existing keys. The data is durable on return, even if earlier writes are
+    /// not. The files stay in place and are hard-linked into the database: they may be removed or ingested again, but
+    /// never modified. Blocks; writes with [`WriteMode::Core`] are rejected meanwhile.
     pub fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.ingest(cf, files))
     }
 
-    /// Drops table files that lie entirely in `[start, end)`, whatever they hold: values, and *tombstones* too, so
-    /// that an older value in a file that reaches over the range's edge may reappear. Durable at once. Snapshots may
-    /// lose keys of the range. Helpers only. [`Engine::erase`] is the safe way to use it.
+    /// Drops the SSTs that lie entirely in `[start, end)`, including their *tombstones*, so an older value in an SST
+    /// that crosses a bound may reappear. Durable on return. Snapshots may lose keys in the range. Blocks.
+    /// [`Engine::erase`] is the safe way to use it.
     pub fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.delete_files_in_range(cf, start, end))
     }
 
-    /// Rewrites `[start, end)` of `cf` down to the last level. Helpers only, and long.
+    /// Compacts `[start, end)` of `cf` down to the bottommost level. Blocks for a long time.
     pub fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         dispatch!(self, engine => engine.compact(cf, start, end))
     }
 
-    /// Bytes on disk of each range of `cf`. Memtables do not count: the shard knows what it wrote since the flush.
+    /// Returns the size on disk of each range of `cf`. Memtables are excluded: the shard tracks unflushed writes.
     pub fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         dispatch!(self, engine => engine.approximate_bytes(cf, ranges))
     }
 
-    /// Memory of the memtables that take writes, over all families: what a flush now would write, and free.
+    /// Returns the size of the active memtables of all CFs, which a flush would write and free.
     #[inline]
     pub fn memtable_bytes(&self) -> u64 {
         dispatch!(self, engine => engine.memtable_bytes())
     }
 
-    /// Bytes of table files.
+    /// Returns the total size of the SSTs.
     pub fn disk_bytes(&self) -> u64 {
         dispatch!(self, engine => engine.disk_bytes())
     }
 
-    /// Sequence number of the last write. Each operation of a batch takes one.
+    /// Returns the sequence number of the last write. Each operation of a batch consumes one.
     #[inline]
     pub fn last_sequence(&self) -> u64 {
         dispatch!(self, engine => engine.last_sequence())
     }
 
-    /// Sequence number up to which our own flushes made the state durable. Zero after opening.
+    /// Returns the sequence number up to which [`Engine::flush`] has made writes durable; 0 after opening.
     #[inline]
     pub fn flushed_sequence(&self) -> u64 {
         dispatch!(self, engine => engine.flushed_sequence())
     }
 
-    /// What the engine says about itself. Helpers only.
+    /// Returns the engine's statistics. Blocks.
     pub fn stats(&self) -> EngineStats {
         dispatch!(self, engine => engine.stats())
     }
 
-    /// The safe point that its compactions of family `write` go by, and the keys that they leave to the shard.
+    /// Returns the GC state that the compaction filter of the write CF uses.
+    //RENAME garbage gc_context
     pub fn garbage(&self) -> Arc<Garbage> {
         dispatch!(self, engine => engine.garbage())
     }
 
-    /// The rule by which its compactions drop expired raw values, if any can expire.
+    /// Returns the compaction filter for expired raw values, if TTL is configured.
     pub fn ttl(&self) -> Option<TtlFilter> {
         dispatch!(self, engine => engine.ttl())
     }
 
-    /// Where reads, compactions and the scrub report corrupt SSTs.
+    /// Returns the set to which reads, compactions and the scrub report corrupt SSTs.
     pub fn corruption(&self) -> Arc<CorruptionReports> {
         dispatch!(self, engine => engine.corruption())
     }
 
-    /// The live SSTs. Blocks.
+    /// Lists the live SSTs. Blocks.
     pub fn sst_files(&self) -> Result<Vec<SstFile>, EngineError> {
         dispatch!(self, engine => engine.sst_files())
     }
 
-    /// Verifies about `bytes` more of `file`, and reports it if it is corrupt. True when the file is done or gone. Blocks.
+    /// Verifies about `bytes` more of `file` and reports corruption. Returns true if the file is done or gone. Blocks.
     pub fn scrub(&self, file: &SstFile, cursor: &mut ScrubCursor, bytes: u64) -> bool {
         dispatch!(self, engine => engine.scrub(file, cursor, bytes))
     }
 
-    /// Flushes, then removes SSTs from any level without reading them. Their values are lost and the values that their tombstones
-    /// hid reappear, so newer range tombstones must cover everything that still matters. Open snapshots keep the old state.
-    /// Blocks; writes with [`WriteMode::Core`] are refused meanwhile.
+    /// Flushes, then removes SSTs from any level without reading them. Their values are lost and the values that their
+    /// tombstones hid reappear, so newer range tombstones must cover all live keys. Open snapshots keep the old state.
+    /// Blocks; writes with [`WriteMode::Core`] are rejected meanwhile.
     pub fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.drop_sst_files(numbers))
     }
 
-    /// Flushes, stops background work and refuses writes from then on. Files and lock are released with the last
-    /// handle, snapshot and iterator. Helpers only. Dropping an engine without this loses what was not flushed.
+    /// Flushes, stops background work and rejects further writes. The files and the lock are released with the last
+    /// handle, snapshot and iterator. Blocks. An engine that is dropped without `close` loses unflushed writes.
     pub fn close(&self) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.close())
     }
 
-    /// Removes all keys in `[start, end)` of `families` and gives their disk space back where whole files allow it.
-    /// When it returns, the range is empty and durably so. Helpers only; nobody may write into the range meanwhile.
+    /// Durably removes all keys in `[start, end)` of `cfs`, and frees the SSTs that lie entirely in the range. Blocks.
+    /// The caller must prevent writes to the range meanwhile.
     ///
-    /// A range tombstone, a flush, then the files: a crash in between finds the range empty or whole. The last step
-    /// looks again, since a dropped file may have been what hid an older value.
-    pub fn erase(&self, families: &[Cf], start: &[u8], end: &[u8]) -> Result<(), EngineError> {
-        let bury = |families: &[Cf]| -> Result<(), EngineError> {
+    /// It flushes a range tombstone before it drops SSTs, so a crash in between leaves the range empty or intact. It
+    /// then checks the range again, because a dropped SST may have held the tombstone that hid an older value.
+    pub fn erase(&self, cfs: &[Cf], start: &[u8], end: &[u8]) -> Result<(), EngineError> {
+        let delete_and_flush = |cfs: &[Cf]| -> Result<(), EngineError> {
             let mut batch = self.batch();
-            for &cf in families {
+            for &cf in cfs {
                 batch.delete_range(cf, start, end);
             }
             self.write(batch, WriteMode::Helper)?;
             self.flush()
         };
-        bury(families)?;
-        for &cf in families {
+        delete_and_flush(cfs)?;
+        for &cf in cfs {
             self.delete_files_in_range(cf, start, end)?;
         }
         let snapshot = self.snapshot();
-        let mut risen = Vec::new();
-        for &cf in families {
+        let mut resurfaced = Vec::new();
+        for &cf in cfs {
             let mut iter = snapshot.iter(cf, start, end, Tier::Disk, false);
             if iter.first().map_err(|error| EngineError::Failed(error.to_string()))?.is_some() {
-                risen.push(cf);
+                resurfaced.push(cf);
             }
         }
-        if risen.is_empty() { Ok(()) } else { bury(&risen) }
+        if resurfaced.is_empty() { Ok(()) } else { delete_and_flush(&resurfaced) }
     }
 
     fn before_durable_change(&self) -> Result<(), EngineError> {

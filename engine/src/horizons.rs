@@ -1,6 +1,6 @@
 //! The GC horizons of an engine by key range: the timestamps below which removed versions make a request unsafe.
 //!
-//! A horizon is durable before the removal that raised it is visible. The format is in docs/formats.md.
+//! A horizon is durable before the removal that raised it is visible. See docs/reference/formats.md for the file.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError, RwLock};
@@ -12,10 +12,10 @@ use prost::Message as _;
 use super::EngineError;
 
 const FORMAT: u32 = 1;
-/// Beyond this, neighbouring ranges are joined. That refuses more requests, never fewer.
+/// Above this many ranges, neighbours are merged. Merging rejects more requests, never fewer.
 const RANGES_MAX: usize = 2048;
 
-/// A [`Horizon`] as records and messages carry it.
+/// The protobuf form of a [`Horizon`].
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct HorizonRecord {
     /// See [`Horizon::read_ts`].
@@ -108,7 +108,7 @@ impl Map {
 
 type Persist = Box<dyn Fn(&[u8]) -> Result<(), EngineError> + Send + Sync>;
 
-/// An engine's horizons, by encoded keys without the `z`. They only rise.
+/// An engine's GC horizons, by encoded key without the `z` prefix. They never decrease.
 pub struct Horizons {
     map: RwLock<Map>,
     /// No horizon is above this, so most requests take no lock.
@@ -129,12 +129,12 @@ impl Default for Horizons {
 }
 
 impl Horizons {
-    /// Loads what `persist` last stored. An engine that is not new and has no valid file may have removed anything below the safe
-    /// point: see [`Horizons::complete`].
+    /// Loads the file that `persist` last stored. An existing engine without a valid file may have removed any version
+    /// below the safe point: see [`Horizons::complete`].
     pub(super) fn open(file: Option<&[u8]>, is_new: bool, persist: Persist) -> Horizons {
         let map = file.and_then(Map::parse).unwrap_or_else(|| Map::new(!is_new));
         if is_new {
-            // A failure only makes the next start assume the worst.
+            // After a failure the next start treats the horizons as incomplete, which is safe.
             let _ = persist(&map.to_file());
         }
         let highest = map.within(b"", b"").fold(Horizon::default(), Horizon::join);
@@ -142,13 +142,14 @@ impl Horizons {
         Horizons { map: RwLock::new(map), highest_ts, persist: Mutex::new(persist) }
     }
 
-    /// True if no range has a horizon above `ts`.
+    /// Returns whether no range has a horizon above `ts`.
     #[inline]
     pub fn are_all_below(&self, ts: u64) -> bool {
         self.highest_ts.load(Ordering::Acquire) <= ts
     }
 
-    /// The highest horizon in `[start, end)`; an empty `end` is infinity.
+    /// Returns the highest horizon in `[start, end)`. An empty `end` is unbounded.
+    //RENAME of max_in_range
     pub fn of(&self, start: &[u8], end: &[u8]) -> Horizon {
         self.map
             .read()
@@ -157,7 +158,7 @@ impl Horizons {
             .fold(Horizon::default(), Horizon::join)
     }
 
-    /// Whether [`Horizons::complete`] is still needed.
+    /// Returns whether [`Horizons::complete`] is still needed.
     pub fn is_incomplete(&self) -> bool {
         self.map.read().unwrap_or_else(PoisonError::into_inner).is_incomplete
     }
@@ -165,14 +166,14 @@ impl Horizons {
     /// Raises the horizon of each `[start, end)` durably. Blocks.
     ///
     /// # Errors
-    /// The file could not be written. Nothing changes then.
+    /// Fails, and changes nothing, if the file cannot be written.
     pub fn raise<K: AsRef<[u8]>>(&self, raised: &[(K, K, Horizon)]) -> Result<(), EngineError> {
         self.update(|map| {
             raised.iter().for_each(|(start, end, horizon)| map.raise(start.as_ref(), end.as_ref(), *horizon))
         })
     }
 
-    /// Covers the removals that were not recorded, all of which were at or below `safe_point`. Blocks.
+    /// Raises all horizons to `safe_point`, which covers the removals that were not recorded. Blocks.
     ///
     /// # Errors
     /// As [`Horizons::raise`].

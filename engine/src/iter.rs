@@ -1,4 +1,4 @@
-//! The engine iterator, which dispatches each move to its backend.
+//! The engine iterator, which dispatches each call to its backend.
 
 use mvcc::ReadError;
 
@@ -6,17 +6,18 @@ use super::Entry;
 use super::rocks::RocksIter;
 use super::sim::TwinIter;
 
-/// A place among the entries of a family. It has no `valid()`: each move says where it arrived, `None` past either
-/// end, or why it cannot know. After an error every step repeats it until the next seek.
+/// An iterator over one CF. It has no `valid()`: each call returns the new entry, `None` past either end, or an error.
+/// After an error, `next` and `prev` repeat the error until the next seek.
 pub enum EngineIter {
     /// An iterator of RocksDB.
     Rocks(RocksIter),
     /// An iterator of the simulated engine. Boxed, so that it does not enlarge the RocksDB variant.
+    //RENAME Twin Sim
     Twin(Box<TwinIter>),
 }
 
 impl EngineIter {
-    /// To the first entry of the range.
+    /// Seeks to the first entry of the range.
     #[inline]
     pub fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
@@ -25,7 +26,7 @@ impl EngineIter {
         }
     }
 
-    /// To the last entry of the range.
+    /// Seeks to the last entry of the range.
     #[inline]
     pub fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
@@ -34,7 +35,7 @@ impl EngineIter {
         }
     }
 
-    /// To the first entry at or after `key`.
+    /// Seeks to the first entry at or after `key`.
     #[inline]
     pub fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
@@ -43,7 +44,7 @@ impl EngineIter {
         }
     }
 
-    /// To the last entry at or before `key`.
+    /// Seeks to the last entry at or before `key`.
     #[inline]
     pub fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
@@ -52,7 +53,7 @@ impl EngineIter {
         }
     }
 
-    /// One entry up; `None` before the first seek.
+    /// Steps to the next entry. Returns `None` before the first seek.
     #[inline]
     #[allow(clippy::should_implement_trait, reason = "the entry borrows from the iterator")]
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
@@ -62,7 +63,7 @@ impl EngineIter {
         }
     }
 
-    /// One entry down; `None` before the first seek.
+    /// Steps to the previous entry. Returns `None` before the first seek.
     #[inline]
     pub fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
@@ -71,7 +72,7 @@ impl EngineIter {
         }
     }
 
-    /// The entry it stands on, as the last move returned it.
+    /// Returns the current entry.
     #[inline]
     pub fn entry(&self) -> Option<Entry<'_>> {
         match self {

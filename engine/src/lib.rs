@@ -1,23 +1,22 @@
-//! The storage engine of a shard: four families of sorted keys, without a log of its own.
+//! The storage engine of a shard: four column families (CFs), with no write-ahead log (WAL) of their own.
 //!
-//! [`Engine`] is the enum that the rest of the shard is written against. [`rocks::RocksEngine`] is RocksDB with
-//! its write-ahead log off; [`sim::TwinEngine`] is the same in plain Rust for the simulator, with RocksDB's habits
-//! that matter after a crash and a seeded choice of when they show.
+//! [`Engine`] has two backends. [`rocks::RocksEngine`] is RocksDB with its WAL disabled. [`sim::SimEngine`] is the
+//! simulator's in-memory engine, which reproduces RocksDB's crash behaviour deterministically from a seed.
 //!
-//! What both promise (and `tests/it/engine_differential` compares):
+//! Both give these guarantees, which the differential tests check:
 //!
-//! - A batch is applied whole or not at all, and batches are visible in the order of the calls.
-//! - After a crash the state is a *prefix of the order of writes*, over all families together, which ends at or after
-//!   the last [`Engine::flush`] that returned `Ok`. The engine may flush by itself at any write.
-//! - [`Engine::ingest`] and [`Engine::delete_files_in_range`] are durable at once and jump ahead of that order. So
-//!   the shard flushes before either.
-//! - A read with [`Tier::Cache`] never waits for the disk. It says [`ReadError::NotCached`] instead, and never takes
-//!   that for a missing key or the end of a range.
-//! - A write with [`WriteMode::Core`] never waits for room, nor behind a helper. It says [`WriteError::Incomplete`]
-//!   instead, with the batch, and nothing of it was written.
+//! - Batches are atomic, and become visible in call order.
+//! - After a crash the state is a *prefix of the write order* across all CFs, and includes the last successful
+//!   [`Engine::flush`]. The engine may also flush by itself at any write.
+//! - [`Engine::ingest`] and [`Engine::delete_files_in_range`] are durable on return, ahead of unflushed writes. The
+//!   shard therefore flushes before either.
+//! - A read with [`Tier::Cache`] never waits for the disk. It returns [`ReadError::NotCached`] instead, and never
+//!   reports a cache miss as a missing key or the end of a range.
+//! - A write with [`WriteMode::Core`] never waits for a write stall or a blocking call. It writes nothing and returns
+//!   the batch in [`WriteError::Incomplete`] instead.
 //!
-//! Keys here are the engine's: data keys carry their `z`. [`RegionView`] is the door for code that speaks of a
-//! region's keys without it.
+//! Methods documented as blocking must run on the blocking pool, not on a core. All keys are engine keys, in which data
+//! keys have the `z` prefix. [`RegionView`] reads a region's keys without the prefix.
 
 mod batch;
 mod compaction_filter;
@@ -50,37 +49,38 @@ pub use sst::{CorruptionReports, ScrubCursor, SstFile};
 pub use ttl::{RawFormat, TtlFilter, Verdict};
 pub use view::{RegionCursor, RegionView};
 
-/// How far down a read may go.
+/// The deepest storage tier that a read may access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tier {
-    /// Memtables and block cache: for cores. What is not there is [`ReadError::NotCached`].
+    /// Memtables and block cache only, for cores. A miss is [`ReadError::NotCached`].
     Cache,
-    /// The files too: for helpers, as it may block.
+    /// SSTs too. The read may block, so it must run on the blocking pool.
     Disk,
 }
 
-/// Who writes.
+/// Whether a write may block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteMode {
-    /// A core: refused rather than delayed, and refused while a helper is inside a long call of the same engine.
+    /// For cores: the write is rejected during a write stall, or while a blocking call would delay it.
     Core,
-    /// A helper: may wait for the engine to catch up.
+    /// For the blocking pool: the write waits out a stall.
+    //RENAME Helper Blocking
     Helper,
 }
 
-/// Why the engine did not do what it was asked. Each of these but [`EngineError::NoSpace`] ends the shard's service.
+/// An engine error. Every variant except [`EngineError::NoSpace`] stops the shard.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
     /// The disk is full.
     #[error("no space left: {0}")]
     NoSpace(String),
-    /// Data read back is not what was written.
+    /// Stored data is corrupt.
     #[error("corruption: {0}")]
     Corruption(String),
     /// The engine was closed or killed.
     #[error("the engine is closed")]
     Closed,
-    /// Anything else that went wrong, a background error included.
+    /// Any other failure, including a background error.
     #[error("engine failed: {0}")]
     Failed(String),
 }
@@ -88,55 +88,55 @@ pub enum EngineError {
 /// Why a batch was not written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// No room or not the time: nothing was written; the same batch, given back here, may be tried again later. A helper
-    /// hears it only while the disk is full.
-    #[error("the engine is behind")]
+    /// Nothing was written, and the returned batch may be retried later. A [`WriteMode::Blocking`] write gets this
+    /// error only while the disk is full.
+    #[error("the engine is stalling writes")]
     Incomplete(EncodedBatch),
-    /// The engine failed. Whether the batch is in the memtable is unknown, and no further write may follow.
+    /// The engine failed. The batch may or may not be in the memtable, and no further write may follow.
     #[error(transparent)]
     Failed(#[from] EngineError),
 }
 
 impl From<WriteError> for EngineError {
-    /// What a helper's write has met.
+    /// Converts the error of a [`WriteMode::Blocking`] write, for which `Incomplete` means a full disk.
     fn from(error: WriteError) -> EngineError {
         match error {
-            WriteError::Incomplete(_) => EngineError::NoSpace("the engine takes no writes".into()),
+            WriteError::Incomplete(_) => EngineError::NoSpace("the engine rejects writes".into()),
             WriteError::Failed(error) => error,
         }
     }
 }
 
-/// What the engine says about itself. Polled on a helper, since it takes the engine's locks.
+/// Engine statistics. Collecting them takes the engine's locks, so they are polled on the blocking pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
-    /// Writes are refused (core) or blocked (helper) until the engine has caught up.
+    /// A write stall rejects core writes and blocks all others.
     pub writes_stopped: bool,
-    /// Bytes per second to which writes are held back; 0 if they are not. Cores are refused then too.
+    /// The delayed write rate, or 0 if writes are not delayed. Core writes are rejected while it is set.
     pub delayed_bytes_per_second: u64,
     /// Failures of flushes and compactions since the engine was opened.
     pub background_errors: u64,
     /// Bytes that compactions still have to rewrite, by the engine's estimate.
     pub pending_compaction_bytes: u64,
-    /// Files in level 0 of the family that has most of them.
+    /// Level-0 files of the CF that has the most.
     pub l0_files: u64,
-    /// The most level-0 files that one read may have to check. The files of a Raft snapshot are many, but do not overlap.
+    /// The most level-0 files that one read may have to check. A Raft snapshot's many files do not overlap.
     pub l0_depth: u64,
-    /// Memory of memtables that take writes or wait for a flush.
+    /// Size of the active and immutable memtables.
     pub memtable_bytes: u64,
-    /// Point tombstones in the memtables that take writes.
+    /// Point tombstones in the active memtables.
     pub memtable_tombstones: u64,
     /// Cache-tier iterators that gave up because they skipped too many dead entries, since the engine was opened.
     pub slow_scans: u64,
-    /// Memtables that wait for a flush, over all families.
+    /// Memtables that wait for a flush, over all CFs.
     pub immutable_memtables: u64,
-    /// Memory of the block cache in use; shared, so the same for all engines of a node.
+    /// Block cache usage. All engines of a node share the cache and report the same value.
     pub block_cache_bytes: u64,
-    /// The part of it that readers hold and that cannot be evicted.
+    /// Block cache bytes that readers have pinned.
     pub block_cache_pinned_bytes: u64,
-    /// Flushes and compactions that run now.
+    /// Running flushes and compactions.
     pub background_jobs: u64,
-    /// Bytes of table files, those that only old snapshots need included.
+    /// Total size of the SSTs, including obsolete ones that are still in use.
     pub disk_bytes: u64,
     /// Engine snapshots that are open.
     pub snapshots: u64,
@@ -144,16 +144,17 @@ pub struct EngineStats {
     pub last_sequence: u64,
 }
 
-/// A table file that was built.
+/// Describes an SST that [`Engine::build_sst`] wrote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME TableInfo ExternalSstInfo
 pub struct TableInfo {
     /// Entries in the file.
     pub entries: u64,
-    /// Its length.
+    /// File size.
     pub file_bytes: u64,
 }
 
-/// From the newest version that `key` can have to behind its oldest.
+/// Returns the half-open key range of all MVCC versions of `key`.
 fn versions_range(key: &[u8]) -> (Vec<u8>, Vec<u8>) {
     ([key, &[0; mvcc::txn::key::TS_BYTES]].concat(), mvcc::txn::key::after(key))
 }
@@ -161,7 +162,7 @@ fn versions_range(key: &[u8]) -> (Vec<u8>, Vec<u8>) {
 /// A key and its value, borrowed until the iterator moves.
 pub type Entry<'a> = (&'a [u8], &'a [u8]);
 
-/// The engine's range for a region's `[start, end)`, where an empty `end` is infinity.
+/// Returns the engine key range of a region's `[start, end)`. An empty `end` is unbounded.
 pub fn data_range(start: &[u8], end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (keys::data_key(start), keys::data_end_key(end))
 }

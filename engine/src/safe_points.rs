@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The safe points that PD last reported. Zero collects nothing.
+/// The safe points that PD last reported. A safe point of 0 disables GC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SafePoints {
     /// Applies to all keys outside of `keyspaces`.
@@ -17,18 +17,20 @@ impl From<u64> for SafePoints {
     }
 }
 
-/// The mode byte and the keyspace id of an encoded key, as one number.
+/// Returns the mode byte and the keyspace id of an encoded key, as one number.
 fn prefix(key: &[u8]) -> Option<u32> {
     key.first_chunk().map(|prefix| u32::from_be_bytes(*prefix)).filter(|_| matches!(key[0], b'r' | b'x'))
 }
 
 impl SafePoints {
-    /// The safe point of an encoded key.
+    /// Returns the safe point of an encoded key.
+    //RENAME of_key for_key
     pub fn of_key(&self, key: &[u8]) -> u64 {
         prefix(key).and_then(|prefix| self.keyspaces.get(&(prefix & 0xFF_FFFF))).copied().unwrap_or(self.cluster)
     }
 
-    /// The safe point of the encoded range `[start, end)`: its keyspace's if it lies within one, else the lowest of all.
+    /// Returns the lowest safe point that applies to the encoded range `[start, end)`.
+    //RENAME of_range for_range
     pub fn of_range(&self, start: &[u8], end: &[u8]) -> u64 {
         let ends_inside = |prefix: u32| {
             let bound = mvcc::txn::key::encode(&(prefix + 1).to_be_bytes());
@@ -47,7 +49,7 @@ impl SafePoints {
         self.keyspaces.iter().filter(|(id, _)| has_keys_of(**id)).map(|(_, ts)| *ts).fold(self.cluster, u64::min)
     }
 
-    /// The highest of all.
+    /// Returns the highest safe point of the cluster and all keyspaces.
     pub fn highest(&self) -> u64 {
         self.keyspaces.values().copied().fold(self.cluster, u64::max)
     }
@@ -62,12 +64,12 @@ mod tests {
     #[test]
     fn each_keyspace_follows_its_own_safe_point() {
         let points = SafePoints { cluster: 50, keyspaces: BTreeMap::from([(1, 10), (2, 90), (0xFF_FFFF, 70)]) };
-        let of = |start: &[u8], end: &[u8]| points.of_range(&encode(start), &encode(end));
-        assert_eq!(of(b"x\0\0\0", b"x\0\0\x01"), 50);
-        assert_eq!(of(b"x\0\0\x01", b"x\0\0\x02"), 10);
-        assert_eq!(of(b"r\0\0\x02a", b"r\0\0\x02b"), 90);
-        assert_eq!(of(b"x\xFF\xFF\xFF", b"y\0\0\0"), 70);
-        assert_eq!(of(b"x\0\0\x02", b"x\0\0\x04"), 50, "the lowest of two keyspaces");
-        assert_eq!((of(b"t", b"u"), points.of_range(b"", b"")), (50, 10));
+        let safe_point = |start: &[u8], end: &[u8]| points.of_range(&encode(start), &encode(end));
+        assert_eq!(safe_point(b"x\0\0\0", b"x\0\0\x01"), 50);
+        assert_eq!(safe_point(b"x\0\0\x01", b"x\0\0\x02"), 10);
+        assert_eq!(safe_point(b"r\0\0\x02a", b"r\0\0\x02b"), 90);
+        assert_eq!(safe_point(b"x\xFF\xFF\xFF", b"y\0\0\0"), 70);
+        assert_eq!(safe_point(b"x\0\0\x02", b"x\0\0\x04"), 50, "the lowest of two keyspaces");
+        assert_eq!((safe_point(b"t", b"u"), points.of_range(b"", b"")), (50, 10));
     }
 }

@@ -7,18 +7,18 @@ use super::rocks::RocksSnapshot;
 use super::sim::TwinSnapshot;
 use super::{EngineIter, Tier, versions_range};
 
-/// A frozen state of an engine. Clones share it; it can go to a helper while the core keeps one.
-/// Its iterators keep the state alive by themselves.
+/// A consistent view of an engine. Clones share it and may be sent to other threads. Its iterators keep it alive.
 #[derive(Clone)]
 pub enum EngineSnapshot {
     /// A snapshot of RocksDB.
     Rocks(RocksSnapshot),
     /// A snapshot of the simulated engine.
+    //RENAME Twin Sim
     Twin(TwinSnapshot),
 }
 
 impl EngineSnapshot {
-    /// Sequence number of the last write it sees.
+    /// Returns the sequence number of the last visible write.
     #[inline]
     pub fn sequence(&self) -> u64 {
         match self {
@@ -27,7 +27,7 @@ impl EngineSnapshot {
         }
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     #[inline]
     pub fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
         match self {
@@ -36,7 +36,7 @@ impl EngineSnapshot {
         }
     }
 
-    /// The values of `keys`, in their order. Each key has its own answer.
+    /// Returns the values of `keys`, in order, with one result per key.
     pub fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
         match self {
             EngineSnapshot::Rocks(snapshot) => snapshot.multi_get(cf, keys, tier),
@@ -44,8 +44,8 @@ impl EngineSnapshot {
         }
     }
 
-    /// An iterator over `[lower, upper)`; an empty bound is none. `fill_cache` says whether blocks that it reads from
-    /// disk stay in the block cache; long scans say no.
+    /// Creates an iterator over `[lower, upper)`; an empty bound is unbounded. `fill_cache` adds the blocks that it
+    /// reads from disk to the block cache, which long scans should avoid.
     #[inline]
     pub fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, fill_cache: bool) -> EngineIter {
         match self {
@@ -56,8 +56,8 @@ impl EngineSnapshot {
         }
     }
 
-    /// An iterator over the entries of family `write` that are `key` and a timestamp. It goes forwards only, and seeks only to such
-    /// places; for that it need not read the files that have none of them.
+    /// Creates an iterator over the MVCC versions of `key` in the write CF. It may only step forwards and seek to
+    /// versions of `key`. In return, prefix filters let it skip SSTs that do not contain the key.
     pub fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> EngineIter {
         match self {
             EngineSnapshot::Rocks(snapshot) => EngineIter::Rocks(snapshot.versions(key, tier, fill_cache)),

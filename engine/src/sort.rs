@@ -1,55 +1,56 @@
-//! Large batches in key order.
+//! Sorts large write batches by key.
 //!
-//! RocksDB puts them into its memtable sooner, since the place of each key is near that of the last, and what leads there is in the
-//! processor's cache: 1.2 µs a key in batches of 200,000, and 3.7 µs in the order in which they came (a million keys of 16 + 128
-//! bytes, 2026-12).
+//! Sorted memtable inserts find their skiplist path in the CPU cache. They take 1.2 µs per key in batches of 200,000,
+//! against 3.7 µs unsorted (measured with a million 16-byte keys and 128-byte values).
 
 use super::{BatchOp, EncodedBatch};
 
-/// A batch with the same effect: each key once, with its last change, each family's keys in order. What deletes a range stays
-/// between what comes before and after it. Costs a sort and a copy.
+/// Returns an equivalent batch with each CF's keys sorted and only the last operation on each key. No operation moves
+/// across a range deletion. Costs a sort and a copy.
+//RENAME in_key_order sort_batch
 pub fn in_key_order(batch: &EncodedBatch) -> EncodedBatch {
     let mut ordered = EncodedBatch::new();
-    let mut families: [Vec<BatchOp<'_>>; 4] = Default::default();
+    let mut cfs: [Vec<BatchOp<'_>>; 4] = Default::default();
     for op in batch.ops() {
         if matches!(op, BatchOp::DeleteRange(..)) {
-            families.iter_mut().for_each(|family| add_ordered(&mut ordered, family));
+            cfs.iter_mut().for_each(|ops| add_ordered(&mut ordered, ops));
             ordered.add(op);
         } else {
-            families[op.place().0.index()].push(op);
+            cfs[op.place().0.index()].push(op);
         }
     }
-    families.iter_mut().for_each(|family| add_ordered(&mut ordered, family));
+    cfs.iter_mut().for_each(|ops| add_ordered(&mut ordered, ops));
     ordered
 }
 
-/// Moves the changes of one family over.
-fn add_ordered<'a>(ordered: &mut EncodedBatch, family: &mut Vec<BatchOp<'a>>) {
+/// Drains the operations of one CF into `ordered`.
+fn add_ordered<'a>(ordered: &mut EncodedBatch, ops: &mut Vec<BatchOp<'a>>) {
     let key = |op: &BatchOp<'a>| op.place().1;
-    let Some(first) = family.first().map(key) else { return };
-    let shared = family.iter().fold(first.len(), |len, op| shared_len(&first[..len], key(op)));
-    // With their numbers: of the changes of one key the last one stays last.
-    let mut order: Vec<_> = family.iter().map(|op| SortKey::of(&key(op)[shared..])).zip(0..).collect();
+    let Some(first) = ops.first().map(key) else { return };
+    let shared = ops.iter().fold(first.len(), |len, op| shared_len(&first[..len], key(op)));
+    // The index breaks ties, so the last operation on a key stays last.
+    let mut order: Vec<_> = ops.iter().map(|op| SortKey::of(&key(op)[shared..])).zip(0..).collect();
     order.sort_unstable();
-    for &(_, number) in order.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last) {
-        ordered.add(family[number]);
+    for &(_, index) in order.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last) {
+        ordered.add(ops[index]);
     }
-    family.clear();
+    ops.clear();
 }
 
 fn shared_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// A key that is ordered as its bytes are, mostly without a look at them: they lie far apart.
+/// Compares like its key, but usually without a cache miss on the key's bytes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SortKey<'a> {
-    /// Its first bytes, zeros, and in the lowest byte how many there are.
+    /// The first 15 bytes, zero-padded, followed by their count.
     head: u128,
     rest: Option<&'a [u8]>,
 }
 
 impl SortKey<'_> {
+    //RENAME of new
     fn of(key: &[u8]) -> SortKey<'_> {
         const HEAD_BYTES: usize = 15;
         let (first, rest) = key.split_at(key.len().min(HEAD_BYTES));
@@ -67,7 +68,7 @@ mod tests {
     use mvcc::Cf;
 
     #[test]
-    fn in_key_order_the_last_change_of_each_key_counts_and_deleted_ranges_keep_their_place() {
+    fn sort_keeps_last_op_per_key_and_does_not_cross_range_deletions() {
         let mut batch = EncodedBatch::new();
         batch.put(Cf::Write, b"a", b"1");
         batch.put(Cf::Default, b"b", b"1");
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn sort_keys_compare_as_their_bytes_do() {
+    fn sort_keys_compare_like_bytes() {
         let keys: Vec<Vec<u8>> = (0..20)
             .flat_map(|zeros| [&[][..], &[1], &[15], &[255, 0]].map(|end| [&vec![0; zeros], end].concat()))
             .collect();
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_differ_late_or_by_their_length_are_in_order() {
+    fn sorts_keys_with_long_common_prefixes() {
         let keys: [&[u8]; 6] =
             [b"shared", b"shared\0", b"shared\0\0\0\0\0\0\0\0a", b"shared\0\0\0\0\0\0\0\0b", b"sharedb", b"sharedc"];
         let mut batch = EncodedBatch::new();

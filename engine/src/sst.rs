@@ -1,4 +1,4 @@
-//! An engine's SST files as the scrub and the repair see them.
+//! SST metadata and corruption reports, for scrubbing and repair.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,22 +9,22 @@ use mvcc::Cf;
 /// A live SST.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SstFile {
-    /// Its number, which names it within the engine.
+    /// The file number, unique within the engine.
     pub number: u64,
-    /// Its column family.
+    /// The column family.
     pub cf: Cf,
-    /// Its first engine key.
+    /// The smallest engine key.
     pub first: Vec<u8>,
-    /// Its last engine key, inclusive.
+    /// The largest engine key, inclusive.
     pub last: Vec<u8>,
-    /// Its length.
+    /// The file size.
     pub bytes: u64,
     /// The CRC-32C of the whole file; `None` for files of release 0.1.0.
     pub checksum: Option<u32>,
 }
 
 impl SstFile {
-    /// Whether the file may hold data of the region range `[start, end)`.
+    /// Returns whether the file may hold data of the region range `[start, end)`.
     pub fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
         let (lower, upper) = super::data_range(start, end);
         self.cf != Cf::Raft && self.first < upper && lower <= self.last
@@ -40,7 +40,7 @@ pub struct ScrubCursor {
     pub(super) key: Option<Vec<u8>>,
 }
 
-/// The corrupt SSTs that reads, compactions and the scrub have met. Any thread may report one.
+/// The corrupt SSTs that reads, compactions and the scrub have found. Any thread may report one.
 #[derive(Debug, Default)]
 pub struct CorruptionReports {
     has_reports: AtomicBool,
@@ -63,29 +63,29 @@ impl CorruptionReports {
         }
     }
 
-    /// Asks for a scrub of all files before its time.
+    /// Requests a scrub of all files ahead of schedule.
     pub fn request_scrub(&self) {
         self.is_scrub_wanted.store(true, Ordering::Release);
     }
 
-    /// Whether a scrub was requested since the last call.
+    /// Returns whether a scrub was requested since the last call.
     pub fn take_scrub_request(&self) -> bool {
         self.is_scrub_wanted.swap(false, Ordering::AcqRel)
     }
 
-    /// Whether [`CorruptionReports::take`] has anything.
+    /// Returns whether [`CorruptionReports::take`] would return any file.
     pub fn has_reports(&self) -> bool {
         self.has_reports.load(Ordering::Acquire)
     }
 
-    /// The files reported since the last call.
+    /// Takes the files reported since the last call.
     pub fn take(&self) -> BTreeSet<u64> {
         self.has_reports.store(false, Ordering::Release);
         std::mem::take(&mut *self.files.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// The number of the first `NUMBER.sst` in `text`.
+/// Returns the number of the first `NUMBER.sst` in `text`.
 pub(super) fn file_number(text: &str) -> Option<u64> {
     text.match_indices(".sst").find_map(|(at, _)| text[..at].rsplit(|c: char| !c.is_ascii_digit()).next()?.parse().ok())
 }

@@ -1,40 +1,42 @@
-//! Which raw values have expired, for the engine's compactions.
+//! The compaction filter for expired raw values.
 //!
-//! Reads decide for themselves; this only gives the space back. It must never touch a key that is not raw data.
+//! Reads check expiry themselves, so the filter only reclaims space. It must never touch a key that is not raw data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::keys;
 
-/// How raw values carry their expiry (`kvrpcpb.APIVersion` and `storage.enable-ttl`).
+/// How raw values encode their expiry (`kvrpcpb.APIVersion` and `storage.enable-ttl`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RawFormat {
     /// The value alone: nothing expires.
     V1,
-    /// The value, then the expiry in unix seconds as 8 bytes big-endian; 0 means never.
+    /// The value, then the expiry in Unix seconds as 8 big-endian bytes; 0 means never.
     V1Ttl,
-    /// The value, perhaps the 8 bytes of the expiry, then a byte of flags. Only keys of the raw keyspace (`r`).
+    /// The value, an optional 8-byte expiry, then a flags byte. Applies only to raw keys (prefix `r`).
     V2,
 }
 
-/// What a compaction does with an entry.
+/// The filter's decision for one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Verdict TtlDecision
 pub enum Verdict {
-    /// Leaves it.
+    /// Keep the entry.
     Keep,
-    /// Drops it.
+    /// Drop the entry.
     Remove,
-    /// Replaces its value by `TOMBSTONE_V2`.
+    /// Replace the value with an API V2 deletion marker.
+    //RENAME Bury MarkDeleted
     Bury,
 }
 
-/// A deleted value of API version 2: flags alone, with the bit for deletion.
+/// An API V2 deletion marker: only the flags byte, with the deletion bit set.
 pub(crate) const TOMBSTONE_V2: &[u8] = &[FLAG_DELETED];
 const FLAG_EXPIRES: u8 = 0b01;
 const FLAG_DELETED: u8 = 0b10;
 
-/// The rule by which compactions of family `default` drop expired raw values.
+/// Drops expired raw values in compactions of the default CF.
 #[derive(Clone, Debug)]
 pub struct TtlFilter {
     format: RawFormat,
@@ -42,20 +44,20 @@ pub struct TtlFilter {
 }
 
 impl TtlFilter {
-    /// A filter for `format`. The caller keeps `unix_seconds` at the current time; while it is 0 nothing expires.
+    /// Creates a filter for `format`. The caller keeps `unix_seconds` current; while it is 0 nothing expires.
     pub fn new(format: RawFormat, unix_seconds: Arc<AtomicU64>) -> TtlFilter {
         TtlFilter { format, unix_seconds }
     }
 
-    /// True if some values could expire at all.
+    /// Returns whether values of this format can expire.
     pub fn is_needed(&self) -> bool {
         self.format != RawFormat::V1
     }
 
-    /// What to do with the entry of engine key `key`.
+    /// Decides what to do with the entry with engine key `key`.
     ///
-    /// In version 2 the versions of a key stand behind one another, so dropping the newest would lay the one before
-    /// it bare: an expired version becomes a deleted one instead.
+    /// Under API V2, dropping an expired version would expose the previous one, so it becomes a deletion marker.
+    //RENAME judge decide
     pub fn judge(&self, key: &[u8], value: &[u8]) -> Verdict {
         match self.expiry(key, value) {
             Some(expiry) if expiry <= self.now() && self.format == RawFormat::V2 => Verdict::Bury,
@@ -64,12 +66,12 @@ impl TtlFilter {
         }
     }
 
-    /// The time that it goes by, in Unix seconds.
+    /// Returns the filter's current time in Unix seconds.
     pub fn now(&self) -> u64 {
         self.unix_seconds.load(Ordering::Relaxed)
     }
 
-    /// When the entry of engine key `key` in the default CF expires, in Unix seconds; `None` if it never does.
+    /// Returns the expiry of a default CF entry in Unix seconds, or `None` if it never expires.
     pub fn expiry(&self, key: &[u8], value: &[u8]) -> Option<u64> {
         let key = keys::origin_key(key)?;
         let value = match (self.format, value.split_last()) {
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_expires_at_its_second_and_only_in_the_raw_data() {
+    fn only_raw_values_expire_and_exactly_at_their_expiry() {
         let now = Arc::new(AtomicU64::new(1000));
         let v1 = TtlFilter::new(RawFormat::V1Ttl, now.clone());
         assert_eq!(v1.judge(b"zk", &value(1000, b"")), Verdict::Remove);

@@ -1,4 +1,4 @@
-//! A region's view of an engine snapshot: keys without `z`, and nothing beyond the region's range.
+//! A region's view of an engine snapshot: keys have no `z` prefix and are limited to the region's range.
 
 use base::keys;
 use bytes::Bytes;
@@ -9,10 +9,10 @@ use super::{EngineIter, EngineSnapshot, Tier};
 /// Keys up to this length are prefixed on the stack.
 const STACK_KEY: usize = 256;
 
-/// What `mvcc` reads: one region's data in an engine snapshot, down to `tier`.
+/// One region's data in an engine snapshot, as the `mvcc` crate reads it.
 ///
-/// `Send`, so a read that meets [`ReadError::NotCached`] takes it along to a helper and goes on from where it stopped
-/// with [`RegionView::at`] and [`Tier::Disk`].
+/// It is `Send`, so a read that gets [`ReadError::NotCached`] can resume on the blocking pool, using
+/// [`RegionView::with_tier`] and [`Tier::Disk`].
 #[derive(Clone)]
 pub struct RegionView {
     snapshot: EngineSnapshot,
@@ -23,35 +23,36 @@ pub struct RegionView {
 }
 
 impl RegionView {
-    /// A view of the region `[start, end)`, where an empty `end` is infinity. Cursors stop at these bounds; `get` trusts
-    /// its caller to have checked the key.
+    /// Creates a view of the region `[start, end)`; an empty `end` is unbounded. Cursors stop at these bounds, but the
+    /// caller of `get` must check the key.
     pub fn new(snapshot: EngineSnapshot, tier: Tier, start: Bytes, end: Bytes) -> RegionView {
         RegionView { snapshot, tier, start, end, fill_cache: true }
     }
 
-    /// The same state read down to another tier.
+    /// Changes the read tier.
+    //RENAME at with_tier
     pub fn at(mut self, tier: Tier) -> RegionView {
         self.tier = tier;
         self
     }
 
-    /// Whether blocks that cursors read from disk stay in the cache; they do unless told otherwise.
+    /// Sets whether cursors add the blocks that they read from disk to the block cache. Default true.
     pub fn fill_cache(mut self, fill: bool) -> RegionView {
         self.fill_cache = fill;
         self
     }
 
-    /// How far down it reads.
+    /// Returns the read tier.
     pub fn tier(&self) -> Tier {
         self.tier
     }
 
-    /// The engine snapshot behind it.
+    /// Returns the underlying engine snapshot.
     pub fn snapshot(&self) -> &EngineSnapshot {
         &self.snapshot
     }
 
-    /// The values of several keys, in their order. Each key has its own answer.
+    /// Returns the values of `keys`, in order, with one result per key.
     pub fn get_many(&self, cf: Cf, keys: &[Bytes]) -> Vec<Result<Option<Bytes>, ReadError>> {
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| keys::data_key(key)).collect();
         self.snapshot.multi_get(cf, &keys, self.tier)
@@ -77,57 +78,57 @@ impl ReadView for RegionView {
             upper.clone_from(&lower);
         }
         let iter = self.snapshot.iter(cf, &lower, &upper, self.tier, self.fill_cache);
-        Ok(RegionCursor { iter, place: Place::Fresh })
+        Ok(RegionCursor { iter, state: CursorState::Unpositioned })
     }
 
     fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
-        // A bound that a client has set by a raw split may lie among the versions of a key.
+        // A raw split can put a region boundary among the versions of a key.
         if !keys::contains(&self.start, &self.end, encoded) || self.end.starts_with(encoded) {
             return self.cursor(Cf::Write, encoded, &mvcc::txn::key::after(encoded));
         }
         let iter = with_data_key(encoded, |key| Ok(self.snapshot.versions(key, self.tier, self.fill_cache)))?;
-        Ok(RegionCursor { iter, place: Place::Fresh })
+        Ok(RegionCursor { iter, state: CursorState::Unpositioned })
     }
 }
 
-/// A cursor over one family of one region. See [`Cursor`].
+/// A [`Cursor`] over one CF of one region.
 pub struct RegionCursor {
     iter: EngineIter,
-    place: Place,
+    state: CursorState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// Not sought yet.
-    Fresh,
+enum CursorState {
+    /// No seek has happened yet.
+    Unpositioned,
     /// At an entry that no step has returned yet.
-    At,
-    /// On the entry that was returned last.
-    On,
+    Pending,
+    /// At the entry that the last step returned.
+    Consumed,
     /// Past either end.
     End,
-    /// A read failed; only a seek helps.
-    Lost,
+    /// A read failed. Only a seek clears the error.
+    Failed,
 }
 
 impl RegionCursor {
-    fn arrive(&mut self, found: Result<bool, ReadError>) -> Result<(), ReadError> {
-        self.place = match &found {
-            Ok(true) => Place::At,
-            Ok(false) => Place::End,
-            Err(_) => Place::Lost,
+    fn finish_seek(&mut self, found: Result<bool, ReadError>) -> Result<(), ReadError> {
+        self.state = match &found {
+            Ok(true) => CursorState::Pending,
+            Ok(false) => CursorState::End,
+            Err(_) => CursorState::Failed,
         };
         found.map(|_| ())
     }
 
-    fn step<T>(&mut self, up: bool, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
-        let found = match (self.place, up) {
-            (Place::At, _) => Ok(self.iter.entry()),
-            (Place::End, _) => Ok(None),
-            (Place::Fresh, true) => self.iter.first(),
-            (Place::Fresh, false) => self.iter.last(),
-            (Place::On | Place::Lost, true) => self.iter.next(),
-            (Place::On | Place::Lost, false) => self.iter.prev(),
+    fn step<T>(&mut self, forward: bool, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
+        let found = match (self.state, forward) {
+            (CursorState::Pending, _) => Ok(self.iter.entry()),
+            (CursorState::End, _) => Ok(None),
+            (CursorState::Unpositioned, true) => self.iter.first(),
+            (CursorState::Unpositioned, false) => self.iter.last(),
+            (CursorState::Consumed | CursorState::Failed, true) => self.iter.next(),
+            (CursorState::Consumed | CursorState::Failed, false) => self.iter.prev(),
         };
         let found = found.map(|entry| {
             entry.map(|(key, value)| {
@@ -135,10 +136,10 @@ impl RegionCursor {
                 take(key, value)
             })
         });
-        self.place = match &found {
-            Ok(Some(_)) => Place::On,
-            Ok(None) => Place::End,
-            Err(_) => Place::Lost,
+        self.state = match &found {
+            Ok(Some(_)) => CursorState::Consumed,
+            Ok(None) => CursorState::End,
+            Err(_) => CursorState::Failed,
         };
         found
     }
@@ -148,17 +149,17 @@ impl Cursor for RegionCursor {
     fn seek(&mut self, key: &[u8]) -> Result<(), ReadError> {
         let iter = &mut self.iter;
         let found = with_data_key(key, |key| Ok(iter.seek(key)?.is_some()));
-        self.arrive(found)
+        self.finish_seek(found)
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), ReadError> {
         let iter = &mut self.iter;
         let found = with_data_key(key, |key| Ok(iter.seek_for_prev(key)?.is_some()));
-        self.arrive(found)
+        self.finish_seek(found)
     }
 
     fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
-        self.step(true, copies)
+        self.step(true, copy_entry)
     }
 
     fn next_with<T>(&mut self, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
@@ -166,15 +167,15 @@ impl Cursor for RegionCursor {
     }
 
     fn prev_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
-        self.step(false, copies)
+        self.step(false, copy_entry)
     }
 }
 
-fn copies(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
+fn copy_entry(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
     (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
 }
 
-/// Calls `read` with the engine's key for `key`, without an allocation for keys of common length.
+/// Calls `read` with the `z`-prefixed form of `key`. Keys of common length need no allocation.
 fn with_data_key<T>(key: &[u8], read: impl FnOnce(&[u8]) -> Result<T, ReadError>) -> Result<T, ReadError> {
     if key.len() < STACK_KEY {
         let mut buffer = [0; STACK_KEY];

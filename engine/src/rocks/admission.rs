@@ -1,15 +1,15 @@
 //! Decides which gets add their block to the block cache.
 //!
-//! To cache a block means to allocate cold memory and to evict another block, which costs more than reading a small block from
-//! the page cache. A block that is read once should not pay for that, and one that is read often is admitted soon anyway.
+//! Caching a block allocates cold memory and evicts another block, which costs more than reading a small block from the
+//! page cache. Sampling spares most blocks that are read once this cost, and still admits hot blocks quickly.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use super::options::BlockCache;
 
-/// While the cache is full, one get in so many fills it.
+/// While the cache is full, one get in this many fills it.
 const ADMIT_ONE_IN: u32 = 4;
-/// The cache's usage is a sum over its shards, so it is read once in so many gets.
+/// The cache's usage is a sum over its shards, so it is read only once in this many gets.
 const MEASURE_ONE_IN: u32 = 64;
 
 pub(super) struct Admission {
@@ -23,7 +23,7 @@ impl Admission {
         Admission { cache, gets: AtomicU32::new(0), is_full: AtomicBool::new(false) }
     }
 
-    /// Whether the next get that may read from disk fills the cache.
+    /// Returns whether the next get that may read from disk should fill the cache.
     pub(super) fn admits(&self) -> bool {
         let get = self.gets.fetch_add(1, Ordering::Relaxed);
         if get.is_multiple_of(MEASURE_ONE_IN) {

@@ -1,39 +1,41 @@
-//! How often this thread has asked RocksDB for something: a request's price in calls repeats where its time does not.
+//! Per-thread counts of RocksDB calls. Unlike timings, they measure a request's cost reproducibly.
 
 use std::cell::Cell;
 
-/// Calls of one thread since it began. What helpers do for a core is not among the core's.
+/// The RocksDB calls of one thread since it started. A core's counts exclude its work on the blocking pool.
 #[derive(Debug, Default)]
+//RENAME EngineCalls CallCounts
 pub struct EngineCalls {
     /// Keys that were looked up.
     pub gets_total: Cell<u64>,
-    /// Iterators that were made.
+    /// Iterators that were created.
     pub iterators_total: Cell<u64>,
-    /// Iterators that were placed by key, or at an end.
+    /// Seeks to a key or to either end.
     pub seeks_total: Cell<u64>,
-    /// Steps of iterators, up or down.
+    /// Calls of `next` and `prev`.
     pub steps_total: Cell<u64>,
-    /// Changes in the batches that were written.
+    /// Operations in written batches.
     pub writes_total: Cell<u64>,
 }
 
 thread_local! {
     static CALLS: EngineCalls = {
-        // These counters replace RocksDB's own per-thread ones, which cost a thread-local lookup for each comparison of keys.
+        // These counters replace RocksDB's perf context, which costs a thread-local lookup per key comparison.
         rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
         EngineCalls::default()
     };
 }
 
 /// Reads the counters of the calling thread.
+//RENAME with_calls with_call_counts
 pub fn with_calls<T>(read: impl FnOnce(&EngineCalls) -> T) -> T {
     CALLS.with(read)
 }
 
-/// Adds to one of them. Cost: about a nanosecond.
-pub(super) fn count(which: impl FnOnce(&EngineCalls) -> &Cell<u64>, calls: usize) {
+/// Adds `calls` to one counter. Costs about a nanosecond.
+pub(super) fn count(counter: impl FnOnce(&EngineCalls) -> &Cell<u64>, calls: usize) {
     CALLS.with(|all| {
-        let cell = which(all);
+        let cell = counter(all);
         cell.set(cell.get() + calls as u64);
     });
 }

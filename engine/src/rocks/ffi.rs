@@ -13,7 +13,7 @@ use crate::{CorruptionReports, EngineError};
 /// `BackgroundErrorReason::kCompaction`.
 const REASON_COMPACTION: u32 = 1;
 
-/// Makes a compaction that meets corruption report it and fail alone. By default it would stop all writes until a restart.
+/// Makes a compaction report corruption and fail. By default RocksDB would stop all writes until a restart.
 pub(super) fn survive_corrupt_compactions(options: &mut Options, reports: &Arc<CorruptionReports>) {
     // RocksDB calls every callback without checking for null.
     unsafe extern "C" fn ignore<T>(_: *mut c_void, _: *const T) {}
@@ -34,7 +34,7 @@ pub(super) fn survive_corrupt_compactions(options: &mut Options, reports: &Arc<C
             }
         }
     }
-    // SAFETY: `options` is alive and borrowed exclusively. It takes over the listener, which owns one count of `reports`.
+    // SAFETY: `options` is alive and borrowed exclusively. It takes the listener, which owns one count of `reports`.
     unsafe {
         let listener = sys::rocksdb_eventlistener_create(
             Arc::into_raw(reports.clone()).cast_mut().cast(),
@@ -64,11 +64,11 @@ pub(super) fn record_file_checksums(options: &mut Options) {
     }
 }
 
-/// The recorded checksums of the live SSTs, by file number.
+/// Returns the recorded checksums of the live SSTs, by file number.
 pub(super) fn file_checksums(db: &DB) -> Result<BTreeMap<u64, u32>, EngineError> {
     let mut error = std::ptr::null_mut();
-    // SAFETY: `db` is alive. Each object is destroyed once, after the last use of the strings that it owns. A CRC-32C checksum is a
-    // string of exactly four bytes, which may include zeros.
+    // SAFETY: `db` is alive. Each object is destroyed once, after the last use of the strings that it owns. A CRC-32C
+    // checksum is a string of exactly four bytes, which may include zeros.
     unsafe {
         let options = sys::rocksdb_livefiles_storage_info_options_create();
         sys::rocksdb_livefiles_storage_info_options_set_include_checksum_info(options, 1);
@@ -98,7 +98,7 @@ pub(super) fn file_checksums(db: &DB) -> Result<BTreeMap<u64, u32>, EngineError>
 /// # Safety
 /// `error` is null, or a string that RocksDB allocated and nothing else frees.
 unsafe fn take_error(error: *mut c_char) -> Option<String> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     (!error.is_null()).then(|| unsafe {
         let message = CStr::from_ptr(error).to_string_lossy().into_owned();
         sys::rocksdb_free(error.cast());

@@ -1,7 +1,7 @@
 //! Removes SSTs from RocksDB's manifest.
 //!
-//! The API cannot do that: `DeleteFilesInRange` skips level 0, and a compaction has to read the file. So this appends the
-//! `VersionEdit` itself, as `ldb unsafe_remove_sst_file` does. RocksDB ignores a torn last record.
+//! RocksDB's API cannot do that: `DeleteFilesInRange` skips level 0, and a compaction has to read the file. This module
+//! appends the `VersionEdit` itself, as `ldb unsafe_remove_sst_file` does. RocksDB ignores a torn last record.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -16,7 +16,7 @@ const HEADER_BYTES: usize = 7;
 const TAG_DELETED_FILE: u64 = 6;
 const TAG_COLUMN_FAMILY: u64 = 200;
 
-/// Durably removes each `(cf, level, number)` from the database in `dir`, which must write nothing more to its manifest.
+/// Durably removes each `(cf, level, number)` from the database in `dir`, which must no longer write its manifest.
 pub(super) fn remove_files(dir: &Path, files: &[(Cf, u64, u64)]) -> io::Result<()> {
     let current = fs::read_to_string(dir.join("CURRENT"))?;
     let mut manifest = fs::OpenOptions::new().append(true).open(dir.join(current.trim_end()))?;
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_cut_at_the_end_of_a_block() {
+    fn record_is_fragmented_at_block_boundary() {
         let framed = |left: usize| {
             let mut out = Vec::new();
             frame(b"edit", BLOCK_BYTES - left, &mut out);

@@ -1,7 +1,7 @@
-//! RocksDB behind [`Engine`](super::Engine): its log off, its families flushed together, its waits made visible.
+//! The RocksDB backend of [`Engine`](super::Engine): no WAL, atomic flushes, and errors instead of blocking on cores.
 //!
-//! Open databases on a helper: RocksDB's background threads are started by the first one that is opened and inherit
-//! its thread's CPUs. They give way to the cores. The choice of the binding stands in `docs/decisions/0001-rocksdb-binding.md`.
+//! Open databases on the blocking pool. The first open starts RocksDB's background threads, which inherit the opening
+//! thread's CPU affinity and run at a lower priority than the cores.
 
 mod admission;
 mod call_counts;
@@ -34,10 +34,11 @@ pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
 pub use owned::{RocksIter, RocksSnapshot};
 
-/// What a skiplist entry takes beside its key and value: node, tower, length prefixes, sequence number.
+/// Overhead of a skiplist entry beyond its key and value: node, tower, length prefixes and sequence number.
 const MEMTABLE_ENTRY_BYTES: u64 = 56;
 
-/// What a flush may write beside the memtables: RocksDB allocates 4 MiB for a manifest.
+/// Disk space that a flush needs beyond the memtables' size: RocksDB preallocates 4 MiB for a manifest.
+//RENAME FLUSH_MORE_BYTES FLUSH_OVERHEAD_BYTES
 const FLUSH_MORE_BYTES: u64 = 4 << 20;
 
 /// Bytes that flushes of this process are about to write.
@@ -51,9 +52,9 @@ pub struct RocksEngine {
 
 struct Shared {
     core_writes: WriteOptions,
-    helper_writes: WriteOptions,
-    /// Helpers inside a call that a core's write would wait behind.
-    helpers_inside: AtomicU32,
+    blocking_writes: WriteOptions,
+    /// Number of blocking calls in progress that would delay a core's write.
+    blocking_calls: AtomicU32,
     memtable_bytes: AtomicU64,
     flushed_sequence: AtomicU64,
     links: AtomicU64,
@@ -61,63 +62,64 @@ struct Shared {
     corruption: Arc<CorruptionReports>,
     path: PathBuf,
     opener: Opener,
-    /// The current instance of the database, and how many came before it.
+    /// The current instance of the database, and the number of earlier instances.
     handle: RwLock<Arc<Handle>>,
     reopened: AtomicU64,
     /// Shared by the calls that change the database; exclusive while the instance is replaced.
     instance_use: RwLock<()>,
 }
 
-/// Room on the disk for a flush, as long as it runs.
-struct Room(u64);
+/// Disk space that is reserved for a running flush.
+struct SpaceReservation(u64);
 
-impl Room {
-    /// A flush that meets a full disk makes RocksDB refuse all writes and compactions, those that would make room included,
-    /// until as much is free as a memtable may hold. So none begins that may not fit.
-    fn take(path: &Path, bytes: u64) -> Result<Room, EngineError> {
+impl SpaceReservation {
+    /// After a flush hits a full disk, RocksDB rejects all writes and compactions, even those that would free space,
+    /// until a whole memtable fits. A flush that may not fit must therefore not start.
+    //RENAME take reserve
+    fn take(path: &Path, bytes: u64) -> Result<SpaceReservation, EngineError> {
         let needed = FLUSHING_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes + FLUSH_MORE_BYTES;
-        let room = Room(bytes);
+        let reservation = SpaceReservation(bytes);
         match executor::fs::space(path) {
             Ok((_, free)) if free < needed => {
-                Err(EngineError::NoSpace(format!("a flush may write {needed} bytes, and {free} are free")))
+                Err(EngineError::NoSpace(format!("a flush needs up to {needed} bytes, but only {free} are free")))
             }
-            // Where the disk does not say, RocksDB finds out.
-            _ => Ok(room),
+            // If the free space is unknown, the flush is attempted.
+            _ => Ok(reservation),
         }
     }
 }
 
-impl Drop for Room {
+impl Drop for SpaceReservation {
     fn drop(&mut self) {
         FLUSHING_BYTES.fetch_sub(self.0, Ordering::Relaxed);
     }
 }
 
-/// While it lives, cores' writes are refused.
-struct Inside<'a>(&'a AtomicU32);
+/// Core writes are rejected while this guard exists.
+struct BlockingCallGuard<'a>(&'a AtomicU32);
 
-impl Drop for Inside<'_> {
+impl Drop for BlockingCallGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Release);
     }
 }
 
 impl RocksEngine {
-    /// Opens the database in the folder `path`, or creates it. Helpers only.
+    /// Opens or creates the database in the directory `path`. Blocks.
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
-        let garbage = Arc::new(Garbage::new(open::horizons(path)?));
-        let opener = Opener { options: options.clone(), cache: cache.clone(), garbage, corruption: Arc::default() };
+        let gc = Arc::new(Garbage::new(open::horizons(path)?));
+        let opener = Opener { options: options.clone(), cache: cache.clone(), gc, corruption: Arc::default() };
         let handle = opener.open(path, 0)?;
         let mut core_writes = WriteOptions::default();
         core_writes.disable_wal(true);
         core_writes.set_no_slowdown(true);
-        let mut helper_writes = WriteOptions::default();
-        helper_writes.disable_wal(true);
+        let mut blocking_writes = WriteOptions::default();
+        blocking_writes.disable_wal(true);
         let engine = RocksEngine {
             shared: Arc::new(Shared {
                 core_writes,
-                helper_writes,
-                helpers_inside: AtomicU32::new(0),
+                blocking_writes,
+                blocking_calls: AtomicU32::new(0),
                 memtable_bytes: AtomicU64::new(0),
                 flushed_sequence: AtomicU64::new(0),
                 links: AtomicU64::new(0),
@@ -130,7 +132,7 @@ impl RocksEngine {
                 instance_use: RwLock::new(()),
             }),
         };
-        throttle::hurry_if_behind(&engine.stats());
+        throttle::suspend_if_behind(&engine.stats());
         Ok(engine)
     }
 
@@ -142,17 +144,17 @@ impl RocksEngine {
         self.shared.instance_use.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn hold_cores_back(&self) -> Inside<'_> {
-        self.shared.helpers_inside.fetch_add(1, Ordering::Acquire);
-        Inside(&self.shared.helpers_inside)
+    fn start_blocking_call(&self) -> BlockingCallGuard<'_> {
+        self.shared.blocking_calls.fetch_add(1, Ordering::Acquire);
+        BlockingCallGuard(&self.shared.blocking_calls)
     }
 
     fn check_open(&self) -> Result<(), EngineError> {
         if self.shared.closed.load(Ordering::Acquire) { Err(EngineError::Closed) } else { Ok(()) }
     }
 
-    /// Hard links beside `files`, for RocksDB to move into its folder: the files themselves stay, so that an ingest
-    /// cut short by a crash can be done again.
+    /// Creates hard links next to `files`, which RocksDB then moves into its directory. The originals stay, so an
+    /// ingest that a crash interrupted can be repeated.
     fn link_all(&self, files: &[PathBuf]) -> Result<Vec<PathBuf>, EngineError> {
         let mut links = Vec::with_capacity(files.len());
         for file in files {
@@ -160,11 +162,11 @@ impl RocksEngine {
             let mut name = file.as_os_str().to_owned();
             name.push(format!(".ingest-{number}"));
             let link = PathBuf::from(name);
-            // One that a crash left behind.
+            // A crash may have left this link behind.
             let _ = fs::remove_file(&link);
-            let made = fs::hard_link(file, &link);
+            let linked = fs::hard_link(file, &link);
             links.push(link);
-            if let Err(error) = made {
+            if let Err(error) = linked {
                 unlink(&links);
                 return Err(io_error(file, &error));
             }
@@ -184,12 +186,12 @@ impl RocksEngine {
                 Err(_) => return Err(WriteError::Incomplete(batch)),
             },
         };
-        let (options, _inside) = match mode {
-            WriteMode::Core if self.shared.helpers_inside.load(Ordering::Acquire) > 0 => {
+        let (options, _guard) = match mode {
+            WriteMode::Core if self.shared.blocking_calls.load(Ordering::Acquire) > 0 => {
                 return Err(WriteError::Incomplete(batch));
             }
             WriteMode::Core => (&self.shared.core_writes, None),
-            WriteMode::Helper => (&self.shared.helper_writes, Some(self.hold_cores_back())),
+            WriteMode::Helper => (&self.shared.blocking_writes, Some(self.start_blocking_call())),
         };
         call_counts::count(|calls| &calls.writes_total, batch.count());
         let encoded = rocksdb::WriteBatch::from_data(batch.encoded());
@@ -199,12 +201,12 @@ impl RocksEngine {
                 self.shared.memtable_bytes.fetch_add(bytes, Ordering::Relaxed);
                 Ok(())
             }
-            // "Incomplete" is also how a stopped database wraps its background error.
+            // A stopped database also wraps its background error in `Incomplete`.
             Err(error) if error.kind() == ErrorKind::Incomplete && error.as_ref().ends_with("stall") => {
                 Err(WriteError::Incomplete(batch))
             }
             Err(error) => match engine_error(error) {
-                // A flush has met a full disk. RocksDB looks every few seconds whether it can go on.
+                // A flush hit a full disk. RocksDB checks every few seconds whether it can resume.
                 EngineError::NoSpace(_) => Err(WriteError::Incomplete(batch)),
                 error => Err(WriteError::Failed(error)),
             },
@@ -238,31 +240,31 @@ impl RocksEngine {
         let sequence = self.last_sequence();
         let memtable = &self.shared.memtable_bytes;
         let bytes = memtable.swap(0, Ordering::Relaxed);
-        let flushed = Room::take(&self.shared.path, bytes).and_then(|_room| {
+        let flushed = SpaceReservation::take(&self.shared.path, bytes).and_then(|_reservation| {
             let mut options = FlushOptions::default();
             options.set_wait(true);
             let handle = self.handle();
-            let families = handle.families();
-            handle.db().flush_cfs_opt(&families.each_ref().map(|family| *family), &options).map_err(engine_error)
+            let cfs = handle.cfs();
+            handle.db().flush_cfs_opt(&cfs.each_ref().map(|cf_handle| *cf_handle), &options).map_err(engine_error)
         });
         flushed.inspect_err(|_| {
             memtable.fetch_add(bytes, Ordering::Relaxed);
-            // Compactions may make the room that it lacks.
-            throttle::hurry();
+            // Compactions may free the space that the flush needs.
+            throttle::suspend();
         })?;
         self.shared.flushed_sequence.fetch_max(sequence, Ordering::AcqRel);
-        throttle::hurry_if_behind(&self.stats());
+        throttle::suspend_if_behind(&self.stats());
         Ok(())
     }
 
+    //RENAME build_table build_sst
     pub(crate) fn build_table<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
     where
         I: IntoIterator<Item = (Bytes, Bytes)>,
     {
-        // Never through an older file of that name: it may be one that was ingested, whose bytes are now also a file of
-        // the database.
+        // An existing file must not be overwritten in place: if it was ingested, the database holds a hard link to it.
         self.remove_table(path)?;
-        let options = options::portable_table();
+        let options = options::external_sst_options();
         let mut writer = SstFileWriter::create(&options);
         writer.open(path).map_err(engine_error)?;
         let mut count = 0;
@@ -271,28 +273,30 @@ impl RocksEngine {
             count += 1;
         }
         writer.finish().map_err(engine_error)?;
-        // A durable record is about to name the file.
+        // The caller is about to persist a record that refers to the file.
         let dir = path.parent().unwrap_or(path);
         fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| io_error(dir, &error))?;
         Ok(TableInfo { entries: count, file_bytes: writer.file_size() })
     }
 
-    pub(crate) fn tables(&self, folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
-        let entries = match fs::read_dir(folder) {
+    //RENAME tables external_ssts
+    pub(crate) fn tables(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
+        let entries = match fs::read_dir(dir) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(|error| io_error(folder, &error))?,
+            entries => entries.map_err(|error| io_error(dir, &error))?,
         };
-        let mut tables = Vec::new();
+        let mut ssts = Vec::new();
         for entry in entries {
-            let entry = entry.map_err(|error| io_error(folder, &error))?;
+            let entry = entry.map_err(|error| io_error(dir, &error))?;
             if entry.file_type().is_ok_and(|kind| kind.is_file()) {
-                tables.push(entry.path());
+                ssts.push(entry.path());
             }
         }
-        tables.sort();
-        Ok(tables)
+        ssts.sort();
+        Ok(ssts)
     }
 
+    //RENAME remove_table remove_external_sst
     pub(crate) fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
         match fs::remove_file(path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io_error(path, &error)),
@@ -309,13 +313,13 @@ impl RocksEngine {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         let ingested = {
-            let (_shared, _inside, handle) = (self.share_instance(), self.hold_cores_back(), self.handle());
-            handle.db().ingest_external_file_cf_opts(handle.family(cf), &options, links.clone())
+            let (_shared, _guard, handle) = (self.share_instance(), self.start_blocking_call(), self.handle());
+            handle.db().ingest_external_file_cf_opts(handle.cf_handle(cf), &options, links.clone())
         };
         match ingested.inspect_err(|_| unlink(&links)).map_err(engine_error) {
-            Err(EngineError::Corruption(why)) => {
-                self.shared.corruption.report_error(&why);
-                files.iter().try_for_each(|file| self.copy_in(cf, file))
+            Err(EngineError::Corruption(message)) => {
+                self.shared.corruption.report_error(&message);
+                files.iter().try_for_each(|file| self.ingest_by_write(cf, file))
             }
             ingested => ingested,
         }
@@ -323,12 +327,12 @@ impl RocksEngine {
 
     pub(crate) fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         self.check_open()?;
-        let last = below(end);
+        let last = inclusive_end(end);
         if !end.is_empty() && last.as_slice() < start {
             return Ok(());
         }
-        let (_shared, _inside, handle) = (self.share_instance(), self.hold_cores_back(), self.handle());
-        handle.db().delete_file_in_range_cf(handle.family(cf), start, &last).map_err(engine_error)
+        let (_shared, _guard, handle) = (self.share_instance(), self.start_blocking_call(), self.handle());
+        handle.db().delete_file_in_range_cf(handle.cf_handle(cf), start, &last).map_err(engine_error)
     }
 
     pub(crate) fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
@@ -336,9 +340,9 @@ impl RocksEngine {
         fn bound(key: &[u8]) -> Option<&[u8]> {
             (!key.is_empty()).then_some(key)
         }
-        // Not under `instance_use`, which would keep writes waiting for it: replacing the instance cancels it.
+        // Holding `instance_use` here could stall writes for the whole compaction. Replacing the instance cancels it.
         let handle = self.handle();
-        handle.db().compact_range_cf_opt(handle.family(cf), bound(start), bound(end), &options::full_compaction());
+        handle.db().compact_range_cf_opt(handle.cf_handle(cf), bound(start), bound(end), &options::full_compaction());
         Ok(())
     }
 
@@ -346,7 +350,7 @@ impl RocksEngine {
         let ranges: Vec<Range<'_>> =
             ranges.iter().map(|(start, end)| Range::new(start, if end.is_empty() { INFINITY } else { end })).collect();
         let handle = self.handle();
-        handle.db().get_approximate_sizes_cf(handle.family(cf), &ranges)
+        handle.db().get_approximate_sizes_cf(handle.cf_handle(cf), &ranges)
     }
 
     pub(crate) fn memtable_bytes(&self) -> u64 {
@@ -366,12 +370,12 @@ impl RocksEngine {
     }
 
     pub(crate) fn stats(&self) -> EngineStats {
-        let one = |name| self.property(Cf::Default, name);
+        let db_property = |name| self.property(Cf::Default, name);
         let l0_files = Cf::ALL.iter().map(|cf| self.property(*cf, property::num_files_at_level(0))).max().unwrap_or(0);
         EngineStats {
-            writes_stopped: one(property::IS_WRITE_STOPPED) != 0,
-            delayed_bytes_per_second: one(property::ACTUAL_DELAYED_WRITE_RATE),
-            background_errors: one(property::BACKGROUND_ERRORS),
+            writes_stopped: db_property(property::IS_WRITE_STOPPED) != 0,
+            delayed_bytes_per_second: db_property(property::ACTUAL_DELAYED_WRITE_RATE),
+            background_errors: db_property(property::BACKGROUND_ERRORS),
             pending_compaction_bytes: self.sum(property::ESTIMATE_PENDING_COMPACTION_BYTES),
             l0_files,
             l0_depth: if l0_files > 4 { self.l0_depth() } else { l0_files },
@@ -381,15 +385,17 @@ impl RocksEngine {
             immutable_memtables: self.sum(property::NUM_IMMUTABLE_MEM_TABLE),
             block_cache_bytes: self.shared.opener.cache.cache.get_usage() as u64,
             block_cache_pinned_bytes: self.shared.opener.cache.cache.get_pinned_usage() as u64,
-            background_jobs: one(property::NUM_RUNNING_FLUSHES) + one(property::NUM_RUNNING_COMPACTIONS),
+            background_jobs: db_property(property::NUM_RUNNING_FLUSHES)
+                + db_property(property::NUM_RUNNING_COMPACTIONS),
             disk_bytes: self.disk_bytes(),
-            snapshots: one(property::NUM_SNAPSHOTS),
+            snapshots: db_property(property::NUM_SNAPSHOTS),
             last_sequence: self.last_sequence(),
         }
     }
 
+    //RENAME garbage gc_context
     pub(crate) fn garbage(&self) -> Arc<Garbage> {
-        self.shared.opener.garbage.clone()
+        self.shared.opener.gc.clone()
     }
 
     pub(crate) fn corruption(&self) -> Arc<CorruptionReports> {
@@ -409,10 +415,10 @@ impl RocksEngine {
 }
 
 impl RocksEngine {
-    /// A number of RocksDB's about one family (or, for some, about the database); 0 if it has none.
+    /// Returns an integer property of `cf` or of the database, or 0 if it is unavailable.
     fn property(&self, cf: Cf, name: impl rocksdb::CStrLike) -> u64 {
         let handle = self.handle();
-        handle.db().property_int_value_cf(handle.family(cf), name).ok().flatten().unwrap_or(0)
+        handle.db().property_int_value_cf(handle.cf_handle(cf), name).ok().flatten().unwrap_or(0)
     }
 
     fn l0_depth(&self) -> u64 {
@@ -435,13 +441,12 @@ impl RocksEngine {
     }
 }
 
-/// Above every key that a shard has: they begin with `z` or with `0x01`.
+/// Sorts after every key of a shard, since all start with `z` or `0x01`.
 const INFINITY: &[u8] = &[0xFF; 8];
 
-/// A key below `end` and near it. RocksDB's deletion of files takes its upper bound as *inclusive*, and a file that
-/// ends in the first key of the next region must stay. Between the result and `end` lie at most keys whose files are
-/// then kept needlessly.
-fn below(end: &[u8]) -> Vec<u8> {
+/// Returns a key just below `end`. `DeleteFilesInRange` takes an *inclusive* upper bound, and an SST that ends at the
+/// next region's first key must stay. At worst, an SST that ends between the result and `end` is kept needlessly.
+fn inclusive_end(end: &[u8]) -> Vec<u8> {
     match end.split_last() {
         None => INFINITY.to_vec(),
         Some((0, rest)) => rest.to_vec(),
@@ -449,31 +454,30 @@ fn below(end: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Compares [`EncodedBatch`] with the binding's encoder on this database's families: their numbers depend on the order
-/// in which they were once created.
+/// Compares [`EncodedBatch`] with the binding's encoder. CF ids depend on the order in which the CFs were created.
 fn check_encoding(handle: &Handle) -> Result<(), EngineError> {
-    let mut theirs = rocksdb::WriteBatch::default();
-    let mut ours = EncodedBatch::new();
+    let mut expected = rocksdb::WriteBatch::default();
+    let mut batch = EncodedBatch::new();
     for cf in Cf::ALL {
-        let family = handle.family(cf);
-        theirs.put_cf(family, b"key", vec![1; 200]);
-        theirs.delete_cf(family, b"key");
-        theirs.delete_range_cf(family, b"a", b"b");
-        ours.put(cf, b"key", &[1; 200]);
-        ours.delete(cf, b"key");
-        ours.delete_range(cf, b"a", b"b");
+        let cf_handle = handle.cf_handle(cf);
+        expected.put_cf(cf_handle, b"key", vec![1; 200]);
+        expected.delete_cf(cf_handle, b"key");
+        expected.delete_range_cf(cf_handle, b"a", b"b");
+        batch.put(cf, b"key", &[1; 200]);
+        batch.delete(cf, b"key");
+        batch.delete_range(cf, b"a", b"b");
     }
-    if theirs.data() == ours.encoded() {
+    if expected.data() == batch.encoded() {
         Ok(())
     } else {
-        let what = "the column families were created in another order, or batches have another form";
-        Err(EngineError::Corruption(what.into()))
+        let message = "unexpected column family ids or write batch format";
+        Err(EngineError::Corruption(message.into()))
     }
 }
 
 fn unlink(links: &[PathBuf]) {
     for link in links {
-        // Those that were not made, or were moved, are not there.
+        // A link is missing if it was never created or RocksDB has moved it.
         let _ = fs::remove_file(link);
     }
 }
@@ -507,30 +511,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cores_are_refused_while_a_helper_is_inside() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let engine = RocksEngine::open(folder.path(), &BlockCache::new(1 << 20), &RocksOptions::default())
+    fn core_writes_are_rejected_during_a_blocking_call() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = RocksEngine::open(dir.path(), &BlockCache::new(1 << 20), &RocksOptions::default())
             .expect("the database opens");
         let batch = || {
             let mut batch = EncodedBatch::new();
             batch.put(Cf::Default, b"zk", b"v");
             batch
         };
-        let inside = engine.hold_cores_back();
+        let guard = engine.start_blocking_call();
         assert!(matches!(engine.write(batch(), WriteMode::Core), Err(WriteError::Incomplete(_))));
         assert!(engine.write(batch(), WriteMode::Helper).is_ok());
-        drop(inside);
+        drop(guard);
         assert!(engine.write(batch(), WriteMode::Core).is_ok());
         assert_eq!(engine.last_sequence(), 2);
     }
 
     #[test]
-    fn the_key_below_an_end_is_below_it_and_above_what_lies_lower() {
+    fn inclusive_end_is_just_below_the_end_key() {
         for end in [b"{".as_slice(), b"zk", b"zk\0", b"z\xff", b"z\0\0"] {
-            let last = below(end);
+            let last = inclusive_end(end);
             assert!(last.as_slice() < end, "{end:?}");
             assert!(last.as_slice() >= &end[..end.len() - 1], "{end:?}");
         }
-        assert!(below(b"zb").as_slice() > b"za\xff\xff".as_slice());
+        assert!(inclusive_end(b"zb").as_slice() > b"za\xff\xff".as_slice());
     }
 }

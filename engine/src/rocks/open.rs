@@ -1,8 +1,8 @@
 //! Opens an instance of a shard's database.
 //!
-//! Dropping a corrupt SST opens a new instance while snapshots still read the old one. When RocksDB closes an instance whose
-//! manifest has changed, it writes a new manifest from its own, stale state. So each instance reaches the directory through a path
-//! of its own, `instance-N/..`, and removing that empty subdirectory cuts it off.
+//! Dropping a corrupt SST opens a new instance while snapshots still read the old one. When RocksDB closes an instance
+//! whose manifest has changed, it writes a new manifest from stale state. To prevent that, each instance opens the
+//! directory as `instance-N/..`, and removing that empty subdirectory revokes its access.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -18,27 +18,27 @@ use crate::{CorruptionReports, EngineError, Garbage, Horizons};
 const INSTANCE_PREFIX: &str = "instance-";
 const HORIZONS_FILE: &str = "gc-horizons";
 
-/// What all instances of one engine have in common. Dropping a corrupt SST opens a new instance.
+/// The state that all instances of one engine share.
 pub(super) struct Opener {
     pub(super) options: RocksOptions,
     pub(super) cache: BlockCache,
-    pub(super) garbage: Arc<Garbage>,
+    pub(super) gc: Arc<Garbage>,
     pub(super) corruption: Arc<CorruptionReports>,
 }
 
 impl Opener {
     /// Opens instance number `instance` of the database in `dir`.
     pub(super) fn open(&self, dir: &Path, instance: u64) -> Result<Arc<Handle>, EngineError> {
-        let own = instance_dir(dir, instance);
-        fs::create_dir_all(&own).map_err(|error| io_error(&own, &error))?;
-        let path = &own.join("..");
+        let instance_path = instance_dir(dir, instance);
+        fs::create_dir_all(&instance_path).map_err(|error| io_error(&instance_path, &error))?;
+        let path = &instance_path.join("..");
         let attempt = |is_strict: bool| {
-            let mut database = options::database(&self.options)?;
-            database.set_paranoid_checks(is_strict);
-            ffi::survive_corrupt_compactions(&mut database, &self.corruption);
-            ffi::record_file_checksums(&mut database);
-            let families = options::families(&self.options, &self.cache, &self.garbage)?;
-            executor::behind_cores(|| DB::open_cf_descriptors(&database, path, families))
+            let mut db_options = options::db_options(&self.options)?;
+            db_options.set_paranoid_checks(is_strict);
+            ffi::survive_corrupt_compactions(&mut db_options, &self.corruption);
+            ffi::record_file_checksums(&mut db_options);
+            let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc)?;
+            executor::behind_cores(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))
         };
         let db = match attempt(true) {
             Err(error) if error.as_ref().contains(".sst") && error.kind() != ErrorKind::IOError => {
@@ -53,9 +53,9 @@ impl Opener {
         let handle = Handle::new(db.map_err(engine_error)?, &self.cache, self.corruption.clone())
             .ok_or_else(|| EngineError::Corruption("a column family is missing".into()))?;
         check_encoding(&handle)?;
-        // Those of an earlier process. Only now that the database is locked are they known to be unused.
+        // Remove the instance directories of earlier processes. Holding the database lock proves that they are unused.
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            if entry.file_name().to_string_lossy().starts_with(INSTANCE_PREFIX) && entry.path() != own {
+            if entry.file_name().to_string_lossy().starts_with(INSTANCE_PREFIX) && entry.path() != instance_path {
                 let _ = fs::remove_dir(entry.path());
             }
         }
@@ -67,7 +67,7 @@ pub(super) fn instance_dir(dir: &Path, instance: u64) -> PathBuf {
     dir.join(format!("{INSTANCE_PREFIX}{instance}"))
 }
 
-/// The GC horizons of the database in `dir`, before it is opened or created.
+/// Loads the GC horizons of the database in `dir`. Must run before the database is opened or created.
 pub(super) fn horizons(dir: &Path) -> Result<Horizons, EngineError> {
     fs::create_dir_all(dir).map_err(|error| io_error(dir, &error))?;
     let file = fs::read(dir.join(HORIZONS_FILE)).ok();

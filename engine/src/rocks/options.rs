@@ -1,4 +1,4 @@
-//! RocksDB's settings: every one that differs from its default, and why.
+//! The RocksDB options that differ from the defaults, with reasons.
 
 use std::ffi::CStr;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use rocksdb::{
     CompactionDecision, DBCompressionType, Error, InfoLogger, LogLevel, Options, SliceTransform,
 };
 
-use super::throttle::Pace;
+use super::throttle::Throttle;
 use crate::ttl::TOMBSTONE_V2;
 use crate::{Garbage, GarbageFilter, TtlFilter, Verdict};
 use mvcc::Cf;
@@ -24,45 +24,46 @@ pub struct BlockCache {
 }
 
 impl BlockCache {
-    /// An empty cache for `capacity_bytes` of blocks, indexes and filters. It takes memory as it fills.
+    /// Creates a cache for `capacity_bytes` of data, index and filter blocks. Memory is allocated as it fills.
     ///
-    /// RocksDB's HyperClock cache: a lookup takes no lock, where the LRU cache takes one per shard of it that all
-    /// cores' reads would meet in. Without an estimate of the entry size its table grows by `mmap` as needed.
+    /// It is a HyperClockCache, whose lookups are lock-free; the cores would contend on the LRU cache's shard locks. No
+    /// entry size is estimated, so its table grows by `mmap` as needed.
     pub fn new(capacity_bytes: usize) -> BlockCache {
         BlockCache { cache: Cache::new_hyper_clock_cache(capacity_bytes, 0), capacity_bytes }
     }
 
-    /// What it was made for.
+    /// Returns the configured capacity.
     pub fn capacity_bytes(&self) -> usize {
         self.capacity_bytes
     }
 
-    /// What it holds now.
+    /// Returns the current usage.
     pub fn used_bytes(&self) -> usize {
         self.cache.get_usage()
     }
 }
 
-/// What a shard may choose about its database.
+/// The configurable options of a shard's database.
 #[derive(Clone, Debug)]
 pub struct RocksOptions {
-    /// Memtable size at which RocksDB flushes by itself, per family. The shard flushes long before: this is the limit
-    /// if it does not. Default 512 MiB, twice the replay cap of a shard; memory is taken as it is written.
+    /// Memtable size per CF at which RocksDB flushes by itself. It is a backstop: the shard flushes much earlier.
+    /// Default 512 MiB, twice a shard's replay cap. Memory is allocated on demand.
     pub memtable_bytes_max: usize,
     /// Threads for flushes and compactions of the whole process. Default 4: one flush and three compactions.
     pub background_jobs: i32,
     /// Expiry of raw values in compactions. Default none.
     pub ttl: Option<TtlFilter>,
-    /// Compactions drop records of transactions below the safe point (`gc.enable-compaction-filter`). Default true.
+    /// Whether compactions drop MVCC versions below the safe point (`gc.enable-compaction-filter`). Default true.
+    //RENAME drops_garbage enable_compaction_filter
     pub drops_garbage: bool,
-    /// Uncompressed size of the data blocks of new SSTs. A get that misses the cache reads and decompresses a whole block, while
-    /// scans, the index and a cold page cache favour large ones. Default 16 KiB.
+    /// Uncompressed size of the data blocks of new SSTs. A get that misses the cache reads and decompresses a whole
+    /// block, while scans, the index and a cold page cache favour large ones. Default 16 KiB.
     pub block_bytes: usize,
-    /// Compression of the last level, which holds nine tenths of the data. Default LZ4.
+    /// Compression of the bottommost level, which holds 90% of the data. Default LZ4.
     pub bottommost_compression: Compression,
 }
 
-/// A compression of SST blocks.
+/// A compression algorithm for SST blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
     /// Cheap to read.
@@ -84,45 +85,43 @@ impl Default for RocksOptions {
     }
 }
 
-/// Settings of the database.
-pub(super) fn database(options: &RocksOptions) -> Result<Options, Error> {
-    // A setting that the binding has no function for. Without it the drop of the last handle would flush, on
-    // whatever thread that is; `Engine::close` flushes where it is wanted.
+/// Returns the database-wide options.
+pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
+    // The binding has no setter for this. By default, dropping the last handle flushes on the dropping thread, which
+    // may be a core. `Engine::close` flushes explicitly instead.
     let mut db = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
     db.create_if_missing(true);
     db.create_missing_column_families(true);
-    // All families reach the disk together or not at all. With the log off this is what makes the durable state a
-    // prefix of the order of writes.
+    // Without a WAL, only atomic flushes keep the durable state a prefix of the write order across CFs.
     db.set_atomic_flush(true);
     // Files are deleted and memtables freed by a background thread, not by the core that drops the last iterator.
     db.set_avoid_unnecessary_blocking_io(true);
-    // Every table reader stays open: a cache-tier read then never meets one that it would have to open.
+    // All table readers stay open, so a cache-tier read never has to open one.
     db.set_max_open_files(-1);
-    // One writer at a time (the core, or its helper while the core holds back), so a memtable that several threads
-    // may fill at once would only cost.
+    // There is one writer at a time (the core or one blocking call), so concurrent inserts would only add overhead.
     db.set_allow_concurrent_memtable_write(false);
-    // Nobody to yield to, and no spinning.
+    // With one writer, spinning for a write group is useless.
     db.set_enable_write_thread_adaptive_yield(false);
     db.set_max_background_jobs(options.background_jobs);
-    // A long compaction may use two of them.
+    // A long compaction may use two threads.
     db.set_max_subcompactions(2);
-    // Writeback in small steps, so that the raft log's syncs on the same disk do not wait behind a whole file.
+    // Incremental writeback keeps the Raft log's syncs on the same disk from waiting behind a whole SST.
     db.set_bytes_per_sync(1 << 20);
-    // A compaction cannot give way within a system call, so those are short (1 and 2 MiB by default).
+    // A compaction cannot yield inside a system call, so keep its calls short (the defaults are 1 and 2 MiB).
     db.set_writable_file_max_buffer_size(128 << 10);
     db.set_compaction_readahead_size(128 << 10);
-    // No thread that wakes to count.
+    // Avoid periodic wake-ups for statistics.
     db.set_stats_dump_period_sec(0);
     db.set_stats_persist_period_sec(0);
-    // Identity in the manifest: a copied database is recognised without the IDENTITY file.
+    // With the DB id in the manifest, a copied database is recognised without the IDENTITY file.
     db.set_write_dbid_to_manifest(true);
-    // Kept small: with many shards the manifests add up, and each open reads one.
+    // The manifests of many shards add up, and each open reads one in full.
     db.set_max_manifest_file_size(16 << 20);
     db.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, log));
     Ok(db)
 }
 
-/// RocksDB's warnings and errors go to the node's log.
+/// Forwards RocksDB's warnings and errors to the node's log.
 fn log(level: LogLevel, message: &str) {
     let message = message.trim_end();
     match level {
@@ -134,30 +133,30 @@ fn log(level: LogLevel, message: &str) {
     }
 }
 
-/// The four families in the order of their numbers.
-pub(super) fn families(
+/// Returns the four CFs in id order.
+pub(super) fn cf_descriptors(
     options: &RocksOptions,
     cache: &BlockCache,
-    garbage: &Arc<Garbage>,
+    gc: &Arc<Garbage>,
 ) -> Result<Vec<ColumnFamilyDescriptor>, Error> {
-    let family = |cf: Cf| Ok(ColumnFamilyDescriptor::new(cf.name(), family(cf, options, cache, garbage)?));
-    Cf::ALL.into_iter().map(family).collect()
+    let descriptor = |cf: Cf| Ok(ColumnFamilyDescriptor::new(cf.name(), cf_options(cf, options, cache, gc)?));
+    Cf::ALL.into_iter().map(descriptor).collect()
 }
 
-fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garbage>) -> Result<Options, Error> {
-    // Blocks of files that a compaction has replaced leave the cache with them, for as long as one in twenty is found there. Else
-    // a node with little data that is often overwritten fills the whole cache with what nobody can read.
-    // After each range tombstone the next read fragments all those of the memtable again, which is quadratic where they overlap.
-    let unbound = "uncache_aggressiveness=300;memtable_max_range_deletions=64";
-    let mut family = Options::default().get_options_from_string(unbound)?;
-    family.set_block_based_table_factory(&table(cf, options, &cache.cache));
-    family.set_write_buffer_size(options.memtable_bytes_max);
-    // A stall begins when all but one wait for a flush. Ours come one at a time, so this is slack for slow disks.
-    family.set_max_write_buffer_number(6);
-    // RocksDB would take an eighth of the memtable at once. Small, because there are four families a shard.
-    family.set_arena_block_size(64 << 10);
-    // Young files change soon, so they are cheap to write and to read; the last level holds nine tenths of the data.
-    family.set_compression_per_level(&[
+fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<Garbage>) -> Result<Options, Error> {
+    // Evict the blocks of obsolete SSTs for as long as one probe in twenty finds one. Otherwise a small, often
+    // overwritten data set fills the whole cache with unreachable blocks. Limit the range tombstones per memtable: the
+    // first read after each one fragments them all again, which is quadratic if they overlap.
+    let extra_options = "uncache_aggressiveness=300;memtable_max_range_deletions=64";
+    let mut cf_opts = Options::default().get_options_from_string(extra_options)?;
+    cf_opts.set_block_based_table_factory(&table_options(cf, options, &cache.cache));
+    cf_opts.set_write_buffer_size(options.memtable_bytes_max);
+    // Writes stall when all memtables but one await a flush. Flushes are serial, so this is slack for slow disks.
+    cf_opts.set_max_write_buffer_number(6);
+    // The default is an eighth of the memtable, which is too much with four CFs per shard.
+    cf_opts.set_arena_block_size(64 << 10);
+    // The top levels are rewritten soon, so they are not compressed.
+    cf_opts.set_compression_per_level(&[
         DBCompressionType::None,
         DBCompressionType::None,
         DBCompressionType::Lz4,
@@ -166,43 +165,43 @@ fn family(cf: Cf, options: &RocksOptions, cache: &BlockCache, garbage: &Arc<Garb
         DBCompressionType::Lz4,
         DBCompressionType::Lz4,
     ]);
-    family.set_bottommost_compression_type(match (cf, options.bottommost_compression) {
+    cf_opts.set_bottommost_compression_type(match (cf, options.bottommost_compression) {
         (Cf::Default | Cf::Write, Compression::Zstd) => DBCompressionType::Zstd,
         // The lock and Raft CFs have few and short-lived entries.
         _ => DBCompressionType::Lz4,
     });
-    // Levels sized from the last one upwards: at most about a tenth more space than the data.
-    family.set_level_compaction_dynamic_level_bytes(true);
-    family.set_target_file_size_base(match cf {
-        // An index and a filter that are read whole on a miss stay at some 100 KiB.
+    // Dynamic level sizes limit space amplification to about 10%.
+    cf_opts.set_level_compaction_dynamic_level_bytes(true);
+    cf_opts.set_target_file_size_base(match cf {
+        // Keeps the index and filter blocks, which a cache miss reads in full, at about 100 KiB.
         Cf::Default | Cf::Write => 32 << 20,
         Cf::Lock | Cf::Raft => 8 << 20,
     });
-    family.set_max_bytes_for_level_base(256 << 20);
-    // The shard throttles clients by these figures (`core/flow_control.rs`). A stall inside RocksDB would also stop flushes, the
+    cf_opts.set_max_bytes_for_level_base(256 << 20);
+    // The shard's flow control throttles clients instead. A write stall inside RocksDB would also stop flushes, the
     // apply and with it Raft, and the repair of a corrupt SST that keeps level 0 from being compacted.
-    family.set_level_zero_slowdown_writes_trigger(1 << 30);
-    family.set_level_zero_stop_writes_trigger(1 << 30);
-    family.set_soft_pending_compaction_bytes_limit(0);
-    family.set_hard_pending_compaction_bytes_limit(0);
+    cf_opts.set_level_zero_slowdown_writes_trigger(1 << 30);
+    cf_opts.set_level_zero_stop_writes_trigger(1 << 30);
+    cf_opts.set_soft_pending_compaction_bytes_limit(0);
+    cf_opts.set_hard_pending_compaction_bytes_limit(0);
     if cf != Cf::Raft {
         // A new SST with a dense run of tombstones is compacted at once, since scans pay for each of them.
-        family.add_compact_on_deletion_collector_factory(4096, 3072, 0.0);
+        cf_opts.add_compact_on_deletion_collector_factory(4096, 3072, 0.0);
     }
     if cf == Cf::Write {
-        family.set_prefix_extractor(without_timestamp());
+        cf_opts.set_prefix_extractor(without_timestamp());
     }
     let ttl = options.ttl.clone().filter(|ttl| cf == Cf::Default && ttl.is_needed());
-    let garbage = (cf == Cf::Write && options.drops_garbage).then(|| garbage.clone());
-    if ttl.is_none() && garbage.is_none() {
-        // With a filter RocksDB rewrites all files once a month, for what it may drop.
-        family.set_periodic_compaction_seconds(0);
+    let gc = (cf == Cf::Write && options.drops_garbage).then(|| gc.clone());
+    if ttl.is_none() && gc.is_none() {
+        // With a compaction filter set, RocksDB would otherwise rewrite all SSTs every 30 days.
+        cf_opts.set_periodic_compaction_seconds(0);
     }
-    family.set_compaction_filter_factory(Filters { ttl, garbage });
-    Ok(family)
+    cf_opts.set_compaction_filter_factory(FilterFactory { ttl, gc });
+    Ok(cf_opts)
 }
 
-/// What the versions of a key have in common. Files bear its name; the filters of those that do not are not asked.
+/// Returns the prefix extractor that strips the timestamp. SSTs record its name; RocksDB ignores other prefix filters.
 fn without_timestamp() -> SliceTransform {
     SliceTransform::create(
         "basalt.without-timestamp",
@@ -211,8 +210,9 @@ fn without_timestamp() -> SliceTransform {
     )
 }
 
-/// Whether it is `z`, one whole memcomparable key, and a timestamp. No filter may be asked for anything else: RocksDB goes on with a
-/// seek at the end of a deleted range, which may lie among the versions of a key and be of any length.
+/// Returns whether `key` is `z`, one complete memcomparable key and a timestamp. No other key may probe a prefix
+/// filter: RocksDB reseeks to the end of a deleted range, which may have any length and lie among the versions of a
+/// key.
 fn is_versioned(key: &[u8]) -> bool {
     // Eight bytes and a marker, which is 0xFF in all groups but the last.
     let (groups, ts) = key.get(1..).unwrap_or_default().as_chunks::<9>();
@@ -220,21 +220,17 @@ fn is_versioned(key: &[u8]) -> bool {
     ts.len() == TS_BYTES && last.is_some_and(|last| last + 1 == groups.len())
 }
 
-/// Makes a filter for each compaction. RocksDB asks it on several threads at once, so it has no state of its own.
-struct Filters {
+/// Creates a filter for each compaction. RocksDB calls it from several threads at once, so it has no mutable state.
+struct FilterFactory {
     ttl: Option<TtlFilter>,
-    garbage: Option<Arc<Garbage>>,
+    gc: Option<Arc<Garbage>>,
 }
 
-impl CompactionFilterFactory for Filters {
+impl CompactionFilterFactory for FilterFactory {
     type Filter = Filter;
 
     fn create(&mut self, _: CompactionFilterContext) -> Filter {
-        Filter {
-            pace: Pace::new(),
-            ttl: self.ttl.clone(),
-            garbage: self.garbage.as_ref().map(|garbage| garbage.filter()),
-        }
+        Filter { throttle: Throttle::new(), ttl: self.ttl.clone(), gc: self.gc.as_ref().map(|gc| gc.filter()) }
     }
 
     fn name(&self) -> &CStr {
@@ -243,15 +239,15 @@ impl CompactionFilterFactory for Filters {
 }
 
 struct Filter {
-    pace: Pace,
+    throttle: Throttle,
     ttl: Option<TtlFilter>,
-    garbage: Option<GarbageFilter>,
+    gc: Option<GarbageFilter>,
 }
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        self.pace.step();
-        if self.garbage.as_mut().is_some_and(|garbage| garbage.drops(key, value)) {
+        self.throttle.step();
+        if self.gc.as_mut().is_some_and(|gc| gc.drops(key, value)) {
             return CompactionDecision::Remove;
         }
         match self.ttl.as_ref().map_or(Verdict::Keep, |ttl| ttl.judge(key, value)) {
@@ -266,40 +262,40 @@ impl CompactionFilter for Filter {
     }
 }
 
-fn table(cf: Cf, options: &RocksOptions, cache: &Cache) -> BlockBasedOptions {
-    let mut table = BlockBasedOptions::default();
-    table.set_block_cache(cache);
-    table.set_block_size(options.block_bytes);
-    // Delta-encoded index entries: a smaller index, and fewer steps of its binary search, each of which waits for memory.
-    table.set_index_block_restart_interval(8);
-    // Checksums that know which file and place a block belongs to, so that a misplaced one is caught.
-    table.set_format_version(6);
-    // Indexes and filters count against the cache, so a node's memory is bounded however large its data; those of
-    // level 0, which every read asks, stay.
-    table.set_cache_index_and_filter_blocks(true);
-    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    // Ten bits a key: one needless block in a hundred. In the last level ribbon takes 30% less memory for more CPU when a file is
-    // built; above it bloom.
-    table.set_hybrid_ribbon_filter(10.0, 1);
-    // Family `write` is read by seeks to a key at a timestamp: its filters have the keys without that.
-    table.set_whole_key_filtering(cf != Cf::Write);
-    table
+fn table_options(cf: Cf, options: &RocksOptions, cache: &Cache) -> BlockBasedOptions {
+    let mut table_options = BlockBasedOptions::default();
+    table_options.set_block_cache(cache);
+    table_options.set_block_size(options.block_bytes);
+    // Delta-encoded entries shrink the index and its binary search, each step of which misses the CPU cache.
+    table_options.set_index_block_restart_interval(8);
+    // Version 6 checksums cover a block's file and offset, which detects misplaced blocks.
+    table_options.set_format_version(6);
+    // Index and filter blocks count against the cache, which bounds a node's memory whatever its data size. Those of
+    // level 0 are pinned, because every read checks them.
+    table_options.set_cache_index_and_filter_blocks(true);
+    table_options.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    // Ten bits per key give 1% false positives. Flushes build Bloom filters. Compactions into lower levels build Ribbon
+    // filters, which take 30% less memory but more CPU to build.
+    table_options.set_hybrid_ribbon_filter(10.0, 1);
+    // The write CF is read by seeks to a key at a timestamp, so its filters hold only key prefixes.
+    table_options.set_whole_key_filtering(cf != Cf::Write);
+    table_options
 }
 
-/// Settings for table files that leave the node or enter it by ingest: what TiKV's older RocksDB reads as well.
-pub(super) fn portable_table() -> Options {
-    let mut table = BlockBasedOptions::default();
-    table.set_block_size(16 << 10);
-    table.set_format_version(5);
-    table.set_checksum_type(ChecksumType::CRC32c);
-    table.set_bloom_filter(10.0, false);
+/// Returns the options for external SSTs, in a format that TiKV's older RocksDB also reads.
+pub(super) fn external_sst_options() -> Options {
+    let mut table_options = BlockBasedOptions::default();
+    table_options.set_block_size(16 << 10);
+    table_options.set_format_version(5);
+    table_options.set_checksum_type(ChecksumType::CRC32c);
+    table_options.set_bloom_filter(10.0, false);
     let mut options = Options::default();
-    options.set_block_based_table_factory(&table);
+    options.set_block_based_table_factory(&table_options);
     options.set_compression_type(DBCompressionType::Lz4);
     options
 }
 
-/// A compaction that was asked for rewrites the last level too, which is where expired values are.
+/// Returns the options for manual compactions. They also rewrite the bottommost level, which holds the expired values.
 pub(super) fn full_compaction() -> CompactOptions {
     let mut options = CompactOptions::default();
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);

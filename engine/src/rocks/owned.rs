@@ -1,9 +1,8 @@
-//! Owned forms of what the binding only lends: family handles, snapshots, iterators, pinned values.
+//! Owned versions of the binding's borrowed types: CF handles, snapshots, iterators and pinned values.
 //!
-//! The binding ties each of them to a borrow of the database. Here each one carries an `Arc` of the database instead,
-//! so it can wait in a task or go to a helper. The unsafe code has one
-//! rule: whatever is made from [`Handle::forever`] lives in a struct that drops it before the `Arc`. Rust drops fields
-//! in the order of their declaration.
+//! The binding ties each of them to a borrow of the database. These wrappers hold an `Arc` of the database instead, so
+//! they can be held across an await or sent to the blocking pool. Safety invariant: anything derived from
+//! [`extend_lifetime`] lives in a struct that drops it before the `Arc`. Rust drops fields in declaration order.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -20,13 +19,13 @@ use crate::{CorruptionReports, Entry, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
 const COPY_BELOW: usize = 4096;
-/// Entries (old versions, tombstones) that a cache-tier iterator steps over for one result before it says that the
-/// rest is for a helper: some 100 ns each, so a core is held for well under a millisecond.
+/// Hidden entries (old versions, tombstones) that a cache-tier iterator may skip for one result before it returns
+/// `NotCached`. Each takes about 100 ns, so a core is held for well under a millisecond.
 const SKIP_MAX: u64 = 4096;
 
-/// The open database with its families.
+/// An open database and its CF handles.
 pub(super) struct Handle {
-    families: [&'static ColumnFamily; 4],
+    cfs: [&'static ColumnFamily; 4],
     cache_reads: ReadOptions,
     disk_reads: ReadOptions,
     admission: Admission,
@@ -36,15 +35,15 @@ pub(super) struct Handle {
 }
 
 impl Handle {
-    /// `None` if a family is missing.
+    /// Returns `None` if a CF is missing.
     pub(super) fn new(db: DB, cache: &BlockCache, corruption: Arc<CorruptionReports>) -> Option<Arc<Handle>> {
         let db = Arc::new(db);
-        let mut families = Vec::with_capacity(4);
+        let mut cfs = Vec::with_capacity(4);
         for cf in Cf::ALL {
-            families.push(forever(&db).cf_handle(cf.name())?);
+            cfs.push(extend_lifetime(&db).cf_handle(cf.name())?);
         }
         Some(Arc::new(Handle {
-            families: families.try_into().ok()?,
+            cfs: cfs.try_into().ok()?,
             cache_reads: read_options(Tier::Cache, None),
             disk_reads: read_options(Tier::Disk, None),
             admission: Admission::new(cache.clone()),
@@ -58,12 +57,12 @@ impl Handle {
         &self.db
     }
 
-    pub(super) fn family(&self, cf: Cf) -> &ColumnFamily {
-        self.families[cf.index()]
+    pub(super) fn cf_handle(&self, cf: Cf) -> &ColumnFamily {
+        self.cfs[cf.index()]
     }
 
-    pub(super) fn families(&self) -> [&ColumnFamily; 4] {
-        self.families
+    pub(super) fn cfs(&self) -> [&ColumnFamily; 4] {
+        self.cfs
     }
 
     pub(super) fn slow_scans(&self) -> u64 {
@@ -84,7 +83,6 @@ impl Handle {
         ReadError::Failed(error.into_string())
     }
 
-    /// The newest value of `key`.
     pub(super) fn get(self: &Arc<Handle>, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
         let options = match tier {
             Tier::Cache => &self.cache_reads,
@@ -93,7 +91,6 @@ impl Handle {
         self.get_with(cf, key, options)
     }
 
-    /// The newest values of `keys`.
     pub(super) fn multi_get<K: AsRef<[u8]>>(
         self: &Arc<Handle>,
         cf: Cf,
@@ -109,9 +106,9 @@ impl Handle {
 
     fn get_with(self: &Arc<Handle>, cf: Cf, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, ReadError> {
         count(|calls| &calls.gets_total, 1);
-        forever(&self.db)
-            .get_pinned_cf_opt(self.families[cf.index()], key, options)
-            .map(|value| value.map(|value| self.own(value)))
+        extend_lifetime(&self.db)
+            .get_pinned_cf_opt(self.cfs[cf.index()], key, options)
+            .map(|value| value.map(|value| self.to_bytes(value)))
             .map_err(|error| self.read_error(error))
     }
 
@@ -123,19 +120,21 @@ impl Handle {
         options: &ReadOptions,
     ) -> Vec<Result<Option<Bytes>, ReadError>> {
         if tier == Tier::Cache {
-            // MultiGet reads data blocks from the disk whatever its tier says, and in this one does not even keep them (11.8).
+            // RocksDB 11.8's MultiGet reads data blocks from disk even in the cache tier, and does not cache them.
             return keys.iter().map(|key| self.get_with(cf, key.as_ref(), options)).collect();
         }
         count(|calls| &calls.gets_total, keys.len());
         let keys = keys.iter().map(AsRef::as_ref);
-        forever(&self.db)
-            .batched_multi_get_cf_opt::<[u8], _>(self.families[cf.index()], keys, false, options)
+        extend_lifetime(&self.db)
+            .batched_multi_get_cf_opt::<[u8], _>(self.cfs[cf.index()], keys, false, options)
             .into_iter()
-            .map(|value| value.map(|value| value.map(|value| self.own(value))).map_err(|error| self.read_error(error)))
+            .map(|value| {
+                value.map(|value| value.map(|value| self.to_bytes(value))).map_err(|error| self.read_error(error))
+            })
             .collect()
     }
 
-    fn own(self: &Arc<Handle>, value: DBPinnableSlice<'static>) -> Bytes {
+    fn to_bytes(self: &Arc<Handle>, value: DBPinnableSlice<'static>) -> Bytes {
         if value.len() < COPY_BELOW {
             Bytes::copy_from_slice(&value)
         } else {
@@ -144,12 +143,12 @@ impl Handle {
     }
 }
 
-/// The database behind `db` for as long as anybody holds that `Arc`: see the rule above.
-fn forever(db: &Arc<DB>) -> &'static DB {
-    // SAFETY: the `DB` stays where it is while an `Arc` of it lives. Callers in this file either use the reference at
-    // once, or keep what they made of it in a struct whose last field is such an `Arc` (or one of a struct that is so
-    // built). Nothing of it is handed out of this file. Its families are never created or dropped after opening, which
-    // in this mode of the binding would take `&mut DB`, so the handles in its map stay as well.
+/// Returns a reference that is valid only while `db` or a clone of it exists. See the module's safety invariant.
+fn extend_lifetime(db: &Arc<DB>) -> &'static DB {
+    // SAFETY: the `DB` does not move while an `Arc` of it exists. Callers either use the reference at once, or store
+    // the derived value in a struct whose last field owns such an `Arc`, directly or indirectly. No derived reference
+    // leaves this file. CFs are never created or dropped after opening, which needs `&mut DB` in the binding's
+    // single-threaded mode, so the CF handles stay valid too.
     unsafe { &*Arc::as_ptr(db) }
 }
 
@@ -164,7 +163,7 @@ fn read_options(tier: Tier, snapshot: Option<&Snapshot<'_>>) -> ReadOptions {
     options
 }
 
-/// A value where the block cache has it.
+/// A value that is pinned in the block cache.
 struct Pinned {
     value: DBPinnableSlice<'static>,
     _handle: Arc<Handle>,
@@ -176,7 +175,7 @@ impl AsRef<[u8]> for Pinned {
     }
 }
 
-/// A frozen state of a [`super::RocksEngine`].
+/// A snapshot of a [`super::RocksEngine`].
 #[derive(Clone)]
 pub struct RocksSnapshot {
     inner: Arc<OpenSnapshot>,
@@ -185,7 +184,7 @@ pub struct RocksSnapshot {
 struct OpenSnapshot {
     cache_reads: OnceLock<ReadOptions>,
     disk_reads: OnceLock<ReadOptions>,
-    /// For disk reads that leave the block cache as it is.
+    /// For disk reads that do not fill the block cache.
     uncached_reads: OnceLock<ReadOptions>,
     snapshot: Snapshot<'static>,
     handle: Arc<Handle>,
@@ -198,7 +197,7 @@ impl RocksSnapshot {
                 cache_reads: OnceLock::new(),
                 disk_reads: OnceLock::new(),
                 uncached_reads: OnceLock::new(),
-                snapshot: forever(&handle.db).snapshot(),
+                snapshot: extend_lifetime(&handle.db).snapshot(),
                 handle,
             }),
         }
@@ -212,7 +211,7 @@ impl RocksSnapshot {
         count(|calls| &calls.iterators_total, 1);
         let handle = &self.inner.handle;
         RocksIter {
-            iter: forever(&handle.db).raw_iterator_cf_opt(handle.families[cf.index()], options),
+            iter: extend_lifetime(&handle.db).raw_iterator_cf_opt(handle.cfs[cf.index()], options),
             snapshot: self.clone(),
         }
     }
@@ -264,7 +263,7 @@ impl RocksSnapshot {
         if !upper.is_empty() {
             options.set_iterate_upper_bound(upper);
         }
-        // Across keys: the filters of family `write` have no say.
+        // This iterator crosses user keys, so it must ignore the write CF's prefix filters.
         options.set_total_order_seek(true);
         self.iter_with(cf, options, tier, fill_cache)
     }
@@ -278,15 +277,15 @@ impl RocksSnapshot {
     }
 }
 
-/// A place among the entries that a snapshot sees.
+/// An iterator over a [`RocksSnapshot`].
 pub struct RocksIter {
     iter: DBRawIterator<'static>,
     snapshot: RocksSnapshot,
 }
 
 impl RocksIter {
-    /// Where the last move arrived. An iterator that is not valid has come to the end only if its status says so.
-    fn here(&self) -> Result<Option<Entry<'_>>, ReadError> {
+    /// Returns the current entry. An invalid iterator is at the end only if its status is OK.
+    fn current(&self) -> Result<Option<Entry<'_>>, ReadError> {
         match self.iter.item() {
             Some(entry) => Ok(Some(entry)),
             None => self.iter.status().map(|()| None).map_err(|error| self.snapshot.inner.handle.read_error(error)),
@@ -299,37 +298,37 @@ impl RocksIter {
     pub(crate) fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
         self.iter.seek_to_first();
-        self.here()
+        self.current()
     }
 
     pub(crate) fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
         self.iter.seek_to_last();
-        self.here()
+        self.current()
     }
 
     pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
         self.iter.seek(key);
-        self.here()
+        self.current()
     }
 
     pub(crate) fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
         self.iter.seek_for_prev(key);
-        self.here()
+        self.current()
     }
 
     pub(crate) fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.steps_total, 1);
         self.iter.next();
-        self.here()
+        self.current()
     }
 
     pub(crate) fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.steps_total, 1);
         self.iter.prev();
-        self.here()
+        self.current()
     }
 
     pub(crate) fn entry(&self) -> Option<Entry<'_>> {

@@ -14,7 +14,7 @@ use super::{RocksEngine, engine_error, ffi, io_error, manifest, open, options};
 use crate::sst::file_number;
 use crate::{EncodedBatch, EngineError, ScrubCursor, SstFile, Tier, WriteMode};
 
-/// Data in one batch of [`RocksEngine::copy_in`]. Writes of the core wait behind it.
+/// Batch size of [`RocksEngine::ingest_by_write`]. The core's writes wait for each batch.
 const COPY_BATCH_BYTES: usize = 256 << 10;
 
 fn cf_named(name: &str) -> Option<Cf> {
@@ -72,7 +72,7 @@ impl RocksEngine {
         let shared = &*self.shared;
         let _exclusive = shared.instance_use.write().unwrap_or_else(PoisonError::into_inner);
         self.flush_memtables()?;
-        // Open snapshots go on reading the old instance through its descriptors.
+        // Open snapshots keep reading the old instance through its file descriptors.
         let old = self.handle();
         old.db().disable_file_deletions().map_err(engine_error)?;
         old.db().cancel_all_background_work(true);
@@ -80,7 +80,7 @@ impl RocksEngine {
             let number = file_number(&file.name).filter(|number| numbers.contains(number))?;
             Some((cf_named(&file.column_family_name)?, u64::try_from(file.level).ok()?, number))
         };
-        // From here on the old instance takes no writes, so no error may look temporary.
+        // The old instance no longer accepts writes, so no later error may look temporary.
         let fatal = |error: EngineError| EngineError::Failed(format!("failed to drop corrupt SSTs: {error}"));
         let live = old.db().live_files().map_err(|error| fatal(engine_error(error)))?;
         let files: Vec<_> = live.into_iter().filter_map(locate).collect();
@@ -95,14 +95,14 @@ impl RocksEngine {
 }
 
 impl RocksEngine {
-    /// Scans the key range of a file that has no checksum. A bad block reports itself.
+    /// Scans the key range of an SST that has no file checksum. The read path reports any corrupt block.
     fn scrub_by_scan(&self, file: &SstFile, cursor: &mut ScrubCursor, bytes: u64) -> bool {
         let lower = cursor.key.take().unwrap_or_else(|| file.first.clone());
         let mut iter = self.snapshot().iter(file.cf, &lower, &[&file.last[..], &[0]].concat(), Tier::Disk, false);
-        let enough = cursor.bytes + bytes;
+        let limit = cursor.bytes + bytes;
         let mut entry = iter.first();
         while let Ok(Some((key, value))) = entry {
-            if cursor.bytes >= enough {
+            if cursor.bytes >= limit {
                 cursor.key = Some(key.to_vec());
                 return false;
             }
@@ -112,12 +112,12 @@ impl RocksEngine {
         true
     }
 
-    /// Writes the entries of `file` through the memtable. An ingest reads the SSTs that the file overlaps, so it fails where one
-    /// of them is corrupt. The binding has no SST reader, so a scratch database reads the file.
-    pub(super) fn copy_in(&self, cf: Cf, file: &Path) -> Result<(), EngineError> {
+    /// Writes the entries of `file` through the memtable. An ingest reads the SSTs that the file overlaps, so it fails
+    /// if one of them is corrupt. The binding has no SST reader, so a scratch database reads the file.
+    pub(super) fn ingest_by_write(&self, cf: Cf, file: &Path) -> Result<(), EngineError> {
         let dir = self.shared.path.join("scratch");
         remove_scratch(&dir)?;
-        let mut options = options::portable_table();
+        let mut options = options::external_sst_options();
         options.create_if_missing(true);
         let scratch = DB::open(&options, &dir).map_err(engine_error)?;
         let files: Vec<PathBuf> = vec![file.to_owned()];

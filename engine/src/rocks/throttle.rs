@@ -1,8 +1,9 @@
-//! Compactions give way to the cores, unless they are falling behind.
+//! Makes compactions yield the CPU to the cores, unless compactions are falling behind.
 //!
-//! Where one shares a CPU with a core, the kernel would leave it to the compaction for a millisecond and more at a time. So it offers
-//! the CPU back between two keys. Beside a core that is never idle that leaves it about a tenth of the time, which may be too little:
-//! while any database is in a [`hurry`], none gives way, since all of a process share their threads.
+//! The kernel lets a compaction that shares a CPU with a core run for a millisecond or more at a time, so the
+//! compaction yields between keys. Next to a core that is never idle it then gets about 10% of the CPU, which may be
+//! too little. All databases share the compaction threads, so any one that falls behind [`suspend`]s throttling for
+//! all.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,40 +12,39 @@ use base::Instant;
 
 use crate::EngineStats;
 
-/// Work between two offers.
+/// Time between two yields.
 const SLICE: Duration = Duration::from_micros(150);
-/// Files in level 0 of one family, each of which a read may have to ask: twice as many as make a compaction due.
+/// Level-0 files in one CF at which a database is behind: twice the compaction trigger.
 const BEHIND_FILES: u64 = 8;
-/// Bytes that compactions have yet to rewrite: some tens of seconds of their work.
+/// Pending compaction bytes at which a database is behind: some tens of seconds of work.
 const BEHIND_BYTES: u64 = 4 << 30;
 
-/// How long a hurry lasts. A database that is still behind says so again with its next flush, and without one it falls no further.
-const HURRY: Duration = Duration::from_secs(120);
+/// A database that is still behind renews the suspension at its next flush. Without flushes its debt cannot grow.
+const SUSPENSION: Duration = Duration::from_secs(120);
 
 /// An [`Instant`].
-static HURRY_UNTIL: AtomicU64 = AtomicU64::new(0);
+static SUSPENDED_UNTIL: AtomicU64 = AtomicU64::new(0);
 
-/// For a while, compactions take what the kernel gives them.
-pub(super) fn hurry() {
-    HURRY_UNTIL.store((executor::now() + HURRY).0, Ordering::Relaxed);
+/// Stops all compactions from yielding for [`SUSPENSION`].
+pub(super) fn suspend() {
+    SUSPENDED_UNTIL.store((executor::now() + SUSPENSION).0, Ordering::Relaxed);
 }
 
-/// The same, if the database with these figures is behind.
-pub(super) fn hurry_if_behind(stats: &EngineStats) {
+pub(super) fn suspend_if_behind(stats: &EngineStats) {
     if stats.l0_files >= BEHIND_FILES || stats.pending_compaction_bytes >= BEHIND_BYTES {
-        hurry();
+        suspend();
     }
 }
 
-/// Of one compaction: since when it has not given way.
-pub(super) struct Pace(Instant);
+/// The throttle of one compaction. Holds the time of its last yield.
+pub(super) struct Throttle(Instant);
 
-impl Pace {
-    pub(super) fn new() -> Pace {
-        Pace(executor::now())
+impl Throttle {
+    pub(super) fn new() -> Throttle {
+        Throttle(executor::now())
     }
 
-    /// For each key that a filter sees: not for removals, nor for what newer entries hide. Cost: a look at the clock.
+    /// Reads the clock for each key that the compaction filter sees, which excludes tombstones and hidden entries.
     pub(super) fn step(&mut self) {
         if self.is_due(executor::now()) {
             executor::give_way();
@@ -53,7 +53,7 @@ impl Pace {
     }
 
     fn is_due(&self, now: Instant) -> bool {
-        now.since(self.0) >= SLICE && now.0 >= HURRY_UNTIL.load(Ordering::Relaxed)
+        now.since(self.0) >= SLICE && now.0 >= SUSPENDED_UNTIL.load(Ordering::Relaxed)
     }
 }
 
@@ -62,11 +62,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_gives_way_while_a_database_is_behind() {
-        let gives_way_in = |time| Pace(executor::now()).is_due(executor::now() + time);
-        hurry_if_behind(&EngineStats { l0_files: 4, pending_compaction_bytes: 1 << 30, ..EngineStats::default() });
-        assert!(gives_way_in(SLICE));
-        hurry_if_behind(&EngineStats { l0_files: 8, ..EngineStats::default() });
-        assert!(!gives_way_in(SLICE) && gives_way_in(HURRY));
+    fn compactions_do_not_yield_while_a_database_is_behind() {
+        let yields_after = |time| Throttle(executor::now()).is_due(executor::now() + time);
+        suspend_if_behind(&EngineStats { l0_files: 4, pending_compaction_bytes: 1 << 30, ..EngineStats::default() });
+        assert!(yields_after(SLICE));
+        suspend_if_behind(&EngineStats { l0_files: 8, ..EngineStats::default() });
+        assert!(!yields_after(SLICE) && yields_after(SUSPENSION));
     }
 }

@@ -1,4 +1,4 @@
-//! Corrupt SSTs of the simulated engine. It has no files otherwise, so only these are listed.
+//! Corrupt SSTs of the simulated engine. It models no other live SSTs, so only these are listed.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
@@ -14,15 +14,16 @@ use crate::{EngineError, ScrubCursor, SstFile};
 #[derive(Clone, Debug)]
 pub(super) struct CorruptFile {
     pub(super) file: SstFile,
-    /// The key in the corrupt block. Reads that pass it fail until the file is dropped, even if it has a newer value.
+    /// The key in the corrupt block. Reads that cover it fail until the SST is dropped, even if it has a newer value.
     block: Bytes,
     /// The keys whose newest durable value is in the file. They are lost when it is dropped.
     live: BTreeSet<Bytes>,
 }
 
 impl CorruptFile {
-    pub(super) fn fails(&self, cf: Cf, passed: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
-        self.file.cf == cf && RangeBounds::<[u8]>::contains(&passed, &self.block[..])
+    //RENAME fails affects_read
+    pub(super) fn fails(&self, cf: Cf, scanned: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
+        self.file.cf == cf && RangeBounds::<[u8]>::contains(&scanned, &self.block[..])
     }
 
     pub(super) fn supersede(&mut self, cf: Cf, key: &[u8]) {
@@ -33,17 +34,17 @@ impl CorruptFile {
 }
 
 impl TwinEngine {
-    /// Corrupts a block of an SST that holds a random run of the durable keys of `cf`. False if `cf` has none.
+    /// Corrupts a block of an SST that holds a random run of the durable keys of `cf`. Returns false if there are none.
     pub fn corrupt(&self, cf: Cf, prng: &mut Prng) -> bool {
         let mut store = self.shared.lock();
         let mut disk = self.shared.disk.lock();
-        let keys: Vec<Bytes> = disk.families[cf.index()].keys().cloned().collect();
+        let keys: Vec<Bytes> = disk.cfs[cf.index()].keys().cloned().collect();
         if keys.is_empty() || !store.alive {
             return false;
         }
-        let mut places = [(); 3].map(|()| prng.below(keys.len() as u64) as usize);
-        places.sort_unstable();
-        let [first, block, last] = places;
+        let mut indexes = [(); 3].map(|()| prng.below(keys.len() as u64) as usize);
+        indexes.sort_unstable();
+        let [first, block, last] = indexes;
         disk.corruptions += 1;
         let (number, bytes) = (disk.corruptions, (last - first + 1) as u64);
         let file =

@@ -1,17 +1,15 @@
-//! RocksDB's twin in plain Rust, for the simulator: same methods, same promises, seeded whims.
+//! The simulated engine: an in-memory model of RocksDB with the same guarantees and seeded nondeterminism.
 //!
-//! A [`TwinDisk`] is what survives; a [`TwinEngine`] is one life of a process on it. [`TwinEngine::kill`], or dropping
-//! the engine, forgets what was not durable. What RocksDB does when it likes, the twin does when its seed says so:
+//! A [`SimEngineDisk`] holds the durable state, and a [`SimEngine`] is one process's instance on it. Killing or
+//! dropping the engine loses all other state. The seed decides when these RocksDB behaviours occur:
 //!
 //! - an atomic flush before or after any write;
-//! - a refused write of a core ([`WriteError::Incomplete`]), a read that is [`ReadError::NotCached`], any time;
-//! - a flush that fails, whose data may be durable all the same, and background errors that end all writing;
-//! - a compaction after such a flush, over a part of family `write`, that drops garbage of transactions, snapshots or not;
-//! - files dropped by `delete_files_in_range` in any part of the range, so that older values reappear.
+//! - a rejected core write ([`WriteError::Incomplete`]) or a cache miss ([`ReadError::NotCached`]);
+//! - a failed flush, whose data may still be durable, and background errors that stop all writes;
+//! - after an automatic flush, a compaction that drops MVCC garbage from part of the write CF and ignores snapshots;
+//! - `delete_files_in_range` dropping any part of the range, so that older values reappear.
 //!
-//! [`TwinEngine::corrupt`] gives it an SST with a corrupt block.
-//!
-//! It is only worth what `tests/it/engine_differential` proves.
+//! [`SimEngine::corrupt`] injects a corrupt SST block. The differential tests compare this engine with RocksDB.
 
 mod corrupt;
 mod read;
@@ -32,25 +30,26 @@ use super::{
 pub use read::{TwinIter, TwinSnapshot};
 use store::{Durable, Store};
 
-/// How often the twin has a whim: once in so many chances, never if 0.
+/// Rates of the injected behaviours. Each occurs once in this many opportunities, or never if the rate is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+//RENAME TwinFaults SimEngineFaults
 pub struct TwinFaults {
-    /// An atomic flush around a write.
+    /// An atomic flush before or after a write.
     pub flush_one_in: u64,
-    /// A core's write refused.
+    /// A rejected core write.
     pub incomplete_one_in: u64,
-    /// A cache-tier read or step refused.
+    /// A cache miss in a cache-tier read or iterator step.
     pub not_cached_one_in: u64,
-    /// A flush, asked for or not, that fails.
+    /// A failure of a manual or automatic flush.
     pub flush_fails_one_in: u64,
-    /// A write that finds a background error: the engine writes no more.
+    /// A background error, which fails this write and all later ones.
     pub background_error_one_in: u64,
     /// An older value that reappears when files are dropped, per key.
     pub resurface_one_in: u64,
 }
 
 impl TwinFaults {
-    /// What a healthy RocksDB does: no failures, all the freedom.
+    /// A healthy RocksDB: all of its nondeterminism, but no failures.
     pub const HEALTHY: TwinFaults = TwinFaults {
         flush_one_in: 50,
         incomplete_one_in: 100,
@@ -60,7 +59,7 @@ impl TwinFaults {
         resurface_one_in: 3,
     };
 
-    /// Some healthy mixture: often, seldom or never of each whim.
+    /// Returns random rates for a healthy RocksDB: each behaviour is frequent, rare or disabled.
     pub fn arbitrary(prng: &mut Prng) -> TwinFaults {
         let mut rate = |low: u64| {
             let rates = [0, low, low * 10, low * 100];
@@ -76,8 +75,9 @@ impl TwinFaults {
     }
 }
 
-/// What survives a kill. Clones are the same disk.
+/// The durable state of a simulated engine, which survives a kill. Clones refer to the same disk.
 #[derive(Clone, Debug, Default)]
+//RENAME TwinDisk SimEngineDisk
 pub struct TwinDisk {
     durable: Arc<Mutex<Durable>>,
     /// The file of the GC horizons. It has its own lock, since a compaction writes it.
@@ -85,12 +85,12 @@ pub struct TwinDisk {
 }
 
 impl TwinDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> TwinDisk {
         TwinDisk::default()
     }
 
-    /// A disk of its own with the same contents, open in no engine: for trying several ends of one story.
+    /// Returns an independent copy that no engine has open, so that a test can try several continuations of a scenario.
     pub fn fork(&self) -> TwinDisk {
         let mut copy = self.lock().clone();
         copy.in_use = false;
@@ -98,20 +98,21 @@ impl TwinDisk {
         TwinDisk { durable: Arc::new(Mutex::new(copy)), horizons: Arc::new(Mutex::new(horizons)) }
     }
 
-    /// All durable entries of a family.
+    /// Returns all durable entries of `cf`.
     pub fn entries(&self, cf: Cf) -> Vec<(Bytes, Bytes)> {
-        self.lock().families[cf.index()].iter().map(|(key, value)| (key.clone(), value.clone())).collect()
+        self.lock().cfs[cf.index()].iter().map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
-    /// Whether a durable value begins with `start`, in a family or in a table file that is not ingested yet.
-    pub fn holds_value(&self, start: &[u8]) -> bool {
+    /// Returns whether any durable value starts with `prefix`, in a CF or in an external SST.
+    //RENAME holds_value has_value_with_prefix
+    pub fn holds_value(&self, prefix: &[u8]) -> bool {
         let disk = self.lock();
-        let mut held = disk.families.iter().flat_map(|family| family.values());
-        let mut coming = disk.tables.values().flatten().map(|(_, value)| value);
-        held.any(|value| value.starts_with(start)) || coming.any(|value| value.starts_with(start))
+        let mut stored = disk.cfs.iter().flat_map(|entries| entries.values());
+        let mut external = disk.ssts.values().flatten().map(|(_, value)| value);
+        stored.any(|value| value.starts_with(prefix)) || external.any(|value| value.starts_with(prefix))
     }
 
-    /// With true, nothing new fits: no flush, and no table file.
+    /// Sets whether the disk is full. A full disk fails flushes and SST builds.
     pub fn set_full(&self, is_full: bool) {
         self.lock().is_full = is_full;
     }
@@ -121,8 +122,9 @@ impl TwinDisk {
     }
 }
 
-/// One life of an engine on a [`TwinDisk`].
+/// A running simulated engine on a [`SimEngineDisk`].
 #[derive(Clone, Debug)]
+//RENAME TwinEngine SimEngine
 pub struct TwinEngine {
     shared: Arc<Shared>,
 }
@@ -132,7 +134,7 @@ struct Shared {
     disk: TwinDisk,
     store: Mutex<Store>,
     ttl: Option<TtlFilter>,
-    garbage: Arc<Garbage>,
+    gc: Arc<Garbage>,
 }
 
 impl Shared {
@@ -151,15 +153,15 @@ impl Drop for Shared {
 }
 
 impl TwinEngine {
-    /// Opens the database on `disk`. The seed decides over all whims of this life.
+    /// Opens the database on `disk`. `seed` determines when `faults` occur.
     ///
     /// # Errors
-    /// An engine, or a snapshot or iterator of one, still has the disk open.
+    /// Fails if another engine, or a snapshot or iterator of one, still has the disk open.
     pub fn open(disk: &TwinDisk, seed: u64, faults: TwinFaults) -> Result<TwinEngine, EngineError> {
         TwinEngine::open_with_ttl(disk, seed, faults, None)
     }
 
-    /// [`TwinEngine::open`] with a rule for the compaction of raw values.
+    /// Like [`SimEngine::open`], with a compaction filter for expired raw values.
     pub fn open_with_ttl(
         disk: &TwinDisk,
         seed: u64,
@@ -179,21 +181,21 @@ impl TwinEngine {
             *stored.lock().expect("no call panics while it holds the file") = Some(bytes.to_vec());
             Ok(())
         };
-        let garbage = Arc::new(Garbage::new(Horizons::open(file.as_deref(), file.is_none(), Box::new(persist))));
-        Ok(TwinEngine { shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), ttl, garbage }) })
+        let gc = Arc::new(Garbage::new(Horizons::open(file.as_deref(), file.is_none(), Box::new(persist))));
+        Ok(TwinEngine { shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), ttl, gc }) })
     }
 
-    /// The end of the process: what is not durable is gone, the disk is free for another engine, and every handle,
-    /// snapshot and iterator of this life answers [`EngineError::Closed`] or [`ReadError::Failed`].
+    /// Simulates a process crash: unflushed data is lost, and the disk is released. All handles, snapshots and
+    /// iterators then return [`EngineError::Closed`] or [`ReadError::Failed`].
     pub fn kill(&self) {
         let mut store = self.shared.lock();
         if store.alive {
-            store.die();
+            store.kill();
             self.shared.disk.lock().in_use = false;
         }
     }
 
-    /// Other whims from now on.
+    /// Changes the fault rates.
     pub fn set_faults(&self, faults: TwinFaults) {
         self.shared.lock().faults = faults;
     }
@@ -218,11 +220,11 @@ impl TwinEngine {
         let flush = store.chance(faults.flush_one_in);
         let before = store.chance(2);
         if flush && before {
-            self.spontaneous_flush(&mut store)?;
+            self.background_flush(&mut store)?;
         }
         store.apply(&batch);
         if flush && !before {
-            self.spontaneous_flush(&mut store)?;
+            self.background_flush(&mut store)?;
         }
         Ok(())
     }
@@ -248,7 +250,7 @@ impl TwinEngine {
     pub(crate) fn flush(&self) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
-        self.shared.disk.lock().check_room()?;
+        self.shared.disk.lock().check_space()?;
         let faults = store.faults;
         if store.chance(faults.flush_fails_one_in) {
             if store.chance(2) {
@@ -261,13 +263,14 @@ impl TwinEngine {
         Ok(())
     }
 
+    //RENAME build_table build_sst
     pub(crate) fn build_table<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
     where
         I: IntoIterator<Item = (Bytes, Bytes)>,
     {
         let entries: Vec<(Bytes, Bytes)> = entries.into_iter().collect();
         if entries.is_empty() || !entries.is_sorted_by(|a, b| a.0 < b.0) {
-            return Err(EngineError::Failed("entries out of order, or none".into()));
+            return Err(EngineError::Failed("the SST's entries are empty or out of order".into()));
         }
         let info = TableInfo {
             entries: entries.len() as u64,
@@ -275,20 +278,22 @@ impl TwinEngine {
         };
         self.shared.lock().check_alive()?;
         let mut disk = self.shared.disk.lock();
-        disk.check_room()?;
-        disk.tables.insert(path.to_path_buf(), entries);
+        disk.check_space()?;
+        disk.ssts.insert(path.to_path_buf(), entries);
         Ok(info)
     }
 
-    pub(crate) fn tables(&self, folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
+    //RENAME tables external_ssts
+    pub(crate) fn tables(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
         self.shared.lock().check_alive()?;
         let disk = self.shared.disk.lock();
-        Ok(disk.tables.keys().filter(|path| path.parent() == Some(folder)).cloned().collect())
+        Ok(disk.ssts.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
     }
 
+    //RENAME remove_table remove_external_sst
     pub(crate) fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
         self.shared.lock().check_alive()?;
-        self.shared.disk.lock().tables.remove(path);
+        self.shared.disk.lock().ssts.remove(path);
         Ok(())
     }
 
@@ -296,21 +301,21 @@ impl TwinEngine {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let mut disk = self.shared.disk.lock();
-        let mut tables = Vec::new();
+        let mut ssts = Vec::new();
         for path in files {
-            tables.push(
-                disk.tables
+            ssts.push(
+                disk.ssts
                     .get(path)
                     .cloned()
-                    .ok_or_else(|| EngineError::Failed(format!("no table file {}", path.display())))?,
+                    .ok_or_else(|| EngineError::Failed(format!("SST {} does not exist", path.display())))?,
             );
         }
-        if tables.iter().any(|table| store.overlaps_memtable(cf, table)) {
-            disk.check_room()?;
+        if ssts.iter().any(|sst| store.overlaps_memtable(cf, sst)) {
+            disk.check_space()?;
             store.make_durable(&mut disk);
         }
-        for table in tables {
-            store.ingest(cf, table, &mut disk);
+        for sst in ssts {
+            store.ingest(cf, sst, &mut disk);
         }
         Ok(())
     }
@@ -326,11 +331,11 @@ impl TwinEngine {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let mut disk = self.shared.disk.lock();
-        disk.check_room()?;
+        disk.check_space()?;
         store.make_durable(&mut disk);
         store.compact(cf, start, end, self.shared.ttl.as_ref(), &mut disk);
         if cf == Cf::Write {
-            store.drop_garbage(start, end, self.shared.garbage.filter(), false, &mut disk);
+            store.run_gc_filter(start, end, self.shared.gc.filter(), false, &mut disk);
         }
         Ok(())
     }
@@ -370,8 +375,9 @@ impl TwinEngine {
         }
     }
 
+    //RENAME garbage gc_context
     pub(crate) fn garbage(&self) -> Arc<Garbage> {
-        self.shared.garbage.clone()
+        self.shared.gc.clone()
     }
 
     pub(crate) fn corruption(&self) -> Arc<CorruptionReports> {
@@ -390,7 +396,7 @@ impl TwinEngine {
 }
 
 impl TwinEngine {
-    fn spontaneous_flush(&self, store: &mut Store) -> Result<(), EngineError> {
+    fn background_flush(&self, store: &mut Store) -> Result<(), EngineError> {
         if self.shared.disk.lock().is_full {
             return Ok(());
         }
@@ -400,10 +406,10 @@ impl TwinEngine {
         }
         let mut disk = self.shared.disk.lock();
         store.make_durable(&mut disk);
-        // Compactions come when they like, and read some files of a range.
-        let garbage = &self.shared.garbage;
-        if garbage.safe_point() > 0 && store.chance(3) {
-            store.drop_garbage(b"", b"", garbage.filter(), true, &mut disk);
+        // An automatic compaction can start at any time, and reads only some SSTs of a range.
+        let gc = &self.shared.gc;
+        if gc.safe_point() > 0 && store.chance(3) {
+            store.run_gc_filter(b"", b"", gc.filter(), true, &mut disk);
         }
         Ok(())
     }

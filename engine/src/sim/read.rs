@@ -1,4 +1,4 @@
-//! The twin's snapshots and iterators.
+//! Snapshots and iterators of the simulated engine.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -9,20 +9,21 @@ use mvcc::{Cf, ReadError};
 use super::Shared;
 use crate::{Entry, Tier};
 
-/// A frozen state of a [`super::TwinEngine`].
+/// A snapshot of a [`super::SimEngine`].
 #[derive(Clone, Debug)]
+//RENAME TwinSnapshot SimSnapshot
 pub struct TwinSnapshot {
-    open: Arc<Open>,
+    open: Arc<PinnedSequence>,
 }
 
-/// Keeps the versions that the snapshot sees.
+/// Pins the versions that the snapshot sees.
 #[derive(Debug)]
-struct Open {
+struct PinnedSequence {
     shared: Arc<Shared>,
     sequence: u64,
 }
 
-impl Drop for Open {
+impl Drop for PinnedSequence {
     fn drop(&mut self) {
         self.shared.lock().close_snapshot(self.sequence);
     }
@@ -31,7 +32,7 @@ impl Drop for Open {
 impl TwinSnapshot {
     pub(super) fn new(shared: Arc<Shared>) -> TwinSnapshot {
         let sequence = shared.lock().open_snapshot();
-        TwinSnapshot { open: Arc::new(Open { shared, sequence }) }
+        TwinSnapshot { open: Arc::new(PinnedSequence { shared, sequence }) }
     }
 }
 
@@ -63,32 +64,33 @@ impl TwinSnapshot {
             lower: Bytes::copy_from_slice(lower),
             upper: Bytes::copy_from_slice(upper),
             tier,
-            at: Ok(None),
+            position: Ok(None),
         }
     }
 }
 
-/// A place among the entries that a snapshot sees.
+/// An iterator over a [`SimSnapshot`].
+//RENAME TwinIter SimIter
 pub struct TwinIter {
     snapshot: TwinSnapshot,
     cf: Cf,
     lower: Bytes,
     upper: Bytes,
     tier: Tier,
-    at: Result<Option<(Bytes, Bytes)>, ReadError>,
+    position: Result<Option<(Bytes, Bytes)>, ReadError>,
 }
 
 impl TwinIter {
-    fn go(&mut self, from: Bound<&[u8]>, to: Bound<&[u8]>, up: bool) -> Result<Option<Entry<'_>>, ReadError> {
+    fn find(&mut self, from: Bound<&[u8]>, to: Bound<&[u8]>, forward: bool) -> Result<Option<Entry<'_>>, ReadError> {
         let open = &self.snapshot.open;
         let mut store = open.shared.lock();
-        self.at = store.find(self.cf, (from, to), up, open.sequence, self.tier);
+        self.position = store.find(self.cf, (from, to), forward, open.sequence, self.tier);
         drop(store);
-        self.here()
+        self.current()
     }
 
-    fn here(&self) -> Result<Option<Entry<'_>>, ReadError> {
-        match &self.at {
+    fn current(&self) -> Result<Option<Entry<'_>>, ReadError> {
+        match &self.position {
             Ok(Some((key, value))) => Ok(Some((key, value))),
             Ok(None) => Ok(None),
             Err(error) => Err(error.clone()),
@@ -108,12 +110,12 @@ impl TwinIter {
 
     pub(crate) fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         let (lower, upper) = (self.lower.clone(), self.upper.clone());
-        self.go(Bound::Included(&lower), upper_bound(&upper), false)
+        self.find(Bound::Included(&lower), upper_bound(&upper), false)
     }
 
     pub(crate) fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         let (lower, upper) = (self.lower.clone(), self.upper.clone());
-        self.go(Bound::Included(key.max(&lower)), upper_bound(&upper), true)
+        self.find(Bound::Included(key.max(&lower)), upper_bound(&upper), true)
     }
 
     pub(crate) fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
@@ -123,26 +125,26 @@ impl TwinIter {
         } else {
             Bound::Excluded(upper.as_ref())
         };
-        self.go(Bound::Included(&lower), to, false)
+        self.find(Bound::Included(&lower), to, false)
     }
 
     pub(crate) fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
-        let Ok(Some((key, _))) = self.at.clone() else {
-            return self.here();
+        let Ok(Some((key, _))) = self.position.clone() else {
+            return self.current();
         };
         let upper = self.upper.clone();
-        self.go(Bound::Excluded(&key), upper_bound(&upper), true)
+        self.find(Bound::Excluded(&key), upper_bound(&upper), true)
     }
 
     pub(crate) fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
-        let Ok(Some((key, _))) = self.at.clone() else {
-            return self.here();
+        let Ok(Some((key, _))) = self.position.clone() else {
+            return self.current();
         };
         let lower = self.lower.clone();
-        self.go(Bound::Included(&lower), Bound::Excluded(&key), false)
+        self.find(Bound::Included(&lower), Bound::Excluded(&key), false)
     }
 
     pub(crate) fn entry(&self) -> Option<Entry<'_>> {
-        self.here().ok().flatten()
+        self.current().ok().flatten()
     }
 }

@@ -1,4 +1,4 @@
-//! The twin's state: what is durable, and what one life of the engine holds in memory.
+//! The durable and the in-memory state of the simulated engine.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,33 +14,31 @@ use super::corrupt::CorruptFile;
 use crate::ttl::TOMBSTONE_V2;
 use crate::{BatchOp, CorruptionReports, EncodedBatch, EngineError, GarbageFilter, Tier, TtlFilter, Verdict};
 
-/// Entries of one family.
-type Family<V> = BTreeMap<Bytes, V>;
+type CfMap<V> = BTreeMap<Bytes, V>;
 
-/// What the disk holds.
+/// The state on disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Durable {
-    pub(super) families: [Family<Bytes>; 4],
-    /// The value before the durable one, or before its tombstone: what reappears when the wrong file is dropped.
-    hidden: [Family<Bytes>; 4],
-    /// Table files by path, for ingest.
-    pub(super) tables: BTreeMap<PathBuf, Vec<(Bytes, Bytes)>>,
-    /// SSTs with a corrupt block, and how many there have been.
+    pub(super) cfs: [CfMap<Bytes>; 4],
+    /// Each key's previous durable value, which may reappear when the SST that hides it is dropped.
+    hidden: [CfMap<Bytes>; 4],
+    /// External SSTs by path.
+    pub(super) ssts: BTreeMap<PathBuf, Vec<(Bytes, Bytes)>>,
+    /// SSTs with a corrupt block, and the number injected so far.
     pub(super) corrupt: Vec<CorruptFile>,
     pub(super) corruptions: u64,
-    /// An engine has it open.
+    /// An engine has the disk open.
     pub(super) in_use: bool,
-    /// Nothing new fits.
     pub(super) is_full: bool,
 }
 
 impl Durable {
-    pub(super) fn check_room(&self) -> Result<(), EngineError> {
+    pub(super) fn check_space(&self) -> Result<(), EngineError> {
         if self.is_full { Err(EngineError::NoSpace("the disk is full".into())) } else { Ok(()) }
     }
 
     pub(super) fn bytes_in(&self, cf: Cf, start: &[u8], end: &[u8]) -> u64 {
-        self.families[cf.index()]
+        self.cfs[cf.index()]
             .range::<[u8], _>(bounds(start, end))
             .map(|(key, value)| (key.len() + value.len()) as u64)
             .sum()
@@ -48,10 +46,10 @@ impl Durable {
 
     fn set(&mut self, cf: Cf, key: Bytes, value: Option<Bytes>) {
         self.corrupt.iter_mut().for_each(|file| file.supersede(cf, &key));
-        let family = &mut self.families[cf.index()];
+        let entries = &mut self.cfs[cf.index()];
         let old = match value {
-            Some(value) => family.insert(key.clone(), value),
-            None => family.remove(&key),
+            Some(value) => entries.insert(key.clone(), value),
+            None => entries.remove(&key),
         };
         if let Some(old) = old {
             self.hidden[cf.index()].insert(key, old);
@@ -65,11 +63,11 @@ struct Version {
     sequence: u64,
     /// `None` is a tombstone.
     value: Option<Bytes>,
-    /// It came in a table file.
+    /// The version came from an SST: it was ingested or recovered.
     ingested: bool,
 }
 
-/// What one life of the engine knows.
+/// The in-memory state, which a kill loses.
 #[derive(Debug)]
 pub(super) struct Store {
     pub(super) alive: bool,
@@ -82,25 +80,22 @@ pub(super) struct Store {
     /// The corrupt blocks of the disk, and where reads report them.
     pub(super) corrupt: Vec<CorruptFile>,
     pub(super) corruption: Arc<CorruptionReports>,
-    /// Sequence number up to which everything is durable, by whatever flush.
+    /// Sequence number up to which manual or automatic flushes have made writes durable.
     durable_sequence: u64,
     failed: Option<EngineError>,
     prng: Prng,
-    /// Versions of each key, oldest first; as many as open snapshots can tell apart.
-    families: [Family<Vec<Version>>; 4],
-    /// The newest state of keys that were written since the last flush: the memtable.
-    memtable: [Family<Option<Bytes>>; 4],
+    /// The versions of each key that are current or may be visible to an open snapshot, oldest first.
+    cfs: [CfMap<Vec<Version>>; 4],
+    /// The newest state of each key written since the last flush.
+    memtable: [CfMap<Option<Bytes>>; 4],
     /// Open snapshots by sequence number.
     snapshots: BTreeMap<u64, u64>,
 }
 
 impl Store {
     pub(super) fn recover(durable: &Durable, prng: Prng, faults: TwinFaults) -> Store {
-        let families = std::array::from_fn(|i| {
-            durable.families[i]
-                .iter()
-                .map(|(key, value)| (key.clone(), vec![Version::file(0, value.clone())]))
-                .collect()
+        let cfs = std::array::from_fn(|i| {
+            durable.cfs[i].iter().map(|(key, value)| (key.clone(), vec![Version::file(0, value.clone())])).collect()
         });
         Store {
             alive: true,
@@ -115,13 +110,13 @@ impl Store {
             durable_sequence: 0,
             failed: None,
             prng,
-            families,
+            cfs,
             memtable: Default::default(),
             snapshots: BTreeMap::new(),
         }
     }
 
-    /// True once in `one_in` calls.
+    /// Returns true once in `one_in` calls on average.
     pub(super) fn chance(&mut self, one_in: u64) -> bool {
         self.prng.one_in(one_in)
     }
@@ -138,14 +133,14 @@ impl Store {
         }
     }
 
-    pub(super) fn fail(&mut self, what: &str) -> EngineError {
-        let error = EngineError::Failed(what.into());
+    pub(super) fn fail(&mut self, message: &str) -> EngineError {
+        let error = EngineError::Failed(message.into());
         self.background_errors += 1;
         self.failed = Some(error.clone());
         error
     }
 
-    /// A flush that was asked for has failed: now and then the engine can go on.
+    /// Fails a manual flush. Half of these failures are permanent.
     pub(super) fn flush_failed(&mut self) -> EngineError {
         if self.chance(2) {
             return self.fail("a flush failed");
@@ -154,9 +149,9 @@ impl Store {
         EngineError::NoSpace("a flush failed".into())
     }
 
-    pub(super) fn die(&mut self) {
+    pub(super) fn kill(&mut self) {
         self.alive = false;
-        self.families = Default::default();
+        self.cfs = Default::default();
         self.memtable = Default::default();
     }
 
@@ -169,10 +164,8 @@ impl Store {
                 }
                 BatchOp::Delete(cf, key) => self.set(cf, Bytes::copy_from_slice(key), None),
                 BatchOp::DeleteRange(cf, start, end) => {
-                    let keys: Vec<Bytes> = self.families[cf.index()]
-                        .range::<[u8], _>(bounds(start, end))
-                        .map(|(key, _)| key.clone())
-                        .collect();
+                    let keys: Vec<Bytes> =
+                        self.cfs[cf.index()].range::<[u8], _>(bounds(start, end)).map(|(key, _)| key.clone()).collect();
                     for key in keys {
                         self.set(cf, key, None);
                     }
@@ -189,20 +182,20 @@ impl Store {
         self.push(cf, key, version);
     }
 
-    /// Adds a version and forgets those that no snapshot can see any more.
+    /// Adds a version and drops those that no snapshot can see.
     fn push(&mut self, cf: Cf, key: Bytes, version: Version) {
         let oldest = self.snapshots.keys().next().copied().unwrap_or(u64::MAX);
-        let family = &mut self.families[cf.index()];
-        let versions = family.entry(key.clone()).or_default();
+        let entries = &mut self.cfs[cf.index()];
+        let versions = entries.entry(key.clone()).or_default();
         versions.push(version);
         let seen_by_oldest = versions.iter().rposition(|v| v.sequence <= oldest);
         versions.drain(..seen_by_oldest.unwrap_or(0));
         if versions.len() == 1 && versions[0].value.is_none() {
-            family.remove(&key);
+            entries.remove(&key);
         }
     }
 
-    /// All of the memtable goes to the disk, every family at once.
+    /// Flushes the memtables of all CFs atomically.
     pub(super) fn make_durable(&mut self, disk: &mut Durable) {
         for cf in Cf::ALL {
             for (key, value) in std::mem::take(&mut self.memtable[cf.index()]) {
@@ -213,47 +206,45 @@ impl Store {
         self.durable_sequence = self.sequence;
     }
 
-    pub(super) fn overlaps_memtable(&self, cf: Cf, table: &[(Bytes, Bytes)]) -> bool {
-        let (Some((first, _)), Some((last, _))) = (table.first(), table.last()) else {
+    pub(super) fn overlaps_memtable(&self, cf: Cf, sst: &[(Bytes, Bytes)]) -> bool {
+        let (Some((first, _)), Some((last, _))) = (sst.first(), sst.last()) else {
             return false;
         };
         self.memtable[cf.index()].range(first.clone()..=last.clone()).next().is_some()
     }
 
-    /// Durable at once, whatever the memtable holds of other keys.
-    pub(super) fn ingest(&mut self, cf: Cf, table: Vec<(Bytes, Bytes)>, disk: &mut Durable) {
+    /// Makes `sst` durable without flushing the memtable.
+    pub(super) fn ingest(&mut self, cf: Cf, sst: Vec<(Bytes, Bytes)>, disk: &mut Durable) {
         self.sequence += 1;
-        for (key, value) in table {
+        for (key, value) in sst {
             disk.set(cf, key.clone(), Some(value.clone()));
             self.push(cf, key, Version::file(self.sequence, value));
         }
     }
 
-    /// Drops the files of some part of the range: what is in them is gone for snapshots too, and older values that a
-    /// dropped tombstone hid may reappear.
+    /// Drops the flushed data of a random part of the range, also for snapshots. Hidden older values may reappear.
     pub(super) fn drop_files(&mut self, cf: Cf, start: &[u8], end: &[u8], disk: &mut Durable) {
         let mut keys: Vec<Bytes> =
-            self.families[cf.index()].range::<[u8], _>(bounds(start, end)).map(|(key, _)| key.clone()).collect();
+            self.cfs[cf.index()].range::<[u8], _>(bounds(start, end)).map(|(key, _)| key.clone()).collect();
         let from = self.prng.below(keys.len() as u64 + 1) as usize;
         let to = self.prng.range(from as u64, keys.len() as u64 + 1) as usize;
         for key in keys.drain(from..to) {
-            let versions = self.families[cf.index()].entry(key.clone()).or_default();
+            let versions = self.cfs[cf.index()].entry(key.clone()).or_default();
             versions.retain(|v| !v.ingested && v.sequence > self.durable_sequence);
             if versions.is_empty() {
-                self.families[cf.index()].remove(&key);
+                self.cfs[cf.index()].remove(&key);
             }
-            disk.families[cf.index()].remove(&key);
+            disk.cfs[cf.index()].remove(&key);
         }
         let hidden: Vec<(Bytes, Bytes)> = disk.hidden[cf.index()]
             .range::<[u8], _>(bounds(start, end))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
         for (key, value) in hidden {
-            let unknown =
-                !self.families[cf.index()].contains_key(&key) && !self.memtable[cf.index()].contains_key(&key);
-            if unknown && self.chance(self.faults.resurface_one_in) {
-                disk.families[cf.index()].insert(key.clone(), value.clone());
-                self.families[cf.index()].insert(key, vec![Version::file(0, value)]);
+            let is_absent = !self.cfs[cf.index()].contains_key(&key) && !self.memtable[cf.index()].contains_key(&key);
+            if is_absent && self.chance(self.faults.resurface_one_in) {
+                disk.cfs[cf.index()].insert(key.clone(), value.clone());
+                self.cfs[cf.index()].insert(key, vec![Version::file(0, value)]);
             }
         }
     }
@@ -268,61 +259,61 @@ impl Store {
         let Some(ttl) = ttl.filter(|_| cf == Cf::Default) else {
             return;
         };
-        let family = &mut disk.families[cf.index()];
-        let expired: Vec<(Bytes, Verdict)> = family
+        let entries = &mut disk.cfs[cf.index()];
+        let expired: Vec<(Bytes, Verdict)> = entries
             .range::<[u8], _>(range())
             .map(|(key, value)| (key.clone(), ttl.judge(key, value)))
             .filter(|(_, verdict)| *verdict != Verdict::Keep)
             .collect();
         for (key, verdict) in expired {
             if verdict == Verdict::Remove {
-                family.remove(&key);
-                self.families[cf.index()].remove(&key);
+                entries.remove(&key);
+                self.cfs[cf.index()].remove(&key);
             } else {
                 let value = Bytes::from_static(TOMBSTONE_V2);
-                family.insert(key.clone(), value.clone());
-                self.families[cf.index()].insert(key, vec![Version::file(0, value)]);
+                entries.insert(key.clone(), value.clone());
+                self.cfs[cf.index()].insert(key, vec![Version::file(0, value)]);
             }
         }
     }
 
-    /// A compaction of family `write` in `[start, end)`, of all that is durable there or only of `some` of it, which passes
-    /// over snapshots. Nothing may be in the memtable.
-    pub(super) fn drop_garbage(
+    /// Runs the GC filter over `[start, end)` of the write CF, or over a random half of it if `is_partial`. It ignores
+    /// snapshots. The memtable must be empty.
+    pub(super) fn run_gc_filter(
         &mut self,
         start: &[u8],
         end: &[u8],
         mut filter: GarbageFilter,
-        some: bool,
+        is_partial: bool,
         disk: &mut Durable,
     ) {
-        let family = &mut disk.families[Cf::Write.index()];
+        let entries = &mut disk.cfs[Cf::Write.index()];
         let mut dropped = Vec::new();
-        for (key, value) in family.range::<[u8], _>(bounds(start, end)) {
-            if (!some || self.prng.one_in(2)) && filter.drops(key, value) {
+        for (key, value) in entries.range::<[u8], _>(bounds(start, end)) {
+            if (!is_partial || self.prng.one_in(2)) && filter.drops(key, value) {
                 dropped.push(key.clone());
             }
         }
         for key in dropped {
-            family.remove(&key);
-            self.families[Cf::Write.index()].remove(&key);
+            entries.remove(&key);
+            self.cfs[Cf::Write.index()].remove(&key);
         }
     }
 
-    /// The newest value of `key` at or before `sequence`.
+    /// Returns the newest value of `key` at or before `sequence`.
     pub(super) fn read(&mut self, cf: Cf, key: &[u8], sequence: u64, tier: Tier) -> Result<Option<Bytes>, ReadError> {
         self.check_readable(tier)?;
         self.check_blocks(cf, (Bound::Included(key), Bound::Included(key)))?;
-        let versions = self.families[cf.index()].get(key);
+        let versions = self.cfs[cf.index()].get(key);
         Ok(versions.and_then(|versions| visible(versions, sequence)))
     }
 
-    /// The first entry that `sequence` sees in a range, from its lower or from its upper end.
+    /// Returns the first entry in `range` that is visible at `sequence`, or the last if `forward` is false.
     pub(super) fn find(
         &mut self,
         cf: Cf,
         range: (Bound<&[u8]>, Bound<&[u8]>),
-        up: bool,
+        forward: bool,
         sequence: u64,
         tier: Tier,
     ) -> Result<Option<(Bytes, Bytes)>, ReadError> {
@@ -330,16 +321,16 @@ impl Store {
         if !is_range(range) {
             return Ok(None);
         }
-        let mut entries = self.families[cf.index()].range::<[u8], _>(range);
-        let see =
+        let mut entries = self.cfs[cf.index()].range::<[u8], _>(range);
+        let visible_entry =
             |(key, versions): (&Bytes, &Vec<Version>)| visible(versions, sequence).map(|value| (key.clone(), value));
-        let found = if up { entries.find_map(see) } else { entries.rev().find_map(see) };
-        let passed = match &found {
-            Some((key, _)) if up => (range.0, Bound::Included(&key[..])),
+        let found = if forward { entries.find_map(visible_entry) } else { entries.rev().find_map(visible_entry) };
+        let scanned = match &found {
+            Some((key, _)) if forward => (range.0, Bound::Included(&key[..])),
             Some((key, _)) => (Bound::Included(&key[..]), range.1),
             None => range,
         };
-        self.check_blocks(cf, passed)?;
+        self.check_blocks(cf, scanned)?;
         Ok(found)
     }
 
@@ -360,9 +351,9 @@ impl Store {
         self.snapshots.values().sum()
     }
 
-    /// Fails a read that passes through a corrupt block.
-    fn check_blocks(&self, cf: Cf, passed: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<(), ReadError> {
-        let Some(corrupt) = self.corrupt.iter().find(|file| file.fails(cf, passed)) else { return Ok(()) };
+    /// Fails a read that covers a corrupt block.
+    fn check_blocks(&self, cf: Cf, scanned: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<(), ReadError> {
+        let Some(corrupt) = self.corrupt.iter().find(|file| file.fails(cf, scanned)) else { return Ok(()) };
         self.corruption.report(corrupt.file.number);
         Err(ReadError::Failed(format!("Corruption: block checksum mismatch in {:06}.sst", corrupt.file.number)))
     }
@@ -377,6 +368,7 @@ impl Store {
 }
 
 impl Version {
+    //RENAME file from_sst
     fn file(sequence: u64, value: Bytes) -> Version {
         Version { sequence, value: Some(value), ingested: true }
     }
@@ -387,13 +379,13 @@ fn visible(versions: &[Version], sequence: u64) -> Option<Bytes> {
     seen.value.clone()
 }
 
-/// `[start, end)`, where an empty bound is none.
+/// Converts `[start, end)` to bounds. An empty `end` is unbounded.
 pub(super) fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
     let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.max(start)) };
     (Bound::Included(start), upper)
 }
 
-/// False for ranges that a `BTreeMap` would panic over.
+/// Returns false for ranges on which `BTreeMap::range` would panic.
 fn is_range(range: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
     match range {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => true,

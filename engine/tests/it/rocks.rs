@@ -1,4 +1,4 @@
-//! What the engine promises about RocksDB that random scripts would not reach.
+//! Guarantees of the RocksDB engine that the differential scripts do not reach.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use engine::{Engine, EngineError, EngineIter, RawFormat, ReadError, Tier, TtlFil
 use mvcc::Cf;
 use mvcc::txn::{TimeStamp, WriteKind, WriteRecord, key};
 
-fn open_with(folder: &Path, options: &RocksOptions) -> Result<Engine, EngineError> {
-    RocksEngine::open(&folder.join("db"), &BlockCache::new(8 << 20), options).map(Engine::Rocks)
+fn open_with(dir: &Path, options: &RocksOptions) -> Result<Engine, EngineError> {
+    RocksEngine::open(&dir.join("db"), &BlockCache::new(8 << 20), options).map(Engine::Rocks)
 }
 
-fn open(folder: &Path) -> Engine {
-    open_with(folder, &RocksOptions::default()).expect("the database opens")
+fn open(dir: &Path) -> Engine {
+    open_with(dir, &RocksOptions::default()).expect("the database opens")
 }
 
 fn put(engine: &Engine, cf: Cf, key: &[u8], value: &[u8]) {
@@ -28,7 +28,7 @@ fn get(engine: &Engine, cf: Cf, key: &[u8]) -> Option<Bytes> {
     engine.get(cf, key, Tier::Disk).expect("readable")
 }
 
-fn table(engine: &Engine, path: PathBuf, keys: &[&[u8]]) -> PathBuf {
+fn write_sst(engine: &Engine, path: PathBuf, keys: &[&[u8]]) -> PathBuf {
     let entries: Vec<(Bytes, Bytes)> =
         keys.iter().map(|key| (Bytes::copy_from_slice(key), Bytes::from_static(b"ingested"))).collect();
     engine.build_table(Cf::Default, &path, entries).expect("built");
@@ -40,10 +40,10 @@ fn numbered(number: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_cold_cache_says_so_and_never_that_there_is_nothing() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn cache_miss_is_never_reported_as_absence() {
+    let dir = tempfile::tempdir().expect("a directory");
     const KEYS: u32 = 20_000;
-    let engine = open(folder.path());
+    let engine = open(dir.path());
     for chunk in 0..KEYS / 100 {
         let mut batch = engine.batch();
         for number in 0..100 {
@@ -54,7 +54,7 @@ fn a_cold_cache_says_so_and_never_that_there_is_nothing() {
     engine.close().expect("closed");
     drop(engine);
 
-    let engine = open(folder.path());
+    let engine = open(dir.path());
     assert_eq!(engine.get(Cf::Default, &numbered(7), Tier::Cache), Err(ReadError::NotCached));
     let snapshot = engine.snapshot();
     let (mut seen, mut misses) = (0, 0);
@@ -92,8 +92,8 @@ fn a_full_cache_admits_a_block_only_when_it_is_read_repeatedly() {
     const KEYS: u32 = 20_000;
     // Keys this far apart are in different blocks.
     const STEP: usize = 20;
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     (0..2 * KEYS).for_each(|number| put(&engine, Cf::Default, &numbered(number), &[9; 1000]));
     engine.flush().expect("flushed");
     let snapshot = engine.snapshot();
@@ -114,17 +114,17 @@ fn a_full_cache_admits_a_block_only_when_it_is_read_repeatedly() {
 #[test]
 fn blocks_of_replaced_files_leave_the_cache() {
     const KEYS: u32 = 2000;
-    let (folder, cache) = (tempfile::tempdir().expect("a folder"), BlockCache::new(64 << 20));
-    let engine = RocksEngine::open(&folder.path().join("db"), &cache, &RocksOptions::default())
+    let (dir, cache) = (tempfile::tempdir().expect("a directory"), BlockCache::new(64 << 20));
+    let engine = RocksEngine::open(&dir.path().join("db"), &cache, &RocksOptions::default())
         .map(Engine::Rocks)
-        .expect("it opens");
+        .expect("the database opens");
     (0..KEYS).for_each(|number| put(&engine, Cf::Default, &numbered(number), &[9; 1000]));
     engine.flush().expect("flushed");
     assert!((0..KEYS).all(|number| get(&engine, Cf::Default, &numbered(number)).is_some()));
     let full = cache.used_bytes();
     assert!(full > KEYS as usize * 1000, "{full}");
     engine.compact(Cf::Default, b"", b"").expect("compacted");
-    // A thread of RocksDB's lets go of the old file.
+    // A background thread releases the old SST.
     let is_empty = |_| {
         std::thread::sleep(std::time::Duration::from_millis(10));
         cache.used_bytes() < full / 4
@@ -133,31 +133,31 @@ fn blocks_of_replaced_files_leave_the_cache() {
 }
 
 #[test]
-fn a_file_that_ends_in_the_next_regions_first_key_stays() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn delete_files_keeps_an_sst_that_ends_at_the_end_key() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     for (number, keys) in [[b"za".as_slice(), b"zm"], [b"zn", b"zz"]].iter().enumerate() {
-        let path = table(&engine, folder.path().join(number.to_string()), keys);
+        let path = write_sst(&engine, dir.path().join(number.to_string()), keys);
         engine.ingest(Cf::Default, &[path]).expect("ingested");
     }
     engine.delete_files_in_range(Cf::Default, b"za", b"zm").expect("done");
     assert!(get(&engine, Cf::Default, b"za").is_some());
     assert!(get(&engine, Cf::Default, b"zm").is_some());
     engine.delete_files_in_range(Cf::Default, b"za", b"zn").expect("done");
-    assert!(get(&engine, Cf::Default, b"zm").is_none(), "the file lay inside");
+    assert!(get(&engine, Cf::Default, b"zm").is_none(), "the SST was inside the range");
     assert!(get(&engine, Cf::Default, b"zn").is_some());
     assert!(get(&engine, Cf::Default, b"zz").is_some());
 }
 
-/// Dropping files drops the tombstones in them: the reason for the second look of `Engine::erase`.
+/// Dropping SSTs drops their tombstones, which is why `Engine::erase` checks the range again.
 ///
-/// Shown on the bare database, with levels of fixed sizes and no compactions. With our options data as small as a
-/// test's lies in level 0, where files are never dropped, and in the last one; RocksDB empties other levels by itself.
+/// The test uses plain RocksDB with fixed level sizes and no compactions. With Basalt's options, so little data would
+/// be only in level 0, whose SSTs are never dropped, and in the bottommost level.
 #[test]
-fn dropping_the_file_of_a_tombstone_brings_the_old_value_back() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
-    // In the last level, one file that reaches over the end of the range.
+fn dropping_a_tombstones_sst_resurfaces_the_old_value() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
+    // One SST in the bottommost level that crosses the end of the range.
     for key in [b"zb".as_slice(), b"zc", b"zz"] {
         put(&engine, Cf::Default, key, b"old");
     }
@@ -166,7 +166,7 @@ fn dropping_the_file_of_a_tombstone_brings_the_old_value_back() {
     engine.close().expect("closed");
     drop(engine);
 
-    let path = folder.path().join("tombstone");
+    let path = dir.path().join("tombstone");
     let table = rocksdb::Options::default();
     let mut writer = rocksdb::SstFileWriter::create(&table);
     writer.open(&path).expect("created");
@@ -175,19 +175,19 @@ fn dropping_the_file_of_a_tombstone_brings_the_old_value_back() {
     let mut options = rocksdb::Options::default();
     options.set_level_compaction_dynamic_level_bytes(false);
     options.set_disable_auto_compactions(true);
-    let families = Cf::ALL.map(|cf| (cf.name(), options.clone()));
-    let db = rocksdb::DB::open_cf_with_opts(&options, folder.path().join("db"), families).expect("opens");
-    let family = db.cf_handle(Cf::Default.name()).expect("it has all families");
-    db.ingest_external_file_cf(family, vec![path]).expect("ingested");
+    let cfs = Cf::ALL.map(|cf| (cf.name(), options.clone()));
+    let db = rocksdb::DB::open_cf_with_opts(&options, dir.path().join("db"), cfs).expect("opens");
+    let cf_handle = db.cf_handle(Cf::Default.name()).expect("the CF exists");
+    db.ingest_external_file_cf(cf_handle, vec![path]).expect("ingested");
     let files = db.live_files().expect("listed");
     let levels: Vec<i32> = files.iter().filter(|f| f.column_family_name == "default").map(|f| f.level).collect();
     assert_eq!(levels, [5, 6]);
-    assert_eq!(db.get_cf(family, b"zb"), Ok(None));
-    db.delete_file_in_range_cf(family, b"za", b"zy").expect("done");
-    assert_eq!(db.get_cf(family, b"zb"), Ok(Some(b"old".to_vec())));
+    assert_eq!(db.get_cf(cf_handle, b"zb"), Ok(None));
+    db.delete_file_in_range_cf(cf_handle, b"za", b"zy").expect("done");
+    assert_eq!(db.get_cf(cf_handle, b"zb"), Ok(Some(b"old".to_vec())));
     drop(db);
 
-    let engine = open(folder.path());
+    let engine = open(dir.path());
     assert_eq!(get(&engine, Cf::Default, b"zb").as_deref(), Some(b"old".as_slice()));
     engine.erase(&Cf::DATA, b"za", b"zm").expect("erased");
     assert_eq!(get(&engine, Cf::Default, b"zb"), None);
@@ -195,17 +195,17 @@ fn dropping_the_file_of_a_tombstone_brings_the_old_value_back() {
 }
 
 #[test]
-fn what_was_not_flushed_is_gone_with_the_last_handle_and_close_flushes() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn drop_loses_unflushed_writes_and_close_flushes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     put(&engine, Cf::Default, b"za", b"1");
     put(&engine, Cf::Raft, b"\x01a", b"1");
     engine.flush().expect("flushed");
     put(&engine, Cf::Default, b"zb", b"2");
-    let again = open_with(folder.path(), &RocksOptions::default());
+    let again = open_with(dir.path(), &RocksOptions::default());
     assert!(again.is_err(), "one engine at a time");
     drop(engine);
-    let engine = open(folder.path());
+    let engine = open(dir.path());
     assert_eq!(get(&engine, Cf::Default, b"za").as_deref(), Some(b"1".as_slice()));
     assert_eq!(get(&engine, Cf::Raft, b"\x01a").as_deref(), Some(b"1".as_slice()));
     assert_eq!(get(&engine, Cf::Default, b"zb"), None);
@@ -215,70 +215,70 @@ fn what_was_not_flushed_is_gone_with_the_last_handle_and_close_flushes() {
     batch.put(Cf::Default, b"zd", b"4");
     assert!(matches!(engine.write(batch, WriteMode::Core), Err(WriteError::Failed(EngineError::Closed))));
     drop(engine);
-    assert_eq!(get(&open(folder.path()), Cf::Default, b"zc").as_deref(), Some(b"3".as_slice()));
+    assert_eq!(get(&open(dir.path()), Cf::Default, b"zc").as_deref(), Some(b"3".as_slice()));
 }
 
 #[test]
 fn snapshots_iterators_and_long_values_outlive_the_handle() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     let long = vec![5; 20_000];
     put(&engine, Cf::Default, b"za", &long);
     engine.flush().expect("flushed");
     let snapshot = engine.snapshot();
     put(&engine, Cf::Default, b"za", b"new");
-    let value = snapshot.get(Cf::Default, b"za", Tier::Disk).expect("readable").expect("there");
+    let value = snapshot.get(Cf::Default, b"za", Tier::Disk).expect("readable").expect("the key exists");
     let mut iter = snapshot.iter(Cf::Default, b"", b"", Tier::Disk, true);
     drop((engine, snapshot));
     assert_eq!(iter.first().expect("readable"), Some((b"za".as_slice(), long.as_slice())));
     assert_eq!(iter.next(), Ok(None));
     drop(iter);
-    assert!(open_with(folder.path(), &RocksOptions::default()).is_err(), "the value pins it");
+    assert!(open_with(dir.path(), &RocksOptions::default()).is_err(), "the value keeps the database open");
     assert_eq!(value, long);
     drop(value);
-    open(folder.path());
+    open(dir.path());
 }
 
 #[test]
 fn an_ingested_file_stays_and_can_be_ingested_again() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
-    let path = table(&engine, folder.path().join("table"), &[b"za", b"zb"]);
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
+    let path = write_sst(&engine, dir.path().join("table"), &[b"za", b"zb"]);
     for _ in 0..2 {
         engine.ingest(Cf::Default, std::slice::from_ref(&path)).expect("ingested");
         assert!(path.exists());
     }
-    let names = std::fs::read_dir(folder.path()).expect("a folder").count();
-    assert_eq!(names, 2, "no link is left beside the table and the database");
+    let names = std::fs::read_dir(dir.path()).expect("a directory").count();
+    assert_eq!(names, 2, "no link is left beside the SST and the database");
     assert_eq!(get(&engine, Cf::Default, b"zb").as_deref(), Some(b"ingested".as_slice()));
-    let missing = folder.path().join("missing");
+    let missing = dir.path().join("missing");
     assert!(engine.ingest(Cf::Default, &[missing]).is_err());
     put(&engine, Cf::Default, b"zm", b"behind it");
     drop(engine);
-    // Never flushed, and there all the same, while what was only written is not.
-    let engine = open(folder.path());
+    // Without a flush, the ingested data survives and the written data does not.
+    let engine = open(dir.path());
     assert!(get(&engine, Cf::Default, b"zb").is_some());
     assert!(get(&engine, Cf::Default, b"zm").is_none());
 }
 
 #[test]
-fn a_table_wants_ascending_entries() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn build_sst_requires_ascending_entries() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     let entry = |key: &'static [u8]| (Bytes::from_static(key), Bytes::new());
     for entries in [vec![], vec![entry(b"zb"), entry(b"za")], vec![entry(b"za"), entry(b"za")]] {
-        let built = engine.build_table(Cf::Default, &folder.path().join("table"), entries);
+        let built = engine.build_table(Cf::Default, &dir.path().join("table"), entries);
         assert!(built.is_err());
     }
 }
 
 #[test]
-fn compactions_drop_what_has_expired_and_nothing_else() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn compactions_drop_only_expired_values() {
+    let dir = tempfile::tempdir().expect("a directory");
     let now = Arc::new(AtomicU64::new(1_000));
     let expires = |at: u64| [b"value".as_slice(), &at.to_be_bytes()].concat();
     let options = RocksOptions { ttl: Some(TtlFilter::new(RawFormat::V1Ttl, now.clone())), ..RocksOptions::default() };
-    let engine = open_with(folder.path(), &options).expect("the database opens");
+    let engine = open_with(dir.path(), &options).expect("the database opens");
     put(&engine, Cf::Default, b"zold", &expires(999));
     put(&engine, Cf::Default, b"znew", &expires(2_000));
     put(&engine, Cf::Default, b"zever", &expires(0));
@@ -292,7 +292,7 @@ fn compactions_drop_what_has_expired_and_nothing_else() {
     for key in [b"znew".as_slice(), b"zever", base::keys::STORE_IDENT] {
         assert!(get(&engine, Cf::Default, key).is_some(), "{key:?}");
     }
-    assert!(get(&engine, Cf::Lock, b"zold").is_some(), "only the default family");
+    assert!(get(&engine, Cf::Lock, b"zold").is_some(), "only the default CF expires");
     now.store(2_000, Ordering::Relaxed);
     engine.compact(Cf::Default, b"", b"").expect("compacted");
     assert_eq!(get(&engine, Cf::Default, b"znew"), None);
@@ -300,10 +300,10 @@ fn compactions_drop_what_has_expired_and_nothing_else() {
 
 #[test]
 fn an_expired_version_hides_the_one_before_it() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let now = Arc::new(AtomicU64::new(1_000));
     let options = RocksOptions { ttl: Some(TtlFilter::new(RawFormat::V2, now)), ..RocksOptions::default() };
-    let engine = open_with(folder.path(), &options).expect("the database opens");
+    let engine = open_with(dir.path(), &options).expect("the database opens");
     let version = |ts: u64| [b"zr\0\0\0key".as_slice(), &(!ts).to_be_bytes()].concat();
     put(&engine, Cf::Default, &version(1), b"first\0");
     let second = [b"second".as_slice(), &900u64.to_be_bytes(), &[1]].concat();
@@ -317,12 +317,12 @@ fn an_expired_version_hides_the_one_before_it() {
 }
 
 #[test]
-fn a_refused_batch_was_not_written_and_can_be_written_later() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn rejected_batch_is_not_written_and_can_be_retried() {
+    let dir = tempfile::tempdir().expect("a directory");
     // Memtables so small that a fast writer outruns the flushes.
     let options = RocksOptions { memtable_bytes_max: 64 << 10, ..RocksOptions::default() };
-    let engine = open_with(folder.path(), &options).expect("the database opens");
-    let mut refused = 0;
+    let engine = open_with(dir.path(), &options).expect("the database opens");
+    let mut rejected = 0;
     for number in 0..6_000 {
         let key = numbered(number);
         let mut batch = engine.batch();
@@ -330,7 +330,7 @@ fn a_refused_batch_was_not_written_and_can_be_written_later() {
         match engine.write(batch, WriteMode::Core) {
             Ok(()) => {}
             Err(WriteError::Incomplete(batch)) => {
-                refused += 1;
+                rejected += 1;
                 assert_eq!(get(&engine, Cf::Default, &key), None);
                 assert_eq!(batch.count(), 1);
                 engine.write(batch, WriteMode::Helper).expect("written after a wait");
@@ -339,7 +339,7 @@ fn a_refused_batch_was_not_written_and_can_be_written_later() {
         }
         assert!(engine.get(Cf::Default, &key, Tier::Disk).expect("readable").is_some());
     }
-    println!("refused: {refused}");
+    println!("rejected: {rejected}");
     let keys: Vec<Vec<u8>> = (0..6_000).map(numbered).collect();
     assert!(
         engine.multi_get(Cf::Default, &keys, Tier::Disk).into_iter().all(|value| value.expect("readable").is_some())
@@ -347,14 +347,14 @@ fn a_refused_batch_was_not_written_and_can_be_written_later() {
 }
 
 #[test]
-fn a_failed_flush_says_so_and_ends_writing() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn failed_flush_returns_an_error_and_stops_writes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     put(&engine, Cf::Default, b"za", b"1");
-    // A folder where the next table files shall be: they cannot be created.
+    // Directories at the paths of the next SSTs make their creation fail.
     for number in 1..200 {
-        let path = folder.path().join("db").join(format!("{number:06}.sst"));
-        std::fs::create_dir(path).expect("a folder");
+        let path = dir.path().join("db").join(format!("{number:06}.sst"));
+        std::fs::create_dir(path).expect("a directory");
     }
     assert!(engine.flush().is_err());
     assert_eq!(engine.flushed_sequence(), 0);
@@ -366,18 +366,17 @@ fn a_failed_flush_says_so_and_ends_writing() {
     assert!(matches!(write, Err(WriteError::Failed(_))), "{write:?}");
 }
 
-/// A place for a file on which everything is full.
+/// A device on which every write fails with `ENOSPC`.
 const FULL: &str = "/dev/full";
 
 #[test]
-fn a_flush_that_meets_a_full_disk_is_over_when_there_is_room() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn writes_resume_when_a_full_disk_has_space_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     put(&engine, Cf::Default, b"za", b"1");
-    let places: Vec<PathBuf> =
-        (1..200).map(|number| folder.path().join("db").join(format!("{number:06}.sst"))).collect();
-    for place in &places {
-        std::os::unix::fs::symlink(FULL, place).expect("a link");
+    let paths: Vec<PathBuf> = (1..200).map(|number| dir.path().join("db").join(format!("{number:06}.sst"))).collect();
+    for path in &paths {
+        std::os::unix::fs::symlink(FULL, path).expect("a link");
     }
     let flushed = engine.flush();
     assert!(matches!(flushed, Err(EngineError::NoSpace(_))), "{flushed:?}");
@@ -385,18 +384,18 @@ fn a_flush_that_meets_a_full_disk_is_over_when_there_is_room() {
     batch.put(Cf::Default, b"zb", b"2");
     for mode in [WriteMode::Core, WriteMode::Helper] {
         batch = match engine.write(batch, mode) {
-            Err(WriteError::Incomplete(back)) => back,
+            Err(WriteError::Incomplete(rejected)) => rejected,
             written => panic!("{written:?}"),
         };
     }
     assert_eq!(get(&engine, Cf::Default, b"za"), Some(Bytes::from_static(b"1")));
-    // RocksDB removes those that it has tried.
-    places.iter().for_each(|place| drop(std::fs::remove_file(place)));
+    // RocksDB has already removed the links that it tried to write.
+    paths.iter().for_each(|path| drop(std::fs::remove_file(path)));
     let mut tries = 0;
-    while let Err(WriteError::Incomplete(back)) = engine.write(batch, WriteMode::Core) {
-        batch = back;
+    while let Err(WriteError::Incomplete(rejected)) = engine.write(batch, WriteMode::Core) {
+        batch = rejected;
         tries += 1;
-        assert!(tries < 300, "it refuses writes half a minute after there was room");
+        assert!(tries < 300, "writes are still rejected 30 s after space was freed");
         std::thread::sleep(std::time::Duration::from_millis(100));
     }
     engine.flush().expect("flushed");
@@ -404,9 +403,9 @@ fn a_flush_that_meets_a_full_disk_is_over_when_there_is_room() {
 }
 
 #[test]
-fn numbers_about_the_engine_move_with_it() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn statistics_follow_writes_and_flushes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     assert_eq!((engine.memtable_bytes(), engine.last_sequence()), (0, 0));
     let mut batch = engine.batch();
     for number in 0..1_000 {
@@ -429,7 +428,7 @@ fn numbers_about_the_engine_move_with_it() {
     assert_eq!(snapshot.sequence(), 1_001);
 }
 
-/// A record of a transaction at `commit_ts`; without a value at hand that stands in family `default`.
+/// Writes a commit record at `commit_ts`. A put without `value` gets a long value in the default CF.
 fn commit(engine: &Engine, name: &str, commit_ts: u64, kind: WriteKind, value: Option<&str>) {
     let start_ts = TimeStamp(commit_ts - 1);
     let encoded = key::encode(name.as_bytes());
@@ -447,18 +446,18 @@ fn committed(engine: &Engine, name: &str) -> Vec<u64> {
     let snapshot = engine.snapshot();
     let mut iter = snapshot.iter(Cf::Write, &encoded, &end, Tier::Disk, false);
     let mut found = Vec::new();
-    let mut at = iter.first().expect("readable").map(|(place, _)| place.to_vec());
-    while let Some(place) = at {
-        found.push(key::split(&place).expect("a place").1.0);
-        at = iter.next().expect("readable").map(|(place, _)| place.to_vec());
+    let mut at = iter.first().expect("readable").map(|(versioned_key, _)| versioned_key.to_vec());
+    while let Some(versioned_key) = at {
+        found.push(key::split(&versioned_key).expect("a versioned key").1.0);
+        at = iter.next().expect("readable").map(|(versioned_key, _)| versioned_key.to_vec());
     }
     found
 }
 
 #[test]
-fn compactions_drop_records_that_nobody_needs() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn compactions_drop_mvcc_garbage() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     for (ts, value) in [(10, "a"), (20, "b"), (30, "c"), (40, "d")] {
         commit(&engine, "k", ts, WriteKind::Put, Some(value));
     }
@@ -477,10 +476,10 @@ fn compactions_drop_records_that_nobody_needs() {
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), all, "without a safe point");
     engine.garbage().raise(35);
-    let hold = engine.garbage().hold();
+    let pause = engine.garbage().hold();
     engine.compact(Cf::Write, b"", b"").expect("compacted");
-    assert_eq!(committed(&engine, "k"), all, "while somebody compares");
-    drop(hold);
+    assert_eq!(committed(&engine, "k"), all, "while filters are paused");
+    drop(pause);
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), [40, 30]);
     assert_eq!(committed(&engine, "long"), [20, 10], "its value would be left behind");
@@ -489,23 +488,23 @@ fn compactions_drop_records_that_nobody_needs() {
     for cf in [Cf::Write, Cf::Default] {
         assert_eq!(get(&engine, cf, b"zraw"), Some(Bytes::from_static(b"value")));
     }
-    let mut left = engine.garbage().take_keys();
-    left.sort();
-    assert_eq!(left, [key::encode(b"long"), key::encode(b"removed")]);
+    let mut deferred = engine.garbage().take_keys();
+    deferred.sort();
+    assert_eq!(deferred, [key::encode(b"long"), key::encode(b"removed")]);
     assert_eq!(engine.garbage().dropped_total(), 2 + 1 + 2);
     engine.close().expect("closed");
 }
 
-/// What a compaction of the upper files drops does not let what lies below rise.
+/// Dropping a record from an upper level must not expose an older copy of it in a lower level.
 #[test]
-fn a_dropped_record_leaves_no_older_state_of_it() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
-    let place = base::keys::data_key(&key::versioned(&key::encode(b"k"), TimeStamp(10)));
+fn dropped_record_does_not_expose_an_older_copy() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
+    let versioned_key = base::keys::data_key(&key::versioned(&key::encode(b"k"), TimeStamp(10)));
     commit(&engine, "k", 10, WriteKind::Put, Some("v"));
     engine.flush().expect("flushed");
-    engine.compact(Cf::Write, b"", b"").expect("down to the last level");
-    // The record again, as a rollback that is noted in it writes it, and what hides it, in young files.
+    engine.compact(Cf::Write, b"", b"").expect("compacted to the bottommost level");
+    // Newer SSTs hold the record again, as an overlapping rollback rewrites it, and the version that hides it.
     for _ in 0..3 {
         commit(&engine, "k", 10, WriteKind::Put, Some("v"));
         commit(&engine, "k", 20, WriteKind::Put, Some("w"));
@@ -515,19 +514,18 @@ fn a_dropped_record_leaves_no_older_state_of_it() {
     engine.garbage().raise(20);
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), [20]);
-    assert_eq!(get(&engine, Cf::Write, &place), None);
+    assert_eq!(get(&engine, Cf::Write, &versioned_key), None);
     drop(snapshot);
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), [20]);
     engine.close().expect("closed");
 }
 
-/// The safe point can be switched off for compactions.
 #[test]
-fn compactions_may_be_told_to_leave_garbage_alone() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn gc_compaction_filter_can_be_disabled() {
+    let dir = tempfile::tempdir().expect("a directory");
     let options = RocksOptions { drops_garbage: false, ..RocksOptions::default() };
-    let engine = open_with(folder.path(), &options).expect("the database opens");
+    let engine = open_with(dir.path(), &options).expect("the database opens");
     commit(&engine, "k", 10, WriteKind::Put, Some("v"));
     commit(&engine, "k", 20, WriteKind::Put, Some("w"));
     engine.garbage().raise(30);
@@ -537,11 +535,11 @@ fn compactions_may_be_told_to_leave_garbage_alone() {
     engine.close().expect("closed");
 }
 
-/// Index and filter are in memory after a flush, and the data blocks are not.
+/// After a flush the index and filter blocks are cached, but the data blocks are not.
 #[test]
-fn many_keys_at_once_do_not_take_a_core_to_the_disk() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn cache_tier_multi_get_does_not_read_the_disk() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     let keys: Vec<Vec<u8>> = (0..8).map(numbered).collect();
     keys.iter().for_each(|key| put(&engine, Cf::Default, key, b"value"));
     engine.flush().expect("flushed");
@@ -552,7 +550,7 @@ fn many_keys_at_once_do_not_take_a_core_to_the_disk() {
     }
 }
 
-/// The engine's key of a transaction's, without a timestamp.
+/// Returns the engine key of a transactional key, without a timestamp.
 fn encoded(number: u32) -> Vec<u8> {
     base::keys::data_key(&key::encode(&numbered(number)))
 }
@@ -560,8 +558,8 @@ fn encoded(number: u32) -> Vec<u8> {
 #[test]
 fn a_deleted_range_that_ends_among_the_versions_of_a_key_hides_no_others() {
     for zeros in 0..20 {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (engine, key) = (open(folder.path()), encoded(1));
+        let dir = tempfile::tempdir().expect("a directory");
+        let (engine, key) = (open(dir.path()), encoded(1));
         put(&engine, Cf::Write, &key::versioned(&key, TimeStamp(5)), b"record");
         engine.flush().expect("flushed");
         let mut batch = engine.batch();
@@ -572,9 +570,9 @@ fn a_deleted_range_that_ends_among_the_versions_of_a_key_hides_no_others() {
 }
 
 #[test]
-fn a_key_without_versions_needs_no_block_of_others() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = open(folder.path());
+fn prefix_filter_avoids_block_reads_for_absent_keys() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     for number in 0..1000 {
         put(&engine, Cf::Write, &key::versioned(&encoded(2 * number), TimeStamp(5)), b"record");
     }
@@ -583,64 +581,68 @@ fn a_key_without_versions_needs_no_block_of_others() {
     let needs_disk =
         |number| snapshot.versions(&encoded(number), Tier::Cache, true).first() == Err(ReadError::NotCached);
     assert!((0..1000).all(|number| needs_disk(2 * number)));
-    let needless = (0..1000).filter(|number| needs_disk(2 * number + 1)).count();
-    assert!(needless < 30, "a filter errs once in a hundred times, not {needless} in a thousand");
+    let false_positives = (0..1000).filter(|number| needs_disk(2 * number + 1)).count();
+    assert!(false_positives < 30, "expected 1% false positives, got {false_positives} in 1000");
 }
 
-/// Ingested files have no filter for versions, as those of older releases have none.
+/// Ingested SSTs have no prefix filter, like the SSTs of older releases.
 #[test]
-fn no_filter_hides_a_version_from_anybody() {
+fn prefix_filters_never_hide_a_version() {
     const KEYS: u64 = 40;
-    fn keys_from(mut iter: EngineIter, place: &[u8]) -> Vec<Bytes> {
+    fn keys_from(mut iter: EngineIter, versioned_key: &[u8]) -> Vec<Bytes> {
         let copy = |found: Option<(&[u8], &[u8])>| found.map(|(key, _)| Bytes::copy_from_slice(key));
-        let first = copy(iter.seek(place).expect("readable"));
+        let first = copy(iter.seek(versioned_key).expect("readable"));
         std::iter::successors(first, |_| copy(iter.next().expect("readable"))).collect()
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let (engine, mut prng) = (open(folder.path()), base::Prng::new(5));
+    let dir = tempfile::tempdir().expect("a directory");
+    let (engine, mut prng) = (open(dir.path()), base::Prng::new(5));
     let mut model = std::collections::BTreeSet::new();
-    let any_place = |prng: &mut base::Prng| {
+    let random_version = |prng: &mut base::Prng| {
         let key = encoded(prng.below(KEYS) as u32);
         (key::versioned(&key, TimeStamp(prng.below(8))), key)
     };
     for step in 0..1500 {
-        let (place, mut batch) = (any_place(&mut prng).0, engine.batch());
+        let (versioned_key, mut batch) = (random_version(&mut prng).0, engine.batch());
         match prng.below(100) {
             0 => engine.compact(Cf::Write, b"", b"").expect("compacted"),
             1..6 => engine.flush().expect("flushed"),
             6..8 => {
-                let file = table(&engine, folder.path().join(format!("{step}.sst")), &[&place]);
+                let file = write_sst(&engine, dir.path().join(format!("{step}.sst")), &[&versioned_key]);
                 engine.ingest(Cf::Write, &[file]).expect("ingested");
-                model.insert(place);
+                model.insert(versioned_key);
             }
             8..12 => {
-                let end = any_place(&mut prng).0;
-                batch.delete_range(Cf::Write, &place, &end);
-                model.retain(|kept| !(&place..&end).contains(&kept));
+                let end = random_version(&mut prng).0;
+                batch.delete_range(Cf::Write, &versioned_key, &end);
+                model.retain(|kept| !(&versioned_key..&end).contains(&kept));
             }
             12..35 => {
-                batch.delete(Cf::Write, &place);
-                model.remove(&place);
+                batch.delete(Cf::Write, &versioned_key);
+                model.remove(&versioned_key);
             }
             _ => {
-                batch.put(Cf::Write, &place, b"record");
-                model.insert(place);
+                batch.put(Cf::Write, &versioned_key, b"record");
+                model.insert(versioned_key);
             }
         }
         engine.write(batch, WriteMode::Helper).expect("written");
-        let ((place, key), snapshot) = (any_place(&mut prng), engine.snapshot());
-        let mut expected: Vec<Bytes> = model.range(place.clone()..).cloned().collect();
-        assert_eq!(keys_from(snapshot.iter(Cf::Write, b"", b"", Tier::Disk, true), &place), expected, "step {step}");
+        let ((versioned_key, key), snapshot) = (random_version(&mut prng), engine.snapshot());
+        let mut expected: Vec<Bytes> = model.range(versioned_key.clone()..).cloned().collect();
+        assert_eq!(
+            keys_from(snapshot.iter(Cf::Write, b"", b"", Tier::Disk, true), &versioned_key),
+            expected,
+            "step {step}"
+        );
         expected.retain(|version| version.starts_with(&key));
-        assert_eq!(keys_from(snapshot.versions(&key, Tier::Disk, true), &place), expected, "step {step}");
-        assert_eq!(get(&engine, Cf::Write, &place).is_some(), model.contains(&place), "step {step}");
+        assert_eq!(keys_from(snapshot.versions(&key, Tier::Disk, true), &versioned_key), expected, "step {step}");
+        assert_eq!(get(&engine, Cf::Write, &versioned_key).is_some(), model.contains(&versioned_key), "step {step}");
     }
 }
 
 #[test]
-fn many_range_tombstones_leave_the_memtable_by_themselves() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let engine = open(folder.path());
+fn many_range_tombstones_trigger_a_flush() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = open(dir.path());
     for number in 1..=200 {
         let mut batch = engine.batch();
         batch.put(Cf::Default, &numbered(number), b"entry");

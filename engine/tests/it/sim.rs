@@ -1,4 +1,4 @@
-//! The twin's own promises: what it forgets, how it fails, and that a seed decides over all of it.
+//! Tests of the simulated engine's data loss, injected faults and determinism.
 
 use std::path::PathBuf;
 
@@ -18,54 +18,54 @@ fn get(engine: &Engine, key: &[u8]) -> Option<Bytes> {
     engine.get(Cf::Default, key, Tier::Disk).expect("readable")
 }
 
-fn twin(engine: &Engine) -> &TwinEngine {
-    let Engine::Twin(twin) = engine else { panic!("not a simulated engine") };
-    twin
+fn sim_engine(engine: &Engine) -> &TwinEngine {
+    let Engine::Twin(sim_engine) = engine else { panic!("not a simulated engine") };
+    sim_engine
 }
 
-fn quiet(disk: &TwinDisk) -> Engine {
+fn open_without_faults(disk: &TwinDisk) -> Engine {
     TwinEngine::open(disk, 1, TwinFaults::default()).map(Engine::Twin).expect("the disk is free")
 }
 
 #[test]
-fn an_ingest_jumps_ahead_of_what_was_not_flushed() {
+fn ingest_is_durable_before_unflushed_writes() {
     let disk = TwinDisk::new();
-    let engine = quiet(&disk);
+    let engine = open_without_faults(&disk);
     put(&engine, b"za", b"1").expect("written");
     let path = PathBuf::from("/table");
     let entry = (Bytes::from_static(b"zm"), Bytes::from_static(b"2"));
     engine.build_table(Cf::Default, &path, [entry]).expect("built");
     engine.ingest(Cf::Default, &[path]).expect("ingested");
     drop(engine);
-    let engine = quiet(&disk);
+    let engine = open_without_faults(&disk);
     assert_eq!(get(&engine, b"za"), None);
     assert_eq!(get(&engine, b"zm").as_deref(), Some(b"2".as_slice()));
 }
 
 #[test]
-fn the_dead_say_that_they_are() {
+fn killed_engine_returns_errors() {
     let disk = TwinDisk::new();
-    let engine = quiet(&disk);
+    let engine = open_without_faults(&disk);
     put(&engine, b"za", b"1").expect("written");
     let snapshot = engine.snapshot();
     let mut iter = snapshot.iter(Cf::Default, b"", b"", Tier::Disk, true);
     assert!(TwinEngine::open(&disk, 1, TwinFaults::default()).is_err());
-    twin(&engine).kill();
+    sim_engine(&engine).kill();
     assert!(matches!(iter.first(), Err(ReadError::Failed(_))));
     assert!(matches!(snapshot.get(Cf::Default, b"za", Tier::Cache), Err(ReadError::Failed(_))));
     assert!(put(&engine, b"zb", b"2").is_err());
     assert_eq!(engine.flush(), Err(EngineError::Closed));
-    // Its remains do not keep the disk, nor free it once more when they go.
-    let next = quiet(&disk);
+    // The killed engine's handles neither hold the disk nor release it again when they are dropped.
+    let next = open_without_faults(&disk);
     drop((engine, snapshot, iter));
     assert!(TwinEngine::open(&disk, 1, TwinFaults::default()).is_err());
     drop(next);
 }
 
 #[test]
-fn a_failed_flush_may_have_been_one_and_may_be_the_end() {
+fn failed_flush_may_be_durable_and_may_stop_writes() {
     let faults = TwinFaults { flush_fails_one_in: 1, ..TwinFaults::default() };
-    let (mut durable, mut ended) = (0, 0);
+    let (mut durable, mut stopped) = (0, 0);
     for seed in 0..64 {
         let disk = TwinDisk::new();
         let engine = TwinEngine::open(&disk, seed, faults).map(Engine::Twin).expect("the disk is free");
@@ -73,18 +73,18 @@ fn a_failed_flush_may_have_been_one_and_may_be_the_end() {
         assert!(engine.flush().is_err());
         assert_eq!(engine.flushed_sequence(), 0);
         assert_eq!(engine.stats().background_errors, 1);
-        ended += u32::from(put(&engine, b"zb", b"2").is_err());
-        twin(&engine).kill();
-        let after = quiet(&disk);
+        stopped += u32::from(put(&engine, b"zb", b"2").is_err());
+        sim_engine(&engine).kill();
+        let after = open_without_faults(&disk);
         durable += u32::from(get(&after, b"za").is_some());
         assert_eq!(get(&after, b"zb"), None);
     }
     assert!((10..54).contains(&durable), "{durable}");
-    assert!((10..54).contains(&ended), "{ended}");
+    assert!((10..54).contains(&stopped), "{stopped}");
 }
 
 #[test]
-fn a_background_error_ends_all_writing_and_no_reading() {
+fn background_error_stops_writes_but_not_reads() {
     let faults = TwinFaults { background_error_one_in: 20, ..TwinFaults::default() };
     let engine = TwinEngine::open(&TwinDisk::new(), 3, faults).map(Engine::Twin).expect("the disk is free");
     let written = (0..1000u32)
@@ -99,9 +99,9 @@ fn a_background_error_ends_all_writing_and_no_reading() {
 }
 
 #[test]
-fn dropped_files_bring_old_values_back_but_never_after_an_erase() {
+fn old_values_resurface_after_delete_files_but_not_after_erase() {
     let faults = TwinFaults { resurface_one_in: 2, ..TwinFaults::default() };
-    let mut risen = 0;
+    let mut resurfaced = 0;
     for seed in 0..32 {
         let disk = TwinDisk::new();
         let engine = TwinEngine::open(&disk, seed, faults).map(Engine::Twin).expect("the disk is free");
@@ -113,48 +113,49 @@ fn dropped_files_bring_old_values_back_but_never_after_an_erase() {
         engine.flush().expect("flushed");
         assert_eq!(get(&engine, b"za"), None);
         engine.delete_files_in_range(Cf::Default, b"z", b"{").expect("done");
-        risen += u32::from(get(&engine, b"za").is_some());
+        resurfaced += u32::from(get(&engine, b"za").is_some());
         engine.erase(&Cf::DATA, b"z", b"{").expect("erased");
         assert_eq!(get(&engine, b"za"), None);
-        twin(&engine).kill();
+        sim_engine(&engine).kill();
         assert!(disk.entries(Cf::Default).is_empty());
     }
-    assert!((5..27).contains(&risen), "{risen}");
+    assert!((5..27).contains(&resurfaced), "{resurfaced}");
 }
 
 #[test]
-fn the_same_seed_has_the_same_whims() {
-    let story = |seed: u64| {
+fn same_seed_gives_same_faults() {
+    let run = |seed: u64| {
         let mut prng = Prng::new(7);
         let disk = TwinDisk::new();
-        let mut told = Vec::new();
-        for life in 0..3 {
-            let engine =
-                TwinEngine::open(&disk, seed + life, TwinFaults::HEALTHY).map(Engine::Twin).expect("the disk is free");
+        let mut outcomes = Vec::new();
+        for generation in 0..3 {
+            let engine = TwinEngine::open(&disk, seed + generation, TwinFaults::HEALTHY)
+                .map(Engine::Twin)
+                .expect("the disk is free");
             for _ in 0..300 {
                 let key = [b'z', prng.below(50) as u8];
                 let mut batch = engine.batch();
                 batch.put(Cf::Default, &key, &prng.next_u64().to_be_bytes());
-                let refused = engine.write(batch, WriteMode::Core);
-                told.push(matches!(refused, Err(WriteError::Incomplete(_))));
-                told.push(engine.get(Cf::Default, &key, Tier::Cache).is_err());
+                let result = engine.write(batch, WriteMode::Core);
+                outcomes.push(matches!(result, Err(WriteError::Incomplete(_))));
+                outcomes.push(engine.get(Cf::Default, &key, Tier::Cache).is_err());
             }
-            twin(&engine).kill();
+            sim_engine(&engine).kill();
         }
-        (told, disk.entries(Cf::Default))
+        (outcomes, disk.entries(Cf::Default))
     };
-    assert_eq!(story(1), story(1));
-    assert_ne!(story(1), story(2));
+    assert_eq!(run(1), run(1));
+    assert_ne!(run(1), run(2));
 }
 
 #[test]
-fn a_fork_of_a_disk_is_another_disk() {
+fn forked_disk_is_independent() {
     let disk = TwinDisk::new();
-    let engine = quiet(&disk);
+    let engine = open_without_faults(&disk);
     put(&engine, b"za", b"1").expect("written");
     engine.flush().expect("flushed");
     let fork = disk.fork();
     put(&engine, b"za", b"2").expect("written");
     engine.flush().expect("flushed");
-    assert_eq!(get(&quiet(&fork), b"za").as_deref(), Some(b"1".as_slice()));
+    assert_eq!(get(&open_without_faults(&fork), b"za").as_deref(), Some(b"1".as_slice()));
 }

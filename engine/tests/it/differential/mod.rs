@@ -1,8 +1,8 @@
-//! The same random scripts on RocksDB, on its twin and on a naive model: every answer must be the model's, and after a
-//! kill the durable state must be a prefix of the order of writes that includes the last flush, with every ingest.
+//! Runs random scripts on RocksDB and on the simulated engine, and compares every result with a naive model. After a
+//! kill, the durable state must be a prefix of the write order that includes the last flush, plus all ingests.
 //!
-//! RocksDB runs in a child process (this binary again), which the parent kills with SIGKILL at the end of each life. One
-//! child carries a window of scripts, so a generation costs one process.
+//! RocksDB runs in a child process (this binary), which the parent kills with SIGKILL at the end of each generation.
+//! One child runs the scripts of all seeds, so a generation costs one process.
 
 mod model;
 mod script;
@@ -16,72 +16,71 @@ use engine::Engine;
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
 use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
 use model::Model;
-use script::{Marks, Script};
+use script::{Coverage, Script};
 
-const LIVES: u64 = 4;
+const GENERATIONS: u64 = 4;
 const STEPS: u64 = 80;
 const ROCKS_SEEDS: std::ops::Range<u64> = 0..64;
-const TWIN_SEEDS: std::ops::Range<u64> = 0..400;
-/// Tells the child what to do: first seed, last seed, life, folder.
+const SIM_SEEDS: std::ops::Range<u64> = 0..400;
+/// The child's arguments: start seed, end seed, generation and directory.
 const CHILD: &str = "BASALT_ENGINE_CHILD";
 
-fn seed_of_life(seed: u64, life: u64) -> u64 {
-    Prng::new(seed ^ (life << 32)).next_u64()
+fn generation_seed(seed: u64, generation: u64) -> u64 {
+    Prng::new(seed ^ (generation << 32)).next_u64()
 }
 
-/// One life up to its end, which is a clean close now and then.
-fn live(engine: &Engine, model: &mut Model, folder: &Path, marks: &mut Marks, seed: u64, life: u64) {
-    let mut script = Script::new(engine, model, folder, marks, seed_of_life(seed, life));
+/// Runs one generation of a script. One in four ends with a clean close.
+fn run_generation(engine: &Engine, model: &mut Model, dir: &Path, coverage: &mut Coverage, seed: u64, generation: u64) {
+    let mut script = Script::new(engine, model, dir, coverage, generation_seed(seed, generation));
     script.check_restart();
     script.run(STEPS);
-    if seed_of_life(seed, life).is_multiple_of(4) {
+    if generation_seed(seed, generation).is_multiple_of(4) {
         engine.close().expect("a healthy engine");
         model.flush();
-        assert!(engine.flush().is_err(), "a closed engine takes no more");
+        assert!(engine.flush().is_err(), "a closed engine must reject flushes");
     }
 }
 
 #[test]
-fn the_twin_answers_and_forgets_like_the_model() {
-    let mut marks = Marks::default();
-    for seed in TWIN_SEEDS {
-        let told = Told(seed);
+fn sim_engine_matches_the_model() {
+    let mut coverage = Coverage::default();
+    for seed in SIM_SEEDS {
+        let reporter = SeedReporter(seed);
         let disk = TwinDisk::new();
         let mut model = Model::default();
-        for life in 0..LIVES {
-            let mut prng = Prng::new(seed_of_life(seed, life));
+        for generation in 0..GENERATIONS {
+            let mut prng = Prng::new(generation_seed(seed, generation));
             let faults = TwinFaults::arbitrary(&mut prng);
             let engine = TwinEngine::open(&disk, prng.next_u64(), faults).expect("the disk is free");
-            live(&engine.clone().into(), &mut model, Path::new("/twin"), &mut marks, seed, life);
+            run_generation(&engine.clone().into(), &mut model, Path::new("/sim"), &mut coverage, seed, generation);
             engine.kill();
             assert!(Engine::Twin(engine).get(mvcc::Cf::Default, b"z", engine::Tier::Disk).is_err());
         }
-        std::mem::forget(told);
+        std::mem::forget(reporter);
     }
-    check_marks(marks);
+    check_coverage(coverage);
 }
 
 #[test]
-fn rocksdb_answers_and_forgets_like_the_model() {
-    let folder = fast_folder();
-    for life in 0..LIVES {
-        kill_child_after(folder.path(), life);
+fn rocksdb_matches_the_model() {
+    let dir = fast_dir();
+    for generation in 0..GENERATIONS {
+        run_child_and_kill(dir.path(), generation);
     }
 }
 
-/// A kill of the process loses nothing that was written to a file, so memory is as good as a disk here, and syncs cost
-/// nothing.
-fn fast_folder() -> tempfile::TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary folder")
+/// Prefers tmpfs, where syncs are free. Killing a process loses no written data, so no real disk is needed.
+fn fast_dir() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory")
 }
 
-/// Runs one life of all scripts in a child and kills it.
-fn kill_child_after(folder: &Path, life: u64) {
-    let program = std::env::current_exe().expect("this test");
-    let order = format!("{} {} {life} {}", ROCKS_SEEDS.start, ROCKS_SEEDS.end, folder.display());
+/// Runs one generation of all scripts in a child process, then kills it.
+fn run_child_and_kill(dir: &Path, generation: u64) {
+    let program = std::env::current_exe().expect("the path of the test binary");
+    let args = format!("{} {} {generation} {}", ROCKS_SEEDS.start, ROCKS_SEEDS.end, dir.display());
     let mut child = Command::new(program)
-        .args(["engine_differential::child", "--exact", "--nocapture"])
-        .env(CHILD, order)
+        .args(["differential::child", "--exact", "--nocapture"])
+        .env(CHILD, args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -89,61 +88,61 @@ fn kill_child_after(folder: &Path, life: u64) {
     let output = BufReader::new(child.stdout.take().expect("piped"));
     let mut lines = output.lines().map_while(Result::ok);
     let ready = lines.any(|line| line.contains("ready to be killed"));
-    child.kill().expect("ours to kill");
-    child.wait().expect("it ends");
-    assert!(ready, "life {life} failed in the child; its output stands above");
+    child.kill().expect("the child can be killed");
+    child.wait().expect("the child exits");
+    assert!(ready, "generation {generation} failed in the child; see its output above");
 }
 
-/// Not a test by itself: one life of a window of scripts, then a wait for the end.
+/// The child process's entry point, not a test: runs one generation of all scripts, then waits to be killed.
 #[test]
 fn child() {
-    let Ok(order) = std::env::var(CHILD) else {
+    let Ok(args) = std::env::var(CHILD) else {
         return;
     };
-    let order: Vec<&str> = order.splitn(4, ' ').collect();
-    let number = |at: usize| order[at].parse::<u64>().expect("written by the parent");
-    let (seeds, life, folder) = (number(0)..number(1), number(2), Path::new(order[3]));
+    let args: Vec<&str> = args.splitn(4, ' ').collect();
+    let number = |at: usize| args[at].parse::<u64>().expect("written by the parent");
+    let (seeds, generation, dir) = (number(0)..number(1), number(2), Path::new(args[3]));
     let cache = BlockCache::new(256 << 10);
-    // Small enough that RocksDB flushes by itself now and then.
+    // Small enough that RocksDB sometimes flushes by itself.
     let options = RocksOptions { memtable_bytes_max: 64 << 10, ..RocksOptions::default() };
-    let mut marks = Marks::default();
+    let mut coverage = Coverage::default();
     let mut engines = Vec::new();
     for seed in seeds {
-        let told = Told(seed);
-        let folder = folder.join(seed.to_string());
-        std::fs::create_dir_all(&folder).expect("a folder");
-        let saved = folder.join("model.json");
+        let reporter = SeedReporter(seed);
+        let dir = dir.join(seed.to_string());
+        std::fs::create_dir_all(&dir).expect("a directory");
+        let saved = dir.join("model.json");
         let mut model = match std::fs::read_to_string(&saved) {
             Ok(text) => Model::from_json(&text),
             Err(_) => Model::default(),
         };
         let engine =
-            RocksEngine::open(&folder.join("db"), &cache, &options).map(Engine::Rocks).expect("the database opens");
-        live(&engine, &mut model, &folder, &mut marks, seed, life);
+            RocksEngine::open(&dir.join("db"), &cache, &options).map(Engine::Rocks).expect("the database opens");
+        run_generation(&engine, &mut model, &dir, &mut coverage, seed, generation);
         std::fs::write(&saved, model.to_json()).expect("a file");
-        // Open until the end, so that nothing is flushed on the way out.
+        // Keep the engine open until the kill, so that closing it cannot flush.
         engines.push(engine);
-        std::mem::forget(told);
+        std::mem::forget(reporter);
     }
-    check_marks(Marks { incomplete: 1, ..marks });
+    check_coverage(Coverage { incomplete: 1, ..coverage });
     println!("\nready to be killed");
     let _ = std::io::stdin().read(&mut [0]);
     drop(engines);
 }
 
-/// Everything worth testing happened at all.
-fn check_marks(marks: Marks) {
-    println!("{marks:?}");
-    let Marks { incomplete, not_cached, flushes, ingests, erases } = marks;
-    for mark in [incomplete, not_cached, flushes, ingests, erases] {
-        assert!(mark > 0, "{marks:?}");
+/// Asserts that the scripts exercised every interesting path.
+fn check_coverage(coverage: Coverage) {
+    println!("{coverage:?}");
+    let Coverage { incomplete, not_cached, flushes, ingests, erases } = coverage;
+    for count in [incomplete, not_cached, flushes, ingests, erases] {
+        assert!(count > 0, "{coverage:?}");
     }
 }
 
-/// Names the seed when a script fails.
-struct Told(u64);
+/// Prints the seed when a script panics.
+struct SeedReporter(u64);
 
-impl Drop for Told {
+impl Drop for SeedReporter {
     fn drop(&mut self) {
         eprintln!("the failing seed is {}", self.0);
     }

@@ -1,46 +1,45 @@
-//! The naive model: whole states in ordered maps, and the list of what happened since the last flush.
+//! The naive model: full states in ordered maps, and the events since the last flush.
 
 use std::collections::BTreeMap;
 
 use mvcc::Cf;
 use serde::{Deserialize, Serialize};
 
-/// Entries of one family.
-pub(crate) type Family = BTreeMap<Vec<u8>, Vec<u8>>;
+pub(crate) type CfMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The contents of an engine.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct State {
-    families: [Family; 4],
+    cfs: [CfMap; 4],
 }
 
 impl State {
-    pub(crate) fn family(&self, cf: Cf) -> &Family {
-        &self.families[cf.index()]
+    pub(crate) fn entries(&self, cf: Cf) -> &CfMap {
+        &self.cfs[cf.index()]
     }
 
     pub(crate) fn insert(&mut self, cf: Cf, key: Vec<u8>, value: Vec<u8>) {
-        self.families[cf.index()].insert(key, value);
+        self.cfs[cf.index()].insert(key, value);
     }
 
-    /// Entries in `[start, end)`, an empty `end` being none.
+    /// Returns the entries in `[start, end)`. An empty `end` is unbounded.
     pub(crate) fn range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-        self.family(cf)
+        self.entries(cf)
             .iter()
             .filter(|(key, _)| key.as_slice() >= start && (end.is_empty() || key.as_slice() < end))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect()
     }
 
-    /// Family, key, and the first bytes of either value, where they are not the same.
+    /// Returns the CF, the key and the first bytes of both values for each key that differs.
     fn differences(&self, other: &State) -> Vec<(usize, String, Option<String>, Option<String>)> {
         let mut differences = Vec::new();
         for number in 0..4 {
-            let (ours, theirs) = (&self.families[number], &other.families[number]);
+            let (ours, theirs) = (&self.cfs[number], &other.cfs[number]);
             let keys: std::collections::BTreeSet<_> = ours.keys().chain(theirs.keys()).collect();
             for key in keys {
-                let show = |family: &Family| {
-                    let value = family.get(key)?;
+                let show = |entries: &CfMap| {
+                    let value = entries.get(key)?;
                     Some(format!("{:?}…{}", &value[..value.len().min(4)], value.len()))
                 };
                 let (a, b) = (show(ours), show(theirs));
@@ -56,19 +55,19 @@ impl State {
     fn apply(&mut self, op: &Op) {
         match op {
             Op::Put(cf, key, value) => {
-                self.families[*cf].insert(key.clone(), value.clone());
+                self.cfs[*cf].insert(key.clone(), value.clone());
             }
             Op::Delete(cf, key) => {
-                self.families[*cf].remove(key);
+                self.cfs[*cf].remove(key);
             }
             Op::DeleteRange(cf, start, end) => {
-                self.families[*cf].retain(|key, _| key < start || key >= end);
+                self.cfs[*cf].retain(|key, _| key < start || key >= end);
             }
         }
     }
 }
 
-/// One change; the family by its number.
+/// One operation. The CF is given by its index.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Op {
     Put(usize, Vec<u8>, Vec<u8>),
@@ -76,16 +75,16 @@ pub(crate) enum Op {
     DeleteRange(usize, Vec<u8>, Vec<u8>),
 }
 
-/// What happened since the state that is surely durable.
+/// An event after the last state that is known to be durable.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Event {
-    /// Durable with all before it, or not at all.
+    /// Durable only if all earlier writes are.
     Write(Vec<Op>),
-    /// Durable.
+    /// Always durable.
     Ingest(Vec<Op>),
 }
 
-/// What an engine holds, and what it may hold after a kill.
+/// The current contents of an engine, and the states that a kill may leave.
 #[derive(Clone, Default)]
 pub(crate) struct Model {
     pub now: State,
@@ -101,8 +100,7 @@ impl Model {
         self.events.push(Event::Write(ops));
     }
 
-    /// Adds the entries of a table file. A write that meets its range is durable then: either it was already, or the
-    /// engine has found it in the memtable and flushed.
+    /// Ingests an SST. Earlier overlapping writes become durable, because RocksDB flushes their memtable first.
     pub(crate) fn ingest(&mut self, cf: Cf, entries: &[(Vec<u8>, Vec<u8>)]) {
         let (first, last) = (&entries[0].0, &entries[entries.len() - 1].0);
         let mut durable = 0;
@@ -111,14 +109,14 @@ impl Model {
             let (Event::Write(ops) | Event::Ingest(ops)) = event;
             for op in ops {
                 let inside = |key: &Vec<u8>| (first..=last).contains(&key);
-                let meets = match op {
+                let overlaps = match op {
                     Op::Put(number, key, _) | Op::Delete(number, key) => *number == cf.index() && inside(key),
                     Op::DeleteRange(number, start, end) => {
                         let hit = |key: &Vec<u8>| inside(key) && key >= start && key < end;
-                        *number == cf.index() && state.family(cf).keys().any(hit)
+                        *number == cf.index() && state.entries(cf).keys().any(hit)
                     }
                 };
-                if meets && matches!(event, Event::Write(_)) {
+                if overlaps && matches!(event, Event::Write(_)) {
                     durable = at + 1;
                 }
                 state.apply(op);
@@ -143,10 +141,10 @@ impl Model {
         self.events.clear();
     }
 
-    /// Goes on from what an engine was found to hold after a kill.
+    /// Continues from the state that the engine recovered after a kill.
     ///
     /// # Errors
-    /// That is not a prefix of the order of writes together with all ingests.
+    /// Fails unless that state is a prefix of the write order plus all ingests.
     pub(crate) fn restart(&mut self, found: State) -> Result<(), String> {
         let writes = self.events.iter().filter(|event| matches!(event, Event::Write(_))).count();
         for kept in (0..=writes).rev() {
@@ -175,7 +173,7 @@ impl Model {
         }
         let differences = self.now.differences(&found);
         Err(format!(
-            "it is no prefix of {writes} writes after the last flush; from all of them it differs in {differences:?}"
+            "the state is no prefix of the {writes} unflushed writes; differences from the newest state: {differences:?}"
         ))
     }
 
@@ -187,7 +185,7 @@ impl Model {
 
     pub(crate) fn from_json(text: &str) -> Model {
         let saved: Saved = serde_json::from_str(text).expect("written by to_json");
-        let state = |plain: [Vec<(Vec<u8>, Vec<u8>)>; 4]| State { families: plain.map(Family::from_iter) };
+        let state = |plain: [Vec<(Vec<u8>, Vec<u8>)>; 4]| State { cfs: plain.map(CfMap::from_iter) };
         Model { now: state(saved.now), base: state(saved.base), events: saved.events }
     }
 }

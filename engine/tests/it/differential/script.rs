@@ -1,4 +1,4 @@
-//! One life of an engine: random calls, each answer compared with the model.
+//! Runs random calls on an open engine and compares each result with the model.
 
 use std::path::{Path, PathBuf};
 
@@ -11,9 +11,9 @@ use super::model::{Model, Op, State};
 
 type Pair = (Vec<u8>, Vec<u8>);
 
-/// How often the interesting things happened, so that a script that tests nothing is noticed.
+/// Counts the interesting events, to detect scripts that test nothing.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Marks {
+pub(crate) struct Coverage {
     pub incomplete: u64,
     pub not_cached: u64,
     pub flushes: u64,
@@ -24,34 +24,34 @@ pub(crate) struct Marks {
 pub(crate) struct Script<'a> {
     pub engine: &'a Engine,
     pub model: &'a mut Model,
-    pub folder: &'a Path,
-    pub marks: &'a mut Marks,
+    pub dir: &'a Path,
+    pub coverage: &'a mut Coverage,
     prng: Prng,
     snapshots: Vec<(EngineSnapshot, State)>,
-    tables: u32,
+    sst_count: u32,
 }
 
 impl<'a> Script<'a> {
     pub(crate) fn new(
         engine: &'a Engine,
         model: &'a mut Model,
-        folder: &'a Path,
-        marks: &'a mut Marks,
+        dir: &'a Path,
+        coverage: &'a mut Coverage,
         seed: u64,
     ) -> Self {
-        Script { engine, model, folder, marks, prng: Prng::new(seed), snapshots: Vec::new(), tables: 0 }
+        Script { engine, model, dir, coverage, prng: Prng::new(seed), snapshots: Vec::new(), sst_count: 0 }
     }
 
-    /// Compares what the engine holds after it was opened with what it may hold.
+    /// Checks the recovered state against the states that the model allows.
     pub(crate) fn check_restart(&mut self) {
         let snapshot = self.engine.snapshot();
         let mut found = State::default();
         for cf in Cf::ALL {
             let mut iter = snapshot.iter(cf, b"", b"", Tier::Disk, false);
-            let mut at = own(iter.first());
+            let mut at = copy_entry(iter.first());
             while let Some((key, value)) = at {
                 found.insert(cf, key, value);
-                at = own(iter.next());
+                at = copy_entry(iter.next());
             }
         }
         self.model.restart(found).expect("the state after a kill");
@@ -87,7 +87,7 @@ impl<'a> Script<'a> {
         match self.engine.write(batch, WriteMode::Core) {
             Ok(()) => {}
             Err(WriteError::Incomplete(batch)) => {
-                self.marks.incomplete += 1;
+                self.coverage.incomplete += 1;
                 self.engine.write(batch, WriteMode::Helper).expect("a healthy engine");
             }
             Err(error) => panic!("{error}"),
@@ -110,13 +110,13 @@ impl<'a> Script<'a> {
     fn read(&mut self) {
         let cf = self.cf();
         let keys: Vec<Vec<u8>> = (0..self.prng.range(1, 6)).map(|_| self.key()).collect();
-        let expected: Vec<Option<&Vec<u8>>> = keys.iter().map(|key| self.model.now.family(cf).get(key)).collect();
+        let expected: Vec<Option<&Vec<u8>>> = keys.iter().map(|key| self.model.now.entries(cf).get(key)).collect();
         let found = self.engine.multi_get(cf, &keys, Tier::Cache);
         for ((key, expected), found) in keys.iter().zip(expected).zip(found) {
             for found in [found, self.engine.get(cf, key, Tier::Cache)] {
                 let found = match found {
                     Err(ReadError::NotCached) => {
-                        self.marks.not_cached += 1;
+                        self.coverage.not_cached += 1;
                         self.engine.get(cf, key, Tier::Disk)
                     }
                     other => other,
@@ -134,7 +134,7 @@ impl<'a> Script<'a> {
         self.snapshots.push((self.engine.snapshot(), self.model.now.clone()));
     }
 
-    /// A kept snapshot, or one of now.
+    /// Returns a kept snapshot or a new one.
     fn any_snapshot(&mut self) -> (EngineSnapshot, State) {
         let old = self.prng.one_in(2);
         match self.prng.pick(&self.snapshots) {
@@ -143,8 +143,7 @@ impl<'a> Script<'a> {
         }
     }
 
-    /// Random moves of an iterator. Where the cache has not what a move needs, an iterator that may read the disk goes
-    /// on from the last known place.
+    /// Moves an iterator at random. After a cache miss, a disk-tier iterator resumes from the last position.
     fn iterate(&mut self) {
         let (snapshot, state) = self.any_snapshot();
         let cf = self.cf();
@@ -164,11 +163,11 @@ impl<'a> Script<'a> {
                 4..8 => at.map(|at| at + 1).filter(|at| *at < expected.len()),
                 _ => at.and_then(|at| at.checked_sub(1)),
             };
-            // Where a move past an end leads is the business of the next seek.
+            // Only a seek may follow a step past either end.
             if choice >= 4 && !sought {
                 continue;
             }
-            let go = |iter: &mut EngineIter| {
+            let step = |iter: &mut EngineIter| {
                 let found = match choice {
                     0 => iter.first(),
                     1 => iter.last(),
@@ -179,14 +178,14 @@ impl<'a> Script<'a> {
                 };
                 found.map(|entry| entry.map(|(key, value)| (key.to_vec(), value.to_vec())))
             };
-            let mut found = go(&mut iter);
+            let mut found = step(&mut iter);
             if found == Err(ReadError::NotCached) {
-                self.marks.not_cached += 1;
+                self.coverage.not_cached += 1;
                 iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
                 if let Some(at) = at {
-                    own(iter.seek(&expected[at].0));
+                    copy_entry(iter.seek(&expected[at].0));
                 }
-                found = go(&mut iter);
+                found = step(&mut iter);
             }
             let found = found.expect("a healthy engine");
             assert_eq!(found.as_ref(), next.map(|at| &expected[at]), "move {choice} to {key:?}");
@@ -196,7 +195,7 @@ impl<'a> Script<'a> {
         }
     }
 
-    /// A whole scan in either direction through a region's view, handed to a "helper" when the cache fails it.
+    /// Scans a region view in either direction, and resumes in the disk tier after a cache miss.
     fn scan(&mut self) {
         let (snapshot, state) = self.any_snapshot();
         let cf = self.cf();
@@ -205,23 +204,23 @@ impl<'a> Script<'a> {
         let strip = |(key, value): Pair| (key[1..].to_vec(), value);
         let (from, to) = engine::data_range(&start, &end);
         let mut expected: Vec<Pair> = state.range(cf, &from, &to).into_iter().map(strip).collect();
-        let up = self.prng.one_in(2);
-        if !up {
+        let forward = self.prng.one_in(2);
+        if !forward {
             expected.reverse();
         }
         let view = RegionView::new(snapshot, Tier::Cache, start.clone().into(), end.clone().into());
         let mut found: Vec<Pair> = Vec::new();
         let mut cursor = view.cursor(cf, b"", b"").expect("cursors open");
         loop {
-            let entry = if up { cursor.next_entry() } else { cursor.prev_entry() };
+            let entry = if forward { cursor.next_entry() } else { cursor.prev_entry() };
             match entry {
                 Ok(Some((key, value))) => found.push((key.to_vec(), value.to_vec())),
                 Ok(None) => break,
                 Err(ReadError::NotCached) => {
-                    self.marks.not_cached += 1;
+                    self.coverage.not_cached += 1;
                     cursor = view.clone().at(Tier::Disk).cursor(cf, b"", b"").expect("cursors open");
                     if let Some((last, _)) = found.pop() {
-                        let sought = if up { cursor.seek(&last) } else { cursor.seek_for_prev(&last) };
+                        let sought = if forward { cursor.seek(&last) } else { cursor.seek_for_prev(&last) };
                         sought.expect("a healthy engine");
                     }
                 }
@@ -235,7 +234,7 @@ impl<'a> Script<'a> {
         self.engine.flush().expect("a healthy engine");
         assert_eq!(self.engine.flushed_sequence(), self.engine.last_sequence());
         self.model.flush();
-        self.marks.flushes += 1;
+        self.coverage.flushes += 1;
     }
 
     fn ingest(&mut self) {
@@ -245,33 +244,33 @@ impl<'a> Script<'a> {
             let mut entries: Vec<Pair> = (0..self.prng.range(1, 12)).map(|_| (self.key(), self.value())).collect();
             entries.sort();
             entries.dedup_by(|a, b| a.0 == b.0);
-            self.tables += 1;
-            let path = self.folder.join(format!("table-{}", self.tables));
+            self.sst_count += 1;
+            let path = self.dir.join(format!("table-{}", self.sst_count));
             let bytes = entries.iter().map(|(key, value)| (Bytes::from(key.clone()), Bytes::from(value.clone())));
             let info = self.engine.build_table(cf, &path, bytes.collect::<Vec<_>>()).expect("ascending entries");
             assert_eq!(info.entries, entries.len() as u64);
-            // One call a file, so that the model need not know in which order one call orders overlapping files.
+            // One call per SST, so that the model need not know how one call orders overlapping SSTs.
             self.engine.ingest(cf, std::slice::from_ref(&path)).expect("a healthy engine");
             self.model.ingest(cf, &entries);
             files.push(path);
         }
-        // An ingest that was cut short is done again from the same file.
+        // Recovery repeats an interrupted ingest from the same file.
         if self.prng.one_in(4) {
             let path = files.last().expect("at least one");
             assert!(self.engine.ingest(cf, std::slice::from_ref(path)).is_ok());
         }
-        self.marks.ingests += 1;
+        self.coverage.ingests += 1;
     }
 
     fn erase(&mut self) {
         let (start, end) = self.bounds();
-        // Their keys in the range may go.
+        // Open snapshots may lose keys in the range.
         self.snapshots.clear();
         self.engine.erase(&Cf::DATA, &start, &end).expect("a healthy engine");
-        let bury = |cf: Cf| Op::DeleteRange(cf.index(), start.clone(), end.clone());
-        self.model.write(Cf::DATA.map(bury).to_vec());
+        let delete_range = |cf: Cf| Op::DeleteRange(cf.index(), start.clone(), end.clone());
+        self.model.write(Cf::DATA.map(delete_range).to_vec());
         self.model.flush();
-        self.marks.erases += 1;
+        self.coverage.erases += 1;
     }
 
     fn compact(&mut self) {
@@ -280,11 +279,11 @@ impl<'a> Script<'a> {
     }
 
     fn cf(&mut self) -> Cf {
-        // Mostly one family, so that its keys meet.
+        // Mostly one CF, so that operations hit the same keys.
         Cf::ALL[[0, 0, 0, 0, 1, 2, 3][self.prng.below(7) as usize]]
     }
 
-    /// Few keys, with neighbours at zero distance and such that end in 0x00 or 0xFF.
+    /// Draws from a small key set that includes immediate successors and keys ending in 0x00 or 0xFF.
     fn key(&mut self) -> Vec<u8> {
         let mut key = vec![b'z', b'a' + self.prng.below(6) as u8, b'a' + self.prng.below(6) as u8];
         match self.prng.below(8) {
@@ -308,6 +307,6 @@ impl<'a> Script<'a> {
     }
 }
 
-fn own(found: Result<Option<Entry<'_>>, ReadError>) -> Option<Pair> {
+fn copy_entry(found: Result<Option<Entry<'_>>, ReadError>) -> Option<Pair> {
     found.expect("a read that may go to the disk").map(|(key, value)| (key.to_vec(), value.to_vec()))
 }
