@@ -1,8 +1,7 @@
-//! Blocks: what one write of the log is made of, and how they are found again in a segment's bytes.
+//! The block format, and the scan that finds blocks in a segment.
 //!
-//! A block begins at a multiple of [`UNIT`] and takes whole units. Its first word is [`MAGIC`]; no later unit of any
-//! block begins with it, since such a word of the payload is escaped. So bytes that a client wrote are never taken
-//! for a block, also when the block around them was torn.
+//! A block starts at a multiple of [`UNIT`] and occupies whole units. Its first word is [`MAGIC`]. That word is escaped
+//! at the start of every later unit, so client data is never mistaken for a block, even inside a torn block.
 
 use base::ShardId;
 use bytes::Bytes;
@@ -11,14 +10,14 @@ use super::COUNTER_MAX;
 
 /// The unit of writing, in bytes.
 pub(crate) const UNIT: usize = 4096;
-/// Bytes of a block before its payload.
+/// Size of the block header.
 pub(crate) const HEADER: usize = 96;
-/// First bytes of a block. As a little-endian number it is above any unit number.
+/// The first bytes of a block. Read as a little-endian number, it exceeds every unit number.
 pub(crate) const MAGIC: [u8; 4] = *b"BRLG";
 /// Version of the format that this code writes, and the newest that it reads.
 pub(crate) const VERSION: u16 = 1;
 
-/// What a block is for; information only.
+/// The purpose of a block. Informational only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Flags(pub(crate) u16);
 
@@ -29,7 +28,7 @@ impl Flags {
     pub(crate) const MARK: Flags = Flags(4);
 }
 
-/// A block's header. See docs/formats.md for the bytes.
+/// A block header. See docs/reference/formats.md for the encoding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) flags: Flags,
@@ -38,17 +37,17 @@ pub(crate) struct Header {
     /// Length of the records in bytes.
     pub(crate) length: u32,
     pub(crate) shard: u32,
-    /// CRC of the block before this one in the log.
+    /// CRC of the previous block in the log.
     pub(crate) previous: u32,
     pub(crate) segment: u64,
-    /// Place in the segment, in units.
+    /// Offset in the segment, in units.
     pub(crate) unit: u32,
     pub(crate) records: u32,
     pub(crate) incarnation: u64,
     pub(crate) sequence: u64,
     /// Every block up to this sequence was durable when this one was written.
     pub(crate) durable: u64,
-    /// Segments below this one hold nothing that is needed.
+    /// Segments below this one are obsolete.
     pub(crate) oldest: u64,
     /// Highest lifecycle event up to the end of this block.
     pub(crate) event: u64,
@@ -57,12 +56,12 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Units that the block takes.
+    /// Returns the block's size in units.
     pub(crate) fn units(&self) -> u32 {
         units_of(body_len(self.length, self.escapes))
     }
 
-    /// Whether a log can have written these numbers. Recovery relies on that.
+    /// Returns whether the counters are in the range that a log can write. Recovery relies on this.
     pub(crate) fn is_valid(&self) -> bool {
         [self.segment, self.incarnation, self.sequence, self.event].iter().all(|counter| *counter <= COUNTER_MAX)
             && (1..=self.segment).contains(&self.oldest)
@@ -78,14 +77,13 @@ fn units_of(body: usize) -> u32 {
     u32::try_from((HEADER + body).div_ceil(UNIT)).expect("a block is far below 16 TiB")
 }
 
-/// The most units that a block with `length` bytes of records can take, escapes included.
+/// Returns an upper bound on the units of a block with `length` bytes of records, including escapes.
 pub(crate) fn units_bound(length: usize) -> u32 {
     let body = length.next_multiple_of(4);
     units_of(body + 4 * units_of(body) as usize)
 }
 
-/// Turns records into a payload: pads it, and escapes each word at the start of a later unit that looks like
-/// [`MAGIC`]. Returns the number of escapes.
+/// Pads `records` into a payload, escapes [`MAGIC`] at the start of each later unit, and returns the escape count.
 pub(crate) fn escape(records: &mut Vec<u8>) -> u32 {
     records.resize(records.len().next_multiple_of(4), 0);
     let mut escaped: Vec<u32> = Vec::new();
@@ -100,7 +98,7 @@ pub(crate) fn escape(records: &mut Vec<u8>) -> u32 {
     escaped.len() as u32
 }
 
-/// The records in a payload that [`escape`] made; `None` if the escapes are none that it makes.
+/// Reverses [`escape`]. Returns `None` if the escapes are invalid.
 pub(crate) fn unescape(payload: Bytes, length: u32, escapes: u32) -> Option<Bytes> {
     let end = length as usize;
     if escapes == 0 {
@@ -116,7 +114,7 @@ pub(crate) fn unescape(payload: Bytes, length: u32, escapes: u32) -> Option<Byte
     Some(Bytes::from(records))
 }
 
-/// Writes the block to the front of `out`, which is zero beyond it, and sets `header.crc`.
+/// Writes the block to the start of the zeroed buffer `out`, and sets `header.crc`.
 pub(crate) fn write(header: &mut Header, payload: &[u8], out: &mut [u8]) {
     debug_assert_eq!(payload.len(), body_len(header.length, header.escapes));
     let mut at = 0;
@@ -151,18 +149,18 @@ fn checksum(block: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&block[..8]), &block[12..])
 }
 
-/// What stands at a unit.
+/// The result of parsing at one unit.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Parsed {
-    /// No block of this shard at this place, or one that is not whole.
+    /// No intact block of this shard that belongs at this offset.
     Nothing,
-    /// A whole block.
+    /// An intact block.
     Block(Header),
-    /// A whole block of a format that this code does not know.
+    /// An intact block with an unknown format version.
     Newer(u16),
 }
 
-/// Reads the block that begins at the front of `bytes`, which stand at `unit` of a segment.
+/// Parses the block at the start of `bytes`, which were read from `unit` of a segment.
 pub(crate) fn parse(shard: ShardId, unit: u32, bytes: &[u8]) -> Parsed {
     if bytes.len() < UNIT || bytes[..4] != MAGIC {
         return Parsed::Nothing;
@@ -186,7 +184,7 @@ pub(crate) fn parse(shard: ShardId, unit: u32, bytes: &[u8]) -> Parsed {
         event: u64_at(72),
         escapes: u32_at(80),
     };
-    // 64 bits hold any sum of the two, so a garbage header cannot wrap around.
+    // The sum fits in 64 bits, so a corrupt header cannot overflow it.
     let end = HEADER as u64 + u64::from(header.length).next_multiple_of(4) + 4 * u64::from(header.escapes);
     if end > bytes.len() as u64 || header.crc != checksum(&bytes[..end as usize]) {
         return Parsed::Nothing;
@@ -200,17 +198,16 @@ pub(crate) fn parse(shard: ShardId, unit: u32, bytes: &[u8]) -> Parsed {
     Parsed::Block(header)
 }
 
-/// The records of a block that [`parse`] found at the front of `bytes`, as a copy; `None` if its escapes are none that
-/// [`escape`] makes.
+/// Copies the records out of a block that [`parse`] accepted. Returns `None` if its escapes are invalid.
 pub(crate) fn records(header: &Header, bytes: &[u8]) -> Option<Bytes> {
     let payload = bytes.get(HEADER..HEADER + body_len(header.length, header.escapes))?;
     unescape(Bytes::copy_from_slice(payload), header.length, header.escapes)
 }
 
-/// Calls `found` with each whole block in `bytes`, which are all of a segment.
+/// Calls `found` for each intact block in `bytes`, which hold a whole segment.
 ///
 /// # Errors
-/// The version of a block that this code is too old for.
+/// Returns the version of a block whose format is unknown.
 pub(crate) fn scan(shard: ShardId, bytes: &[u8], mut found: impl FnMut(Header)) -> Result<(), u16> {
     let mut unit = 0;
     while let Some(rest) = bytes.get(unit as usize * UNIT..).filter(|rest| !rest.is_empty()) {
@@ -250,7 +247,7 @@ mod tests {
         }
     }
 
-    /// A block at unit 2 of its segment.
+    /// Builds a block at unit 2 of its segment.
     fn block(mut records: Vec<u8>) -> (Header, Vec<u8>) {
         let length = records.len();
         let escapes = escape(&mut records);
@@ -261,7 +258,7 @@ mod tests {
         (header, out)
     }
 
-    /// Blocks found in `bytes`, which stand at `first_unit` of a segment, with their records.
+    /// Scans a segment that has `bytes` at `first_unit`, and returns its blocks and their records.
     fn found(shard: u32, first_unit: usize, bytes: &[u8]) -> Vec<(Header, Option<Bytes>)> {
         let mut segment = vec![0; first_unit * UNIT];
         segment.extend_from_slice(bytes);
@@ -272,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_all_sizes_are_found_whole_and_only_in_their_place() {
+    fn blocks_round_trip_only_at_their_offset_and_shard() {
         for size in [0, 1, 100, UNIT - HEADER, UNIT - HEADER + 1, 3 * UNIT, 70_001] {
             let records: Vec<u8> = (0..size).map(|i| i as u8).collect();
             let (header, bytes) = block(records.clone());
@@ -281,7 +278,7 @@ mod tests {
             };
             assert_eq!(one.0, header);
             assert_eq!(one.1.as_deref(), Some(&records[..]));
-            assert!(found(3, 1, &bytes).is_empty(), "another place");
+            assert!(found(3, 1, &bytes).is_empty(), "another offset");
             assert!(found(2, 2, &bytes).is_empty(), "another shard");
         }
     }
@@ -305,7 +302,7 @@ mod tests {
 
     #[test]
     fn a_block_image_inside_a_payload_is_never_found() {
-        // An entry's data that is, unit by unit, a valid block of this very segment.
+        // Entry data in which every unit is a valid block of the same segment.
         let mut records = vec![0; UNIT - HEADER];
         let mut inner = header(0, 0);
         for unit in 3..20 {
@@ -318,7 +315,7 @@ mod tests {
         let (outer, bytes) = block(records.clone());
         assert_eq!(outer.escapes, 17);
         let [whole] = &found(3, 2, &bytes)[..] else {
-            panic!("the outer block alone");
+            panic!("expected only the outer block");
         };
         assert_eq!(whole.1.as_deref(), Some(&records[..]));
         let mut torn = bytes;
@@ -327,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_named_and_garbage_is_not() {
+    fn newer_version_is_reported_only_with_a_valid_checksum() {
         let (_, mut bytes) = block(vec![1; 10]);
         bytes[4..6].copy_from_slice(&2u16.to_le_bytes());
         assert_eq!(parse(ShardId(3), 2, &bytes), Parsed::Nothing);

@@ -1,5 +1,4 @@
-//! The files that a log needs, as a trait: the executor's in production, and ones that lose and tear what was not
-//! synced in tests.
+//! The log's file abstraction. Production uses the executor's files; tests lose and tear unsynced writes.
 
 use std::future::Future;
 use std::io;
@@ -11,63 +10,65 @@ use executor::{AlignedBuf, Haste, LogFile, LogSync};
 
 const SUFFIX: &str = ".raftlog";
 const PROBE: &str = "probe.tmp";
-/// Writes that the probe times for each way, and their length.
+/// Number and size of the writes that the probe times for each sync method.
 const PROBE_WRITES: u64 = 16;
 const PROBE_BYTES: usize = 4096;
 
-/// Name of the segment file with this number. The number is the file's only: segments have their own, in each block.
+/// Returns the name of a segment file. File numbers are unrelated to segment numbers, which the blocks record.
 pub(crate) fn file_name(number: u64) -> String {
     format!("{number:010}{SUFFIX}")
 }
 
-/// The number of a segment file; `None` for other names.
+/// Parses the number of a segment file. Returns `None` for other names.
 pub(crate) fn file_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SUFFIX)?;
     (digits.len() == 10).then(|| digits.parse().ok()).flatten()
 }
 
-/// A folder of segment files, with a clock.
+/// A directory of segment files, and a clock.
 pub trait Disk {
     /// A segment file.
     type File: DiskFile;
-    /// Names of all files in the folder.
+    /// Lists the names of all files in the directory.
     fn list(&self) -> impl Future<Output = io::Result<Vec<String>>>;
-    /// Makes a file of `len` zero bytes, durably, its name included.
+    /// Creates a file of `len` zero bytes, and syncs both the file and the directory.
     fn create(&self, name: &str, len: u64, haste: Haste) -> impl Future<Output = io::Result<Self::File>>;
     /// Opens a file.
     fn open(&self, name: &str) -> impl Future<Output = io::Result<Self::File>>;
     /// Removes a file.
     fn remove(&self, name: &str) -> impl Future<Output = io::Result<()>>;
-    /// The time.
+    /// Returns the current time.
     fn now(&self) -> Instant;
 }
 
 /// A segment file. All offsets and lengths are multiples of 4 KiB.
 pub trait DiskFile {
-    /// Its length in bytes.
+    /// Returns the file size.
     fn len_bytes(&self) -> u64;
-    /// Writes the buffer and makes it durable. Until then it may reach the disk in any order and in part.
+    /// Writes the buffer and makes it durable. A crash before it returns may persist any subset of the sectors.
     fn write_durable(&self, offset: u64, buffer: AlignedBuf) -> impl Future<Output = io::Result<AlignedBuf>>;
     /// Reads `len` bytes.
     fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<AlignedBuf>>;
 }
 
-/// Segment files through the executor.
+/// A [`Disk`] backed by the executor's files.
 #[derive(Clone, Debug)]
+//RENAME Files LogFiles
 pub struct Files {
-    folder: PathBuf,
+    dir: PathBuf,
     sync: LogSync,
     no_sync: bool,
 }
 
-/// A segment file of [`Files`].
+/// A segment file of [`LogFiles`].
 #[derive(Debug)]
+//RENAME Segment SegmentFile
 pub struct Segment {
     file: LogFile,
     no_sync: bool,
 }
 
-/// How long durable writes took in the probe, on average.
+/// The mean latency of a durable write with each sync method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SyncProbe {
     /// A write followed by an fdatasync.
@@ -77,35 +78,35 @@ pub struct SyncProbe {
 }
 
 impl SyncProbe {
-    /// `O_DSYNC`, unless it took more than twice as long. It needs one operation where `fdatasync` needs two and a thread,
-    /// and the probe is too short to judge a smaller difference.
+    /// Chooses `O_DSYNC` unless it was more than twice as slow. It needs one operation where `fdatasync` needs two and
+    /// a thread, and the probe is too short to measure a smaller difference.
     pub fn choice(&self) -> LogSync {
         if self.dsync <= 2 * self.fdatasync { LogSync::Dsync } else { LogSync::Fdatasync }
     }
 }
 
 impl Files {
-    /// The files in `folder`, which is made if it is missing. `no_sync` is a planted fault: nothing is synced.
+    /// Uses the directory `dir`, and creates it if it is missing. `no_sync` injects a bug: writes are not synced.
     ///
     /// # Errors
-    /// The folder cannot be made.
-    pub async fn new(folder: &Path, sync: LogSync, no_sync: bool) -> io::Result<Files> {
-        executor::fs::create_dir_all(folder).await?;
+    /// Fails if the directory cannot be created.
+    pub async fn new(dir: &Path, sync: LogSync, no_sync: bool) -> io::Result<Files> {
+        executor::fs::create_dir_all(dir).await?;
         let sync = if no_sync { LogSync::Fdatasync } else { sync };
-        Ok(Files { folder: folder.to_owned(), sync, no_sync })
+        Ok(Files { dir: dir.to_owned(), sync, no_sync })
     }
 
     fn segment(&self, file: LogFile) -> Segment {
         Segment { file, no_sync: self.no_sync }
     }
 
-    /// Times a few durable writes of 4 KiB each way, in a scratch file in `folder`.
+    /// Times a few durable 4 KiB writes with each sync method, using a scratch file in `dir`.
     ///
     /// # Errors
-    /// The scratch file cannot be made or written.
-    pub async fn probe(folder: &Path) -> io::Result<SyncProbe> {
-        executor::fs::create_dir_all(folder).await?;
-        let path = folder.join(PROBE);
+    /// Fails if the scratch file cannot be created or written.
+    pub async fn probe(dir: &Path) -> io::Result<SyncProbe> {
+        executor::fs::create_dir_all(dir).await?;
+        let path = dir.join(PROBE);
         if executor::fs::exists(&path).await? {
             executor::fs::remove_file(&path).await?;
         }
@@ -117,6 +118,7 @@ impl Files {
     }
 }
 
+//RENAME time mean_write_latency
 async fn time(file: &LogFile) -> io::Result<Duration> {
     let mut buffer = AlignedBuf::zeroed(PROBE_BYTES);
     let start = executor::now();
@@ -130,19 +132,19 @@ impl Disk for Files {
     type File = Segment;
 
     async fn list(&self) -> io::Result<Vec<String>> {
-        executor::fs::read_dir(&self.folder).await
+        executor::fs::read_dir(&self.dir).await
     }
 
     async fn create(&self, name: &str, len: u64, haste: Haste) -> io::Result<Segment> {
-        LogFile::create_with(&self.folder.join(name), len, self.sync, haste).await.map(|file| self.segment(file))
+        LogFile::create_with(&self.dir.join(name), len, self.sync, haste).await.map(|file| self.segment(file))
     }
 
     async fn open(&self, name: &str) -> io::Result<Segment> {
-        LogFile::open(&self.folder.join(name), self.sync).await.map(|file| self.segment(file))
+        LogFile::open(&self.dir.join(name), self.sync).await.map(|file| self.segment(file))
     }
 
     async fn remove(&self, name: &str) -> io::Result<()> {
-        executor::fs::remove_file(&self.folder.join(name)).await
+        executor::fs::remove_file(&self.dir.join(name)).await
     }
 
     fn now(&self) -> Instant {

@@ -1,46 +1,46 @@
-//! What the log holds, in memory: each peer's newest state, where its entries lie, and which segments are needed.
+//! The in-memory index: each peer's latest state, the locations of its entries, and the live data of each segment.
 //!
-//! The same [`Index::apply`] takes a record when it is appended and when it is replayed, so that both end in the same
-//! state. Applying is cheap: it looks at no data of entries.
+//! Append and replay both call [`Index::apply`], so they build the same state. It does not read entry data.
 
 use std::collections::BTreeMap;
 
 use base::{PeerId, RegionId};
 
 use super::record::{HardState, Lifecycle, LogEffect, LogEntry, Position, Record};
-use super::runs::{At, Ledger, Run, Runs};
+use super::runs::{BlockAddr, LiveUsage, Run, Runs};
 
-/// Bytes that a small record (hard state, truncation, damage mark) counts for.
-const SMALL: u64 = 32;
+/// Size that is accounted for a small record (hard state, truncation or corruption mark).
+const SMALL_RECORD_BYTES: u64 = 32;
 
 /// A peer's log.
 #[derive(Debug, Default)]
 pub(crate) struct PeerLog {
     pub(crate) peer: PeerId,
     pub(crate) hard_state: Option<HardState>,
-    /// Entries up to here are gone.
+    /// The last truncated entry.
     pub(crate) truncated: Position,
-    /// Entries up to here are in the engine, durably.
+    /// The last entry that the engine has flushed.
     pub(crate) flushed: u64,
     pub(crate) runs: Runs,
-    hard_state_in: Option<u64>,
-    truncated_in: Option<u64>,
-    damaged_in: Option<u64>,
+    // The segments that hold the latest small record of each kind.
+    hard_state_segment: Option<u64>,
+    truncated_segment: Option<u64>,
+    corrupt_segment: Option<u64>,
     /// `truncated` is ahead of the newest `Truncated` record.
     unsaved: bool,
 }
 
 impl PeerLog {
+    //RENAME damaged is_corrupt
     pub(crate) fn damaged(&self) -> bool {
-        self.damaged_in.is_some()
+        self.corrupt_segment.is_some()
     }
 
-    /// The last entry, or what was truncated if there is none.
+    /// Returns the last entry, or the truncation point if the log is empty.
     pub(crate) fn last(&self) -> Position {
         self.runs.last().unwrap_or(self.truncated)
     }
 
-    /// Term of the entry at `index`, if it is known.
     pub(crate) fn term(&self, index: u64) -> Option<u64> {
         if index == self.truncated.index {
             return Some(self.truncated.term);
@@ -48,47 +48,47 @@ impl PeerLog {
         self.runs.locate(index).map(|run| run.term)
     }
 
-    /// Entries up to here need not stay in the log: they are truncated or flushed.
+    /// Returns the index up to which entries are truncated or flushed, and may be purged.
     pub(crate) fn released(&self) -> u64 {
         self.runs.released()
     }
 
-    fn move_item(place: &mut Option<u64>, to: Option<u64>, ledger: &mut Ledger) {
-        if let Some(segment) = std::mem::replace(place, to) {
-            ledger.sub(segment, SMALL);
-            ledger.small_bytes -= SMALL;
+    fn relocate(location: &mut Option<u64>, to: Option<u64>, usage: &mut LiveUsage) {
+        if let Some(segment) = std::mem::replace(location, to) {
+            usage.sub(segment, SMALL_RECORD_BYTES);
+            usage.small_bytes -= SMALL_RECORD_BYTES;
         }
         if let Some(segment) = to {
-            ledger.add(segment, SMALL);
-            ledger.small_bytes += SMALL;
+            usage.add(segment, SMALL_RECORD_BYTES);
+            usage.small_bytes += SMALL_RECORD_BYTES;
         }
     }
 
-    fn forget(&mut self, ledger: &mut Ledger) {
-        self.runs.cut_from(0, ledger);
-        for place in [&mut self.hard_state_in, &mut self.truncated_in, &mut self.damaged_in] {
-            Self::move_item(place, None, ledger);
+    fn forget(&mut self, usage: &mut LiveUsage) {
+        self.runs.cut_from(0, usage);
+        for location in [&mut self.hard_state_segment, &mut self.truncated_segment, &mut self.corrupt_segment] {
+            Self::relocate(location, None, usage);
         }
     }
 
-    fn set_truncated(&mut self, at: Position, segment: u64, ledger: &mut Ledger) {
+    fn set_truncated(&mut self, at: Position, segment: u64, usage: &mut LiveUsage) {
         self.truncated = at;
         self.unsaved = false;
-        self.runs.drop_through(at.index, ledger);
-        Self::move_item(&mut self.truncated_in, Some(segment), ledger);
+        self.runs.drop_through(at.index, usage);
+        Self::relocate(&mut self.truncated_segment, Some(segment), usage);
     }
 
-    fn set_hard_state(&mut self, state: HardState, segment: u64, ledger: &mut Ledger) {
+    fn set_hard_state(&mut self, state: HardState, segment: u64, usage: &mut LiveUsage) {
         self.hard_state = Some(state);
-        Self::move_item(&mut self.hard_state_in, Some(segment), ledger);
+        Self::relocate(&mut self.hard_state_segment, Some(segment), usage);
     }
 
-    fn put_entries(&mut self, first: u64, entries: &[LogEntry], copied: bool, at: At, ledger: &mut Ledger) {
+    fn put_entries(&mut self, first: u64, entries: &[LogEntry], rewritten: bool, at: BlockAddr, usage: &mut LiveUsage) {
         let skip = (self.truncated.index + 1).saturating_sub(first);
         let entries = entries.get(usize::try_from(skip).unwrap_or(usize::MAX)..);
         let mut first = first + skip;
-        if !copied {
-            self.runs.cut_from(first, ledger);
+        if !rewritten {
+            self.runs.cut_from(first, usage);
         }
         let entries = entries.unwrap_or(&[]);
         for same_term in entries.chunk_by(|a, b| a.term == b.term) {
@@ -104,10 +104,10 @@ impl PeerLog {
                 live: true,
             };
             first = run.next();
-            if copied {
-                self.runs.replace(run, ledger);
+            if rewritten {
+                self.runs.replace(run, usage);
             } else {
-                self.runs.push(run, ledger);
+                self.runs.push(run, usage);
             }
         }
     }
@@ -116,124 +116,124 @@ impl PeerLog {
 /// A lifecycle record that no flush covers yet.
 #[derive(Clone, Copy, Debug)]
 struct Event {
-    at: At,
+    at: BlockAddr,
     bytes: u64,
 }
 
-/// See the module.
+/// The index of all peers and unflushed lifecycle events.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     pub(crate) peers: BTreeMap<RegionId, PeerLog>,
-    pub(crate) ledger: Ledger,
+    pub(crate) usage: LiveUsage,
     /// Highest lifecycle event seen.
     pub(crate) last_event: u64,
-    /// Events up to here are in the engine, durably.
+    /// The last event that the engine has flushed.
     flushed_event: u64,
     events: BTreeMap<u64, Event>,
 }
 
 impl Index {
-    /// The log of `region`'s peer, begun anew if `peer` is newer; `None` if it is older.
-    fn peer(&mut self, region: RegionId, peer: PeerId) -> Option<(&mut PeerLog, &mut Ledger)> {
+    /// Returns the log of `region`, reset if `peer` is newer than its owner, or `None` if `peer` is older.
+    fn peer(&mut self, region: RegionId, peer: PeerId) -> Option<(&mut PeerLog, &mut LiveUsage)> {
         let log = self.peers.entry(region).or_default();
         if log.peer > peer {
             return None;
         }
         if log.peer < peer {
-            log.forget(&mut self.ledger);
+            log.forget(&mut self.usage);
             *log = PeerLog { peer, ..PeerLog::default() };
         }
-        Some((log, &mut self.ledger))
+        Some((log, &mut self.usage))
     }
 
-    /// True if `peer` is older than the newest one of its region.
+    /// Returns whether a newer peer of `region` has replaced `peer`.
     pub(crate) fn is_stale(&self, region: RegionId, peer: PeerId) -> bool {
         self.peers.get(&region).is_some_and(|log| log.peer > peer)
     }
 
-    /// Takes a record of `len` bytes that lies in the block at `at`. A record of an old peer changes nothing.
-    pub(crate) fn apply(&mut self, record: &Record, copied: bool, len: usize, at: At) {
+    /// Indexes a record of `len` bytes in the block at `at`. Records of stale peers are ignored.
+    pub(crate) fn apply(&mut self, record: &Record, rewritten: bool, len: usize, at: BlockAddr) {
         match record {
             Record::HardState { region, peer, state } => {
-                if let Some((log, ledger)) = self.peer(*region, *peer) {
-                    log.set_hard_state(*state, at.segment, ledger);
+                if let Some((log, usage)) = self.peer(*region, *peer) {
+                    log.set_hard_state(*state, at.segment, usage);
                 }
             }
             Record::Entries { region, peer, first_index, entries } => {
-                if let Some((log, ledger)) = self.peer(*region, *peer) {
-                    log.put_entries(*first_index, entries, copied, at, ledger);
+                if let Some((log, usage)) = self.peer(*region, *peer) {
+                    log.put_entries(*first_index, entries, rewritten, at, usage);
                 }
             }
             Record::Truncated { region, peer, at: to } => {
-                if let Some((log, ledger)) = self.peer(*region, *peer)
+                if let Some((log, usage)) = self.peer(*region, *peer)
                     && to.index >= log.truncated.index
                 {
-                    log.set_truncated(*to, at.segment, ledger);
+                    log.set_truncated(*to, at.segment, usage);
                 }
             }
-            Record::Damaged { region, peer, damaged } => {
-                if let Some((log, ledger)) = self.peer(*region, *peer) {
-                    let place = damaged.then_some(at.segment);
-                    PeerLog::move_item(&mut log.damaged_in, place, ledger);
+            Record::Damaged { region, peer, damaged: is_corrupt } => {
+                if let Some((log, usage)) = self.peer(*region, *peer) {
+                    let location = is_corrupt.then_some(at.segment);
+                    PeerLog::relocate(&mut log.corrupt_segment, location, usage);
                 }
             }
-            Record::Lifecycle(lifecycle) => self.apply_lifecycle(lifecycle, copied, len, at),
+            Record::Lifecycle(lifecycle) => self.apply_lifecycle(lifecycle, rewritten, len, at),
         }
     }
 
-    fn apply_lifecycle(&mut self, lifecycle: &Lifecycle, copied: bool, len: usize, at: At) {
+    fn apply_lifecycle(&mut self, lifecycle: &Lifecycle, rewritten: bool, len: usize, at: BlockAddr) {
         let event = lifecycle.event;
         self.last_event = self.last_event.max(event);
         if event > self.flushed_event {
             let bytes = len as u64;
             if let Some(old) = self.events.insert(event, Event { at, bytes }) {
-                self.ledger.sub(old.at.segment, old.bytes);
+                self.usage.sub(old.at.segment, old.bytes);
             }
-            self.ledger.add(at.segment, bytes);
+            self.usage.add(at.segment, bytes);
         }
-        if copied {
+        if rewritten {
             return;
         }
         for effect in &lifecycle.effects {
             match effect {
                 LogEffect::Start { region, peer, hard_state, truncated, entries } => {
-                    let Some((log, ledger)) = self.peer(*region, *peer) else {
+                    let Some((log, usage)) = self.peer(*region, *peer) else {
                         continue;
                     };
-                    let state = not_backwards(log.hard_state, *hard_state);
-                    log.runs.cut_from(0, ledger);
+                    let state = merge_hard_states(log.hard_state, *hard_state);
+                    log.runs.cut_from(0, usage);
                     (log.runs, log.flushed) = (Runs::default(), 0);
-                    log.set_hard_state(state, at.segment, ledger);
-                    log.set_truncated(*truncated, at.segment, ledger);
-                    log.put_entries(truncated.index + 1, entries, false, at, ledger);
+                    log.set_hard_state(state, at.segment, usage);
+                    log.set_truncated(*truncated, at.segment, usage);
+                    log.put_entries(truncated.index + 1, entries, false, at, usage);
                 }
                 LogEffect::End { region, peer } => {
                     if !self.is_stale(*region, *peer)
                         && let Some(mut log) = self.peers.remove(region)
                     {
-                        log.forget(&mut self.ledger);
+                        log.forget(&mut self.usage);
                     }
                 }
             }
         }
     }
 
-    /// Raises the hard states with which `lifecycle` begins logs to what their peers have promised. The record is the only
-    /// place where that stands once the segments before it are gone.
-    pub(crate) fn keep_promises(&self, lifecycle: &mut Lifecycle) {
+    /// Merges each peer's current hard state into the `Start` effects of `lifecycle`, so that term, vote and commit
+    /// never regress. Once older segments are purged, this record is the only copy.
+    pub(crate) fn preserve_hard_states(&self, lifecycle: &mut Lifecycle) {
         let mut ended = Vec::new();
         for effect in &mut lifecycle.effects {
             match effect {
                 LogEffect::End { region, .. } => ended.push(*region),
                 LogEffect::Start { region, peer, hard_state, .. } => {
                     let log = self.peers.get(region).filter(|log| log.peer == *peer && !ended.contains(region));
-                    *hard_state = not_backwards(log.and_then(|log| log.hard_state), *hard_state);
+                    *hard_state = merge_hard_states(log.and_then(|log| log.hard_state), *hard_state);
                 }
             }
         }
     }
 
-    /// Notes what the engine made durable: per peer the applied index, and the last lifecycle event.
+    /// Records an engine flush: each peer's applied index, and the last lifecycle event.
     pub(crate) fn flushed(&mut self, applied: impl IntoIterator<Item = (RegionId, PeerId, u64)>, event: u64) {
         for (region, peer, index) in applied {
             if let Some(log) = self.peers.get_mut(&region)
@@ -241,7 +241,7 @@ impl Index {
                 && index > log.flushed
             {
                 log.flushed = index;
-                log.runs.release_through(index, &mut self.ledger);
+                log.runs.release_through(index, &mut self.usage);
             }
         }
         self.flushed_event = self.flushed_event.max(event);
@@ -249,18 +249,18 @@ impl Index {
             && *entry.key() <= self.flushed_event
         {
             let event = entry.remove();
-            self.ledger.sub(event.at.segment, event.bytes);
+            self.usage.sub(event.at.segment, event.bytes);
         }
     }
 
-    /// Bytes of entries and events that no flush covers.
+    /// Returns the size of the entries and events that no flush covers.
     pub(crate) fn unflushed_bytes(&self) -> u64 {
-        self.ledger.total.bytes - self.ledger.small_bytes
+        self.usage.total.bytes - self.usage.small_bytes
     }
 
-    /// Forgets where released entries lie, if there are more than `limit` runs. They count as truncated then.
+    /// Drops released runs if there are more than `limit` runs. Their entries then count as truncated.
     pub(crate) fn prune(&mut self, limit: u64) {
-        if self.ledger.runs <= limit {
+        if self.usage.runs <= limit {
             return;
         }
         for log in self.peers.values_mut() {
@@ -268,17 +268,17 @@ impl Index {
             if let Some(run) = dead {
                 log.truncated = Position { index: run.next() - 1, term: run.term };
                 log.unsaved = true;
-                log.runs.drop_through(log.truncated.index, &mut self.ledger);
+                log.runs.drop_through(log.truncated.index, &mut self.usage);
             }
         }
     }
 
-    /// What is truncated once the segments below `oldest`, in which nothing is live, are gone, where no record says so.
+    /// Returns the truncations that must be recorded before the segments below `oldest`, all obsolete, are purged.
     pub(crate) fn truncations_below(&self, oldest: u64) -> Vec<(RegionId, PeerId, Position)> {
         let mut truncations = Vec::new();
         for (&region, log) in &self.peers {
-            let gone = log.runs.iter().rfind(|run| run.segment < oldest);
-            let at = match gone {
+            let purged = log.runs.iter().rfind(|run| run.segment < oldest);
+            let at = match purged {
                 Some(run) => Position { index: run.next() - 1, term: run.term },
                 None if log.unsaved => log.truncated,
                 None => continue,
@@ -288,13 +288,13 @@ impl Index {
         truncations
     }
 
-    /// Regions after `after` with something live in `segment`, at most `limit` of them.
+    /// Returns up to `limit` regions after `after` that have live records in `segment`.
     pub(crate) fn regions_in(&self, segment: u64, after: Option<RegionId>, limit: usize) -> Vec<RegionId> {
         let from = after.map_or(RegionId(0), |region| RegionId(region.0.saturating_add(1)));
         self.peers
             .range(from..)
             .filter(|(_, log)| {
-                let small = [log.hard_state_in, log.truncated_in, log.damaged_in];
+                let small = [log.hard_state_segment, log.truncated_segment, log.corrupt_segment];
                 small.contains(&Some(segment)) || log.runs.iter().any(|run| run.live && run.segment == segment)
             })
             .map(|(&region, _)| region)
@@ -302,7 +302,7 @@ impl Index {
             .collect()
     }
 
-    /// The small records of `region` that stand in `segment`, to be copied.
+    /// Returns the live small records of `region` in `segment`, for rewriting.
     pub(crate) fn small_records_in(&self, region: RegionId, segment: u64) -> Vec<Record> {
         let mut records = Vec::new();
         let Some(log) = self.peers.get(&region) else {
@@ -310,29 +310,29 @@ impl Index {
         };
         let (peer, segment) = (log.peer, Some(segment));
         if let Some(state) = log.hard_state
-            && log.hard_state_in == segment
+            && log.hard_state_segment == segment
         {
             records.push(Record::HardState { region, peer, state });
         }
-        if log.truncated_in == segment {
+        if log.truncated_segment == segment {
             let at = log.truncated;
             records.push(Record::Truncated { region, peer, at });
         }
-        if log.damaged_in == segment {
+        if log.corrupt_segment == segment {
             records.push(Record::Damaged { region, peer, damaged: true });
         }
         records
     }
 
-    /// The planted fault of [`super::LogConfig::planted_forget_states`]: nobody needs the record of the hard state any more.
-    pub(crate) fn leave_state_behind(&mut self, region: RegionId) {
+    /// Injected bug ([`super::LogConfig::injected_lost_hard_states`]): treats the hard state record as obsolete.
+    pub(crate) fn drop_hard_state_record(&mut self, region: RegionId) {
         if let Some(log) = self.peers.get_mut(&region) {
-            PeerLog::move_item(&mut log.hard_state_in, None, &mut self.ledger);
+            PeerLog::relocate(&mut log.hard_state_segment, None, &mut self.usage);
         }
     }
 
-    /// Events whose record lies in `segment`, and where.
-    pub(crate) fn events_in(&self, segment: u64) -> Vec<(u64, At)> {
+    /// Returns the unflushed events in `segment`, with their block addresses.
+    pub(crate) fn events_in(&self, segment: u64) -> Vec<(u64, BlockAddr)> {
         self.events
             .iter()
             .filter(|(_, event)| event.at.segment == segment)
@@ -340,17 +340,17 @@ impl Index {
             .collect()
     }
 
-    /// Where the record of `event` lies, if no flush covers it.
-    pub(crate) fn event_at(&self, event: u64) -> Option<At> {
+    /// Returns the block address of `event`, unless a flush covers it.
+    pub(crate) fn event_at(&self, event: u64) -> Option<BlockAddr> {
         self.events.get(&event).map(|event| event.at)
     }
 
-    /// Makes `region`'s entries end before the first one that is missing, and says whether one was.
-    pub(crate) fn close_gaps(&mut self, region: RegionId) -> bool {
+    /// Cuts the entries of `region` at the first gap above the released index. Returns whether there was such a gap.
+    pub(crate) fn cut_at_gap(&mut self, region: RegionId) -> bool {
         let Some(log) = self.peers.get_mut(&region) else {
             return false;
         };
-        // What a flush covers may have gaps: only the part above the last of them can be read.
+        // Flushed entries may have gaps. Only those after the last such gap stay readable.
         let mut next = log.truncated.index + 1;
         let mut below = None;
         let mut cut = None;
@@ -360,27 +360,27 @@ impl Index {
                     cut = Some(next);
                     break;
                 }
-                // The term of an entry that is not there is unknown; it is that of the next one at most, and whoever
-                // goes on from a flush asks the engine.
+                // The term of a missing entry is unknown, but is at most that of the next one. A caller that resumes
+                // from a flush takes the term from the engine.
                 let index = run.first.min(log.released());
                 below = Some(Position { index, term: run.term });
             }
             next = run.next();
         }
         if let Some(cut) = cut {
-            log.runs.cut_from(cut, &mut self.ledger);
+            log.runs.cut_from(cut, &mut self.usage);
         }
         if let Some(below) = below {
             log.truncated = below;
             log.unsaved = true;
-            log.runs.drop_through(below.index, &mut self.ledger);
+            log.runs.drop_through(below.index, &mut self.usage);
         }
         cut.is_some()
     }
 }
 
-/// `new`, unless the peer has already promised more.
-fn not_backwards(old: Option<HardState>, new: HardState) -> HardState {
+/// Returns `new`, but keeps the term, vote and commit index of `old` where they would regress.
+fn merge_hard_states(old: Option<HardState>, new: HardState) -> HardState {
     let Some(old) = old else { return new };
     let commit = old.commit.max(new.commit);
     if old.term > new.term || (old.term == new.term && new.vote == 0) {

@@ -1,20 +1,18 @@
-//! The raft log of a shard: one append-only stream of blocks in preallocated segments, and the shard's only
-//! write-ahead log.
+//! A shard's Raft log and only write-ahead log: an append-only stream of blocks in preallocated segment files.
 //!
 //! ```text
-//!  append ──> open block ──close──> closed blocks ──commit: write, sync──> durable ──maintain──> segment recycled
-//!             (memory)              (memory)                               (on disk)   (nothing live, or copied on)
+//!  append ──> open block ──close──> closed blocks ──commit: write, sync──> durable ──purge──> segment recycled
+//!             (memory)              (memory)                               (on disk)  (live records rewritten)
 //! ```
 //!
-//! - Records are buffered by [`RaftLog::append`] and made durable by [`RaftLog::commit`], all in one write where they
-//!   fit into one segment. After a crash the log holds a prefix of what was appended, with all that was committed.
-//! - Whether a bad block is a torn tail or damage is decided by witnesses, see `recover.rs`.
-//! - What is live, and so what must stay, is counted in `index.rs`; `maintain.rs` recycles the rest.
-//! - One write is in flight at a time. The format allows more: each block names its predecessor, and the highest
+//! - [`RaftLog::append`] buffers records and [`RaftLog::commit`] makes them durable, with one write per segment. After
+//!   a crash the log holds a prefix of the appended records that includes all committed ones.
+//! - Recovery uses later blocks and the engine's state to tell a torn tail from corruption.
+//! - An in-memory index tracks the live records, and [`RaftLog::purge`] recycles segments that have none.
+//! - One write is in flight at a time. The format allows more: each block holds its predecessor's CRC and the highest
 //!   sequence that was durable when it was written.
 //!
-//! What it is not: it knows nothing of raft's rules, of the engine, or of what a lifecycle payload means. The bytes
-//! are described in docs/formats.md, "Raft log".
+//! The crate treats entries and lifecycle payloads as opaque. See docs/reference/formats.md for the format.
 
 mod block;
 mod disk;
@@ -41,48 +39,48 @@ pub use record::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Posit
 pub use write::Durable;
 
 use index::Index;
-use write::{Gate, State};
+use write::{State, WriteLock};
 
 /// Largest Raft entry that a node may be configured to propose, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 128 << 20;
-/// Longest record that is written, in bytes: the size of the largest gRPC message, so that a follower can store every entry that
-/// it receives, whatever its own settings. Reading has no limit.
+/// Largest record that can be written, in bytes. It equals the largest gRPC message, so a follower can store any entry
+/// that it receives, whatever its own configuration. Reads have no limit.
 pub const RECORD_BYTES_MAX: usize = 2 * ENTRY_BYTES_MAX;
 
-/// Largest index, event, segment, sequence or incarnation that is read. No log counts this far, and adding to it cannot overflow.
+/// Largest valid index, event, segment, sequence or incarnation. It is unreachable, and safe to increment.
 const COUNTER_MAX: u64 = u64::MAX / 2;
 
-/// Settings of a log.
+/// The configuration of a log.
 #[derive(Clone, Debug)]
 pub struct LogConfig {
-    /// Length of a segment file, a multiple of 4 KiB. Long enough that switching is rare, short enough that an idle
-    /// shard takes little disk.
+    /// Size of a segment file, a multiple of 4 KiB. Larger files rotate less often, but take more space when idle.
     pub segment_bytes: u64,
-    /// Length in bytes at which a block ends and the next one begins, but for longer records. Reading one entry reads
-    /// its whole block.
+    /// Size limit of a block, which only a single larger record can exceed. Reading one entry reads its whole block.
     pub block_bytes: usize,
-    /// How a write is made durable; `None` lets a probe choose at every open.
+    /// The sync method. With `None`, a probe chooses it at every open.
     pub sync: Option<LogSync>,
-    /// How much log without a flush the shard lets grow. Twice of it held back by old records makes
-    /// [`RaftLog::maintain`] copy them forward.
+    /// The shard's limit on unflushed log data. When the log reaches about twice this size, [`RaftLog::purge`] rewrites
+    /// the live records of the oldest segments.
     pub replay_cap_bytes: u64,
-    /// Segment files kept ready, so that no commit waits for one to be written with zeros. The last of them is kept
-    /// for restart and maintenance when the disk is full. At least 1.
+    /// Preallocated segment files, so that no commit waits for a file to be zeroed. The last one is reserved for
+    /// restart and purge on a full disk. At least 1.
     pub spare_segments: usize,
-    /// Time without a commit after which the seal is due.
+    /// Idle time after a commit until [`RaftLog::seal`] is due.
     pub seal_after: Duration,
-    /// Runs in memory above which [`RaftLog::flushed`] forgets where flushed entries lie; 48 bytes each.
+    /// Number of index runs (48 bytes each) above which [`RaftLog::flushed`] drops those of flushed entries.
     pub index_runs_max: u64,
-    /// Leaves the syncs out, for tests that must find what is lost then.
+    /// Injected bug for tests: skips all syncs.
+    //RENAME planted_no_sync injected_no_sync
     pub planted_no_sync: bool,
-    /// Leaves hard states behind when the oldest segments are copied forward, for the same tests.
+    /// Injected bug for tests: a purge does not rewrite hard states.
+    //RENAME planted_forget_states injected_lost_hard_states
     pub planted_forget_states: bool,
 }
 
 impl LogConfig {
-    /// Length in use above which what is live in the oldest segments is copied forward: twice the cap, less the spare
-    /// segments. With the cap itself, which may be written until the next flush, all files stay within three caps.
-    fn copy_above_bytes(&self) -> u64 {
+    /// Returns the used size above which a purge rewrites the oldest segments: twice the replay cap, less the spares.
+    /// One more cap may be written before the next flush, so all files together stay within three caps.
+    fn rewrite_threshold_bytes(&self) -> u64 {
         let spare = self.spare_segments as u64 * self.segment_bytes;
         (2 * self.replay_cap_bytes).saturating_sub(spare).max(self.replay_cap_bytes)
     }
@@ -104,22 +102,23 @@ impl Default for LogConfig {
     }
 }
 
-/// Why the log does not take records.
+/// An error from appending or writing records.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// A write or a sync failed. What is durable is unknown, and every later call fails too: the node must stop.
-    #[error("the raft log failed: {0}")]
+    /// A write or a sync failed. The durable state is unknown and every later call fails too, so the node must stop.
+    #[error("the Raft log failed: {0}")]
     Failed(String),
-    /// There is no room for another segment. What was appended stays in memory; a later commit may succeed.
-    #[error("no room for another segment of the raft log: {0}")]
+    /// There is no space for another segment. Appended records stay in memory, and a later commit may succeed.
+    #[error("no disk space for another Raft log segment: {0}")]
     DiskFull(String),
-    /// The log was found damaged, and [`RaftLog::accept_damage`] was not called.
-    #[error("the raft log is damaged and takes no records")]
+    /// Recovery found corruption, and [`RaftLog::accept_corruption`] has not been called.
+    #[error("the Raft log is corrupt and rejects new records")]
+    //RENAME Damaged Corrupt
     Damaged,
     /// The record is longer than [`RECORD_BYTES_MAX`].
-    #[error("a record of {0} bytes is too long for the raft log")]
+    #[error("a record of {0} bytes is too large for the Raft log")]
     TooLarge(usize),
-    /// The record is about a peer that a newer one of its region has replaced.
+    /// The record belongs to a peer that a newer peer of its region has replaced.
     #[error("{peer:?} of {region:?} was replaced by a newer peer")]
     StalePeer {
         /// The region.
@@ -127,7 +126,7 @@ pub enum LogError {
         /// The peer of the record.
         peer: PeerId,
     },
-    /// The entries do not follow the last one.
+    /// The entries would leave a gap after the last entry.
     #[error("entry {first_index} of {region:?} does not follow entry {last_index}")]
     Gap {
         /// The region.
@@ -139,39 +138,40 @@ pub enum LogError {
     },
 }
 
-/// Where a peer's log stands.
+/// The current state of a peer's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerSummary {
-    /// The region's replica here.
+    /// The region's peer on this shard.
     pub peer: PeerId,
-    /// Its newest hard state.
+    /// The latest hard state.
     pub hard_state: Option<HardState>,
-    /// The entry before the first one that can be read.
+    /// The entry before the first readable one.
     pub truncated: Position,
     /// The last entry; `truncated` if there is none.
     pub last: Position,
-    /// Whether durable records of it were lost.
+    /// Whether the peer may have lost durable records.
+    //RENAME damaged is_corrupt
     pub damaged: bool,
 }
 
-/// A shard's raft log. Used from one core; its calls may overlap, commits are done one after the other.
+/// A shard's Raft log. It is used from one core. Calls may overlap, but commits are serialized.
 pub struct RaftLog<D: Disk = Files> {
     disk: D,
     config: LogConfig,
     shard: ShardId,
     state: RefCell<State<D::File>>,
-    gate: Gate,
-    maintaining: Cell<bool>,
-    is_short_of_space: Cell<bool>,
+    write_lock: WriteLock,
+    is_purging: Cell<bool>,
+    is_low_on_space: Cell<bool>,
 }
 
 impl<D: Disk> RaftLog<D> {
-    /// Takes a record into memory; [`commit`](Self::commit) makes it durable. The caller bounds what is pending.
+    /// Buffers a record until [`commit`](Self::commit) makes it durable. The caller must bound the pending bytes.
     ///
-    /// Entries of more than [`LogConfig::block_bytes`] together become several records, a prefix of which may survive a crash.
+    /// Entries above [`LogConfig::block_bytes`] in total become several records, of which a crash may keep a prefix.
     ///
     /// # Errors
-    /// [`LogError`], and then nothing of the record was taken.
+    /// After a [`LogError`] no part of the record is in the log.
     pub fn append(&self, record: Record) -> Result<(), LogError> {
         let mut state = self.state.borrow_mut();
         state.check()?;
@@ -179,63 +179,63 @@ impl<D: Disk> RaftLog<D> {
         state.append(record, false)
     }
 
-    /// Bytes appended that no commit has made durable.
+    /// Returns the size of the appended records that are not durable yet.
     pub fn pending_bytes(&self) -> u64 {
         self.state.borrow().pending_bytes()
     }
 
-    /// Notes what the engine made durable: each peer's applied index and the last lifecycle event that the flush
-    /// contains. Entries and events up to there need not stay.
+    /// Records an engine flush: each peer's applied index, and the last lifecycle event that it covers. Entries and
+    /// events up to those may be purged.
     pub fn flushed(&self, applied: impl IntoIterator<Item = (RegionId, PeerId, u64)>, event: u64) {
         let mut state = self.state.borrow_mut();
         state.index.flushed(applied, event);
         state.index.prune(self.config.index_runs_max);
     }
 
-    /// When [`seal`](Self::seal) is due, if nothing is appended before; `None` if there is nothing to seal.
+    /// Returns when [`seal`](Self::seal) is due if the log stays idle, or `None` if there is nothing to seal.
     pub fn next_seal(&self) -> Option<Instant> {
         let state = self.state.borrow();
         let due = !state.sealed && state.pending_bytes() == 0 && state.check().is_ok();
         due.then(|| state.last_write + self.config.seal_after)
     }
 
-    /// Bytes of all segment files, spare ones included.
+    /// Returns the size of all segment files, including spares.
     pub fn size_bytes(&self) -> u64 {
         let state = self.state.borrow();
         state.used_bytes() + state.free_bytes()
     }
 
-    /// Bytes of the segment files from the oldest that is needed to the newest.
+    /// Returns the size of the segment files in use.
     pub fn used_bytes(&self) -> u64 {
         self.state.borrow().used_bytes()
     }
 
-    /// Bytes of records that must stay, about.
+    /// Returns the approximate size of the records that must be kept.
     pub fn live_bytes(&self) -> u64 {
-        self.state.borrow().index.ledger.total.bytes
+        self.state.borrow().index.usage.total.bytes
     }
 
-    /// Bytes of entries and lifecycle records that no flush covers, about: what a restart would replay.
+    /// Returns the approximate size of the entries and lifecycle records that a restart would replay.
     pub fn unflushed_bytes(&self) -> u64 {
         self.state.borrow().index.unflushed_bytes()
     }
 
-    /// Runs in the index, 48 bytes each.
+    /// Returns the number of runs in the index, which take 48 bytes each.
     pub fn index_runs(&self) -> u64 {
-        self.state.borrow().index.ledger.runs
+        self.state.borrow().index.usage.runs
     }
 
-    /// Incarnation of this opening.
+    /// Returns the incarnation, which increases each time the log is opened.
     pub fn incarnation(&self) -> u64 {
         self.state.borrow().incarnation
     }
 
-    /// The shard that the log belongs to.
+    /// Returns the shard that owns the log.
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
-    /// Where the log of `region`'s newest peer stands.
+    /// Returns the log state of the newest peer of `region`.
     pub fn peer(&self, region: RegionId) -> Option<PeerSummary> {
         let state = self.state.borrow();
         let log = state.index.peers.get(&region)?;
@@ -248,7 +248,7 @@ impl<D: Disk> RaftLog<D> {
         })
     }
 
-    /// Term of the entry at `index` of `region`, also of the last truncated one; `None` if it is not in the log.
+    /// Returns the term of entry `index` of `region`, if the entry is in the log or is the last truncated one.
     pub fn term(&self, region: RegionId, index: u64) -> Option<u64> {
         self.state.borrow().index.peers.get(&region)?.term(index)
     }

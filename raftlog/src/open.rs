@@ -1,4 +1,4 @@
-//! Opening a log: scan all files, link the blocks, replay the records, begin a new incarnation.
+//! Opens a log: scans all files, links the blocks, replays the records and starts a new incarnation.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,85 +13,89 @@ use executor::AlignedBuf;
 use super::block::{self, Flags, Header, Parsed, UNIT};
 use super::disk::file_number;
 use super::record::{self, HardState, Lifecycle, LogEffect, LogEntry, Position, Record};
-use super::recover::{self, Linked, Seen};
-use super::runs::At;
-use super::write::{Gate, Reserve, Segment, State, Tail};
+use super::recover::{self, LinkedBlocks, ScannedBlock};
+use super::runs::BlockAddr;
+use super::write::{Reserve, Segment, State, Tail, WriteLock};
 use super::{Disk, DiskFile, Files, Index, LogConfig, LogError, RaftLog};
 
-/// What the shard's engine has made durable. It is a witness, and says which entries need no replay.
+/// The engine's durable state. Recovery uses it to detect lost records and to skip applied entries.
 #[derive(Clone, Debug, Default)]
 pub struct EngineState {
-    /// Each region that the engine holds: its peer and the index that is applied. Ended peers are left out.
+    /// The peer and applied index of each region in the engine, excluding destroyed peers.
     pub peers: BTreeMap<RegionId, (PeerId, u64)>,
     /// The last lifecycle event whose effects are in the engine.
     pub last_event: u64,
 }
 
-/// What the log held when it was opened.
+/// The contents of the log when it was opened.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// Every peer that has not ended.
+    /// All peers that have not been destroyed.
     pub peers: BTreeMap<RegionId, RecoveredPeer>,
     /// The lifecycle records after [`EngineState::last_event`], in event order.
     pub lifecycle: Vec<Lifecycle>,
     /// The highest event number ever used.
     pub last_event: u64,
-    /// Number of this opening.
+    /// The new incarnation of the log.
     pub incarnation: u64,
-    /// Durable records are missing. Nothing was written; the log takes no records before
-    /// [`RaftLog::accept_damage`].
+    /// Set if durable records are missing. The log then writes nothing until [`RaftLog::accept_corruption`] is called.
+    //RENAME damage corruption
     pub damage: Option<Damage>,
-    /// What was read.
+    /// Recovery statistics.
     pub stats: RecoveryStats,
 }
 
-/// A peer's raft state after a restart.
+/// A peer's Raft state after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredPeer {
-    /// The region's replica here.
+    /// The region's peer on this shard.
     pub peer: PeerId,
-    /// Its newest hard state, with `commit` not below what the engine has applied and not above the last entry.
+    /// The latest hard state, with `commit` clamped between the engine's applied index and the last entry.
     pub hard_state: Option<HardState>,
     /// The entry before the first one that [`RaftLog::entries`] can read.
     pub truncated: Position,
-    /// Index of the first of `entries`: above what is truncated and what the engine has applied.
+    /// Index of the first of `entries`. It follows both the truncation point and the engine's applied index.
     pub first_index: u64,
     /// The entries to replay.
     pub entries: Vec<LogEntry>,
-    /// Durable records of it may be missing: it keeps its term, and must neither vote nor campaign.
+    /// The peer may have lost durable records. It keeps its term, and must neither vote nor campaign.
+    //RENAME damaged is_corrupt
     pub damaged: bool,
 }
 
-/// Why durable records are known to be missing.
+/// Describes a loss of durable records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+//RENAME Damage LogCorruption
 pub struct Damage {
-    /// The evidence, for people.
+    /// Human-readable evidence of the loss.
+    //RENAME what evidence
     pub what: Vec<String>,
-    /// Peers whose records may be missing. Which ones a lost block held is unknown, so these are all of the shard.
+    /// The peers that may have lost records. A lost block's contents are unknown, so these are all peers of the shard.
     pub peers: Vec<(RegionId, PeerId)>,
 }
 
-/// What recovery read.
+/// Statistics of one recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryStats {
     /// Segment files.
     pub files: u64,
     /// Blocks of the log.
     pub blocks: u64,
-    /// Bytes of these blocks.
+    /// Total size of these blocks.
     pub bytes: u64,
-    /// Whole blocks that are no part of the log any more, in segments that are.
+    /// Intact blocks in live segments that are not part of the log, such as those after a torn write.
+    //RENAME blocks_cut blocks_discarded
     pub blocks_cut: u64,
 }
 
-/// Why a log cannot be opened.
+/// An error from opening a log.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A file cannot be read or written.
-    #[error("the raft log's files cannot be used")]
+    #[error("failed to access the Raft log's files")]
     Io(#[from] io::Error),
-    /// A newer version of the program wrote the log.
-    #[error("{file} has format version {version}, and this program knows versions up to {known}")]
+    /// A newer release wrote the log.
+    #[error("{file} has format version {version}, but this release supports only versions up to {known}")]
     NewerFormat {
         /// The segment file.
         file: String,
@@ -100,7 +104,7 @@ pub enum OpenError {
         /// The newest version that can be read.
         known: u16,
     },
-    /// A block is whole, but holds what no version 1 writes.
+    /// A block has a valid checksum, but is not valid in format version 1.
     #[error(
         "the Raft log's block in segment {segment} unit {unit} has a valid checksum but an invalid header or record; \
          start the release that wrote it, or replace this store"
@@ -117,10 +121,10 @@ pub enum OpenError {
 }
 
 impl RaftLog<Files> {
-    /// Opens the log of `shard` in the folder `dir`, which is made if it is missing.
+    /// Opens the log of `shard` in `dir`, and creates the directory if it is missing.
     ///
     /// # Errors
-    /// [`OpenError`]. Damage is not an error but part of [`Recovered`].
+    /// See [`OpenError`]. Lost records are not an error: [`Recovered`] reports them.
     pub async fn open(
         dir: &Path,
         shard: ShardId,
@@ -148,43 +152,42 @@ impl<D: Disk> RaftLog<D> {
         engine: &EngineState,
     ) -> Result<(RaftLog<D>, Recovered), OpenError> {
         let mut scanned = scan(&disk, shard, config.replay_cap_bytes).await?;
-        if let Some(Seen { header, .. }) = scanned.blocks.iter().find(|seen| !seen.header.is_valid()) {
+        if let Some(ScannedBlock { header, .. }) = scanned.blocks.iter().find(|block| !block.header.is_valid()) {
             return Err(OpenError::Malformed { segment: header.segment, unit: header.unit });
         }
         let linked = recover::link(&scanned.blocks);
         let mut replay = Replay::new(engine);
-        for seen in linked.chain.iter().chain(&linked.salvage) {
-            scanned.replay(shard, seen, &mut replay).await?;
+        for block in linked.chain.iter().chain(&linked.salvage) {
+            scanned.replay(shard, block, &mut replay).await?;
         }
         let mut recovered = replay.finish(&linked);
         recovered.stats.files = scanned.files.len() as u64;
         let mut state = State::new(&config);
         state.index = replay.index;
         state.index.last_event = state.index.last_event.max(recovered.last_event);
-        scanned.hand_over(&linked, &mut state);
+        scanned.install(&linked, &mut state);
         let log = RaftLog {
             disk,
             config,
             shard,
             state: RefCell::new(state),
-            gate: Gate::default(),
-            maintaining: Cell::new(false),
-            is_short_of_space: Cell::new(false),
+            write_lock: WriteLock::default(),
+            is_purging: Cell::new(false),
+            is_low_on_space: Cell::new(false),
         };
         if recovered.damage.is_some() {
-            log.state.borrow_mut().refusal = Some(LogError::Damaged);
+            log.state.borrow_mut().error = Some(LogError::Damaged);
         } else {
-            log.begin(&linked).await?;
+            log.start_incarnation(&linked).await?;
         }
         recovered.incarnation = log.incarnation();
         Ok((log, recovered))
     }
 
-    /// Continues a whole log: what can be read and has no witness is made durable, then the new incarnation's first
-    /// block.
-    async fn begin(&self, linked: &Linked) -> Result<(), OpenError> {
-        for seen in linked.chain.iter().filter(|seen| seen.header.sequence > linked.last_durable) {
-            self.write_again(&seen.header).await?;
+    /// Resumes an intact log: rewrites the blocks not proven durable, then writes the new incarnation's first block.
+    async fn start_incarnation(&self, linked: &LinkedBlocks) -> Result<(), OpenError> {
+        for block in linked.chain.iter().filter(|block| block.header.sequence > linked.last_durable) {
+            self.rewrite_block(&block.header).await?;
         }
         {
             let mut state = self.state.borrow_mut();
@@ -200,14 +203,14 @@ impl<D: Disk> RaftLog<D> {
                 (state.durable, state.durable_segment) = (header.sequence, header.segment);
             }
         }
-        self.write_out(Some(Flags::OPEN), Reserve::Take).await?;
+        self.write_pending(Some(Flags::OPEN), Reserve::Take).await?;
         Ok(())
     }
 
-    /// Writes a block once more where it is. A sync would not do: if the process before us had one fail, the kernel took
-    /// the pages for clean from then on, and a later sync succeeds without them (Rebello et al., "Can applications
-    /// recover from fsync failures?", ATC 2020).
-    async fn write_again(&self, header: &Header) -> Result<(), OpenError> {
+    /// Rewrites a block in place. A sync is not enough: if one failed in the previous process, the kernel has marked
+    /// the pages clean, and later syncs succeed without writing them (Rebello et al., "Can applications recover from
+    /// fsync failures?", ATC 2020).
+    async fn rewrite_block(&self, header: &Header) -> Result<(), OpenError> {
         let file = Rc::clone(&self.state.borrow().segments[&header.segment].file);
         let offset = u64::from(header.unit) * UNIT as u64;
         let bytes = file.read_at(offset, header.units() as usize * UNIT).await?;
@@ -215,52 +218,53 @@ impl<D: Disk> RaftLog<D> {
         Ok(())
     }
 
-    /// Makes a damaged log usable again: every peer in it is marked as damaged, durably, and what was found is copied
-    /// to new segments. For a shard whose peers have other replicas; with one replica only on an operator's word.
-    /// An operator's word that a peer is to be used as it is is a [`Record::Damaged`] with `false`.
+    /// Makes a corrupt log writable: durably marks every peer as corrupt, and rewrites the surviving records into new
+    /// segments. If the peers have no other replicas, only an operator may decide this. An operator can later clear a
+    /// peer's mark with a [`Record::CorruptionMark`].
     ///
     /// # Errors
-    /// As [`commit`](Self::commit). The log stays damaged then, and opening it again finds what this opening found.
-    pub async fn accept_damage(&self, damage: &Damage) -> Result<(), LogError> {
+    /// As [`commit`](Self::commit). The log then stays corrupt, and reopening it reports the same corruption.
+    //RENAME accept_damage accept_corruption
+    pub async fn accept_damage(&self, corruption: &Damage) -> Result<(), LogError> {
         {
             let mut state = self.state.borrow_mut();
-            if state.refusal != Some(LogError::Damaged) {
+            if state.error != Some(LogError::Damaged) {
                 return state.check();
             }
-            state.refusal = None;
-            // Nothing is placed behind the gap: a new segment begins, and takes over when all is in it.
+            state.error = None;
+            // Nothing is appended after the gap. New segments replace the old ones once they hold all live records.
             state.tail = Tail::default();
-            for &(region, peer) in &damage.peers {
+            for &(region, peer) in &corruption.peers {
                 state.append(Record::Damaged { region, peer, damaged: true }, false)?;
             }
         }
-        let done = self.copy_all().await;
-        if done.is_err() {
+        let result = self.rewrite_all().await;
+        if result.is_err() {
             let mut state = self.state.borrow_mut();
-            state.refusal.get_or_insert(LogError::Damaged);
+            state.error.get_or_insert(LogError::Damaged);
         }
-        done
+        result
     }
 }
 
 /// The files of a log, and the blocks in them.
 struct Scanned<F> {
-    files: Vec<Scan<F>>,
-    blocks: Vec<Seen>,
+    files: Vec<ScannedFile<F>>,
+    blocks: Vec<ScannedBlock>,
     /// The file of the block that was replayed last.
     replaying: Option<usize>,
 }
 
-struct Scan<F> {
+struct ScannedFile<F> {
     segment: Segment<F>,
     bytes: Option<AlignedBuf>,
 }
 
-/// Finds the blocks of all files. Up to `keep_bytes` of those that may be needed stay in memory for the replay, which lets each go as it
-/// takes its entries out: a log within its cap is read once.
+/// Finds the blocks of all files. Keeps up to `keep_bytes` of possibly live files in memory, so that a log within its
+/// replay cap is read only once. The replay frees each buffer when it is done with it.
 async fn scan<D: Disk>(disk: &D, shard: ShardId, keep_bytes: u64) -> Result<Scanned<D::File>, OpenError> {
     let mut scanned = Scanned { files: Vec::new(), blocks: Vec::new(), replaying: None };
-    // By the newest segment that a file has blocks of: spare files have old ones, or none.
+    // Cached files, ordered by their newest segment. Spare files have only old blocks, or none.
     let (mut kept, mut kept_bytes, mut oldest) = (BTreeSet::new(), 0, 0);
     for name in disk.list().await? {
         if file_number(&name).is_none() {
@@ -269,14 +273,14 @@ async fn scan<D: Disk>(disk: &D, shard: ShardId, keep_bytes: u64) -> Result<Scan
         let file = Rc::new(disk.open(&name).await?);
         let bytes = read_all(&*file).await?;
         let at = scanned.files.len();
-        let found = |header: Header| scanned.blocks.push(Seen { file: at, header });
+        let found = |header: Header| scanned.blocks.push(ScannedBlock { file: at, header });
         block::scan(shard, bytes.as_slice(), found).map_err(|version| OpenError::NewerFormat {
             file: name.clone(),
             version,
             known: block::VERSION,
         })?;
-        scanned.files.push(Scan { segment: Segment { name, file }, bytes: Some(bytes) });
-        let headers = scanned.blocks.iter().rev().take_while(|seen| seen.file == at).map(|seen| &seen.header);
+        scanned.files.push(ScannedFile { segment: Segment { name, file }, bytes: Some(bytes) });
+        let headers = scanned.blocks.iter().rev().take_while(|block| block.file == at).map(|block| &block.header);
         oldest = headers.clone().map(|header| header.oldest).fold(oldest, u64::max);
         kept.insert((headers.map(|header| header.segment).max(), at));
         kept_bytes += scanned.files[at].segment.file.len_bytes();
@@ -301,45 +305,45 @@ async fn read_all<F: DiskFile>(file: &F) -> io::Result<AlignedBuf> {
 
 impl<F: DiskFile> Scanned<F> {
     /// Replays the records of one block.
-    async fn replay(&mut self, shard: ShardId, seen: &Seen, replay: &mut Replay<'_>) -> Result<(), OpenError> {
-        let header = &seen.header;
-        // The blocks of a file come one after the other.
-        if let Some(done) = self.replaying.replace(seen.file).filter(|before| *before != seen.file) {
+    async fn replay(&mut self, shard: ShardId, block: &ScannedBlock, replay: &mut Replay<'_>) -> Result<(), OpenError> {
+        let header = &block.header;
+        // The blocks of one file are replayed consecutively.
+        if let Some(done) = self.replaying.replace(block.file).filter(|before| *before != block.file) {
             self.files[done].bytes = None;
         }
-        if self.files[seen.file].bytes.is_none() {
-            let bytes = read_all(&*self.files[seen.file].segment.file).await?;
-            self.files[seen.file].bytes = Some(bytes);
+        if self.files[block.file].bytes.is_none() {
+            let bytes = read_all(&*self.files[block.file].segment.file).await?;
+            self.files[block.file].bytes = Some(bytes);
         }
-        let scan = &self.files[seen.file];
+        let scan = &self.files[block.file];
         let bytes = scan.bytes.as_ref().expect("read above").as_slice();
         let start = header.unit as usize * UNIT;
         let bytes = &bytes[start..start + header.units() as usize * UNIT];
         let malformed = || OpenError::Malformed { segment: header.segment, unit: header.unit };
-        // Read a second time if the log is long: so it is checked a second time, too.
+        // The file may have been read again since the scan, so verify the block again.
         let same = block::parse(shard, header.unit, bytes) == Parsed::Block(*header);
         let records = block::records(header, bytes).filter(|_| same);
-        let at = At { segment: header.segment, unit: header.unit };
+        let at = BlockAddr { segment: header.segment, unit: header.unit };
         for framed in record::decode_all(records.ok_or_else(malformed)?) {
-            replay.take(framed.map_err(|_| malformed())?, at);
+            replay.apply(framed.map_err(|_| malformed())?, at);
         }
         replay.stats.blocks += 1;
         replay.stats.bytes += bytes.len() as u64;
         Ok(())
     }
 
-    /// Gives the files to the log: in use or free, and what numbers come next.
-    fn hand_over(self, linked: &Linked, state: &mut State<F>) {
+    /// Moves the files into `state` as live or free segments, and sets the next counters.
+    fn install(self, linked: &LinkedBlocks, state: &mut State<F>) {
         let mut in_use: BTreeMap<usize, u64> = BTreeMap::new();
-        for seen in linked.chain.iter().chain(&linked.salvage) {
-            in_use.entry(seen.file).or_insert(seen.header.segment);
+        for block in linked.chain.iter().chain(&linked.salvage) {
+            in_use.entry(block.file).or_insert(block.header.segment);
         }
         for (at, scan) in self.files.into_iter().enumerate() {
             let number = file_number(&scan.segment.name).unwrap_or(0);
             state.next_name = state.next_name.max(number + 1);
             match in_use.get(&at) {
                 Some(&segment) => drop(state.segments.insert(segment, scan.segment)),
-                None => state.put_aside(scan.segment),
+                None => state.recycle(scan.segment),
             }
         }
         state.next_segment = linked.last_segment + 1;
@@ -350,7 +354,7 @@ impl<F: DiskFile> Scanned<F> {
     }
 }
 
-/// Builds the index and gathers what the core has to replay.
+/// Builds the index, and collects the entries and events that the shard must replay.
 struct Replay<'a> {
     engine: &'a EngineState,
     index: Index,
@@ -370,31 +374,31 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn take(&mut self, framed: record::Framed, at: At) {
-        let record::Framed { record, copied, len } = framed;
+    fn apply(&mut self, framed: record::Framed, at: BlockAddr) {
+        let record::Framed { record, rewritten, len } = framed;
         match &record {
             Record::HardState { region, peer, .. } | Record::Damaged { region, peer, .. } => {
-                self.meet(*region, *peer);
+                self.admit_peer(*region, *peer);
             }
             Record::Entries { region, peer, first_index, entries } => {
-                if self.meet(*region, *peer) {
-                    self.gather(*region, *peer, *first_index, entries, !copied);
+                if self.admit_peer(*region, *peer) {
+                    self.collect_entries(*region, *peer, *first_index, entries, !rewritten);
                 }
             }
             Record::Truncated { region, peer, at } => {
-                if self.meet(*region, *peer)
+                if self.admit_peer(*region, *peer)
                     && let Some(kept) = self.entries.get_mut(region)
                 {
                     *kept = kept.split_off(&(at.index + 1));
                 }
             }
-            Record::Lifecycle(lifecycle) => self.take_lifecycle(lifecycle, copied),
+            Record::Lifecycle(lifecycle) => self.apply_lifecycle(lifecycle, rewritten),
         }
-        self.index.apply(&record, copied, len, at);
+        self.index.apply(&record, rewritten, len, at);
     }
 
-    /// Forgets the entries of an older peer; false if `peer` itself is the older one.
-    fn meet(&mut self, region: RegionId, peer: PeerId) -> bool {
+    /// Drops the collected entries of an older peer of `region`. Returns false if `peer` itself is stale.
+    fn admit_peer(&mut self, region: RegionId, peer: PeerId) -> bool {
         let known = self.index.peers.get(&region).map(|log| log.peer);
         if known.is_some_and(|known| known < peer) {
             self.entries.remove(&region);
@@ -402,7 +406,7 @@ impl<'a> Replay<'a> {
         known.is_none_or(|known| known <= peer)
     }
 
-    fn gather(&mut self, region: RegionId, peer: PeerId, first: u64, entries: &[LogEntry], cut: bool) {
+    fn collect_entries(&mut self, region: RegionId, peer: PeerId, first: u64, entries: &[LogEntry], cut: bool) {
         let engine = self.engine.peers.get(&region);
         let applied = engine.filter(|(owner, _)| *owner == peer).map_or(0, |&(_, applied)| applied);
         let kept = self.entries.entry(region).or_default();
@@ -411,16 +415,16 @@ impl<'a> Replay<'a> {
         }
         for (index, entry) in (first..).zip(entries) {
             if index > applied {
-                // A copy of its own: a slice would keep its whole block in memory.
+                // Copy the data, because a slice would keep its whole block in memory.
                 let data = Bytes::copy_from_slice(&entry.data);
                 kept.insert(index, LogEntry { data, term: entry.term });
             }
         }
     }
 
-    fn take_lifecycle(&mut self, lifecycle: &Lifecycle, copied: bool) {
-        if !copied {
-            // The index takes the record afterwards, so it does not show what the record's earlier effects did.
+    fn apply_lifecycle(&mut self, lifecycle: &Lifecycle, rewritten: bool) {
+        if !rewritten {
+            // The index is updated afterwards, so it does not reflect this record's earlier effects.
             let mut newest: BTreeMap<RegionId, Option<PeerId>> = BTreeMap::new();
             for effect in &lifecycle.effects {
                 let (LogEffect::Start { region, peer, .. } | LogEffect::End { region, peer }) = effect;
@@ -432,7 +436,7 @@ impl<'a> Replay<'a> {
                 *newest = None;
                 if let LogEffect::Start { truncated, entries, .. } = effect {
                     *newest = Some(*peer);
-                    self.gather(*region, *peer, truncated.index + 1, entries, true);
+                    self.collect_entries(*region, *peer, truncated.index + 1, entries, true);
                 }
             }
         }
@@ -443,32 +447,32 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// What the core gets. Leaves the index ready for use.
-    fn finish(&mut self, linked: &Linked) -> Recovered {
+    /// Finalizes the index and returns the recovered state.
+    fn finish(&mut self, linked: &LinkedBlocks) -> Recovered {
         let engine = self.engine;
         let applied = engine.peers.iter();
         let applied = applied.map(|(&region, &(peer, index))| (region, peer, index));
         self.index.flushed(applied, engine.last_event);
-        let mut what: Vec<String> = linked.damage.iter().cloned().collect();
+        let mut evidence: Vec<String> = linked.damage.iter().cloned().collect();
         let regions: Vec<RegionId> = self.index.peers.keys().copied().collect();
         for &region in &regions {
-            if self.index.close_gaps(region) {
-                what.push(format!("entries of {region:?} are missing between others"));
+            if self.index.cut_at_gap(region) {
+                evidence.push(format!("the log of {region:?} has a gap"));
             }
         }
-        self.ask_the_engine(&mut what);
-        self.stats.blocks_cut = linked.cut;
+        self.check_against_engine(&mut evidence);
+        self.stats.blocks_cut = linked.discarded;
         let mut peers: BTreeMap<RegionId, RecoveredPeer> =
             regions.into_iter().map(|region| (region, self.recovered_peer(region))).collect();
-        let damage = (!what.is_empty()).then(|| {
+        let corruption = (!evidence.is_empty()).then(|| {
             for (&region, &(peer, _)) in &engine.peers {
-                if !self.ended(region, peer) {
+                if !self.is_destroyed(region, peer) {
                     let lost = || RecoveredPeer { peer, ..RecoveredPeer::default() };
                     peers.entry(region).or_insert_with(lost);
                 }
             }
             peers.values_mut().for_each(|peer| peer.damaged = true);
-            Damage { what, peers: peers.iter().map(|(&region, peer)| (region, peer.peer)).collect() }
+            Damage { what: evidence, peers: peers.iter().map(|(&region, peer)| (region, peer.peer)).collect() }
         });
         let lifecycle: Vec<Lifecycle> = std::mem::take(&mut self.lifecycle).into_values().collect();
         Recovered {
@@ -476,13 +480,13 @@ impl<'a> Replay<'a> {
             lifecycle,
             last_event: self.index.last_event.max(linked.last_event).max(engine.last_event),
             incarnation: 0,
-            damage,
+            damage: corruption,
             stats: self.stats,
         }
     }
 
-    /// Whether an event that the engine has not seen ended this peer.
-    fn ended(&self, region: RegionId, peer: PeerId) -> bool {
+    /// Returns whether an unflushed event destroyed this peer.
+    fn is_destroyed(&self, region: RegionId, peer: PeerId) -> bool {
         self.lifecycle.values().any(|lifecycle| {
             lifecycle
                 .effects
@@ -491,19 +495,19 @@ impl<'a> Replay<'a> {
         })
     }
 
-    /// The engine as a witness: what it applied was durable in the log before.
-    fn ask_the_engine(&self, what: &mut Vec<String>) {
+    /// Detects lost records from the engine's state: anything that the engine applied was durable in the log first.
+    fn check_against_engine(&self, evidence: &mut Vec<String>) {
         for (&region, &(peer, applied)) in &self.engine.peers {
             let log = self.index.peers.get(&region);
             match log.filter(|log| log.peer >= peer) {
-                // Known since the damage was accepted.
+                // This loss has already been accepted.
                 Some(log) if log.damaged() => {}
-                Some(log) if log.peer == peer && log.last().index < applied => what.push(format!(
+                Some(log) if log.peer == peer && log.last().index < applied => evidence.push(format!(
                     "the engine applied entry {applied} of {region:?}, but its log ends at {}",
                     log.last().index
                 )),
-                None if !self.ended(region, peer) => {
-                    what.push(format!("the engine holds {peer:?} of {region:?}, but the log does not"))
+                None if !self.is_destroyed(region, peer) => {
+                    evidence.push(format!("the engine holds {peer:?} of {region:?}, but the log does not"))
                 }
                 _ => {}
             }

@@ -1,7 +1,7 @@
-//! Recycling segments, copying forward what still holds, and keeping spare segments ready.
+//! Purges the log: rewrites live records, recycles obsolete segments and preallocates spares.
 //!
-//! Segments are freed from the oldest on. The steps keep this order, each durable before the next: what still holds
-//! is at the head of the log; a block says that the old segments are not needed; only then are they written over.
+//! Segments are freed oldest first, in three steps, each durable before the next. Their live records are rewritten at
+//! the head of the log, a block marks the segments obsolete, and only then are their files reused.
 
 #![allow(clippy::await_holding_refcell_ref, reason = "each borrow is dropped by hand before its await")]
 
@@ -15,88 +15,94 @@ use super::record::Record;
 use super::write::Reserve;
 use super::{Disk, DiskFile, LogError, RaftLog};
 
-/// Copies are written out when this much is pending, so that the core is not held for long and others may commit.
-const COPY_BYTES: u64 = 64 << 10;
-/// Regions that are looked at without a pause.
-const REGIONS_PER_LOOK: usize = 512;
+/// Rewritten records are committed in chunks of this size, so that a purge does not block the core or other commits.
+const REWRITE_CHUNK_BYTES: u64 = 64 << 10;
+/// Regions that one index query returns.
+const REGIONS_PER_QUERY: usize = 512;
 
-/// What [`RaftLog::maintain`] did.
+/// The result of [`RaftLog::purge`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+//RENAME Maintained PurgeStats
 pub struct Maintained {
     /// Segments that were freed.
     pub segments_freed: u64,
-    /// Segments whose live records were copied forward.
+    /// Segments whose live records were rewritten.
+    //RENAME segments_copied segments_rewritten
     pub segments_copied: u64,
-    /// The log is about twice its cap or the disk is full, but most of the log is live: only a flush helps.
+    /// The log is about twice its replay cap or the disk is full, but most of the log is live, so only a flush helps.
     pub flush_needed: bool,
-    /// There is no room for the spare segments.
+    /// There is no disk space for the spare segments.
     pub disk_full: bool,
 }
 
 impl<D: Disk> RaftLog<D> {
-    /// Whether [`maintain`](Self::maintain) has something to do. Cheap; to be asked every now and then.
+    /// Returns whether [`purge`](Self::purge) has work to do. Cheap enough to poll.
+    //RENAME wants_maintenance needs_purge
     pub fn wants_maintenance(&self) -> bool {
         let state = self.state.borrow();
         state.check().is_ok()
-            && (state.holds_unneeded()
-                || self.wants_copy()
+            && (state.has_obsolete_segments()
+                || self.needs_rewrite()
                 || state.free.len() < self.config.spare_segments
-                || (self.is_short_of_space.get() && state.free.len() > self.config.spare_segments.max(1))
+                || (self.is_low_on_space.get() && state.free.len() > self.config.spare_segments.max(1))
                 || !state.discard.is_empty())
     }
 
-    fn wants_copy(&self) -> bool {
+    fn needs_rewrite(&self) -> bool {
         let used = self.used_bytes();
         let is_mostly_dead = || used > 2 * self.config.segment_bytes && self.live_bytes() <= used / 2;
-        used > self.config.copy_above_bytes() || (self.is_short_of_space.get() && is_mostly_dead())
+        used > self.config.rewrite_threshold_bytes() || (self.is_low_on_space.get() && is_mostly_dead())
     }
 
-    /// While the store is short of space, the log frees its segments early, and keeps only the spares for reuse.
-    pub fn set_short_of_space(&self, is_short: bool) {
-        self.is_short_of_space.set(is_short);
+    /// While the store is low on disk space, the log frees segments early and keeps no files beyond the spares.
+    //RENAME set_short_of_space set_low_on_space
+    pub fn set_short_of_space(&self, is_low: bool) {
+        self.is_low_on_space.set(is_low);
     }
 
-    /// Whether the log is about to be longer than three caps: whoever writes is to wait for [`maintain`](Self::maintain).
+    /// Returns whether the log is approaching three times its replay cap. Writers must then wait for a purge.
+    //RENAME is_overgrown is_oversized
     pub fn is_overgrown(&self) -> bool {
         self.used_bytes() > self.config.replay_cap_bytes / 2 * 5
     }
 
-    /// Frees the segments in which nothing is live, copies the live remains of the oldest ones forward when the log
-    /// is about twice its cap or there is no room for spares, and makes or removes spare segments. A call during another one does nothing.
+    /// Frees obsolete segments, and creates or removes spares. If the log is about twice its replay cap or disk space
+    /// is low, it first rewrites the live records of the oldest segments. Does nothing while another purge runs.
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
+    //RENAME maintain purge
     pub async fn maintain(&self) -> Result<Maintained, LogError> {
-        let mut done = Maintained::default();
-        if self.maintaining.replace(true) {
-            return Ok(done);
+        let mut stats = Maintained::default();
+        if self.is_purging.replace(true) {
+            return Ok(stats);
         }
-        let _reset = Reset(&self.maintaining);
+        let _reset = ClearOnDrop(&self.is_purging);
         self.state.borrow().check()?;
-        done.segments_freed += self.free_segments().await?;
-        // Each round moves on by a segment; more rounds than segments would only turn in a circle.
+        stats.segments_freed += self.free_segments().await?;
+        // Each round frees a segment. Further rounds would only rewrite this call's own output.
         let rounds = self.state.borrow().segments.len();
         for _ in 0..rounds {
-            if !self.wants_copy() || !self.free_oldest(&mut done).await? {
+            if !self.needs_rewrite() || !self.free_oldest(&mut stats).await? {
                 break;
             }
         }
-        self.keep_spares(&mut done).await?;
-        if done.disk_full {
-            match self.free_oldest(&mut done).await {
-                Ok(true) => self.keep_spares(&mut done).await?,
-                // No room even for the copies.
+        self.keep_spares(&mut stats).await?;
+        if stats.disk_full {
+            match self.free_oldest(&mut stats).await {
+                Ok(true) => self.keep_spares(&mut stats).await?,
+                // There is no space even for the rewritten records.
                 Ok(false) | Err(LogError::DiskFull(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(done)
+        Ok(stats)
     }
 
-    /// Copies what is live in the oldest segment forward, and frees it; false if that would gain too little.
-    async fn free_oldest(&self, done: &mut Maintained) -> Result<bool, LogError> {
+    /// Rewrites the live records of the oldest segment and frees it. Returns false if that would gain too little.
+    async fn free_oldest(&self, stats: &mut Maintained) -> Result<bool, LogError> {
         if self.live_bytes() > self.used_bytes() / 2 {
-            done.flush_needed = true;
+            stats.flush_needed = true;
             return Ok(false);
         }
         let (oldest, newest) = {
@@ -106,20 +112,20 @@ impl<D: Disk> RaftLog<D> {
         if oldest >= newest {
             return Ok(false);
         }
-        self.copy_forward(oldest).await?;
-        done.segments_copied += 1;
-        done.segments_freed += self.free_segments().await?;
+        self.rewrite_segment(oldest).await?;
+        stats.segments_copied += 1;
+        stats.segments_freed += self.free_segments().await?;
         Ok(true)
     }
 
-    /// Copies all that holds into new segments and frees the old ones.
-    pub(crate) async fn copy_all(&self) -> Result<(), LogError> {
-        self.write_out(Some(Flags::OPEN), Reserve::Take).await?;
+    /// Rewrites all live records into new segments and frees the old ones.
+    pub(crate) async fn rewrite_all(&self) -> Result<(), LogError> {
+        self.write_pending(Some(Flags::OPEN), Reserve::Take).await?;
         let newest = self.state.borrow().durable_segment;
         loop {
-            let oldest = self.state.borrow().index.ledger.first_segment();
+            let oldest = self.state.borrow().index.usage.first_segment();
             match oldest {
-                Some(oldest) if oldest < newest => self.copy_forward(oldest).await?,
+                Some(oldest) if oldest < newest => self.rewrite_segment(oldest).await?,
                 _ => break,
             }
         }
@@ -130,42 +136,42 @@ impl<D: Disk> RaftLog<D> {
     async fn free_segments(&self) -> Result<u64, LogError> {
         let (needed, truncations) = {
             let state = self.state.borrow();
-            if !state.holds_unneeded() {
+            if !state.has_obsolete_segments() {
                 return Ok(0);
             }
             let needed = state.first_needed();
             (needed, state.index.truncations_below(needed))
         };
         for (region, peer, at) in truncations {
-            // It may have ended while those before it were written.
+            // The peer may have been destroyed while earlier truncations were written.
             if self.state.borrow().index.peers.get(&region).is_some_and(|log| log.peer == peer) {
                 self.state.borrow_mut().append(Record::Truncated { region, peer, at }, true)?;
-                self.commit_copies(COPY_BYTES).await?;
+                self.commit_if_above(REWRITE_CHUNK_BYTES).await?;
             }
         }
-        self.commit_copies(0).await?;
+        self.commit_if_above(0).await?;
         self.state.borrow_mut().oldest = needed;
-        self.write_out(Some(Flags::MARK), Reserve::Take).await?;
+        self.write_pending(Some(Flags::MARK), Reserve::Take).await?;
         let mut state = self.state.borrow_mut();
         let kept = state.segments.split_off(&needed);
         let freed = std::mem::replace(&mut state.segments, kept);
         let count = freed.len() as u64;
-        freed.into_values().for_each(|file| state.put_aside(file));
+        freed.into_values().for_each(|file| state.recycle(file));
         Ok(count)
     }
 
-    /// Appends again all that is live in a segment, durably.
-    async fn copy_forward(&self, segment: u64) -> Result<(), LogError> {
+    /// Durably rewrites all live records of `segment`.
+    async fn rewrite_segment(&self, segment: u64) -> Result<(), LogError> {
         let mut after = None;
         loop {
             let regions = {
                 let state = self.state.borrow();
-                state.index.regions_in(segment, after, REGIONS_PER_LOOK)
+                state.index.regions_in(segment, after, REGIONS_PER_QUERY)
             };
             let Some(&last) = regions.last() else { break };
             for region in regions {
-                self.copy_region(region, segment).await?;
-                self.commit_copies(COPY_BYTES).await?;
+                self.rewrite_region(region, segment).await?;
+                self.commit_if_above(REWRITE_CHUNK_BYTES).await?;
             }
             after = Some(last);
         }
@@ -178,22 +184,22 @@ impl<D: Disk> RaftLog<D> {
             }
             let Some(lifecycle) = lifecycle else {
                 drop(state);
-                return Err(self.fail(&format!("lifecycle event {event} is damaged on disk")));
+                return Err(self.fail(&format!("lifecycle event {event} is corrupt on disk")));
             };
             state.append(Record::Lifecycle(lifecycle), true)?;
             drop(state);
-            self.commit_copies(COPY_BYTES).await?;
+            self.commit_if_above(REWRITE_CHUNK_BYTES).await?;
         }
-        self.commit_copies(0).await
+        self.commit_if_above(0).await
     }
 
-    async fn copy_region(&self, region: RegionId, segment: u64) -> Result<(), LogError> {
+    async fn rewrite_region(&self, region: RegionId, segment: u64) -> Result<(), LogError> {
         loop {
             let run = {
                 let mut state = self.state.borrow_mut();
                 for record in state.index.small_records_in(region, segment) {
                     if self.config.planted_forget_states && matches!(record, Record::HardState { .. }) {
-                        state.index.leave_state_behind(region);
+                        state.index.drop_hard_state_record(region);
                         continue;
                     }
                     state.append(record, true)?;
@@ -214,46 +220,46 @@ impl<D: Disk> RaftLog<D> {
                 return Ok(());
             };
             if log.runs.locate(low) != Some(&run) {
-                // It was cut, truncated or flushed while it was read.
+                // The run was overwritten, truncated or flushed during the read.
                 continue;
             }
             let Some(entries) = entries else {
                 drop(state);
-                return Err(self.fail(&format!("entry {low} of {region:?} is damaged on disk")));
+                return Err(self.fail(&format!("entry {low} of {region:?} is corrupt on disk")));
             };
             let peer = log.peer;
             state.append(Record::Entries { region, peer, first_index: low, entries }, true)?;
             drop(state);
-            self.commit_copies(COPY_BYTES).await?;
+            self.commit_if_above(REWRITE_CHUNK_BYTES).await?;
         }
     }
 
     /// Commits if more than `limit` bytes are pending.
-    async fn commit_copies(&self, limit: u64) -> Result<(), LogError> {
+    async fn commit_if_above(&self, limit: u64) -> Result<(), LogError> {
         if self.pending_bytes() > limit {
-            self.write_out(None, Reserve::Take).await?;
+            self.write_pending(None, Reserve::Take).await?;
         }
         Ok(())
     }
 
-    /// Fails the log for ever.
-    fn fail(&self, what: &str) -> LogError {
-        let error = LogError::Failed(what.to_owned());
-        self.state.borrow_mut().refusal = Some(error.clone());
+    /// Puts the log into a permanent error state.
+    fn fail(&self, message: &str) -> LogError {
+        let error = LogError::Failed(message.to_owned());
+        self.state.borrow_mut().error = Some(error.clone());
         error
     }
 
-    async fn keep_spares(&self, done: &mut Maintained) -> Result<(), LogError> {
-        done.disk_full = false;
+    async fn keep_spares(&self, stats: &mut Maintained) -> Result<(), LogError> {
+        stats.disk_full = false;
         loop {
             let (excess, missing) = {
                 let mut state = self.state.borrow_mut();
-                let room = (2 * self.config.replay_cap_bytes).saturating_sub(state.used_bytes());
-                let room = usize::try_from(room / self.config.segment_bytes).unwrap_or(usize::MAX);
-                let room = if self.is_short_of_space.get() { 0 } else { room };
+                let free_max = (2 * self.config.replay_cap_bytes).saturating_sub(state.used_bytes());
+                let free_max = usize::try_from(free_max / self.config.segment_bytes).unwrap_or(usize::MAX);
+                let free_max = if self.is_low_on_space.get() { 0 } else { free_max };
                 let spares = self.config.spare_segments.max(1);
                 let excess = match state.discard.pop() {
-                    None if state.free.len() > room.max(spares) => state.free.pop(),
+                    None if state.free.len() > free_max.max(spares) => state.free.pop(),
                     discarded => discarded,
                 };
                 (excess, state.free.len() < spares)
@@ -266,7 +272,7 @@ impl<D: Disk> RaftLog<D> {
                 match self.create_file(self.config.segment_bytes, Haste::Ahead).await {
                     Ok(segment) => self.state.borrow_mut().free.push(segment),
                     Err(error) if is_full(&error) => {
-                        done.disk_full = true;
+                        stats.disk_full = true;
                         return Ok(());
                     }
                     Err(error) => return Err(self.fail(&error.to_string())),
@@ -279,14 +285,14 @@ impl<D: Disk> RaftLog<D> {
 }
 
 impl<F: DiskFile> super::write::State<F> {
-    /// The oldest segment that must stay: the first with something live in it, at most that of the last durable block.
+    /// Returns the oldest segment with a live record, or that of the last durable block if it is older.
     fn first_needed(&self) -> u64 {
-        let live = self.index.ledger.first_segment();
+        let live = self.index.usage.first_segment();
         live.unwrap_or(u64::MAX).min(self.durable_segment).max(self.oldest)
     }
 
-    /// Whether there are segments below the oldest that must stay.
-    fn holds_unneeded(&self) -> bool {
+    /// Returns whether any segment in use is obsolete.
+    fn has_obsolete_segments(&self) -> bool {
         let first = self.segments.first_key_value();
         first.is_some_and(|(&number, _)| number < self.first_needed())
     }
@@ -296,9 +302,9 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-struct Reset<'a>(&'a std::cell::Cell<bool>);
+struct ClearOnDrop<'a>(&'a std::cell::Cell<bool>);
 
-impl Drop for Reset<'_> {
+impl Drop for ClearOnDrop<'_> {
     fn drop(&mut self) {
         self.0.set(false);
     }

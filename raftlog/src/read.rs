@@ -1,4 +1,4 @@
-//! Reading entries and lifecycle records back.
+//! Reads entries and lifecycle records.
 
 use std::rc::Rc;
 
@@ -7,24 +7,24 @@ use bytes::Bytes;
 
 use super::block::{self, UNIT};
 use super::record::{self, Lifecycle, LogEffect, LogEntry, Record};
-use super::runs::{At, Run};
+use super::runs::{BlockAddr, Run};
 use super::{Disk, DiskFile, RaftLog};
 
-/// Why entries cannot be read.
+/// An error from reading entries.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The region has no log here.
-    #[error("{0:?} has no log here")]
+    /// The region has no log on this shard.
+    #[error("{0:?} has no Raft log on this shard")]
     NoSuchRegion(RegionId),
     /// The entries were truncated, or their segment was recycled.
     #[error("entry {index} of {region:?} is no longer in the log")]
     Compacted {
         /// The region.
         region: RegionId,
-        /// The lowest index that was asked for.
+        /// The lowest requested index.
         index: u64,
     },
-    /// The log does not reach that far.
+    /// The index is beyond the last entry.
     #[error("entry {index} of {region:?} is not in the log")]
     Unavailable {
         /// The region.
@@ -33,10 +33,11 @@ pub enum ReadError {
         index: u64,
     },
     /// The segment cannot be read.
-    #[error("a segment of the raft log cannot be read")]
+    #[error("failed to read a Raft log segment")]
     Io(#[from] std::io::Error),
-    /// A durable block is no longer what was written: the peer is damaged.
-    #[error("entry {index} of {region:?} is damaged on disk")]
+    /// A durable block is corrupt, so the peer has lost records.
+    #[error("entry {index} of {region:?} is corrupt on disk")]
+    //RENAME Damaged Corrupt
     Damaged {
         /// The region.
         region: RegionId,
@@ -46,9 +47,9 @@ pub enum ReadError {
 }
 
 impl<D: Disk> RaftLog<D> {
-    /// Reads entries from `low` (inclusive) to `high` (exclusive), as many as `max_bytes` hold but at least one.
+    /// Reads the entries in `[low, high)`, up to `max_bytes` but at least one.
     ///
-    /// Cost: one read of up to 1 MiB, and a bit, per run. Recent entries are better kept by the caller.
+    /// Costs one disk read of up to about 1 MiB per run, so the caller should cache recent entries.
     ///
     /// # Errors
     /// [`ReadError`]
@@ -66,7 +67,7 @@ impl<D: Disk> RaftLog<D> {
             let run = self.locate(region, low, at)?;
             let found = self.read_run(region, run, at, high.min(run.next())).await?;
             let Some(found) = found else {
-                // The segment was recycled while it was read; look where the entry is now, if it is.
+                // The segment may have been recycled during the read. Retry if the entry has moved.
                 if self.locate(region, low, at)? == run {
                     return Err(ReadError::Damaged { region, index: at });
                 }
@@ -94,7 +95,7 @@ impl<D: Disk> RaftLog<D> {
         log.runs.locate(index).copied().ok_or(ReadError::Unavailable { region, index })
     }
 
-    /// The entries `[low, high)` of a run; `None` if its blocks do not hold them any more.
+    /// Reads the entries `[low, high)` of a run. Returns `None` if its blocks no longer hold them.
     pub(crate) async fn read_run(
         &self,
         region: RegionId,
@@ -109,8 +110,8 @@ impl<D: Disk> RaftLog<D> {
         for records in blocks {
             for framed in record::decode_all(records) {
                 let Ok(framed) = framed else { return Ok(None) };
-                if framed.copied && matches!(framed.record, Record::Lifecycle(_)) {
-                    // It repeats entries as they were at the event; what still holds of them was copied by itself.
+                if framed.rewritten && matches!(framed.record, Record::Lifecycle(_)) {
+                    // Its entries date from the event. Those that are still live were rewritten separately.
                     continue;
                 }
                 for_each_entries(&framed.record, region, |first, entries| {
@@ -122,14 +123,14 @@ impl<D: Disk> RaftLog<D> {
                 });
             }
         }
-        // Copies of their own, or each entry would keep its whole block in memory.
+        // Copy the data, because a slice would keep its whole block in memory.
         let copy = |entry: LogEntry| LogEntry { data: Bytes::copy_from_slice(&entry.data), term: entry.term };
         let found: Option<Vec<LogEntry>> = found.into_iter().map(|entry| entry.map(copy)).collect();
         Ok(found.filter(|all| all.iter().all(|entry| entry.term == run.term)))
     }
 
-    /// The lifecycle record of `event` in the block at `at`.
-    pub(crate) async fn read_event(&self, event: u64, at: At) -> Result<Option<Lifecycle>, ReadError> {
+    /// Reads the lifecycle record of `event` from the block at `at`.
+    pub(crate) async fn read_event(&self, event: u64, at: BlockAddr) -> Result<Option<Lifecycle>, ReadError> {
         let blocks = self.read_blocks(at.segment, at.unit, at.unit).await?;
         let records = blocks.into_iter().flatten().flat_map(record::decode_all);
         Ok(records
@@ -143,9 +144,9 @@ impl<D: Disk> RaftLog<D> {
             }))
     }
 
-    /// The records of the whole blocks that begin at `start ..= end` of a segment; `None` if the segment is gone.
+    /// Reads the records of the intact blocks that start in units `start..=end`. Returns `None` if the segment is gone.
     async fn read_blocks(&self, segment: u64, start: u32, end: u32) -> Result<Option<Vec<Bytes>>, ReadError> {
-        // Taken before the read: a block may become durable, and leave the memory, while it runs.
+        // Collect these first: during the read, a block may become durable and be dropped from memory.
         let (memory, durable_end, file) = self.blocks_in_memory(segment, start, end);
         let mut blocks = Vec::new();
         if start < durable_end {
@@ -162,8 +163,8 @@ impl<D: Disk> RaftLog<D> {
         Ok(Some(blocks))
     }
 
-    /// Blocks of the range that are not durable yet, the first unit that is not, and the segment's file.
-    #[allow(clippy::type_complexity, reason = "three things that must be seen at one moment, used by the caller alone")]
+    /// Returns the range's blocks that are not durable yet, the first unit that is not durable, and the segment's file.
+    #[allow(clippy::type_complexity, reason = "one caller needs all three from a single borrow")]
     fn blocks_in_memory(&self, segment: u64, start: u32, end: u32) -> (Vec<Option<Bytes>>, u32, Option<Rc<D::File>>) {
         let state = self.state.borrow();
         let mut records = Vec::new();
@@ -186,8 +187,8 @@ impl<D: Disk> RaftLog<D> {
         (records, first, file)
     }
 
-    /// Appends the records of the blocks that begin at `start ..= last`. A block that is not whole is left out: after
-    /// damage others around it are still read, and whoever reads sees what is missing.
+    /// Appends the records of the blocks that start in units `start..=last`. Corrupt blocks are skipped, so that their
+    /// neighbours stay readable; the caller detects missing entries.
     async fn read_from_file(
         &self,
         file: &D::File,
@@ -198,12 +199,12 @@ impl<D: Disk> RaftLog<D> {
     ) -> Result<(), ReadError> {
         let units = u32::try_from(file.len_bytes() / UNIT as u64).unwrap_or(u32::MAX);
         if last >= units {
-            // After damage two files may hold blocks of one segment, and this is the shorter one.
+            // After corruption, two files may hold blocks of one segment, and this is the shorter one.
             return Ok(());
         }
-        let mut reach = (last + block::units_bound(self.config.block_bytes)).min(units);
+        let mut read_end = (last + block::units_bound(self.config.block_bytes)).min(units);
         loop {
-            let len = (reach - start) as usize * UNIT;
+            let len = (read_end - start) as usize * UNIT;
             let bytes = file.read_at(u64::from(start) * UNIT as u64, len).await?;
             let before = blocks.len();
             let mut unit = start;
@@ -220,8 +221,8 @@ impl<D: Disk> RaftLog<D> {
                         blocks.push(records);
                         unit += block_units;
                     }
-                    // A block longer than most, perhaps: read to the end of the segment.
-                    None if reach < units => break,
+                    // The block may be oversized: retry with the rest of the segment.
+                    None if read_end < units => break,
                     None => unit += 1,
                 }
             }
@@ -229,19 +230,19 @@ impl<D: Disk> RaftLog<D> {
                 return Ok(());
             }
             blocks.truncate(before);
-            reach = units;
+            read_end = units;
         }
     }
 }
 
-/// Calls `each` with the entries of `region` in a record, and the index of the first.
+/// Calls `each` with the first index and the entries that `record` holds for `region`.
 fn for_each_entries(record: &Record, region: RegionId, mut each: impl FnMut(u64, &[LogEntry])) {
     match record {
-        Record::Entries { region: of, first_index, entries, .. } if *of == region => each(*first_index, entries),
+        Record::Entries { region: owner, first_index, entries, .. } if *owner == region => each(*first_index, entries),
         Record::Lifecycle(lifecycle) => {
             for effect in &lifecycle.effects {
-                if let LogEffect::Start { region: of, truncated, entries, .. } = effect
-                    && *of == region
+                if let LogEffect::Start { region: owner, truncated, entries, .. } = effect
+                    && *owner == region
                 {
                     each(truncated.index + 1, entries);
                 }

@@ -1,6 +1,6 @@
-//! What the log holds: records, and their bytes. A record lies in one block, whole.
+//! Log records and their encoding. A record never spans blocks.
 //!
-//! Layout in docs/formats.md, "Raft log". Integers are LEB128 unless said otherwise.
+//! See docs/reference/formats.md for the layout. Integers are LEB128 unless stated otherwise.
 
 use base::codec::{DecodeError, decode_varint, encode_varint};
 use base::{PeerId, RegionId};
@@ -9,18 +9,18 @@ use prost::encoding::encoded_len_varint;
 
 use super::COUNTER_MAX;
 
-/// Raft's durable state of a peer.
+/// The persistent Raft state of a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The latest term that the peer has seen.
     pub term: u64,
-    /// Peer id that got its vote in that term; 0 is nobody.
+    /// The peer that it voted for in that term, or 0.
     pub vote: u64,
     /// Highest index known committed.
     pub commit: u64,
 }
 
-/// An entry's place in raft's log.
+/// The index and term of a Raft entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// Index of the entry.
@@ -29,7 +29,7 @@ pub struct Position {
     pub term: u64,
 }
 
-/// A raft entry; its index follows from where it stands.
+/// A Raft entry. Its index is implied by its position in a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     /// Term of the entry.
@@ -38,23 +38,23 @@ pub struct LogEntry {
     pub data: Bytes,
 }
 
-/// What is appended to the log. A record of a peer whose id is below the region's newest one is refused.
+/// A log record. Records of a peer whose id is below that of the region's newest peer are rejected.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Record {
     /// The peer's new hard state.
     HardState {
         /// The region.
         region: RegionId,
-        /// Its replica here.
+        /// The region's peer on this shard.
         peer: PeerId,
         /// The state.
         state: HardState,
     },
-    /// Entries from `first_index` on, in place of whatever stood at or above it.
+    /// Entries that replace all those at or above `first_index`.
     Entries {
         /// The region.
         region: RegionId,
-        /// Its replica here.
+        /// The region's peer on this shard.
         peer: PeerId,
         /// Index of the first entry.
         first_index: u64,
@@ -65,89 +65,92 @@ pub enum Record {
     Truncated {
         /// The region.
         region: RegionId,
-        /// Its replica here.
+        /// The region's peer on this shard.
         peer: PeerId,
-        /// The last entry that is gone.
+        /// The last truncated entry.
         at: Position,
     },
-    /// The peer lost durable records (`true`), or an operator accepted it as it is (`false`).
+    /// Marks a peer that may have lost durable records, or clears the mark at an operator's request.
+    //RENAME Damaged CorruptionMark
     Damaged {
         /// The region.
         region: RegionId,
-        /// Its replica here.
+        /// The region's peer on this shard.
         peer: PeerId,
-        /// Whether it is damaged from here on.
+        /// Whether the mark is set or cleared.
+        //RENAME damaged is_corrupt
         damaged: bool,
     },
-    /// An event in the life of peers.
+    /// A peer lifecycle event.
     Lifecycle(Lifecycle),
 }
 
-/// An event that creates, re-ranges, moves or ends peers, or changes data outside of raft. It stays in the log until
-/// a flush covers it ([`RaftLog::flushed`](super::RaftLog::flushed)).
+/// An event that creates, splits, merges, migrates or destroys peers, or changes data outside Raft. It stays in the log
+/// until a flush covers it ([`RaftLog::flushed`](super::RaftLog::flushed)).
 #[derive(Clone, Debug, PartialEq)]
 pub struct Lifecycle {
-    /// Number of the event, rising within the shard.
+    /// The event number, which increases within the shard.
     pub event: u64,
-    /// What happened.
+    /// The kind of event.
     pub kind: LifecycleKind,
-    /// The region it is about; 0 if it is about the shard.
+    /// The affected region, or 0 for an event of the whole shard.
     pub region: RegionId,
-    /// Its replica here; 0 if it is about the shard.
+    /// The affected peer, or 0 for an event of the whole shard.
     pub peer: PeerId,
-    /// The region at the event.
+    /// The region's state at the event.
     pub scope: Scope,
-    /// What it does to the raft logs of peers, in order.
+    /// The effects on the peers' Raft logs, in order.
     pub effects: Vec<LogEffect>,
-    /// The rest, in the core's own format.
+    /// Further data in the shard's own format.
     pub payload: Bytes,
 }
 
-/// A region as it was at an event.
+/// A region's state at a lifecycle event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scope {
     /// `metapb.RegionEpoch.conf_ver`.
     pub conf_ver: u64,
     /// `metapb.RegionEpoch.version`.
     pub version: u64,
-    /// First key, inclusive, without the data prefix.
+    /// Start key, inclusive, without the data prefix.
     pub start: Bytes,
-    /// Last key, exclusive; empty is infinity.
+    /// End key, exclusive. Empty means unbounded.
     pub end: Bytes,
     /// Entries up to this index were applied before the event.
     pub applied: u64,
-    /// Number of the move between shards; 0 if there was none.
+    /// Number of the peer's migration between shards, or 0 if it has never migrated.
+    //RENAME move_number migration_number
     pub move_number: u64,
 }
 
-/// What a lifecycle record does to a peer's raft log.
+/// The effect of a lifecycle record on a peer's Raft log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEffect {
-    /// The peer's log begins anew. The hard state of the same peer never goes backwards by this.
+    /// Creates or resets the peer's log. The hard state of an existing peer never regresses.
     Start {
         /// The region.
         region: RegionId,
-        /// Its replica here.
+        /// The region's peer on this shard.
         peer: PeerId,
-        /// The hard state to begin with.
+        /// The initial hard state.
         hard_state: HardState,
         /// The entry before the first one.
         truncated: Position,
         /// Entries from `truncated.index + 1` on.
         entries: Vec<LogEntry>,
     },
-    /// The peer's log ends: hard state and entries are gone, also those of peers with lower ids.
+    /// Removes the hard state and entries of the peer, and of older peers of its region.
     End {
         /// The region.
         region: RegionId,
-        /// The replica that ended.
+        /// The peer whose log is removed.
         peer: PeerId,
     },
 }
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $code:literal),+ $(,)?) => {
-        /// What a lifecycle record is about. The numbers are on disk.
+        /// The kind of a lifecycle record. The numbers are part of the disk format.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(u8)]
         pub enum LifecycleKind { $($(#[$doc])* $name = $code),+ }
@@ -166,42 +169,42 @@ macro_rules! kinds {
 kinds! {
     /// A peer was created (bootstrap, or the first message of a new replica).
     Created = 1,
-    /// A region was split; the children start here.
+    /// A region was split, which starts the logs of the new regions.
     Split = 2,
-    /// A peer came from another shard.
+    /// A peer migrated to this shard.
     Home = 3,
-    /// A peer went to another shard.
+    /// A peer migrated to another shard.
     MovedAway = 4,
     /// A peer was removed, or its region was merged into another.
     Destroyed = 5,
-    /// A raft snapshot is about to be applied.
+    /// A Raft snapshot is about to be applied.
     Applying = 6,
-    /// It was applied.
+    /// A Raft snapshot was applied.
     Applied = 7,
-    /// Data of a range was removed outside of raft.
+    /// A range was destroyed outside Raft.
     DestroyRange = 8,
     /// The shard's identity.
     Ident = 9,
     /// A region prepared to merge into a neighbour.
     PrepareMerge = 10,
-    /// A region took its neighbour in.
+    /// A region absorbed its neighbour.
     CommitMerge = 11,
-    /// A prepared merge was given up.
+    /// A prepared merge was rolled back.
     RollbackMerge = 12,
 }
 
 const HARD_STATE: u8 = 1;
 const ENTRIES: u8 = 2;
 const TRUNCATED: u8 = 3;
-const DAMAGED: u8 = 4;
+const CORRUPTION_MARK: u8 = 4;
 const LIFECYCLE: u8 = 5;
-/// Set in the kind byte of a record that was copied from an older segment: it only says again what still holds.
-const COPIED: u8 = 0x80;
+/// Set in the kind byte of a record that a purge rewrote. Such a record only restates live data.
+const REWRITTEN: u8 = 0x80;
 const EFFECT_START: u8 = 1;
 const EFFECT_END: u8 = 2;
 
-/// Encodes a record. `copied`: it repeats an older one.
-pub(crate) fn encode(record: &Record, copied: bool) -> Encoded<'_> {
+/// Encodes a record. `rewritten` marks it as a copy that a purge made.
+pub(crate) fn encode(record: &Record, rewritten: bool) -> Encoded<'_> {
     let mut body = Vec::with_capacity(64);
     let mut tail = &[][..];
     let kind = match record {
@@ -219,9 +222,9 @@ pub(crate) fn encode(record: &Record, copied: bool) -> Encoded<'_> {
             varints(&mut body, &[region.0, peer.0, at.index, at.term]);
             TRUNCATED
         }
-        Record::Damaged { region, peer, damaged } => {
-            varints(&mut body, &[region.0, peer.0, u64::from(*damaged)]);
-            DAMAGED
+        Record::Damaged { region, peer, damaged: is_corrupt } => {
+            varints(&mut body, &[region.0, peer.0, u64::from(*is_corrupt)]);
+            CORRUPTION_MARK
         }
         Record::Lifecycle(lifecycle) => {
             encode_lifecycle(lifecycle, &mut body);
@@ -229,20 +232,20 @@ pub(crate) fn encode(record: &Record, copied: bool) -> Encoded<'_> {
         }
     };
     let body_len = body.len() + tail.iter().map(entry_len).sum::<usize>();
-    Encoded { kind: kind | if copied { COPIED } else { 0 }, body_len, head: body, tail }
+    Encoded { kind: kind | if rewritten { REWRITTEN } else { 0 }, body_len, head: body, tail }
 }
 
-/// A record whose length is known, so that it can be given a block before its entries are copied.
+/// A record whose encoded length is known, so that it can be assigned to a block before its entries are copied.
 pub(crate) struct Encoded<'a> {
     kind: u8,
     body_len: usize,
-    /// The body: this, and then these entries.
+    /// The body is `head` followed by the entries of `tail`.
     head: Vec<u8>,
     tail: &'a [LogEntry],
 }
 
 impl Encoded<'_> {
-    /// Bytes that [`put`](Self::put) appends.
+    /// Returns the number of bytes that [`put`](Self::put) appends.
     pub(crate) fn len(&self) -> usize {
         1 + encoded_len_varint(self.body_len as u64) + self.body_len
     }
@@ -250,13 +253,13 @@ impl Encoded<'_> {
     /// Appends the record.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let end = out.len() + self.len();
-        // With room for the padding of a block, which would else have all of it copied once more.
+        // Include the block's padding, which would otherwise cause another reallocation.
         out.reserve(self.len() + 3);
         out.push(self.kind);
         encode_varint(self.body_len as u64, out);
         out.extend_from_slice(&self.head);
         self.tail.iter().for_each(|entry| encode_entry(entry, out));
-        assert_eq!(out.len(), end, "a record is as long as it says");
+        assert_eq!(out.len(), end, "the encoded length must match the computed length");
     }
 }
 
@@ -315,15 +318,15 @@ fn encode_lifecycle(lifecycle: &Lifecycle, out: &mut Vec<u8>) {
     bytes(out, payload);
 }
 
-/// A record as it lies in a block, with the number of bytes it takes there.
+/// A decoded record and its encoded length.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Framed {
     pub(crate) record: Record,
-    pub(crate) copied: bool,
+    pub(crate) rewritten: bool,
     pub(crate) len: usize,
 }
 
-/// The records of a block. Bytes of entries are slices of `records`.
+/// Decodes the records of a block. Entry data are slices of `records`.
 pub(crate) fn decode_all(mut records: Bytes) -> impl Iterator<Item = Result<Framed, DecodeError>> {
     let mut failed = false;
     std::iter::from_fn(move || {
@@ -343,11 +346,11 @@ fn decode(records: &mut Bytes) -> Result<Framed, DecodeError> {
     let len = whole - records.len();
     let mut body = body;
     let mut reader = Reader(&mut body);
-    let record = decode_body(kind & !COPIED, &mut reader)?;
+    let record = decode_body(kind & !REWRITTEN, &mut reader)?;
     if !body.is_empty() {
         return Err(DecodeError::Malformed);
     }
-    Ok(Framed { record, copied: kind & COPIED != 0, len })
+    Ok(Framed { record, rewritten: kind & REWRITTEN != 0, len })
 }
 
 fn decode_body(kind: u8, reader: &mut Reader<'_>) -> Result<Record, DecodeError> {
@@ -359,7 +362,7 @@ fn decode_body(kind: u8, reader: &mut Reader<'_>) -> Result<Record, DecodeError>
         HARD_STATE => Record::HardState { region, peer, state: reader.hard_state()? },
         ENTRIES => Record::Entries { region, peer, first_index: reader.counter()?, entries: reader.entries()? },
         TRUNCATED => Record::Truncated { region, peer, at: reader.position()? },
-        DAMAGED => Record::Damaged {
+        CORRUPTION_MARK => Record::Damaged {
             region,
             peer,
             damaged: match reader.int()? {
@@ -404,7 +407,7 @@ fn decode_lifecycle(reader: &mut Reader<'_>) -> Result<Lifecycle, DecodeError> {
     Ok(Lifecycle { event, kind, region, peer, scope, effects, payload: reader.bytes()? })
 }
 
-/// Takes values from the front of some bytes.
+/// Decodes values from the front of a buffer.
 struct Reader<'a>(&'a mut Bytes);
 
 impl Reader<'_> {
@@ -422,7 +425,7 @@ impl Reader<'_> {
         Ok(value)
     }
 
-    /// A number that is incremented later, such as an index.
+    /// Decodes a number that is incremented later, such as an index.
     fn counter(&mut self) -> Result<u64, DecodeError> {
         Some(self.int()?).filter(|counter| *counter <= COUNTER_MAX).ok_or(DecodeError::Malformed)
     }
@@ -449,7 +452,7 @@ impl Reader<'_> {
 
     fn entries(&mut self) -> Result<Vec<LogEntry>, DecodeError> {
         let count = self.int()?;
-        // Each entry takes two bytes at least, so a length that no encoder wrote cannot reserve much.
+        // An entry takes at least two bytes, which bounds the allocation for a corrupt count.
         let bound = usize::try_from(count).map_or(usize::MAX, |count| count.min(self.0.len() / 2));
         let mut entries = Vec::with_capacity(bound);
         for _ in 0..count {
@@ -464,9 +467,9 @@ mod tests {
     use super::*;
 
     fn round_trip(record: Record) {
-        for copied in [false, true] {
+        for rewritten in [false, true] {
             let mut out = Vec::new();
-            encode(&record, copied).put(&mut out);
+            encode(&record, rewritten).put(&mut out);
             for cut in 0..out.len() {
                 let cut = Bytes::copy_from_slice(&out[..cut]);
                 assert!(decode_all(cut).all(|framed| framed.is_err()));
@@ -474,7 +477,7 @@ mod tests {
             let len = out.len();
             let decoded: Vec<_> = decode_all(Bytes::from(out)).collect();
             let record = record.clone();
-            assert_eq!(decoded, [Ok(Framed { record, copied, len })]);
+            assert_eq!(decoded, [Ok(Framed { record, rewritten, len })]);
         }
     }
 
@@ -483,15 +486,15 @@ mod tests {
     }
 
     #[test]
-    fn every_record_round_trips_and_no_part_of_it_decodes() {
+    fn every_record_round_trips_and_no_prefix_decodes() {
         let (region, peer) = (RegionId(300), PeerId(u64::MAX));
         let hard_state = HardState { term: 5, vote: 2, commit: u64::MAX };
         let at = Position { index: 9, term: 5 };
         let entries = vec![entry(1, b""), entry(2, b"abc")];
         round_trip(Record::HardState { region, peer, state: hard_state });
         round_trip(Record::Truncated { region, peer, at });
-        for damaged in [true, false] {
-            round_trip(Record::Damaged { region, peer, damaged });
+        for is_corrupt in [true, false] {
+            round_trip(Record::Damaged { region, peer, damaged: is_corrupt });
         }
         for entries in [entries.clone(), Vec::new()] {
             round_trip(Record::Entries { region, peer, first_index: 7, entries });
@@ -520,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_record_are_the_documented_ones() {
+    fn encoding_matches_the_documented_format() {
         let mut out = Vec::new();
         let (region, peer) = (RegionId(2), PeerId(3));
         encode(&Record::Entries { region, peer, first_index: 128, entries: vec![entry(6, b"xy")] }, false)
@@ -533,11 +536,11 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_no_encoder_writes_are_refused() {
+    fn malformed_records_are_rejected() {
         let cases: &[&[u8]] = &[
             &[9, 2, 1, 1],                                                              // unknown kind
             &[4, 3, 1, 1, 2],                 // a flag that is neither 0 nor 1
-            &[3, 5, 1, 1, 1, 1, 1],           // bytes behind the body
+            &[3, 5, 1, 1, 1, 1, 1],           // trailing bytes
             &[5, 8, 1, 99, 1, 1, 0, 0, 0, 0], // unknown lifecycle kind
             &[2, 13, 1, 1, 1, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 1], // count
         ];

@@ -1,35 +1,36 @@
-//! Which of the blocks found in the segments are the log, where it ends, and whether it ends too early.
+//! Links the scanned blocks into the log, and tells a torn tail from corruption.
 //!
-//! The log begins at the first unit of the oldest segment that is still needed and goes on as long as the next block
-//! follows: next sequence, CRC of the one before it, same or later incarnation, and next place in the segment or the
-//! beginning of a later one. Where that ends, either a write was cut off (a torn tail, never acknowledged) or durable
-//! blocks were lost. A later block that says so decides: see [`Linked::damage`].
+//! The log starts at the first unit of the oldest live segment. Each further block has the next sequence, its
+//! predecessor's CRC and the same or a later incarnation, and is adjacent or starts a later segment. The chain ends
+//! either at a torn write, which was never acknowledged, or at a lost durable block. It is corruption if a later block
+//! proves that the missing one was durable.
 
 use std::collections::BTreeMap;
 
 use super::block::Header;
 
-/// A whole block, and the file it stands in.
+/// An intact block and the index of its file.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct ScannedBlock {
     pub(crate) file: usize,
     pub(crate) header: Header,
 }
 
-/// What [`link`] found.
+/// The result of [`link`].
 #[derive(Debug, Default)]
-pub(crate) struct Linked {
+pub(crate) struct LinkedBlocks {
     /// The log's blocks in order.
-    pub(crate) chain: Vec<Seen>,
-    /// After damage: the durable blocks behind the gap, in order.
-    pub(crate) salvage: Vec<Seen>,
-    /// Whole blocks behind the end that are no part of the log: an unfinished write, or from before an earlier cut.
-    pub(crate) cut: u64,
-    /// What is wrong, if a durable block is missing.
+    pub(crate) chain: Vec<ScannedBlock>,
+    /// After corruption, the surviving blocks after the gap, in order.
+    pub(crate) salvage: Vec<ScannedBlock>,
+    /// Intact blocks that are not in the chain: from a torn write, or discarded by an earlier recovery.
+    pub(crate) discarded: u64,
+    /// The evidence, if a durable block is missing.
+    //RENAME damage corruption
     pub(crate) damage: Option<String>,
-    /// The oldest segment that is needed.
+    /// The oldest live segment.
     pub(crate) oldest: u64,
-    /// Highest numbers in any block, in the log or not.
+    /// The highest values in any block, in the chain or not.
     pub(crate) last_segment: u64,
     pub(crate) last_incarnation: u64,
     pub(crate) last_sequence: u64,
@@ -37,7 +38,7 @@ pub(crate) struct Linked {
     pub(crate) last_event: u64,
 }
 
-fn follows(last: &Seen, next: &Seen) -> bool {
+fn follows(last: &ScannedBlock, next: &ScannedBlock) -> bool {
     let (a, b) = (&last.header, &next.header);
     let in_place = if last.file == next.file {
         a.segment == b.segment && a.unit + a.units() == b.unit
@@ -47,82 +48,82 @@ fn follows(last: &Seen, next: &Seen) -> bool {
     in_place && b.sequence == a.sequence + 1 && b.previous == a.crc && b.incarnation >= a.incarnation
 }
 
-/// Puts the blocks of all files of one log in order.
-pub(crate) fn link(blocks: &[Seen]) -> Linked {
-    let max = |field: fn(&Header) -> u64| blocks.iter().map(|seen| field(&seen.header)).max();
+/// Orders the blocks of all files of one log.
+pub(crate) fn link(blocks: &[ScannedBlock]) -> LinkedBlocks {
+    let max = |field: fn(&Header) -> u64| blocks.iter().map(|block| field(&block.header)).max();
     let Some(oldest) = max(|header| header.oldest) else {
-        return Linked::default();
+        return LinkedBlocks::default();
     };
-    let mut linked = Linked {
+    let mut linked = LinkedBlocks {
         oldest,
         last_segment: max(|header| header.segment).unwrap_or(0),
         last_incarnation: max(|header| header.incarnation).unwrap_or(0),
         last_sequence: max(|header| header.sequence).unwrap_or(0),
         last_durable: max(|header| header.durable).unwrap_or(0),
         last_event: max(|header| header.event).unwrap_or(0),
-        ..Linked::default()
+        ..LinkedBlocks::default()
     };
-    let mut by_sequence: BTreeMap<u64, Vec<Seen>> = BTreeMap::new();
-    for seen in blocks.iter().filter(|seen| seen.header.segment >= oldest) {
-        by_sequence.entry(seen.header.sequence).or_default().push(*seen);
+    let mut by_sequence: BTreeMap<u64, Vec<ScannedBlock>> = BTreeMap::new();
+    for block in blocks.iter().filter(|block| block.header.segment >= oldest) {
+        by_sequence.entry(block.header.sequence).or_default().push(*block);
     }
     let start = blocks
         .iter()
-        .filter(|seen| (seen.header.segment, seen.header.unit) == (oldest, 0))
-        .max_by_key(|seen| seen.header.incarnation);
+        .filter(|block| (block.header.segment, block.header.unit) == (oldest, 0))
+        .max_by_key(|block| block.header.incarnation);
     let mut next = start.copied();
-    while let Some(seen) = next {
-        linked.chain.push(seen);
+    while let Some(block) = next {
+        linked.chain.push(block);
         next = by_sequence
-            .get(&(seen.header.sequence + 1))
-            .and_then(|all| all.iter().find(|candidate| follows(&seen, candidate)))
+            .get(&(block.header.sequence + 1))
+            .and_then(|all| all.iter().find(|candidate| follows(&block, candidate)))
             .copied();
     }
-    judge_the_end(&mut linked, &by_sequence);
+    detect_corruption(&mut linked, &by_sequence);
     linked
 }
 
-/// Looks at the blocks behind the end: do they witness that the log went on, durably?
-fn judge_the_end(linked: &mut Linked, by_sequence: &BTreeMap<u64, Vec<Seen>>) {
-    let end = linked.chain.last().map(|seen| seen.header);
+/// Checks whether a block after the end of the chain proves that a durable block is missing.
+fn detect_corruption(linked: &mut LinkedBlocks, by_sequence: &BTreeMap<u64, Vec<ScannedBlock>>) {
+    let end = linked.chain.last().map(|block| block.header);
     let (sequence, incarnation) = end.map_or((0, 0), |header| (header.sequence, header.incarnation));
-    // A block is void if a later incarnation began at or before its sequence: it was behind a cut.
+    // A block is stale if a later incarnation started at or before its sequence: that recovery discarded it.
     let mut newest = incarnation;
-    let mut behind: Vec<&Seen> = Vec::new();
+    let mut later: Vec<&ScannedBlock> = Vec::new();
     for all in by_sequence.range(sequence + 1..).map(|(_, all)| all) {
-        newest = all.iter().map(|seen| seen.header.incarnation).fold(newest, u64::max);
-        behind.extend(all.iter().filter(|seen| seen.header.incarnation == newest));
+        newest = all.iter().map(|block| block.header.incarnation).fold(newest, u64::max);
+        later.extend(all.iter().filter(|block| block.header.incarnation == newest));
     }
-    linked.cut = by_sequence.values().map(|all| all.len() as u64).sum::<u64>() - linked.chain.len() as u64;
-    let witness = behind
+    linked.discarded = by_sequence.values().map(|all| all.len() as u64).sum::<u64>() - linked.chain.len() as u64;
+    let proof = later
         .iter()
-        .find(|seen| end.is_none() || seen.header.durable > sequence || seen.header.incarnation > incarnation);
-    let Some(witness) = witness else { return };
-    let Header { segment, unit, sequence: by, durable, .. } = witness.header;
+        .find(|block| end.is_none() || block.header.durable > sequence || block.header.incarnation > incarnation);
+    let Some(proof) = proof else { return };
+    let Header { segment, unit, sequence: proof_sequence, durable, .. } = proof.header;
     linked.damage = Some(match end {
         Some(end) => format!(
-            "block {} is missing behind segment {} unit {}, but block {by} in segment {segment} unit {unit} \
-             was written when all up to {durable} were durable",
+            "block {} is missing after segment {} unit {}, but block {proof_sequence} in segment {segment} unit {unit} \
+             was written when all blocks up to {durable} were durable",
             sequence + 1,
             end.segment,
             end.unit,
         ),
         None => format!(
-            "segment {} has no first block, but block {by} in segment {segment} unit {unit} is there",
+            "segment {} has no first block, but block {proof_sequence} in segment {segment} unit {unit} exists",
             linked.oldest
         ),
     });
-    linked.salvage = behind.into_iter().copied().collect();
+    linked.salvage = later.into_iter().copied().collect();
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A chain of one-unit blocks, four per segment, in files of the same number; one durable write each.
-    fn chain(count: u64, incarnation: u64) -> Vec<Seen> {
+    /// Builds a chain of one-unit blocks, four per segment and file, each written and synced separately.
+    fn chain(count: u64, incarnation: u64) -> Vec<ScannedBlock> {
         (1..=count)
-            .map(|sequence| Seen {
+            .map(|sequence| ScannedBlock {
                 file: ((sequence - 1) / 4) as usize,
                 header: Header {
                     crc: (incarnation * 1000 + sequence) as u32,
@@ -139,25 +140,25 @@ mod tests {
             .collect()
     }
 
-    fn sequences(blocks: &[Seen]) -> Vec<u64> {
-        blocks.iter().map(|seen| seen.header.sequence).collect()
+    fn sequences(blocks: &[ScannedBlock]) -> Vec<u64> {
+        blocks.iter().map(|block| block.header.sequence).collect()
     }
 
     #[test]
-    fn a_whole_chain_links_across_segments_in_any_order_of_files() {
+    fn intact_chain_links_across_segments_in_any_file_order() {
         let mut blocks = chain(10, 1);
         blocks.reverse();
         let linked = link(&blocks);
         assert_eq!(sequences(&linked.chain), (1..=10).collect::<Vec<_>>());
-        assert_eq!((linked.cut, linked.damage), (0, None));
+        assert_eq!((linked.discarded, linked.damage), (0, None));
         assert_eq!(link(&[]).chain.len(), 0);
     }
 
     #[test]
-    fn any_missing_block_but_the_last_is_damage() {
+    fn any_missing_block_but_the_last_is_corruption() {
         for lost in 1..=10 {
             let mut blocks = chain(10, 1);
-            blocks.retain(|seen| seen.header.sequence != lost);
+            blocks.retain(|block| block.header.sequence != lost);
             let linked = link(&blocks);
             assert_eq!(sequences(&linked.chain), (1..lost).collect::<Vec<_>>());
             assert_eq!(linked.damage.is_some(), lost < 10, "{lost}");
@@ -168,21 +169,21 @@ mod tests {
     #[test]
     fn a_gap_inside_one_unsynced_write_is_a_torn_tail() {
         let mut blocks = chain(10, 1);
-        for seen in &mut blocks[6..] {
-            seen.header.durable = 6;
+        for block in &mut blocks[6..] {
+            block.header.durable = 6;
         }
         blocks.remove(7);
         let linked = link(&blocks);
         assert_eq!(sequences(&linked.chain), (1..=7).collect::<Vec<_>>());
-        assert_eq!((linked.cut, linked.damage), (2, None));
+        assert_eq!((linked.discarded, linked.damage), (2, None));
     }
 
-    /// The log was cut behind block 6; what was behind it stays on the disk, durable claims and all.
+    /// A recovery ended the log after block 6. The discarded blocks stay on disk with their `durable` fields.
     #[test]
-    fn blocks_from_before_a_cut_are_neither_the_log_nor_witnesses() {
+    fn discarded_blocks_neither_link_nor_prove_corruption() {
         let mut blocks = chain(10, 1);
-        for seen in &mut blocks[6..] {
-            seen.header.durable = 6;
+        for block in &mut blocks[6..] {
+            block.header.durable = 6;
         }
         let mut opened = blocks[6];
         opened.header.incarnation = 2;
@@ -190,11 +191,11 @@ mod tests {
         blocks[6] = opened;
         let linked = link(&blocks);
         assert_eq!(sequences(&linked.chain), (1..=7).collect::<Vec<_>>());
-        assert_eq!((linked.cut, linked.damage), (3, None));
-        // Even with the CRC of the new block the old incarnation does not follow.
+        assert_eq!((linked.discarded, linked.damage), (3, None));
+        // A block of the old incarnation does not link, even with the new block's CRC.
         blocks[7].header.previous = 2007;
         assert_eq!(link(&blocks).chain.len(), 7);
-        // The new incarnation's own second block, lost, leaves the old one's blocks void.
+        // The old incarnation's blocks stay stale when the new one's second block is lost.
         let mut third = blocks[8];
         third.header.incarnation = 2;
         blocks.push(third);
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_incarnation_witnesses_everything_before_its_first_block() {
+    fn later_incarnation_proves_all_earlier_blocks_durable() {
         let mut blocks = chain(10, 1);
         blocks[9].header.incarnation = 2;
         blocks[9].header.durable = 0;
@@ -216,28 +217,28 @@ mod tests {
     }
 
     #[test]
-    fn segments_below_the_oldest_are_ignored_and_a_missing_first_block_is_damage() {
+    fn obsolete_segments_are_ignored_and_a_missing_first_block_is_corruption() {
         let mut blocks = chain(10, 1);
         blocks[9].header.oldest = 2;
         blocks.remove(1);
         let linked = link(&blocks);
         assert_eq!(sequences(&linked.chain), (5..=10).collect::<Vec<_>>());
         assert_eq!(linked.damage, None);
-        blocks.retain(|seen| seen.header.sequence != 5);
+        blocks.retain(|block| block.header.sequence != 5);
         let linked = link(&blocks);
         assert!(linked.damage.is_some() && linked.chain.is_empty());
         assert_eq!(sequences(&linked.salvage), (6..=10).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_block_in_the_wrong_place_or_of_another_history_does_not_follow() {
-        let wrong: [fn(&mut Seen); 6] = [
-            |seen| seen.header.unit = 3,
-            |seen| seen.file = 9,
-            |seen| seen.header.segment = 9,
-            |seen| seen.header.previous ^= 1,
-            |seen| seen.header.incarnation = 0,
-            |seen| seen.header.sequence = 4,
+    fn misplaced_or_unrelated_block_does_not_link() {
+        let wrong: [fn(&mut ScannedBlock); 6] = [
+            |block| block.header.unit = 3,
+            |block| block.file = 9,
+            |block| block.header.segment = 9,
+            |block| block.header.previous ^= 1,
+            |block| block.header.incarnation = 0,
+            |block| block.header.sequence = 4,
         ];
         for change in wrong {
             let mut blocks = chain(3, 1);

@@ -1,19 +1,19 @@
-//! Where a peer's entries lie in the log: runs of consecutive entries of one term, close together in one segment.
+//! Indexes a peer's entries as runs: consecutive entries of one term that are close together in one segment.
 //!
-//! A run costs 48 bytes however many entries it has. To read an entry, the blocks from the run's first to its last are
-//! read, and the last one of that index wins: a later one outside of them would have ended the run.
+//! A run takes 48 bytes for any number of entries. A read scans all blocks of the run, and the last entry with the
+//! requested index wins. An overwrite outside those blocks would have cut the run.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::record::Position;
 
-/// Farthest that the last block of a run begins behind its first one, in units (1 MiB): the most that is read for
-/// one entry, but for the length of the last block.
+/// Largest distance between the starts of a run's first and last block, in units (1 MiB). Reading one entry reads at
+/// most this much plus the last block.
 pub(crate) const RUN_SPAN_UNITS: u32 = 256;
 
-/// Place of a block: its segment's number and its first unit there.
+/// The address of a block: its segment and its first unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct At {
+pub(crate) struct BlockAddr {
     pub(crate) segment: u64,
     pub(crate) unit: u32,
 }
@@ -25,17 +25,17 @@ pub(crate) struct Run {
     pub(crate) term: u64,
     pub(crate) segment: u64,
     pub(crate) count: u32,
-    /// Bytes in the log, an estimate once the run was cut.
+    /// Size in the log. An estimate once the run has been cut.
     pub(crate) bytes: u32,
     /// First unit of the first and of the last block.
     pub(crate) start: u32,
     pub(crate) end: u32,
-    /// Whether the log must keep it: some entry is above what is released. Kept by [`Runs`].
+    /// Whether any entry is above the released index, so that the run must be kept. Maintained by [`Runs`].
     pub(crate) live: bool,
 }
 
 impl Run {
-    /// Index after the last entry.
+    /// Returns the index after the last entry.
     pub(crate) fn next(&self) -> u64 {
         self.first + u64::from(self.count)
     }
@@ -44,7 +44,7 @@ impl Run {
         Position { index: self.next() - 1, term: self.term }
     }
 
-    /// Keeps the entries in `[low, high)`, which is not empty.
+    /// Keeps only the entries in `[low, high)`, which must overlap the run.
     fn narrow(&mut self, low: u64, high: u64) {
         let (low, high) = (low.max(self.first), high.min(self.next()));
         let kept = high - low;
@@ -54,38 +54,38 @@ impl Run {
     }
 }
 
-/// What a segment holds that is live.
+/// The number and size of live runs and records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Use {
+pub(crate) struct Usage {
     pub(crate) items: u64,
     pub(crate) bytes: u64,
 }
 
-/// Counts what is live, per segment and together.
+/// Tracks live data per segment and in total.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
-    segments: BTreeMap<u64, Use>,
-    pub(crate) total: Use,
-    /// Bytes of what is no entry and no event, in `total`.
+pub(crate) struct LiveUsage {
+    segments: BTreeMap<u64, Usage>,
+    pub(crate) total: Usage,
+    /// The part of `total` that is neither entries nor events.
     pub(crate) small_bytes: u64,
     /// Runs in memory, live or not.
     pub(crate) runs: u64,
 }
 
-impl Ledger {
+impl LiveUsage {
     pub(crate) fn add(&mut self, segment: u64, bytes: u64) {
-        for place in [self.segments.entry(segment).or_default(), &mut self.total] {
-            place.items += 1;
-            place.bytes += bytes;
+        for counts in [self.segments.entry(segment).or_default(), &mut self.total] {
+            counts.items += 1;
+            counts.bytes += bytes;
         }
     }
 
     pub(crate) fn sub(&mut self, segment: u64, bytes: u64) {
-        let place = self.segments.get_mut(&segment).expect("added before");
-        place.items -= 1;
-        place.bytes -= bytes;
-        if place.items == 0 {
-            debug_assert_eq!(place.bytes, 0);
+        let counts = self.segments.get_mut(&segment).expect("added before");
+        counts.items -= 1;
+        counts.bytes -= bytes;
+        if counts.items == 0 {
+            debug_assert_eq!(counts.bytes, 0);
             self.segments.remove(&segment);
         }
         self.total.items -= 1;
@@ -93,22 +93,22 @@ impl Ledger {
     }
 
     fn resize(&mut self, segment: u64, from: u32, to: u32) {
-        for place in [self.segments.get_mut(&segment).expect("added before"), &mut self.total] {
-            place.bytes = place.bytes + u64::from(to) - u64::from(from);
+        for counts in [self.segments.get_mut(&segment).expect("added before"), &mut self.total] {
+            counts.bytes = counts.bytes + u64::from(to) - u64::from(from);
         }
     }
 
-    /// The lowest segment with something live in it.
+    /// Returns the oldest segment with live data.
     pub(crate) fn first_segment(&self) -> Option<u64> {
         self.segments.keys().next().copied()
     }
 }
 
-/// A peer's runs by index, without overlaps. There are gaps only while a log is being replayed.
+/// A peer's runs, ordered by index and without overlaps. They have gaps only during replay.
 #[derive(Debug, Default)]
 pub(crate) struct Runs {
     runs: VecDeque<Run>,
-    /// The log need not keep entries up to here.
+    /// Entries up to this index may be purged.
     released: u64,
 }
 
@@ -133,13 +133,13 @@ impl Runs {
         self.runs.partition_point(|run| run.next() <= index)
     }
 
-    /// The run that holds `index`.
+    /// Returns the run that holds `index`.
     pub(crate) fn locate(&self, index: u64) -> Option<&Run> {
         self.runs.get(self.slot(index)).filter(|run| run.first <= index)
     }
 
-    /// Appends a run behind all others, or makes the last one longer.
-    pub(crate) fn push(&mut self, mut run: Run, ledger: &mut Ledger) {
+    /// Appends a run, or extends the last one.
+    pub(crate) fn push(&mut self, mut run: Run, usage: &mut LiveUsage) {
         run.live = self.is_live(&run);
         if let Some(last) = self.runs.back_mut() {
             debug_assert!(last.next() <= run.first);
@@ -151,27 +151,27 @@ impl Runs {
                 && (last.next(), last.term, last.segment, last.live) == (run.first, run.term, run.segment, run.live)
             {
                 if last.live {
-                    ledger.resize(last.segment, last.bytes, bytes);
+                    usage.resize(last.segment, last.bytes, bytes);
                 }
                 (last.count, last.bytes, last.end) = (count, bytes, run.end);
                 return;
             }
         }
-        Self::enter(&run, ledger);
+        Self::add_usage(&run, usage);
         self.runs.push_back(run);
     }
 
-    /// Puts a run in place of whatever covers its indexes.
-    pub(crate) fn replace(&mut self, run: Run, ledger: &mut Ledger) {
-        let tail = self.split_off(run.next(), ledger);
-        self.cut_from(run.first, ledger);
-        self.push(run, ledger);
-        // Never joined: the tail's blocks may hold an older entry of the same index.
+    /// Inserts a run, replacing the entries with the same indexes.
+    pub(crate) fn replace(&mut self, run: Run, usage: &mut LiveUsage) {
+        let tail = self.split_off(run.next(), usage);
+        self.cut_from(run.first, usage);
+        self.push(run, usage);
+        // Never merge with the tail, whose blocks may hold an older entry with the same index.
         self.runs.extend(tail);
     }
 
-    /// Takes the runs at and above `index` out without telling the ledger that they are gone.
-    fn split_off(&mut self, index: u64, ledger: &mut Ledger) -> VecDeque<Run> {
+    /// Splits off the runs at and above `index`. They stay accounted in `usage`.
+    fn split_off(&mut self, index: u64, usage: &mut LiveUsage) -> VecDeque<Run> {
         let mut at = self.slot(index);
         if let Some(&run) = self.runs.get(at)
             && run.first < index
@@ -180,9 +180,9 @@ impl Runs {
             low.narrow(run.first, index);
             high.narrow(index, run.next());
             low.live = self.is_live(&low);
-            Self::leave(&run, ledger);
-            Self::enter(&low, ledger);
-            Self::enter(&high, ledger);
+            Self::remove_usage(&run, usage);
+            Self::add_usage(&low, usage);
+            Self::add_usage(&high, usage);
             self.runs[at] = low;
             at += 1;
             self.runs.insert(at, high);
@@ -191,16 +191,16 @@ impl Runs {
     }
 
     /// Removes all entries at and above `index`.
-    pub(crate) fn cut_from(&mut self, index: u64, ledger: &mut Ledger) {
+    pub(crate) fn cut_from(&mut self, index: u64, usage: &mut LiveUsage) {
         while let Some(run) = self.runs.back_mut() {
             if run.next() <= index {
                 return;
             }
-            Self::leave(run, ledger);
+            Self::remove_usage(run, usage);
             if run.first < index {
                 run.narrow(run.first, index);
                 run.live = run.next() > self.released.saturating_add(1);
-                Self::enter(run, ledger);
+                Self::add_usage(run, usage);
                 return;
             }
             self.runs.pop_back();
@@ -208,24 +208,24 @@ impl Runs {
     }
 
     /// Removes all entries up to and including `index`.
-    pub(crate) fn drop_through(&mut self, index: u64, ledger: &mut Ledger) {
-        self.release_through(index, ledger);
+    pub(crate) fn drop_through(&mut self, index: u64, usage: &mut LiveUsage) {
+        self.release_through(index, usage);
         while let Some(run) = self.runs.front_mut() {
             if run.first > index {
                 return;
             }
-            Self::leave(run, ledger);
+            Self::remove_usage(run, usage);
             if run.next() > index + 1 {
                 run.narrow(index + 1, run.next());
-                Self::enter(run, ledger);
+                Self::add_usage(run, usage);
                 return;
             }
             self.runs.pop_front();
         }
     }
 
-    /// Notes that the log need not keep entries up to and including `index`.
-    pub(crate) fn release_through(&mut self, index: u64, ledger: &mut Ledger) {
+    /// Marks the entries up to and including `index` as purgeable.
+    pub(crate) fn release_through(&mut self, index: u64, usage: &mut LiveUsage) {
         if index <= self.released {
             return;
         }
@@ -235,23 +235,23 @@ impl Runs {
                 return;
             }
             if run.live {
-                ledger.sub(run.segment, u64::from(run.bytes));
+                usage.sub(run.segment, u64::from(run.bytes));
                 run.live = false;
             }
         }
     }
 
-    fn enter(run: &Run, ledger: &mut Ledger) {
-        ledger.runs += 1;
+    fn add_usage(run: &Run, usage: &mut LiveUsage) {
+        usage.runs += 1;
         if run.live {
-            ledger.add(run.segment, u64::from(run.bytes));
+            usage.add(run.segment, u64::from(run.bytes));
         }
     }
 
-    fn leave(run: &Run, ledger: &mut Ledger) {
-        ledger.runs -= 1;
+    fn remove_usage(run: &Run, usage: &mut LiveUsage) {
+        usage.runs -= 1;
         if run.live {
-            ledger.sub(run.segment, u64::from(run.bytes));
+            usage.sub(run.segment, u64::from(run.bytes));
         }
     }
 }
@@ -272,23 +272,23 @@ mod tests {
 
     #[test]
     fn appends_near_each_other_share_a_run() {
-        let (mut runs, mut ledger) = (Runs::default(), Ledger::default());
+        let (mut runs, mut usage) = (Runs::default(), LiveUsage::default());
         for i in 0..1000u32 {
-            runs.push(run(1 + u64::from(i), 1, 1, 7, i), &mut ledger);
+            runs.push(run(1 + u64::from(i), 1, 1, 7, i), &mut usage);
         }
         assert_eq!(runs.runs.len(), 1000usize.div_ceil(RUN_SPAN_UNITS as usize + 1));
-        assert_eq!(ledger.total.bytes, 10_000);
-        runs.push(run(1001, 1, 2, 7, 1000), &mut ledger);
-        runs.push(run(1002, 1, 2, 8, 0), &mut ledger);
+        assert_eq!(usage.total.bytes, 10_000);
+        runs.push(run(1001, 1, 2, 7, 1000), &mut usage);
+        runs.push(run(1002, 1, 2, 8, 0), &mut usage);
         assert_eq!(runs.runs.len(), 6, "another term, another segment");
     }
 
-    /// Random operations against a map from index to (term, segment, live).
+    /// Compares random operations with a map from index to (term, segment, live).
     #[test]
-    fn runs_agree_with_a_map_from_index_to_place() {
+    fn runs_match_a_map_from_index_to_location() {
         for seed in 0..200 {
             let mut prng = Prng::new(seed);
-            let (mut runs, mut ledger) = (Runs::default(), Ledger::default());
+            let (mut runs, mut usage) = (Runs::default(), LiveUsage::default());
             let mut model: BTreeMap<u64, (u64, u64, bool)> = BTreeMap::new();
             let mut released = 0;
             for step in 0..100u32 {
@@ -299,35 +299,35 @@ mod tests {
                 match prng.below(6) {
                     0..3 => {
                         model.retain(|&at, _| at < index);
-                        runs.cut_from(index, &mut ledger);
-                        runs.push(run(index, count as u32, segment, segment, step), &mut ledger);
+                        runs.cut_from(index, &mut usage);
+                        runs.push(run(index, count as u32, segment, segment, step), &mut usage);
                         (index..index + count).for_each(|at| _ = model.insert(at, (segment, segment, true)));
                     }
                     3 => {
                         let count = count.min(last + 1 - index);
                         if count > 0 {
-                            runs.replace(run(index, count as u32, 99, segment, step), &mut ledger);
+                            runs.replace(run(index, count as u32, 99, segment, step), &mut usage);
                             (index..index + count).for_each(|at| _ = model.insert(at, (99, segment, true)));
                         }
                     }
                     4 => {
                         released = released.max(index - 1);
-                        runs.release_through(released, &mut ledger);
+                        runs.release_through(released, &mut usage);
                     }
                     _ => {
                         let through = prng.below(released + 1);
                         model.retain(|&at, _| at > through);
-                        runs.drop_through(through, &mut ledger);
+                        runs.drop_through(through, &mut usage);
                     }
                 }
-                let seen: Vec<_> =
+                let actual: Vec<_> =
                     runs.iter().flat_map(|run| (run.first..run.next()).map(|at| (at, run.term, run.segment))).collect();
                 let expected: Vec<_> = model.iter().map(|(&at, v)| (at, v.0, v.1)).collect();
-                assert_eq!(seen, expected, "seed {seed}, step {step}");
+                assert_eq!(actual, expected, "seed {seed}, step {step}");
                 let live = runs.iter().filter(|run| run.live);
                 let (items, bytes) = live.fold((0, 0), |(items, bytes), run| (items + 1, bytes + u64::from(run.bytes)));
-                assert_eq!(ledger.total, Use { items, bytes });
-                assert_eq!(ledger.runs, runs.runs.len() as u64);
+                assert_eq!(usage.total, Usage { items, bytes });
+                assert_eq!(usage.runs, runs.runs.len() as u64);
                 assert!(runs.iter().all(|run| run.live == (run.next() > released + 1)));
                 for (&at, value) in &model {
                     assert_eq!(runs.locate(at).map(|run| run.term), Some(value.0));

@@ -1,4 +1,4 @@
-//! Buffering, placing and writing of blocks.
+//! Buffers records into blocks, assigns the blocks to segments and writes them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -12,17 +12,18 @@ use executor::{AlignedBuf, Haste};
 
 use super::block::{self, Flags, Header, UNIT};
 use super::record::{self, LogEffect, LogEntry};
-use super::runs::At;
+use super::runs::BlockAddr;
 use super::{Disk, DiskFile, Index, LogConfig, LogError, RECORD_BYTES_MAX, RaftLog, Record};
 
-/// What a commit did.
+/// The result of a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+//RENAME Durable CommitStats
 pub struct Durable {
     /// Every block up to this sequence is durable.
     pub sequence: u64,
-    /// Bytes that this commit wrote; 0 if another one had taken its records along.
+    /// Bytes that this commit wrote; 0 if another commit had already written its records.
     pub bytes: u64,
-    /// Writes that this commit made; more than one only across segments.
+    /// Writes that this commit issued, one per segment.
     pub writes: u64,
 }
 
@@ -32,16 +33,16 @@ pub(crate) struct Segment<F> {
     pub(crate) file: Rc<F>,
 }
 
-/// A block that still takes records.
+/// A block that still accepts records.
 pub(crate) struct OpenBlock {
-    pub(crate) at: At,
+    pub(crate) at: BlockAddr,
     pub(crate) records: Vec<u8>,
     count: u32,
 }
 
-/// A block whose place and records are settled, until it is durable.
+/// A complete block that is not durable yet.
 pub(crate) struct ClosedBlock {
-    pub(crate) at: At,
+    pub(crate) at: BlockAddr,
     pub(crate) payload: Bytes,
     pub(crate) length: u32,
     pub(crate) escapes: u32,
@@ -57,24 +58,24 @@ impl ClosedBlock {
     }
 }
 
-/// Where the next block goes.
+/// The position of the next block.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tail {
     pub(crate) segment: u64,
     pub(crate) unit: u32,
-    /// Units of the segment; 0 before the first one.
+    /// Size of the segment in units; 0 before the first segment.
     pub(crate) units: u32,
 }
 
-/// All that changes in a log.
+/// The mutable state of a log.
 pub(crate) struct State<F> {
     pub(crate) index: Index,
     pub(crate) segments: BTreeMap<u64, Segment<F>>,
-    /// Segments that blocks were placed in, without a file yet: number and units.
+    /// Sizes in units of the segments that have blocks but no file yet.
     pub(crate) planned: BTreeMap<u64, u32>,
-    /// Files of the ordinary length that hold nothing needed.
+    /// Unused files of the configured size.
     pub(crate) free: Vec<Segment<F>>,
-    /// Files of another length that hold nothing needed, to be removed.
+    /// Unused files of any other size, to be removed.
     pub(crate) discard: Vec<Segment<F>>,
     pub(crate) segment_units: u32,
     block_bytes: usize,
@@ -90,10 +91,10 @@ pub(crate) struct State<F> {
     /// Segment of the last durable block.
     pub(crate) durable_segment: u64,
     pub(crate) incarnation: u64,
-    /// Segments below are not needed, as the blocks to come will say.
+    /// Segments below this one are obsolete. New block headers record it.
     pub(crate) oldest: u64,
-    pub(crate) refusal: Option<LogError>,
-    /// Whether a later block witnesses that the last one with records is durable.
+    pub(crate) error: Option<LogError>,
+    /// Whether a later block proves that the last block with records is durable.
     pub(crate) sealed: bool,
     pub(crate) last_write: Instant,
 }
@@ -119,17 +120,17 @@ impl<F> State<F> {
             durable_segment: 0,
             incarnation: 0,
             oldest: 1,
-            refusal: None,
+            error: None,
             sealed: true,
             last_write: Instant(0),
         }
     }
 
     pub(crate) fn check(&self) -> Result<(), LogError> {
-        self.refusal.clone().map_or(Ok(()), Err)
+        self.error.clone().map_or(Ok(()), Err)
     }
 
-    /// Whether the record may follow what is in the log.
+    /// Checks that the record's peer is not stale and that its entries leave no gap.
     pub(crate) fn check_record(&self, record: &Record) -> Result<(), LogError> {
         let stale = |region, peer| {
             if self.index.is_stale(region, peer) {
@@ -164,31 +165,31 @@ impl<F> State<F> {
         Ok(())
     }
 
-    /// Places a record in a block and in the index.
-    pub(crate) fn append(&mut self, mut record: Record, copied: bool) -> Result<(), LogError> {
+    /// Adds a record to the open block and to the index.
+    pub(crate) fn append(&mut self, mut record: Record, rewritten: bool) -> Result<(), LogError> {
         if let Record::Lifecycle(lifecycle) = &mut record
-            && !copied
+            && !rewritten
         {
-            self.index.keep_promises(lifecycle);
+            self.index.preserve_hard_states(lifecycle);
         }
         let Record::Entries { region, peer, first_index, entries } = record else {
-            return self.append_whole(&record, copied);
+            return self.append_whole(&record, rewritten);
         };
         if let Some(entry) = entries.iter().find(|entry| entry.data.len() + 64 > RECORD_BYTES_MAX) {
             return Err(LogError::TooLarge(entry.data.len()));
         }
         let mut first_index = first_index;
-        for piece in pieces(entries, self.block_bytes) {
-            let count = piece.len() as u64;
-            let record = Record::Entries { region, peer, first_index, entries: piece };
-            self.append_whole(&record, copied)?;
+        for chunk in split_entries(entries, self.block_bytes) {
+            let count = chunk.len() as u64;
+            let record = Record::Entries { region, peer, first_index, entries: chunk };
+            self.append_whole(&record, rewritten)?;
             first_index += count;
         }
         Ok(())
     }
 
-    fn append_whole(&mut self, record: &Record, copied: bool) -> Result<(), LogError> {
-        let bytes = record::encode(record, copied);
+    fn append_whole(&mut self, record: &Record, rewritten: bool) -> Result<(), LogError> {
+        let bytes = record::encode(record, rewritten);
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(LogError::TooLarge(bytes.len()));
         }
@@ -201,34 +202,36 @@ impl<F> State<F> {
         }
         let mut open = match self.open.take() {
             Some(open) => open,
-            None => OpenBlock { at: self.place(block::units_bound(bytes.len())), records: Vec::new(), count: 0 },
+            None => {
+                OpenBlock { at: self.allocate_block(block::units_bound(bytes.len())), records: Vec::new(), count: 0 }
+            }
         };
         bytes.put(&mut open.records);
         open.count += 1;
-        self.index.apply(record, copied, bytes.len(), open.at);
+        self.index.apply(record, rewritten, bytes.len(), open.at);
         self.open = Some(open);
         Ok(())
     }
 
-    /// The place of the next block, which takes at most `units`: in the current segment, or at the start of a new one.
-    fn place(&mut self, units: u32) -> At {
+    /// Returns the address for a block of at most `units`: in the current segment, or at the start of a new one.
+    fn allocate_block(&mut self, units: u32) -> BlockAddr {
         if self.tail.unit + units > self.tail.units {
             let length = units.max(self.segment_units);
             self.tail = Tail { segment: self.next_segment, unit: 0, units: length };
             self.planned.insert(self.next_segment, length);
             self.next_segment += 1;
         }
-        At { segment: self.tail.segment, unit: self.tail.unit }
+        BlockAddr { segment: self.tail.segment, unit: self.tail.unit }
     }
 
-    /// Ends the open block, if there is one.
+    /// Closes the open block, if any.
     fn close(&mut self) {
         if let Some(open) = self.open.take() {
             self.push_closed(open.at, open.records, open.count, Flags::DATA);
         }
     }
 
-    fn push_closed(&mut self, at: At, mut records: Vec<u8>, count: u32, flags: Flags) {
+    fn push_closed(&mut self, at: BlockAddr, mut records: Vec<u8>, count: u32, flags: Flags) {
         let length = records.len() as u32;
         let escapes = block::escape(&mut records);
         let closed = ClosedBlock {
@@ -286,8 +289,8 @@ impl<F: DiskFile> State<F> {
         files.map(|s| s.file.len_bytes()).sum()
     }
 
-    /// Takes a file that holds nothing needed.
-    pub(crate) fn put_aside(&mut self, segment: Segment<F>) {
+    /// Queues an unused file for reuse or removal.
+    pub(crate) fn recycle(&mut self, segment: Segment<F>) {
         if segment.file.len_bytes() == u64::from(self.segment_units) * UNIT as u64 {
             self.free.push(segment);
         } else {
@@ -295,8 +298,8 @@ impl<F: DiskFile> State<F> {
         }
     }
 
-    /// The writes of all closed blocks, their number, and the sequence of the last one. Blocks in segments without a
-    /// file, placed while another one was made, wait for the next commit.
+    /// Returns the writes for the closed blocks, the number of blocks, and the last sequence. Blocks whose segment has
+    /// no file yet, because they were closed while another file was being created, wait for the next commit.
     fn plan(&mut self, shard: u32) -> (Vec<Write<F>>, usize, u64) {
         let ready = self.closed.iter().take_while(|block| self.segments.contains_key(&block.at.segment)).count();
         let later = self.closed.split_off(ready);
@@ -305,7 +308,7 @@ impl<F: DiskFile> State<F> {
         (writes, ready, self.sequence)
     }
 
-    /// Makes one buffer per segment out of all closed blocks, each with its header.
+    /// Encodes all closed blocks into one buffer per segment.
     fn build(&mut self, shard: u32) -> Vec<Write<F>> {
         let mut writes = Vec::new();
         let closed = std::mem::take(&mut self.closed);
@@ -338,23 +341,23 @@ struct Write<F> {
     buffer: AlignedBuf,
 }
 
-/// Cuts entries into records of about a block each.
-fn pieces(entries: Vec<LogEntry>, block_bytes: usize) -> Vec<Vec<LogEntry>> {
-    let mut pieces = vec![Vec::new()];
+/// Splits entries into groups of about one block each.
+fn split_entries(entries: Vec<LogEntry>, block_bytes: usize) -> Vec<Vec<LogEntry>> {
+    let mut chunks = vec![Vec::new()];
     let mut bytes = 0;
     for entry in entries {
         let len = entry.data.len() + 16;
         if bytes > 0 && bytes + len > block_bytes {
-            pieces.push(Vec::new());
+            chunks.push(Vec::new());
             bytes = 0;
         }
         bytes += len;
-        pieces.last_mut().expect("never empty").push(entry);
+        chunks.last_mut().expect("never empty").push(entry);
     }
-    pieces
+    chunks
 }
 
-/// Whether a commit may take the last spare segment.
+/// Whether a commit may use the last spare segment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reserve {
     Keep,
@@ -362,16 +365,16 @@ pub(crate) enum Reserve {
 }
 
 impl<D: Disk> RaftLog<D> {
-    /// Makes everything appended so far durable. Drive it to its end: dropped half-way it leaves the log failed.
+    /// Makes all appended records durable. Not cancel-safe: dropping the future during its write fails the log.
     ///
     /// # Errors
-    /// [`LogError::Failed`], and then for ever; [`LogError::DiskFull`]; [`LogError::Damaged`].
+    /// [`LogError::Failed`], which is permanent, [`LogError::DiskFull`] or [`LogError::Corrupt`].
     pub async fn commit(&self) -> Result<Durable, LogError> {
-        self.write_out(None, Reserve::Keep).await
+        self.write_pending(None, Reserve::Keep).await
     }
 
-    /// Writes a block whose only content is that everything before it is durable, if [`next_seal`](Self::next_seal)
-    /// is `Some`. It turns an undetectable loss of the last block into a detectable one.
+    /// Writes an empty block that proves all earlier blocks durable, if [`next_seal`](Self::next_seal) is `Some`.
+    /// Without it, recovery could not tell the loss of the last block from a torn tail.
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
@@ -379,12 +382,12 @@ impl<D: Disk> RaftLog<D> {
         if self.next_seal().is_none() {
             return self.commit().await;
         }
-        self.write_out(Some(Flags::SEAL), Reserve::Keep).await
+        self.write_pending(Some(Flags::SEAL), Reserve::Keep).await
     }
 
-    /// Writes what is pending; with `flags`, a block without records if nothing is.
-    pub(crate) async fn write_out(&self, flags: Option<Flags>, reserve: Reserve) -> Result<Durable, LogError> {
-        let _turn = self.gate.enter().await;
+    /// Writes the pending blocks. If there are none and `flags` is set, writes an empty block.
+    pub(crate) async fn write_pending(&self, flags: Option<Flags>, reserve: Reserve) -> Result<Durable, LogError> {
+        let _guard = self.write_lock.lock().await;
         {
             let mut state = self.state.borrow_mut();
             state.check()?;
@@ -393,14 +396,14 @@ impl<D: Disk> RaftLog<D> {
                 let Some(flags) = flags else {
                     return Ok(Durable { sequence: state.durable, ..Durable::default() });
                 };
-                let at = state.place(1);
+                let at = state.allocate_block(1);
                 state.push_closed(at, Vec::new(), 0, flags);
             }
         }
-        self.give_files_to_planned_segments(reserve).await?;
+        self.assign_files(reserve).await?;
         let (writes, blocks, sequence) = self.state.borrow_mut().plan(self.shard.0);
         let mut failure = FailIfDropped { state: &self.state, armed: true };
-        let written = self.carry_out(writes).await;
+        let written = self.execute_writes(writes).await;
         failure.armed = false;
         drop(failure);
         let mut state = self.state.borrow_mut();
@@ -408,7 +411,7 @@ impl<D: Disk> RaftLog<D> {
             Ok(done) => done,
             Err(error) => {
                 let error = LogError::Failed(error.to_string());
-                state.refusal = Some(error.clone());
+                state.error = Some(error.clone());
                 return Err(error);
             }
         };
@@ -421,7 +424,7 @@ impl<D: Disk> RaftLog<D> {
         Ok(Durable { sequence, bytes, writes })
     }
 
-    async fn carry_out(&self, writes: Vec<Write<D::File>>) -> io::Result<(u64, u64)> {
+    async fn execute_writes(&self, writes: Vec<Write<D::File>>) -> io::Result<(u64, u64)> {
         let count = writes.len() as u64;
         let mut bytes = 0;
         for write in writes {
@@ -431,21 +434,21 @@ impl<D: Disk> RaftLog<D> {
         Ok((bytes, count))
     }
 
-    /// Gives a file to each segment that blocks were placed in.
-    async fn give_files_to_planned_segments(&self, reserve: Reserve) -> Result<(), LogError> {
+    /// Assigns a file to each planned segment.
+    async fn assign_files(&self, reserve: Reserve) -> Result<(), LogError> {
         loop {
             let (number, units, spare) = {
                 let mut state = self.state.borrow_mut();
                 let Some((&number, &units)) = state.planned.first_key_value() else {
                     return Ok(());
                 };
-                let ordinary = units == state.segment_units;
-                let spare = (ordinary && state.free.len() > 1).then(|| state.free.remove(0));
+                let is_regular_size = units == state.segment_units;
+                let spare = (is_regular_size && state.free.len() > 1).then(|| state.free.remove(0));
                 (number, units, spare)
             };
             let segment = match spare {
                 Some(segment) => segment,
-                None => self.another_file(units, reserve).await?,
+                None => self.allocate_file(units, reserve).await?,
             };
             let mut state = self.state.borrow_mut();
             state.planned.remove(&number);
@@ -453,7 +456,7 @@ impl<D: Disk> RaftLog<D> {
         }
     }
 
-    async fn another_file(&self, units: u32, reserve: Reserve) -> Result<Segment<D::File>, LogError> {
+    async fn allocate_file(&self, units: u32, reserve: Reserve) -> Result<Segment<D::File>, LogError> {
         let error = match self.create_file(u64::from(units) * UNIT as u64, Haste::Now).await {
             Ok(segment) => return Ok(segment),
             Err(error) => error,
@@ -466,7 +469,7 @@ impl<D: Disk> RaftLog<D> {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Err(LogError::DiskFull(error.to_string())),
             _ => {
                 let error = LogError::Failed(error.to_string());
-                state.refusal = Some(error.clone());
+                state.error = Some(error.clone());
                 Err(error)
             }
         }
@@ -481,7 +484,7 @@ impl<D: Disk> RaftLog<D> {
         match self.disk.create(&name, bytes, haste).await {
             Ok(file) => Ok(Segment { name, file: Rc::new(file) }),
             Err(error) => {
-                // Best effort: a part of a file without a block in it is removed by the next open, too.
+                // Best effort: the next open also discards a partial file without blocks.
                 let _ = self.disk.remove(&name).await;
                 Err(error)
             }
@@ -489,7 +492,7 @@ impl<D: Disk> RaftLog<D> {
     }
 }
 
-/// Marks the log as failed when a commit is dropped between its write and its sync: what is durable is unknown then.
+/// Fails the log if a commit is dropped during its write, because the durable state is then unknown.
 struct FailIfDropped<'a, F> {
     state: &'a RefCell<State<F>>,
     armed: bool,
@@ -498,23 +501,23 @@ struct FailIfDropped<'a, F> {
 impl<F> Drop for FailIfDropped<'_, F> {
     fn drop(&mut self) {
         if self.armed {
-            let error = LogError::Failed("a commit was dropped half-way".to_owned());
-            self.state.borrow_mut().refusal = Some(error);
+            let error = LogError::Failed("a commit was cancelled during its write".to_owned());
+            self.state.borrow_mut().error = Some(error);
         }
     }
 }
 
-/// Lets one caller in at a time.
+/// An async mutex that serializes commits.
 #[derive(Default)]
-pub(crate) struct Gate {
-    taken: Cell<bool>,
+pub(crate) struct WriteLock {
+    is_locked: Cell<bool>,
     waiting: RefCell<VecDeque<Waker>>,
 }
 
-impl Gate {
-    pub(crate) async fn enter(&self) -> Turn<'_> {
+impl WriteLock {
+    pub(crate) async fn lock(&self) -> WriteGuard<'_> {
         std::future::poll_fn(|cx| {
-            if self.taken.replace(true) {
+            if self.is_locked.replace(true) {
                 let mut waiting = self.waiting.borrow_mut();
                 if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
                     waiting.push_back(cx.waker().clone());
@@ -524,17 +527,17 @@ impl Gate {
             Poll::Ready(())
         })
         .await;
-        Turn(self)
+        WriteGuard(self)
     }
 }
 
-/// The right to write, until it is dropped.
-pub(crate) struct Turn<'a>(&'a Gate);
+/// Holds the [`WriteLock`] until it is dropped.
+pub(crate) struct WriteGuard<'a>(&'a WriteLock);
 
-impl Drop for Turn<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        self.0.taken.set(false);
-        // All of them look again: a waiter that was dropped must not swallow the call.
+        self.0.is_locked.set(false);
+        // Wake all waiters, because any one of them may have been dropped.
         self.0.waiting.borrow_mut().drain(..).for_each(|waker| waker.wake());
     }
 }

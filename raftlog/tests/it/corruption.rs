@@ -1,4 +1,4 @@
-//! Durable blocks that are lost: reported, never cut silently, and no hard state cleared by it.
+//! Lost durable blocks must be reported, never silently truncated, and must not reset a hard state.
 
 use base::{PeerId, RegionId};
 use raftlog::{EngineState, HardState, LifecycleKind, LogEffect, LogError, Position, Record, RecoveredPeer};
@@ -7,7 +7,7 @@ use crate::support::block_on;
 use crate::support::disk::{FaultyDisk, Survival};
 use crate::support::driver::{CommitNow, Driver, entry, lifecycle, open};
 
-/// A block on disk, read by the words of docs/formats.md alone.
+/// A block on disk, parsed independently of the crate according to docs/reference/formats.md.
 #[derive(Clone, Debug)]
 struct OnDisk {
     name: String,
@@ -43,7 +43,7 @@ fn blocks(disk: &FaultyDisk) -> Vec<OnDisk> {
     blocks
 }
 
-/// Three regions with a few terms each, over several segments, sealed.
+/// Builds a sealed log of three regions with a few terms each, over several segments.
 fn sealed(flush: bool) -> Driver {
     let mut driver = Driver::new(7);
     for region in 1..=3 {
@@ -79,7 +79,7 @@ fn sealed(flush: bool) -> Driver {
     if flush {
         driver.flush();
         assert!(driver.maintain());
-        // What maintenance wrote last may say which segments are free, and its loss is one: the seal stands behind it.
+        // The purge's last block marks segments obsolete, so its loss matters. Add a record and the seal after it.
         let (region, peer) = (RegionId(1), PeerId(10));
         let state = driver.newest().peers[&region].hard_state.expect("written");
         driver.append(Record::HardState { region, peer, state });
@@ -91,7 +91,7 @@ fn sealed(flush: bool) -> Driver {
 }
 
 #[test]
-fn any_acknowledged_block_that_is_lost_is_reported_and_terms_stay() {
+fn any_lost_acknowledged_block_is_reported_and_terms_survive() {
     for flush in [false, true] {
         let sealed = sealed(flush);
         let all = blocks(&sealed.disk);
@@ -102,15 +102,15 @@ fn any_acknowledged_block_that_is_lost_is_reported_and_terms_stay() {
             disk.corrupt(&block.name, block.at + 60, &[0xA5; 8]);
             let before = disk.written();
             let (log, recovered) = open(&disk, &sealed.engine).expect("opens");
-            let damage = recovered.damage.expect("the loss is noticed");
-            assert!(damage.what.iter().any(|what| what.contains("block") || what.contains("segment")));
-            assert_eq!(disk.written(), before, "evidence is not written over");
+            let corruption = recovered.damage.expect("the loss is noticed");
+            assert!(corruption.what.iter().any(|line| line.contains("block") || line.contains("segment")));
+            assert_eq!(disk.written(), before, "the evidence must not be overwritten");
             assert_eq!(log.append(hard_state(1)), Err(LogError::Damaged));
-            for (region, twin) in &sealed.acknowledged.peers {
-                // At most the newest of a region's hard states was in the block.
+            for (region, expected) in &sealed.acknowledged.peers {
+                // The lost block held at most the region's newest hard state.
                 let found = &recovered.peers[region];
                 let term = found.hard_state.map_or(0, |state| state.term);
-                let newest = twin.hard_state.expect("written").term;
+                let newest = expected.hard_state.expect("written").term;
                 assert!(found.damaged);
                 assert!(term + 3 >= newest || (term == 0 && newest <= 8), "{region:?}: {term} of {newest}");
             }
@@ -118,7 +118,7 @@ fn any_acknowledged_block_that_is_lost_is_reported_and_terms_stay() {
         let disk = sealed.disk.after_power_loss(Survival::None, 0);
         disk.corrupt(&seal.name, seal.at + 20, &[0xA5; 8]);
         let (_, recovered) = open(&disk, &sealed.engine).expect("opens");
-        assert_eq!(recovered.damage, None, "the seal itself holds nothing");
+        assert_eq!(recovered.damage, None, "the seal holds no records");
         assert_eq!(sealed.acknowledged.difference(&recovered, &sealed.engine), None);
     }
 }
@@ -143,7 +143,7 @@ fn a_missing_segment_file_is_reported() {
 }
 
 #[test]
-fn without_a_seal_the_engine_is_the_witness_of_the_last_block() {
+fn without_a_seal_only_the_engine_reveals_a_lost_last_block() {
     let mut driver = sealed(false);
     let (region, peer) = (RegionId(1), PeerId(10));
     let last = driver.acknowledged.peers[&region].last();
@@ -160,43 +160,43 @@ fn without_a_seal_the_engine_is_the_witness_of_the_last_block() {
         disk.corrupt(&newest.name, newest.at + 60, &[0xA5; 8]);
         disk
     };
-    // Nobody knows that it was durable: the one loss that cannot be told from a torn tail.
+    // Nothing proves that the block was durable, so its loss looks like a torn tail.
     let (_, recovered) = open(&lose(), &driver.engine).expect("opens");
     assert_eq!(recovered.damage, None);
     let mut engine = EngineState::default();
     engine.peers.insert(region, (peer, last.index + 1));
     let (_, recovered) = open(&lose(), &engine).expect("opens");
     assert!(recovered.damage.is_some() && recovered.peers[&region].damaged);
-    // A whole peer that the log does not know.
+    // The engine has a peer that is missing from the log.
     engine.peers.insert(region, (peer, last.index));
     engine.peers.insert(RegionId(77), (PeerId(770), 8));
     let (_, recovered) = open(&lose(), &engine).expect("opens");
-    let damage = recovered.damage.expect("reported");
-    assert_eq!(damage.peers.len(), 4);
+    let corruption = recovered.damage.expect("reported");
+    assert_eq!(corruption.peers.len(), 4);
     let lost = &recovered.peers[&RegionId(77)];
     assert_eq!((lost.peer, lost.hard_state, lost.damaged), (PeerId(770), None, true));
 }
 
 #[test]
-fn an_accepted_damage_leaves_marked_peers_and_a_log_that_works() {
+fn accepting_corruption_marks_peers_and_makes_the_log_writable() {
     let sealed = sealed(true);
     let all = blocks(&sealed.disk);
-    let mut cut_short = 0;
+    let mut interrupted = 0;
     for (i, block) in all[..all.len() - 1].iter().enumerate() {
         let mut disk = sealed.disk.after_power_loss(Survival::None, 0);
         disk.corrupt(&block.name, block.at + 60, &[0xA5; 8]);
-        // Power may be lost while the damage is accepted: it is found again.
+        // If power is lost while the corruption is being accepted, the next open finds it again.
         disk.crash_after(1 + i as u64 % 7);
         let (log, recovered) = open(&disk, &sealed.engine).expect("opens");
-        let damage = recovered.damage.expect("reported");
-        if block_on(log.accept_damage(&damage)).is_err() {
-            cut_short += 1;
+        let corruption = recovered.damage.expect("reported");
+        if block_on(log.accept_damage(&corruption)).is_err() {
+            interrupted += 1;
         }
         drop(log);
         disk = disk.after_power_loss(Survival::Random, i as u64);
         let (log, recovered) = open(&disk, &sealed.engine).expect("opens");
-        if let Some(damage) = &recovered.damage {
-            block_on(log.accept_damage(damage)).expect("accepted");
+        if let Some(corruption) = &recovered.damage {
+            block_on(log.accept_damage(corruption)).expect("accepted");
             log.commit_now().expect("works");
         }
         drop(log);
@@ -205,18 +205,18 @@ fn an_accepted_damage_leaves_marked_peers_and_a_log_that_works() {
         assert_eq!(recovered.damage, None);
         assert!(recovered.peers.values().all(|peer| peer.damaged));
         assert_eq!(recovered.peers.len(), 3);
-        live_on(&log, &recovered.peers[&RegionId(1)]);
+        repair_peers(&log, &recovered.peers[&RegionId(1)]);
         let disk = disk.after_power_loss(Survival::None, 0);
         let (_, recovered) = open(&disk, &sealed.engine).expect("opens");
         assert_eq!(recovered.damage, None);
         let terms: Vec<_> = recovered.peers.values().map(|peer| (peer.peer, peer.damaged)).collect();
         assert_eq!(terms, [(PeerId(11), false), (PeerId(20), false), (PeerId(30), true)]);
     }
-    assert!(cut_short > 3);
+    assert!(interrupted > 3);
 }
 
-/// The damaged peer of region 1 is replaced by a new one, an operator accepts region 2.
-fn live_on(log: &raftlog::RaftLog<FaultyDisk>, old: &RecoveredPeer) {
+/// Replaces the corrupt peer of region 1, and clears the mark of region 2 as an operator would.
+fn repair_peers(log: &raftlog::RaftLog<FaultyDisk>, old: &RecoveredPeer) {
     let region = RegionId(1);
     let end = LogEffect::End { region, peer: old.peer };
     let start = LogEffect::Start {
@@ -227,17 +227,17 @@ fn live_on(log: &raftlog::RaftLog<FaultyDisk>, old: &RecoveredPeer) {
         entries: vec![entry(90, vec![1; 100])],
     };
     let replaced = lifecycle(1000, LifecycleKind::Applying, vec![end, start]);
-    log.append(Record::Lifecycle(replaced)).expect("taken");
-    log.append(Record::Damaged { region: RegionId(2), peer: PeerId(20), damaged: false }).expect("taken");
+    log.append(Record::Lifecycle(replaced)).expect("appended");
+    log.append(Record::Damaged { region: RegionId(2), peer: PeerId(20), damaged: false }).expect("appended");
     log.commit_now().expect("durable");
 }
 
 #[test]
-fn a_stale_copy_of_a_block_elsewhere_is_never_taken() {
+fn misdirected_write_is_reported() {
     let sealed = sealed(false);
     let all = blocks(&sealed.disk);
     for (i, block) in all.iter().enumerate().take(all.len() - 1) {
-        // A misdirected write: the next block lands where another one belongs.
+        // The next block is written over this one.
         let disk = sealed.disk.after_power_loss(Survival::None, 0);
         let from = &all[i + 1];
         let bytes = disk.content(&from.name)[from.at..from.at + 4096].to_vec();

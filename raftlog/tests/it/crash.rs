@@ -1,5 +1,4 @@
-//! Power lost at every single operation of a run that has all of them, and what a torn, cut, full or failing disk
-//! does to the log.
+//! Power loss at every disk operation of a workload, and the log's behaviour on a torn, full or failing disk.
 
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -40,7 +39,7 @@ fn hard_state(term: u64) -> Record {
     Record::HardState { region: REGION, peer: PEER, state: HardState { term, vote: term % 3, commit: 5 } }
 }
 
-/// Writes through several segments, with overwrites, flushes, seals and copies. False where power was lost.
+/// Writes several segments, with overwrites, flushes, seals and rewrites. Returns false if power was lost.
 fn script(driver: &mut Driver) -> bool {
     let record = start(driver, REGION, PEER);
     driver.append(record);
@@ -66,7 +65,7 @@ fn script(driver: &mut Driver) -> bool {
             }
             driver.idle();
             let sealed = block_on(driver.log.seal()).map(drop);
-            if !driver.settle(sealed) {
+            if !driver.acknowledge(sealed) {
                 return false;
             }
             let last = driver.acknowledged.peers[&REGION].last().index;
@@ -88,7 +87,7 @@ fn power_lost_at_any_operation_loses_nothing_acknowledged() {
     let before = whole.disk.operations();
     assert!(script(&mut whole));
     let operations = whole.disk.operations() - before;
-    assert!(operations > 60 && whole.reached.segments_copied > 0, "{operations}");
+    assert!(operations > 60 && whole.coverage.segments_copied > 0, "{operations}");
     for cut in 1..=operations {
         for (seed, survival) in [
             (0, Some(Survival::None)),
@@ -102,7 +101,7 @@ fn power_lost_at_any_operation_loses_nothing_acknowledged() {
             driver.disk.crash_after(cut);
             assert!(!script(&mut driver), "operation {cut} is reached");
             driver.restart(survival);
-            // A log written after the cut, of the same shape, with other contents; then another cut.
+            // Write records of the same sizes but with other contents, then lose power again.
             if !driver.newest().peers.contains_key(&REGION) {
                 let record = start(&mut driver, REGION, PEER);
                 driver.append(record);
@@ -122,8 +121,8 @@ fn power_lost_at_any_operation_loses_nothing_acknowledged() {
     }
 }
 
-/// A log whose last commit, of several blocks, was written in part: all sectors but those from `lost` on, or but one.
-fn torn(seed: u64) -> Driver {
+/// Builds a log with several blocks pending, so that the test can tear their commit.
+fn with_pending_blocks(seed: u64) -> Driver {
     let mut driver = Driver::new(seed);
     let record = start(&mut driver, REGION, PEER);
     driver.append(record);
@@ -134,10 +133,10 @@ fn torn(seed: u64) -> Driver {
 }
 
 #[test]
-fn a_torn_tail_is_cut_silently_and_never_comes_back() {
+fn torn_tail_is_discarded_silently_and_never_reappears() {
     let (mut lost, mut cut) = (0, 0);
     for seed in 0..200 {
-        let mut driver = torn(seed);
+        let mut driver = with_pending_blocks(seed);
         driver.disk.crash_after(2);
         assert!(!driver.commit(false));
         let survival = [Survival::Random, Survival::RandomUnits][seed as usize % 2];
@@ -146,7 +145,7 @@ fn a_torn_tail_is_cut_silently_and_never_comes_back() {
         cut += recovered.stats.blocks_cut;
         let last = driver.acknowledged.peers[&REGION].last().index;
         lost += u64::from(last < 18);
-        // The new log has blocks of the same lengths in the same places, with other bytes.
+        // The new blocks have the same sizes and offsets as the torn ones, but other contents.
         driver.append(entries(last + 1, 7, &[3000; 12]));
         if seed % 3 > 0 {
             driver.disk.crash_after(2);
@@ -158,15 +157,15 @@ fn a_torn_tail_is_cut_silently_and_never_comes_back() {
             assert_eq!(driver.acknowledged.peers[&REGION].last(), Position { index: last + 12, term: 7 });
         }
     }
-    assert!(lost > 150 && cut > 150, "{lost} were torn, {cut} blocks cut");
+    assert!(lost > 150 && cut > 150, "{lost} were torn, {cut} blocks discarded");
 }
 
 #[test]
-fn what_a_killed_process_left_unsynced_is_made_durable_before_it_counts() {
-    let mut driver = torn(3);
+fn recovery_makes_unsynced_blocks_of_a_killed_process_durable() {
+    let mut driver = with_pending_blocks(3);
     driver.disk.crash_after(2);
     assert!(!driver.commit(false) && driver.disk.crashed());
-    // The whole write can be read after the kill, and so it is in the log from then on.
+    // The whole write is readable after the kill, so it becomes part of the log.
     driver.restart(None);
     assert_eq!(driver.acknowledged.peers[&REGION].last().index, 18);
     driver.restart(Some(Survival::None));
@@ -174,7 +173,7 @@ fn what_a_killed_process_left_unsynced_is_made_durable_before_it_counts() {
 }
 
 #[test]
-fn incarnations_rise_at_every_open() {
+fn incarnation_increases_at_every_open() {
     let mut driver = Driver::new(1);
     let mut last = driver.log.incarnation();
     for round in 0..20 {
@@ -186,8 +185,8 @@ fn incarnations_rise_at_every_open() {
 }
 
 #[test]
-fn a_failed_sync_is_the_end() {
-    let mut driver = torn(1);
+fn failed_sync_fails_the_log_permanently() {
+    let mut driver = with_pending_blocks(1);
     driver.disk.fail_next_sync();
     let error = driver.log.commit_now().expect_err("the sync fails");
     assert_eq!(error, LogError::Failed("the sync failed".to_owned()));
@@ -200,21 +199,21 @@ fn a_failed_sync_is_the_end() {
 }
 
 #[test]
-fn what_a_failed_sync_left_readable_is_written_again_before_the_log_goes_on() {
+fn recovery_rewrites_blocks_whose_sync_failed() {
     for seed in 1..20 {
-        let mut driver = torn(seed);
+        let mut driver = with_pending_blocks(seed);
         driver.disk.fail_next_sync();
         driver.log.commit_now().expect_err("the sync fails");
-        // The process ends, the machine does not: the block is read back, but no sync makes it durable any more.
+        // Only the process restarts: the block is still in the page cache, but no later sync persists it.
         driver.restart(None);
         driver.restart(Some(Survival::None));
     }
 }
 
 #[test]
-fn a_commit_that_is_dropped_half_way_fails_the_log() {
+fn cancelled_commit_fails_the_log() {
     for polls in 0..12 {
-        let driver = torn(polls);
+        let driver = with_pending_blocks(polls);
         let dropped = {
             let mut commit = pin!(driver.log.commit());
             let mut cx = Context::from_waker(Waker::noop());
@@ -224,40 +223,40 @@ fn a_commit_that_is_dropped_half_way_fails_the_log() {
             return;
         }
         if polls > 0 {
-            driver.log.commit_now().expect_err("what is durable is unknown");
+            driver.log.commit_now().expect_err("the durable state is unknown");
         }
     }
-    panic!("the commit never ended");
+    panic!("the commit never finished");
 }
 
 #[test]
-fn a_full_disk_refuses_and_lets_go_on_later() {
+fn commits_fail_on_a_full_disk_and_resume_later() {
     let mut driver = Driver::new(5);
     let record = start(&mut driver, REGION, PEER);
     driver.append(record);
     assert!(driver.maintain() && driver.commit(false));
     driver.disk.set_capacity(Some(driver.disk.bytes()));
     let mut next = 6;
-    let refused = loop {
+    let commit_error = loop {
         driver.append(entries(next, 5, &[9000, 9000]));
         next += 2;
         match driver.log.commit_now() {
-            Ok(()) => assert!(driver.settle(Ok(()))),
+            Ok(()) => assert!(driver.acknowledge(Ok(()))),
             Err(error) => break error,
         }
     };
-    assert!(matches!(refused, LogError::DiskFull(_)));
+    assert!(matches!(commit_error, LogError::DiskFull(_)));
     assert!(matches!(driver.log.commit_now(), Err(LogError::DiskFull(_))));
     assert!(block_on(driver.log.maintain()).expect("no failure").disk_full);
-    // A restart needs no room, whatever was not written by then.
+    // A restart needs no free space, even with unwritten records.
     driver.restart(Some(Survival::Random));
     let last = driver.acknowledged.peers[&REGION].last().index;
-    // A flush makes room by itself.
+    // A flush lets the purge free segments without new space.
     driver.engine.peers.insert(REGION, (PEER, last));
     driver.engine.last_event = driver.last_event;
     driver.report_flush();
     assert!(driver.maintain());
-    assert!(driver.reached.segments_freed > 0);
+    assert!(driver.coverage.segments_freed > 0);
     driver.append(entries(last + 1, 5, &[9000; 4]));
     assert!(driver.commit(false));
     driver.disk.set_capacity(None);
@@ -267,7 +266,7 @@ fn a_full_disk_refuses_and_lets_go_on_later() {
 }
 
 #[test]
-fn records_longer_than_a_segment_get_one_of_their_own() {
+fn oversized_records_get_their_own_segment() {
     let mut driver = Driver::new(2);
     let record = start(&mut driver, REGION, PEER);
     driver.append(record);
@@ -283,7 +282,7 @@ fn records_longer_than_a_segment_get_one_of_their_own() {
     let record =
         Record::Entries { region: REGION, peer: PEER, first_index: 12, entries: vec![entry(5, vec![0; too_long])] };
     assert_eq!(driver.log.append(record), Err(LogError::TooLarge(too_long)));
-    // The long segments are removed, not kept as spares.
+    // Oversized segments are removed, not kept as spares.
     driver.engine.peers.insert(REGION, (PEER, 11));
     driver.engine.last_event = driver.last_event;
     driver.report_flush();
@@ -296,8 +295,8 @@ fn records_longer_than_a_segment_get_one_of_their_own() {
 }
 
 #[test]
-fn records_that_do_not_follow_are_refused() {
-    let mut driver = torn(1);
+fn gaps_and_stale_peers_are_rejected() {
+    let mut driver = with_pending_blocks(1);
     assert_eq!(
         driver.log.append(entries(20, 6, &[1])),
         Err(LogError::Gap { region: REGION, first_index: 20, last_index: 18 })
@@ -310,8 +309,8 @@ fn records_that_do_not_follow_are_refused() {
 }
 
 #[test]
-fn a_seal_is_due_after_idling_and_once() {
-    let driver = torn(1);
+fn seal_is_due_once_after_idling() {
+    let driver = with_pending_blocks(1);
     assert_eq!(driver.log.next_seal(), None, "something is pending");
     driver.log.commit_now().expect("committed");
     let due = driver.log.next_seal().expect("sealed after a while");
@@ -338,7 +337,7 @@ fn one_commit_of_many_regions_is_one_durable_write() {
             first_index: 1,
             entries: vec![entry(1, vec![1; 2000])],
         })
-        .expect("taken");
+        .expect("appended");
     }
     let done = block_on(log.commit()).expect("durable");
     assert_eq!((done.writes, disk.written().0 - before), (1, 1));

@@ -1,4 +1,4 @@
-//! The log on the executor's files: the simulator's disk, with power lost at random times, and real ones.
+//! The log on the executor's files: simulated ones with power loss at random times, and real ones.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -29,21 +29,21 @@ fn put(log: &RaftLog, region: u64, first_index: u64, data: &[Bytes]) {
     let entries = data.iter().map(|data| LogEntry { term: 1, data: data.clone() }).collect();
     let (region, peer) = (RegionId(region), PeerId(region));
     let state = HardState { term: 1, vote: region.0, commit: 0 };
-    log.append(Record::Entries { region, peer, first_index, entries }).expect("taken");
-    log.append(Record::HardState { region, peer, state }).expect("taken");
+    log.append(Record::Entries { region, peer, first_index, entries }).expect("appended");
+    log.append(Record::HardState { region, peer, state }).expect("appended");
 }
 
-/// What was acknowledged, per region and index, what was appended in all, and what the engine flushed.
+/// The acknowledged and the appended entries by region and index, and the engine's flushed state.
 #[derive(Default)]
-struct Known {
+struct Expected {
     acknowledged: BTreeMap<u64, BTreeMap<u64, Bytes>>,
     appended: BTreeMap<u64, BTreeMap<u64, Bytes>>,
     engine: EngineState,
     segments_freed: u64,
 }
 
-impl Known {
-    /// Everything acknowledged is there; the rest is what was appended.
+impl Expected {
+    /// Checks that all acknowledged entries were recovered, and that all recovered entries were appended.
     fn check(&mut self, recovered: &Recovered) {
         assert_eq!(recovered.damage, None);
         for (region, acknowledged) in &self.acknowledged {
@@ -69,10 +69,10 @@ impl Known {
     }
 }
 
-async fn work(dir: PathBuf, known: Rc<RefCell<Known>>, sync: Option<LogSync>, mut prng: Prng, rounds: u64) {
-    let engine = known.borrow().engine.clone();
+async fn work(dir: PathBuf, expected: Rc<RefCell<Expected>>, sync: Option<LogSync>, mut prng: Prng, rounds: u64) {
+    let engine = expected.borrow().engine.clone();
     let (log, recovered) = RaftLog::open(&dir, SHARD, config(sync), &engine).await.expect("opens");
-    known.borrow_mut().check(&recovered);
+    expected.borrow_mut().check(&recovered);
     let applied = engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
     log.flushed(applied, 0);
     for _ in 0..rounds {
@@ -85,29 +85,29 @@ async fn work(dir: PathBuf, known: Rc<RefCell<Known>>, sync: Option<LogSync>, mu
                     Bytes::from(data)
                 })
                 .collect();
-            let known = &mut *known.borrow_mut();
-            let appended = known.appended.entry(region).or_default();
+            let expected = &mut *expected.borrow_mut();
+            let appended = expected.appended.entry(region).or_default();
             let first = appended.last_key_value().map_or(1, |(index, _)| index + 1);
             appended.extend((first..).zip(data.iter().cloned()));
             put(&log, region, first, &data);
         }
         log.commit().await.expect("durable");
         {
-            let known = &mut *known.borrow_mut();
-            known.acknowledged = known.appended.clone();
+            let expected = &mut *expected.borrow_mut();
+            expected.acknowledged = expected.appended.clone();
         }
         if prng.one_in(8) {
-            let known = &mut *known.borrow_mut();
-            for (region, entries) in &known.acknowledged {
+            let expected = &mut *expected.borrow_mut();
+            for (region, entries) in &expected.acknowledged {
                 let last = entries.last_key_value().map_or(0, |(&index, _)| index);
-                known.engine.peers.insert(RegionId(*region), (PeerId(*region), last));
+                expected.engine.peers.insert(RegionId(*region), (PeerId(*region), last));
             }
-            let applied = known.engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
+            let applied = expected.engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
             log.flushed(applied, 0);
         }
         if log.wants_maintenance() {
-            let maintained = log.maintain().await.expect("maintained");
-            known.borrow_mut().segments_freed += maintained.segments_freed;
+            let stats = log.maintain().await.expect("purged");
+            expected.borrow_mut().segments_freed += stats.segments_freed;
         }
         if prng.one_in(10)
             && let Some(due) = log.next_seal()
@@ -126,11 +126,11 @@ fn power_lost_at_random_times_in_the_simulator_loses_nothing_acknowledged() {
         println!("seed {seed}");
         let sim = Sim::new(seed, SimConfig::default());
         let node = sim.add_node("a", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
-        let known = Rc::new(RefCell::new(Known::default()));
+        let expected = Rc::new(RefCell::new(Expected::default()));
         let mut prng = Prng::new(seed);
         let sync = [Some(LogSync::Fdatasync), Some(LogSync::Dsync), None][seed as usize % 3];
         for _ in 0..12 {
-            sim.spawn_on(node, work("/data/raft".into(), known.clone(), sync, prng.fork(), u64::MAX));
+            sim.spawn_on(node, work("/data/raft".into(), expected.clone(), sync, prng.fork(), u64::MAX));
             sim.run_for(Duration::from_micros(prng.range(1, 120_000)));
             if prng.one_in(3) {
                 sim.kill_process(node);
@@ -138,29 +138,29 @@ fn power_lost_at_random_times_in_the_simulator_loses_nothing_acknowledged() {
                 sim.kill(node);
             }
         }
-        freed += known.borrow().segments_freed;
-        let last = work("/data/raft".into(), known.clone(), sync, prng, 3);
-        sim.block_on(node, last, Duration::from_secs(60)).expect("ends");
+        freed += expected.borrow().segments_freed;
+        let last = work("/data/raft".into(), expected.clone(), sync, prng, 3);
+        sim.block_on(node, last, Duration::from_secs(60)).expect("finishes");
     }
     assert!(freed > 100, "only {freed} segments were freed");
 }
 
-/// A folder on a filesystem with `O_DIRECT`, which temporary folders may lack.
-fn folder() -> tempfile::TempDir {
-    tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a folder")
+/// Creates a directory on a file system with `O_DIRECT`, which the system's temporary directory may lack.
+fn temp_dir() -> tempfile::TempDir {
+    tempfile::tempdir_in(Path::new(env!("CARGO_TARGET_TMPDIR"))).expect("a directory")
 }
 
 #[test]
-fn real_files_are_written_and_read_again_in_every_way() {
+fn real_files_round_trip_with_every_backend_and_sync_method() {
     for io in [IoChoice::Auto, IoChoice::Epoll] {
-        let folder = folder();
-        let dir = folder.path().to_owned();
+        let temp = temp_dir();
+        let dir = temp.path().to_owned();
         executor::run_one(io, move || async move {
             for (number, sync) in [Some(LogSync::Fdatasync), Some(LogSync::Dsync), None].into_iter().enumerate() {
                 let dir = dir.join(number.to_string());
-                let known = Rc::new(RefCell::new(Known::default()));
+                let expected = Rc::new(RefCell::new(Expected::default()));
                 for round in 0..3 {
-                    work(dir.clone(), known.clone(), sync, Prng::new(round), 10).await;
+                    work(dir.clone(), expected.clone(), sync, Prng::new(round), 10).await;
                 }
                 let probe = Files::probe(&dir).await.expect("probed");
                 assert!(probe.fdatasync > Duration::ZERO && probe.dsync > Duration::ZERO);
@@ -171,7 +171,7 @@ fn real_files_are_written_and_read_again_in_every_way() {
 }
 
 #[test]
-fn a_full_disk_in_the_simulator_is_told_apart_from_a_failing_one() {
+fn simulated_full_disk_is_distinguished_from_a_failing_disk() {
     let sim = Sim::new(1, SimConfig::default());
     let node = sim.add_node("a", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
     let run = {
@@ -192,14 +192,14 @@ fn a_full_disk_in_the_simulator_is_told_apart_from_a_failing_one() {
             };
             assert!(matches!(error, raftlog::LogError::DiskFull(_)), "{error}");
             disk.set_full(false);
-            log.commit().await.expect("there is room again");
+            log.commit().await.expect("the disk has space again");
             disk.fail_syncs(true);
             put(&log, 1, next, &[Bytes::from(vec![1; 8000])]);
             let error = log.commit().await.expect_err("the sync fails");
             assert!(matches!(error, raftlog::LogError::Failed(_)), "{error}");
             disk.fail_syncs(false);
-            log.commit().await.expect_err("for ever");
+            log.commit().await.expect_err("the failure is permanent");
         }
     };
-    sim.block_on(node, run, Duration::from_secs(60)).expect("ends");
+    sim.block_on(node, run, Duration::from_secs(60)).expect("finishes");
 }

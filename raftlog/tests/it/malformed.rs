@@ -1,4 +1,4 @@
-//! Blocks with a valid checksum and content that no store writes: the log refuses or survives them, and never panics.
+//! Blocks with a valid checksum but invalid contents. The log must reject or tolerate them, and never panic.
 
 use base::{PeerId, RegionId};
 use executor::Haste;
@@ -36,12 +36,12 @@ fn event(number: u64, effects: Vec<LogEffect>) -> Record {
     Record::Lifecycle(lifecycle(number, LifecycleKind::Created, effects))
 }
 
-/// A log of one file, which has an empty block and then one for each record.
+/// Builds a log of one file, with an empty block followed by one block per record.
 fn log_with(records: impl IntoIterator<Item = Record>) -> FaultyDisk {
     let disk = FaultyDisk::new(1);
     let (log, _) = open(&disk, &EngineState::default()).expect("opens");
     for record in records {
-        log.append(record).expect("taken");
+        log.append(record).expect("appended");
         block_on(log.commit()).expect("committed");
     }
     disk
@@ -58,17 +58,17 @@ fn rewrite(disk: &FaultyDisk, unit: usize, at: usize, bytes: &[u8]) {
     disk.corrupt(name, unit * UNIT + CRC, &crc.to_le_bytes());
 }
 
-fn is_refused(disk: &FaultyDisk) -> bool {
+fn is_rejected(disk: &FaultyDisk) -> bool {
     matches!(open(disk, &EngineState::default()), Err(OpenError::Malformed { .. }))
 }
 
 #[test]
-fn a_header_with_numbers_out_of_range_is_refused() {
+fn header_with_counters_out_of_range_is_rejected() {
     let too_large = [SEGMENT, INCARNATION, SEQUENCE, DURABLE, OLDEST, EVENT].map(|at| (at, u64::MAX));
     for (at, value) in too_large.into_iter().chain([(SEGMENT, 0), (SEQUENCE, 0), (OLDEST, 0), (OLDEST, 2)]) {
         let disk = log_with([]);
         rewrite(&disk, 0, at, &value.to_le_bytes());
-        assert!(is_refused(&disk), "{value} at offset {at}");
+        assert!(is_rejected(&disk), "{value} at offset {at}");
     }
     let disk = log_with([]);
     rewrite(&disk, 0, INCARNATION, &7u64.to_le_bytes());
@@ -76,7 +76,7 @@ fn a_header_with_numbers_out_of_range_is_refused() {
 }
 
 #[test]
-fn a_record_with_an_index_or_event_that_would_overflow_is_refused() {
+fn record_with_an_overflowing_index_or_event_is_rejected() {
     let max = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
     // The kind, and the bytes of the body before and after the number.
     let cases: [(u8, &[u8], &[u8]); 4] = [
@@ -92,13 +92,13 @@ fn a_record_with_an_index_or_event_that_would_overflow_is_refused() {
             let disk = log_with([]);
             rewrite(&disk, 0, PAYLOAD, &record);
             rewrite(&disk, 0, LENGTH, &(record.len() as u32).to_le_bytes());
-            assert_eq!(is_refused(&disk), !is_valid, "{record:?}");
+            assert_eq!(is_rejected(&disk), !is_valid, "{record:?}");
         }
     }
 }
 
 #[test]
-fn an_effect_on_a_peer_that_its_own_record_has_replaced_is_void() {
+fn effect_on_a_peer_replaced_by_the_same_record_is_ignored() {
     for stale in [start(2, 20, b"stale"), LogEffect::End { region: REGION, peer: PeerId(2) }] {
         let disk = log_with([event(1, vec![start(3, 5, b"newest"), stale])]);
         let (_, recovered) = open(&disk, &EngineState::default()).expect("opens");
@@ -108,7 +108,7 @@ fn an_effect_on_a_peer_that_its_own_record_has_replaced_is_void() {
 }
 
 #[test]
-fn a_segment_that_is_also_in_a_shorter_file_is_damage() {
+fn segment_duplicated_in_a_shorter_file_is_corruption() {
     let disk = log_with((1..=3).map(|number| event(number, vec![start(3, 5, b"data")])));
     let block = disk.content(&disk.names()[0])[UNIT..2 * UNIT].to_vec();
     let copy = "0000000009.raftlog";

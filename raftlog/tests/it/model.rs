@@ -1,12 +1,12 @@
-//! The log against a naive twin: random records, flushes, maintenance, kills and power losses at any operation.
+//! Compares the log with a naive model under random records, flushes, purges, kills and power losses.
 
 use raftlog::LogConfig;
 
 use crate::support::block_on;
 use crate::support::disk::Survival;
-use crate::support::driver::{Driver, Reached, small_config};
+use crate::support::driver::{Coverage, Driver, small_config};
 
-/// One step of random work. False if power was lost in it.
+/// Runs one random step. Returns false if power was lost.
 fn step(driver: &mut Driver) -> bool {
     match driver.prng.below(20) {
         0..13 => {
@@ -15,8 +15,8 @@ fn step(driver: &mut Driver) -> bool {
             true
         }
         13..16 => {
-            let maintain = driver.prng.one_in(3);
-            driver.commit(maintain)
+            let purge = driver.prng.one_in(3);
+            driver.commit(purge)
         }
         16 => {
             driver.flush();
@@ -29,7 +29,7 @@ fn step(driver: &mut Driver) -> bool {
                 return true;
             }
             let done = block_on(driver.log.seal()).map(drop);
-            driver.settle(done)
+            driver.acknowledge(done)
         }
         _ => {
             driver.newest().check_reads(&driver.log);
@@ -38,8 +38,8 @@ fn step(driver: &mut Driver) -> bool {
     }
 }
 
-fn run(seed: u64, steps: u64, config: LogConfig) -> Reached {
-    let mut driver = Driver::with(seed, config);
+fn run(seed: u64, steps: u64, config: LogConfig) -> Coverage {
+    let mut driver = Driver::with_config(seed, config);
     for _ in 0..steps {
         if driver.prng.one_in(20) {
             let after = driver.prng.range(1, 12);
@@ -58,12 +58,12 @@ fn run(seed: u64, steps: u64, config: LogConfig) -> Reached {
         }
     }
     assert!(driver.commit(true) || driver.disk.crashed());
-    driver.reached
+    driver.coverage
 }
 
 #[test]
-fn random_work_with_crashes_agrees_with_the_twin() {
-    let mut all = Reached::default();
+fn random_work_with_crashes_matches_the_model() {
+    let mut all = Coverage::default();
     for seed in 0..120 {
         all.add(run(seed, 400, small_config()));
     }
@@ -74,10 +74,10 @@ fn random_work_with_crashes_agrees_with_the_twin() {
 }
 
 #[test]
-fn a_vote_that_stays_behind_in_a_recycled_segment_is_missed() {
-    let planted = LogConfig { planted_forget_states: true, ..small_config() };
-    let is_found = |seed| std::panic::catch_unwind(|| run(seed, 400, planted.clone())).is_err();
+fn injected_loss_of_hard_states_is_detected() {
+    let config = LogConfig { planted_forget_states: true, ..small_config() };
+    let is_found = |seed| std::panic::catch_unwind(|| run(seed, 400, config.clone())).is_err();
     let found = (0..30).filter(|seed| is_found(*seed)).count();
-    println!("{found} of 30 seeds find it");
+    println!("{found} of 30 seeds detect the bug");
     assert!(found > 0);
 }

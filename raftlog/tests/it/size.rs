@@ -1,4 +1,4 @@
-//! How large the log and its index get: sleeping regions beside a hot one, and many small entries.
+//! Size bounds of the log and its index, with idle regions next to a hot one and with many small entries.
 
 use std::collections::BTreeMap;
 use std::task::Poll;
@@ -24,11 +24,11 @@ fn open(disk: &FaultyDisk, engine: &EngineState) -> (RaftLog<FaultyDisk>, raftlo
 
 fn put(log: &RaftLog<FaultyDisk>, region: RegionId, first_index: u64, sizes: &[usize]) {
     let entries = sizes.iter().map(|&len| entry(7, vec![region.0 as u8; len])).collect();
-    log.append(Record::Entries { region, peer: PeerId(region.0), first_index, entries }).expect("taken");
+    log.append(Record::Entries { region, peer: PeerId(region.0), first_index, entries }).expect("appended");
 }
 
-/// The log of a region's peer begins, by the event of the same number.
-fn begin(log: &RaftLog<FaultyDisk>, region: u64) {
+/// Starts the log of a region's peer, with the region id as the event number.
+fn start_peer(log: &RaftLog<FaultyDisk>, region: u64) {
     let start = LogEffect::Start {
         region: RegionId(region),
         peer: PeerId(region),
@@ -36,30 +36,30 @@ fn begin(log: &RaftLog<FaultyDisk>, region: u64) {
         truncated: Position { index: 5, term: 5 },
         entries: Vec::new(),
     };
-    log.append(Record::Lifecycle(lifecycle(region, LifecycleKind::Created, vec![start]))).expect("taken");
+    log.append(Record::Lifecycle(lifecycle(region, LifecycleKind::Created, vec![start]))).expect("appended");
 }
 
 fn flush(log: &RaftLog<FaultyDisk>, engine: &EngineState) {
     let applied = engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
     log.flushed(applied, engine.last_event);
-    block_on(log.maintain()).expect("maintained");
+    block_on(log.maintain()).expect("purged");
 }
 
 #[test]
-fn ten_thousand_sleeping_regions_neither_pin_the_log_nor_lose_their_votes() {
+fn ten_thousand_idle_regions_neither_pin_the_log_nor_lose_their_votes() {
     let disk = FaultyDisk::new(1);
     let mut engine = EngineState::default();
     let (log, _) = open(&disk, &engine);
     for region in (1..=IDLE).chain([HOT.0]) {
-        begin(&log, region);
+        start_peer(&log, region);
         put(&log, RegionId(region), 6, &[100, 50]);
         log.append(Record::HardState {
             region: RegionId(region),
             peer: PeerId(region),
             state: HardState { term: 7 + region, vote: region % 5, commit: 7 },
         })
-        .expect("taken");
-        // Every tenth region has an entry that is never committed: it must not get lost either.
+        .expect("appended");
+        // Every tenth region has an uncommitted entry, which must survive too.
         if region % 10 == 0 {
             put(&log, RegionId(region), 8, &[30]);
         }
@@ -84,9 +84,9 @@ fn ten_thousand_sleeping_regions_neither_pin_the_log_nor_lose_their_votes() {
             log.flushed(applied, engine.last_event);
         }
         if log.wants_maintenance() {
-            let maintained = block_on(log.maintain()).expect("maintained");
-            assert!(!maintained.flush_needed);
-            copied += maintained.segments_copied;
+            let stats = block_on(log.maintain()).expect("purged");
+            assert!(!stats.flush_needed);
+            copied += stats.segments_copied;
         }
         largest = largest.max(disk.bytes());
         assert_eq!(disk.bytes(), log.size_bytes());
@@ -94,10 +94,10 @@ fn ten_thousand_sleeping_regions_neither_pin_the_log_nor_lose_their_votes() {
     let (_, bytes_written) = disk.written();
     println!(
         "cap {CAP}, written {written}, on disk at most {largest}, written to disk {bytes_written}, \
-         segments copied {copied}"
+         segments rewritten {copied}"
     );
     assert!(largest < 3 * CAP, "{largest}");
-    assert!(copied > 0, "the sleeping regions were copied forward");
+    assert!(copied > 0, "the idle regions were rewritten");
     assert!(bytes_written < written * 3 / 2, "{bytes_written}");
 
     let disk = disk.after_power_loss(Survival::None, 0);
@@ -111,12 +111,12 @@ fn ten_thousand_sleeping_regions_neither_pin_the_log_nor_lose_their_votes() {
         assert_eq!(peer.entries.len(), usize::from(region % 10 == 0));
         assert_eq!(log.term(RegionId(region), 7), Some(7));
     }
-    assert_eq!(log.peer(HOT).expect("there").last.index, next - 1);
+    assert_eq!(log.peer(HOT).expect("the peer exists").last.index, next - 1);
     assert!(recovered.stats.bytes < 3 * CAP);
 }
 
 #[test]
-fn nothing_but_a_flush_helps_when_most_of_the_log_is_live() {
+fn purge_requests_a_flush_when_most_of_the_log_is_live() {
     let disk = FaultyDisk::new(1);
     let (log, _) = open(&disk, &EngineState::default());
     let mut needed = false;
@@ -124,8 +124,8 @@ fn nothing_but_a_flush_helps_when_most_of_the_log_is_live() {
         put(&log, HOT, 1 + round * 16, &[4000; 16]);
         log.commit_now().expect("durable");
         let before = disk.written().1;
-        needed |= block_on(log.maintain()).expect("maintained").flush_needed;
-        assert_eq!(disk.written().1, before, "nothing is copied in circles");
+        needed |= block_on(log.maintain()).expect("purged").flush_needed;
+        assert_eq!(disk.written().1, before, "a mostly live log must not be rewritten");
     }
     assert!(needed);
     let engine = EngineState { peers: BTreeMap::from([(HOT, (PeerId(HOT.0), 6400))]), last_event: 0 };
@@ -163,14 +163,14 @@ fn the_index_costs_memory_per_run_not_per_entry() {
     println!("5000 regions x 20 entries: {before} runs");
 }
 
-/// Before it frees a file, the log writes down where the logs of its peers are truncated: some of them at a time. They end at the
-/// given step of that; how many logs there are then.
-fn end_all_at(step: u32) -> usize {
+/// A purge writes the peers' truncation records in chunks before it frees a segment. Removes all idle peers at poll
+/// `step` of that purge, and returns how many of their logs remain.
+fn remove_peers_at(step: u32) -> usize {
     let config = LogConfig { segment_bytes: 2 << 20, replay_cap_bytes: 8 << 20, ..LogConfig::default() };
     let engine = EngineState::default();
     let (log, _) = block_on(RaftLog::open_on(FaultyDisk::new(3), SHARD, config, &engine)).expect("opens");
     for region in (1..=IDLE).chain([HOT.0]) {
-        begin(&log, region);
+        start_peer(&log, region);
         put(&log, RegionId(region), 6, &[10]);
     }
     for first in (7..1607).step_by(100) {
@@ -189,17 +189,17 @@ fn end_all_at(step: u32) -> usize {
         for region in 1..=IDLE {
             let end = LogEffect::End { region: RegionId(region), peer: PeerId(region) };
             log.append(Record::Lifecycle(lifecycle(HOT.0 + region, LifecycleKind::MovedAway, vec![end])))
-                .expect("taken");
+                .expect("appended");
         }
     };
-    let (maintained, ()) = block_on_both(log.maintain(), end);
-    assert!(maintained.expect("maintained").segments_freed > 0);
+    let (stats, ()) = block_on_both(log.maintain(), end);
+    assert!(stats.expect("purged").segments_freed > 0);
     (1..=IDLE).filter(|region| log.peer(RegionId(*region)).is_some()).count()
 }
 
 #[test]
-fn peers_that_end_while_the_log_is_maintained_stay_ended() {
+fn peers_removed_during_a_purge_stay_removed() {
     for step in 1..20 {
-        assert_eq!(end_all_at(step), 0, "logs came back that ended at step {step}");
+        assert_eq!(remove_peers_at(step), 0, "logs removed at step {step} reappeared");
     }
 }

@@ -1,4 +1,4 @@
-//! A disk in memory that knows what was synced, and can lose power at any operation.
+//! An in-memory disk that tracks unsynced writes, and can lose power at any operation.
 
 #![allow(clippy::await_holding_refcell_ref, reason = "the borrow is dropped by hand before the await")]
 
@@ -14,7 +14,7 @@ use base::{Instant, Prng};
 use executor::{AlignedBuf, Haste};
 use raftlog::{Disk, DiskFile};
 
-/// What a disk writes whole or not at all.
+/// The unit of atomic writes.
 const SECTOR: usize = 512;
 
 /// Which unsynced sectors survive a power loss.
@@ -22,9 +22,9 @@ const SECTOR: usize = 512;
 pub(crate) enum Survival {
     None,
     All,
-    /// Any of 512 bytes.
+    /// A random subset of the 512-byte sectors.
     Random,
-    /// Any of 4 KiB: then whole blocks survive behind lost ones.
+    /// A random subset of the 4 KiB units, so that intact blocks can follow lost ones.
     RandomUnits,
 }
 
@@ -39,13 +39,13 @@ struct Content {
 struct Unsynced {
     at: usize,
     bytes: Vec<u8>,
-    /// A failed sync covered it, so no later one does.
+    /// A sync of this write failed, so later syncs skip it.
     orphan: bool,
 }
 
 impl Unsynced {
-    /// A newer write is durable: where both wrote, this one has nothing to say any more.
-    fn yield_to(&mut self, newer: &Unsynced) {
+    /// Overwrites the overlap with a newer, durable write, so that this one cannot undo it.
+    fn overwrite_with(&mut self, newer: &Unsynced) {
         let (low, high) = (self.at.max(newer.at), (self.at + self.bytes.len()).min(newer.at + newer.bytes.len()));
         if low < high {
             self.bytes[low - self.at..high - self.at].copy_from_slice(&newer.bytes[low - newer.at..high - newer.at]);
@@ -73,7 +73,7 @@ impl Content {
                 continue;
             }
             self.durable[write.at..write.at + write.bytes.len()].copy_from_slice(&write.bytes);
-            orphans.iter_mut().for_each(|orphan| orphan.yield_to(&write));
+            orphans.iter_mut().for_each(|orphan| orphan.overwrite_with(&write));
         }
         self.unsynced = orphans;
     }
@@ -94,7 +94,7 @@ struct State {
 }
 
 impl State {
-    /// Counts an operation; an error if power is lost in it, or was before.
+    /// Counts an operation. Fails if power is lost during or before it.
     fn operate(&mut self) -> io::Result<()> {
         self.operations += 1;
         if self.crash_at == Some(self.operations) {
@@ -107,7 +107,7 @@ impl State {
     }
 }
 
-/// See the module. A clone is the same disk.
+/// A handle to the disk. Clones share its state.
 #[derive(Clone)]
 pub(crate) struct FaultyDisk(Rc<RefCell<State>>);
 
@@ -134,7 +134,7 @@ impl FaultyDisk {
         })))
     }
 
-    /// Power is lost in the operation `count` operations from now, 1 being the next one.
+    /// Loses power at the `count`th operation from now, counting from 1.
     pub(crate) fn crash_after(&self, count: u64) {
         let mut state = self.0.borrow_mut();
         state.crash_at = Some(state.operations + count);
@@ -148,7 +148,7 @@ impl FaultyDisk {
         self.0.borrow().operations
     }
 
-    /// Durable writes and their bytes so far.
+    /// Returns the number and total size of the durable writes so far.
     pub(crate) fn written(&self) -> (u64, u64) {
         let state = self.0.borrow();
         (state.writes, state.bytes_written)
@@ -159,7 +159,7 @@ impl FaultyDisk {
         state.fail_sync_at = Some(state.writes + 1);
     }
 
-    /// Room for segment files in bytes.
+    /// Limits the total size of the segment files.
     pub(crate) fn set_capacity(&self, bytes: Option<u64>) {
         self.0.borrow_mut().capacity = bytes;
     }
@@ -174,7 +174,7 @@ impl FaultyDisk {
         state.now = state.now + by;
     }
 
-    /// The disk after power came back. Synced bytes are there; of the others, what `survival` says.
+    /// Returns the disk after a power loss. Synced data survives, and `survival` decides on the rest.
     pub(crate) fn after_power_loss(&self, survival: Survival, seed: u64) -> FaultyDisk {
         let mut state = self.0.borrow().clone();
         let mut prng = Prng::new(seed);
@@ -197,7 +197,7 @@ impl FaultyDisk {
         Self::restarted(state)
     }
 
-    /// The disk after the process was killed: what was written can be read, but power may still be lost.
+    /// Returns the disk after a process kill. Unsynced data is readable, but a power loss may still lose it.
     pub(crate) fn after_kill(&self) -> FaultyDisk {
         Self::restarted(self.0.borrow().clone())
     }
@@ -211,14 +211,14 @@ impl FaultyDisk {
         self.0.borrow().files.keys().cloned().collect()
     }
 
-    /// What a reader of the file sees.
+    /// Returns the file's contents, including unsynced writes.
     pub(crate) fn content(&self, name: &str) -> Vec<u8> {
         let state = self.0.borrow();
         let file = &state.files[name];
         file.read(0, file.durable.len())
     }
 
-    /// Changes durable bytes behind everybody's back.
+    /// Overwrites durable bytes, bypassing the log.
     pub(crate) fn corrupt(&self, name: &str, at: usize, with: &[u8]) {
         let mut state = self.0.borrow_mut();
         let file = state.files.get_mut(name).expect("the file exists");
@@ -229,7 +229,7 @@ impl FaultyDisk {
         self.0.borrow_mut().files.remove(name);
     }
 
-    /// Lets other futures run, sometimes.
+    /// Yields to other futures a random number of times.
     fn pause(&self) -> impl Future<Output = ()> + use<> {
         let mut rounds = self.0.borrow_mut().prng.below(3);
         std::future::poll_fn(move |_| {
@@ -266,7 +266,7 @@ impl Disk for FaultyDisk {
             }
             assert!(!state.files.contains_key(name), "{name} exists");
             if let Err(error) = state.operate() {
-                // Half of it, or nothing.
+                // The power loss leaves half of the file, or none of it.
                 if state.prng.one_in(2) {
                     let durable = vec![0; len as usize / 2];
                     let unsynced = Vec::new();
@@ -311,7 +311,7 @@ impl DiskFile for FaultyFile {
             let operated = state.operate();
             let file = state.files.get_mut(&self.name).expect("an open file");
             if !was_dead {
-                // Also if power is lost right now: some of it may have reached the disk.
+                // A write during which power is lost may still reach the disk in part.
                 let bytes = buffer.as_slice().to_vec();
                 file.unsynced.push(Unsynced { at: offset as usize, bytes, orphan: false });
             }

@@ -1,4 +1,4 @@
-//! Random work on a log, its twin beside it, with power losses and kills at any operation.
+//! Runs random work on a log and its model, with power losses and kills at any operation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use raftlog::{
 };
 
 use super::disk::{FaultyDisk, Survival};
-use super::model::Twin;
+use super::model::Model;
 use super::{block_on, block_on_both};
 
 pub(crate) const SHARD: ShardId = ShardId(4);
 
-/// A log small enough that all of its corners are met in a few hundred records.
+/// Returns a configuration so small that a few hundred records reach every edge case.
 pub(crate) fn small_config() -> LogConfig {
     LogConfig {
         segment_bytes: 64 << 10,
@@ -44,35 +44,36 @@ pub(crate) fn lifecycle(event: u64, kind: LifecycleKind, effects: Vec<LogEffect>
     }
 }
 
-/// See the module.
+/// A log on a faulty disk, and its model.
 pub(crate) struct Driver {
     config: LogConfig,
     pub disk: FaultyDisk,
     pub log: RaftLog<FaultyDisk>,
     pub engine: EngineState,
-    /// What is durable for sure, and what was appended after it.
-    pub acknowledged: Twin,
+    /// The state that is known to be durable, and the records appended since.
+    pub acknowledged: Model,
     pub appended: Vec<Record>,
     pub prng: Prng,
     pub last_event: u64,
-    /// Rare branches that were reached.
-    pub reached: Reached,
+    pub coverage: Coverage,
     next_peer: u64,
 }
 
 /// How often rare branches were reached.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Reached {
+pub(crate) struct Coverage {
     pub restarts: u64,
     pub segments_freed: u64,
+    //RENAME segments_copied segments_rewritten
     pub segments_copied: u64,
+    //RENAME blocks_cut blocks_discarded
     pub blocks_cut: u64,
     pub unacknowledged_lost: u64,
     pub unacknowledged_kept: u64,
 }
 
-impl Reached {
-    pub(crate) fn add(&mut self, other: Reached) {
+impl Coverage {
+    pub(crate) fn add(&mut self, other: Coverage) {
         self.restarts += other.restarts;
         self.segments_freed += other.segments_freed;
         self.segments_copied += other.segments_copied;
@@ -84,11 +85,10 @@ impl Reached {
 
 impl Driver {
     pub(crate) fn new(seed: u64) -> Driver {
-        Driver::with(seed, small_config())
+        Driver::with_config(seed, small_config())
     }
 
-    /// The same with other settings of the log.
-    pub(crate) fn with(seed: u64, config: LogConfig) -> Driver {
+    pub(crate) fn with_config(seed: u64, config: LogConfig) -> Driver {
         let disk = FaultyDisk::new(seed);
         let engine = EngineState::default();
         let (log, recovered) =
@@ -99,20 +99,20 @@ impl Driver {
             disk,
             log,
             engine,
-            acknowledged: Twin::default(),
+            acknowledged: Model::default(),
             appended: Vec::new(),
             prng: Prng::new(seed),
             last_event: 0,
-            reached: Reached::default(),
+            coverage: Coverage::default(),
             next_peer: 1,
         }
     }
 
-    /// The twin with everything that was appended.
-    pub(crate) fn newest(&self) -> Twin {
-        let mut twin = self.acknowledged.clone();
-        self.appended.iter().for_each(|record| twin.apply(record));
-        twin
+    /// Returns the model with all appended records applied.
+    pub(crate) fn newest(&self) -> Model {
+        let mut model = self.acknowledged.clone();
+        self.appended.iter().for_each(|record| model.apply(record));
+        model
     }
 
     pub(crate) fn append(&mut self, record: Record) {
@@ -120,7 +120,7 @@ impl Driver {
         self.appended.push(record);
     }
 
-    /// A record that raft could write now.
+    /// Generates a record that is valid in the current state.
     pub(crate) fn random_record(&mut self) -> Record {
         let newest = self.newest();
         let regions: Vec<RegionId> = newest.peers.keys().copied().collect();
@@ -128,31 +128,31 @@ impl Driver {
         let Some(region) = existing.filter(|_| !self.prng.one_in(12)) else {
             return self.random_event(&newest);
         };
-        let twin = &newest.peers[&region];
-        let applied = self.applied(region, twin.peer);
-        let peer = twin.peer;
+        let current = &newest.peers[&region];
+        let applied = self.applied(region, current.peer);
+        let peer = current.peer;
         match self.prng.below(10) {
             0..6 => {
-                let low = applied.max(twin.truncated.index) + 1;
-                let next = twin.last().index + 1;
+                let low = applied.max(current.truncated.index) + 1;
+                let next = current.last().index + 1;
                 let first_index = if self.prng.one_in(4) { self.prng.range(low, next + 1).min(next) } else { next };
-                let term = twin.last().term.max(1) + u64::from(first_index != next);
+                let term = current.last().term.max(1) + u64::from(first_index != next);
                 let entries = self.random_entries(term);
                 Record::Entries { region, peer, first_index, entries }
             }
             6..9 => {
-                let old = twin.hard_state.unwrap_or_default();
+                let old = current.hard_state.unwrap_or_default();
                 let state = HardState {
                     term: old.term + self.prng.below(2),
                     vote: peer.0,
-                    commit: old.commit.max(self.prng.range(applied, twin.last().index + 1)),
+                    commit: old.commit.max(self.prng.range(applied, current.last().index + 1)),
                 };
                 Record::HardState { region, peer, state }
             }
             _ => {
-                let index = self.prng.range(0, applied + 1).max(twin.truncated.index);
-                let term = twin.entries.get(&index).map_or(twin.truncated.term, |e| e.term);
-                let index = if twin.entries.contains_key(&index) { index } else { twin.truncated.index };
+                let index = self.prng.range(0, applied + 1).max(current.truncated.index);
+                let term = current.entries.get(&index).map_or(current.truncated.term, |e| e.term);
+                let index = if current.entries.contains_key(&index) { index } else { current.truncated.index };
                 let at = Position { index, term };
                 Record::Truncated { region, peer, at }
             }
@@ -175,26 +175,29 @@ impl Driver {
             .collect()
     }
 
-    fn random_event(&mut self, newest: &Twin) -> Record {
+    fn random_event(&mut self, newest: &Model) -> Record {
         self.last_event += 1;
         let region = RegionId(self.prng.range(1, 6));
         let kinds = LifecycleKind::ALL;
         let kind = *self.prng.pick(kinds).expect("there are kinds");
         let effects = match newest.peers.get(&region) {
             None => vec![self.random_start(region, HardState::default(), 0)],
-            Some(twin) => match self.prng.below(4) {
-                0 => vec![LogEffect::End { region, peer: twin.peer }],
+            Some(state) => match self.prng.below(4) {
+                0 => vec![LogEffect::End { region, peer: state.peer }],
                 1 => {
-                    // A raft snapshot for the same peer.
-                    let hard_state = twin.hard_state.unwrap_or_default();
-                    let mut start = self.random_start(region, hard_state, twin.last().index);
+                    // A Raft snapshot for the same peer.
+                    let hard_state = state.hard_state.unwrap_or_default();
+                    let mut start = self.random_start(region, hard_state, state.last().index);
                     if let LogEffect::Start { peer, .. } = &mut start {
-                        *peer = twin.peer;
+                        *peer = state.peer;
                     }
                     vec![start]
                 }
                 2 => {
-                    vec![LogEffect::End { region, peer: twin.peer }, self.random_start(region, HardState::default(), 0)]
+                    vec![
+                        LogEffect::End { region, peer: state.peer },
+                        self.random_start(region, HardState::default(), 0),
+                    ]
                 }
                 _ => Vec::new(),
             },
@@ -220,15 +223,15 @@ impl Driver {
         engine.filter(|(owner, _)| *owner == peer).map_or(0, |e| e.1)
     }
 
-    /// The engine flushes some prefix of what is durable in the log.
+    /// Simulates an engine flush of a random prefix of the durable entries.
     pub(crate) fn flush(&mut self) {
         let mut peers = BTreeMap::new();
-        for (&region, twin) in &self.acknowledged.peers {
-            let low = self.applied(region, twin.peer).max(twin.truncated.index);
-            // What later records replace was not committed, so it was not applied either.
-            let safe = self.safe_index(region, twin.peer, twin.last().index);
+        for (&region, state) in &self.acknowledged.peers {
+            let low = self.applied(region, state.peer).max(state.truncated.index);
+            // Entries that later records replace were not committed, so they were not applied.
+            let safe = self.safe_index(region, state.peer, state.last().index);
             let applied = self.prng.range(low, safe.max(low) + 1);
-            peers.insert(region, (twin.peer, applied));
+            peers.insert(region, (state.peer, applied));
         }
         let last_event = self.acknowledged.lifecycle.last_key_value();
         self.engine = EngineState { peers, last_event: last_event.map_or(self.engine.last_event, |(&event, _)| event) };
@@ -250,36 +253,37 @@ impl Driver {
         self.log.flushed(applied, self.engine.last_event);
     }
 
-    /// Runs something that commits, and maintenance at the same time if `maintain`. False if power was lost.
-    pub(crate) fn commit(&mut self, maintain: bool) -> bool {
+    /// Commits, with a concurrent purge if `purge` is set. Returns false if power was lost.
+    pub(crate) fn commit(&mut self, purge: bool) -> bool {
         let log = &self.log;
-        let done = if maintain {
-            let (commit, maintained) = block_on_both(log.commit(), log.maintain());
-            commit.and(maintained)
+        let done = if purge {
+            let (commit, stats) = block_on_both(log.commit(), log.maintain());
+            commit.and(stats)
         } else {
             block_on(log.commit()).map(|_| Maintained::default())
         };
-        let done = done.map(|maintained| self.note(maintained));
-        self.settle(done)
+        let done = done.map(|stats| self.record_purge(stats));
+        self.acknowledge(done)
     }
 
-    /// Maintenance alone. False if power was lost.
+    /// Purges the log. Returns false if power was lost.
+    //RENAME maintain purge
     pub(crate) fn maintain(&mut self) -> bool {
         match block_on(self.log.maintain()) {
-            Ok(maintained) => {
-                self.note(maintained);
+            Ok(stats) => {
+                self.record_purge(stats);
                 true
             }
-            Err(error) => self.settle(Err(error)),
+            Err(error) => self.acknowledge(Err(error)),
         }
     }
 
-    fn note(&mut self, maintained: Maintained) {
-        self.reached.segments_freed += maintained.segments_freed;
-        self.reached.segments_copied += maintained.segments_copied;
+    fn record_purge(&mut self, stats: Maintained) {
+        self.coverage.segments_freed += stats.segments_freed;
+        self.coverage.segments_copied += stats.segments_copied;
     }
 
-    pub(crate) fn settle(&mut self, done: Result<(), LogError>) -> bool {
+    pub(crate) fn acknowledge(&mut self, done: Result<(), LogError>) -> bool {
         match done {
             Ok(()) => {
                 self.acknowledged = self.newest();
@@ -294,8 +298,8 @@ impl Driver {
         }
     }
 
-    /// Power is lost, or the process is killed, and the log is opened again. All acknowledged records must be there,
-    /// the others up to some point.
+    /// Loses power, or kills the process if `survival` is `None`, and reopens the log. It must recover all acknowledged
+    /// records and a prefix of the others.
     pub(crate) fn restart(&mut self, survival: Option<Survival>) -> Recovered {
         let seed = self.prng.next_u64();
         self.disk = match survival {
@@ -306,34 +310,36 @@ impl Driver {
         let (log, recovered) = block_on(opening).expect("the log opens");
         assert_eq!(recovered.damage, None, "{survival:?}");
         self.log = log;
-        self.follow(&recovered);
+        self.advance_model(&recovered);
         self.report_flush();
-        self.reached.restarts += 1;
-        self.reached.blocks_cut += recovered.stats.blocks_cut;
+        self.coverage.restarts += 1;
+        self.coverage.blocks_cut += recovered.stats.blocks_cut;
         recovered
     }
 
-    /// Makes the twin what was recovered, which must be the acknowledged records and a prefix of the others.
-    fn follow(&mut self, recovered: &Recovered) {
+    /// Advances the model to the recovered state, which must be the acknowledged records plus a prefix of the others.
+    fn advance_model(&mut self, recovered: &Recovered) {
         let mut differences = Vec::new();
         let appended = std::mem::take(&mut self.appended);
-        let mut twin = self.acknowledged.clone();
-        // Many entries become several records, so a part of them may be there.
-        let pieces: Vec<Record> = appended.iter().flat_map(one_by_one).collect();
+        let mut model = self.acknowledged.clone();
+        // The log may split a batch of entries into several records, of which only some survive.
+        let pieces: Vec<Record> = appended.iter().flat_map(split_entries).collect();
         let mut next = pieces.iter();
         loop {
-            match twin.difference(recovered, &self.engine) {
+            match model.difference(recovered, &self.engine) {
                 None => break,
                 Some(difference) => differences.push(difference),
             }
             let Some(record) = next.next() else {
-                panic!("neither what was acknowledged nor a prefix of the rest: {differences:#?}");
+                panic!(
+                    "the recovered state is not the acknowledged records plus a prefix of the rest: {differences:#?}"
+                );
             };
-            twin.apply(record);
-            self.reached.unacknowledged_kept += 1;
+            model.apply(record);
+            self.coverage.unacknowledged_kept += 1;
         }
-        self.reached.unacknowledged_lost += next.len() as u64;
-        self.acknowledged = twin;
+        self.coverage.unacknowledged_lost += next.len() as u64;
+        self.acknowledged = model;
         self.acknowledged.check_reads(&self.log);
         self.last_event = self.last_event.max(recovered.last_event);
     }
@@ -343,7 +349,7 @@ impl Driver {
     }
 }
 
-fn one_by_one(record: &Record) -> Vec<Record> {
+fn split_entries(record: &Record) -> Vec<Record> {
     match record {
         Record::Entries { region, peer, first_index, entries } if !entries.is_empty() => (*first_index..)
             .zip(entries)
@@ -365,7 +371,7 @@ pub(crate) fn open(
     block_on(RaftLog::open_on(disk.clone(), SHARD, small_config(), engine))
 }
 
-/// A commit that is expected to need no waiting.
+/// A synchronous commit.
 pub(crate) trait CommitNow {
     fn commit_now(&self) -> Result<(), LogError>;
 }

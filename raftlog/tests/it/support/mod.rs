@@ -1,4 +1,4 @@
-//! What the tests of the raft log share: a disk that loses and tears what was not synced, and a naive twin of the log.
+//! Shared test support: a disk that loses and tears unsynced writes, and a naive model of the log.
 
 pub(crate) mod disk;
 pub(crate) mod driver;
@@ -16,10 +16,10 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
             return value;
         }
     }
-    panic!("the future waits for something that never comes");
+    panic!("the future never completed");
 }
 
-/// Drives two futures in turn, to their ends.
+/// Polls two futures alternately until both complete.
 pub(crate) fn block_on_both<A, B>(a: impl Future<Output = A>, b: impl Future<Output = B>) -> (A, B) {
     let (mut a, mut b) = (pin!(a), pin!(b));
     let (mut done_a, mut done_b) = (None, None);

@@ -1,4 +1,4 @@
-//! A naive twin of the log: it applies records to maps, and knows nothing of blocks, segments or purging.
+//! A naive model of the log, which applies records to maps and has no blocks, segments or purging.
 
 use std::collections::BTreeMap;
 
@@ -7,35 +7,36 @@ use raftlog::{Disk, EngineState, HardState, Lifecycle, LogEffect, LogEntry, Posi
 
 use super::block_on;
 
-/// A peer as records made it.
+/// The state of one peer.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct TwinPeer {
+pub(crate) struct ModelPeer {
     pub peer: PeerId,
     pub hard_state: Option<HardState>,
     pub truncated: Position,
     pub entries: BTreeMap<u64, LogEntry>,
+    //RENAME damaged is_corrupt
     pub damaged: bool,
 }
 
-impl TwinPeer {
+impl ModelPeer {
     pub(crate) fn last(&self) -> Position {
         let last = self.entries.last_key_value();
         last.map_or(self.truncated, |(&index, entry)| Position { index, term: entry.term })
     }
 }
 
-/// See the module.
+/// The state of all peers, and all lifecycle events.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Twin {
-    pub peers: BTreeMap<RegionId, TwinPeer>,
+pub(crate) struct Model {
+    pub peers: BTreeMap<RegionId, ModelPeer>,
     pub lifecycle: BTreeMap<u64, Lifecycle>,
 }
 
-impl Twin {
-    fn peer(&mut self, region: RegionId, peer: PeerId) -> &mut TwinPeer {
+impl Model {
+    fn peer(&mut self, region: RegionId, peer: PeerId) -> &mut ModelPeer {
         let slot = self.peers.entry(region).or_default();
         if slot.peer < peer {
-            *slot = TwinPeer { peer, ..TwinPeer::default() };
+            *slot = ModelPeer { peer, ..ModelPeer::default() };
         }
         assert_eq!(slot.peer, peer, "the tests append no stale records");
         slot
@@ -58,21 +59,21 @@ impl Twin {
                     slot.entries = slot.entries.split_off(&(at.index + 1));
                 }
             }
-            Record::Damaged { region, peer, damaged } => {
-                self.peer(*region, *peer).damaged = *damaged;
+            Record::Damaged { region, peer, damaged: is_corrupt } => {
+                self.peer(*region, *peer).damaged = *is_corrupt;
             }
             Record::Lifecycle(lifecycle) => {
                 self.lifecycle.insert(lifecycle.event, lifecycle.clone());
-                lifecycle.effects.iter().for_each(|effect| self.affect(effect));
+                lifecycle.effects.iter().for_each(|effect| self.apply_effect(effect));
             }
         }
     }
 
-    fn affect(&mut self, effect: &LogEffect) {
+    fn apply_effect(&mut self, effect: &LogEffect) {
         match effect {
             LogEffect::Start { region, peer, hard_state, truncated, entries } => {
                 let slot = self.peer(*region, *peer);
-                // The tests start a living peer again only with a hard state that is not older.
+                // The tests never restart an existing peer with an older hard state.
                 slot.hard_state = Some(*hard_state);
                 slot.truncated = *truncated;
                 slot.entries = (truncated.index + 1..).zip(entries.iter().cloned()).collect();
@@ -85,29 +86,30 @@ impl Twin {
         }
     }
 
-    /// Says how what was recovered differs from this twin, if it does.
+    /// Describes how the recovered state differs from the model, if it does.
     pub(crate) fn difference(&self, recovered: &Recovered, engine: &EngineState) -> Option<String> {
         if !self.peers.keys().eq(recovered.peers.keys()) {
             return Some(format!("regions {:?}, recovered {:?}", self.peers.keys(), recovered.peers.keys()));
         }
-        for (region, twin) in &self.peers {
+        for (region, expected_peer) in &self.peers {
             let found = &recovered.peers[region];
             let engine = engine.peers.get(region);
-            let applied = engine.filter(|(peer, _)| *peer == twin.peer).map_or(0, |e| e.1);
-            let last = twin.last().index.max(applied);
-            let hard_state =
-                twin.hard_state.map(|state| HardState { commit: state.commit.max(applied).min(last), ..state });
-            let first = twin.truncated.index.max(applied) + 1;
-            let entries: Vec<LogEntry> = twin.entries.range(first..).map(|(_, e)| e.clone()).collect();
-            let same = found.peer == twin.peer
+            let applied = engine.filter(|(peer, _)| *peer == expected_peer.peer).map_or(0, |e| e.1);
+            let last = expected_peer.last().index.max(applied);
+            let hard_state = expected_peer
+                .hard_state
+                .map(|state| HardState { commit: state.commit.max(applied).min(last), ..state });
+            let first = expected_peer.truncated.index.max(applied) + 1;
+            let entries: Vec<LogEntry> = expected_peer.entries.range(first..).map(|(_, e)| e.clone()).collect();
+            let same = found.peer == expected_peer.peer
                 && found.hard_state == hard_state
                 && found.first_index == first
                 && found.entries == entries
-                && found.damaged == twin.damaged
-                && found.truncated.index >= twin.truncated.index
+                && found.damaged == expected_peer.damaged
+                && found.truncated.index >= expected_peer.truncated.index
                 && found.truncated.index < first;
             if !same {
-                return Some(format!("{region:?}: {twin:?}, applied {applied}, recovered {found:?}"));
+                return Some(format!("{region:?}: {expected_peer:?}, applied {applied}, recovered {found:?}"));
             }
         }
         let events: Vec<&Lifecycle> = self.lifecycle.range(engine.last_event + 1..).map(|(_, l)| l).collect();
@@ -117,17 +119,17 @@ impl Twin {
         None
     }
 
-    /// Reads everything that the log still has, and compares.
+    /// Reads all entries that the log still holds, and compares them with the model.
     pub(crate) fn check_reads<D: Disk>(&self, log: &RaftLog<D>) {
-        for (&region, twin) in &self.peers {
+        for (&region, expected_peer) in &self.peers {
             let summary = log.peer(region).expect("the region is in the log");
-            assert_eq!(summary.last, twin.last(), "{region:?}");
+            assert_eq!(summary.last, expected_peer.last(), "{region:?}");
             assert_eq!(log.term(region, summary.last.index), Some(summary.last.term));
             assert_eq!(log.term(region, summary.truncated.index), Some(summary.truncated.term));
             let (low, high) = (summary.truncated.index + 1, summary.last.index + 1);
             for max_bytes in [usize::MAX, 1] {
                 let read = block_on(log.entries(region, low, high, max_bytes)).expect("readable");
-                let range = twin.entries.range(low..);
+                let range = expected_peer.entries.range(low..);
                 let expected: Vec<LogEntry> = range.map(|(_, entry)| entry.clone()).collect();
                 if max_bytes == usize::MAX {
                     assert_eq!(read, expected, "{region:?} from {low}");
