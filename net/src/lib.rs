@@ -30,8 +30,8 @@ mod http1;
 mod memory;
 mod metrics;
 mod server;
+mod socket;
 mod tls;
-mod wire;
 
 pub use acceptor::{Acceptor, ConnectionCounter, Placed, Target};
 pub use channel::{Channel, Transport};

@@ -5,7 +5,7 @@ use super::{Channel, Connected, Transport};
 use crate::config::{ChannelConfig, ServerConfig};
 use crate::memory::{ConnectionMemory, CoreMemory};
 use crate::metrics::{NetMetrics, add, sub};
-use crate::wire::wire;
+use crate::socket::wire;
 use base::Instant;
 use bytes::Bytes;
 use executor::Class;

@@ -3,7 +3,7 @@
 use super::connect::Counted;
 use crate::config::ChannelConfig;
 use crate::memory::{ConnectionMemory, OutMessage};
-use crate::wire::{Activity, Wire, WireHandle};
+use crate::socket::{Activity, Wire, WireHandle};
 use base::Instant;
 use executor::Sleep;
 use executor::io::{AsyncRead, AsyncWrite};

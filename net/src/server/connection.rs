@@ -5,15 +5,15 @@
 //! again when its own waker fires.
 
 use super::call::Call;
-use super::calls::CallSet;
-use super::hub::Hub;
+use super::call_set::CallSet;
 use super::lifecycle::Phase as ServerPhase;
 use super::shared::{ConnectionShared, CoreShared};
+use super::waker::Hub;
 use crate::acceptor::ConnectionGuard;
 use crate::config::ServerConfig;
 use crate::memory::{ConnectionMemory, OutMessage};
 use crate::metrics::add;
-use crate::wire::{Activity, Meter, Wire, WireHandle, wire};
+use crate::socket::{Activity, Meter, Wire, WireHandle, wire};
 use base::Instant;
 use bytes::Bytes;
 use executor::Sleep;

@@ -1,16 +1,16 @@
 //! The server: what it serves, and one function that serves a connection.
 
+mod accept;
 mod call;
-mod calls;
+mod call_set;
 mod connection;
-mod hub;
 mod lifecycle;
-mod opening;
 mod reader;
-mod refusals;
+mod refusal_log;
 mod router;
 mod shared;
 mod sniff;
+mod waker;
 mod writer;
 
 pub(crate) use lifecycle::Phase;
@@ -25,7 +25,7 @@ use crate::metrics::{NetMetrics, add, sub};
 use executor::io::{AsyncRead, AsyncWrite};
 use executor::net::TcpStream;
 use lifecycle::{Lifecycle, Open};
-use refusals::RefusalLog;
+use refusal_log::RefusalLog;
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;

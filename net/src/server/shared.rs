@@ -10,9 +10,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
-use super::hub::Hub;
 use super::lifecycle::{Lifecycle, Phase};
-use super::refusals::RefusalLog;
+use super::refusal_log::RefusalLog;
+use super::waker::Hub;
 
 /// What the connections of a server share.
 pub(crate) struct CoreShared {

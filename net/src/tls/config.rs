@@ -1,6 +1,6 @@
 //! From the names of three files to rustls's settings.
 
-use super::names::AllowedNames;
+use super::allowed_names::AllowedNames;
 use super::reload::Tls;
 use rustls::client::Resumption;
 use rustls::crypto::ring;

@@ -15,8 +15,8 @@
 //!
 //! It never: waits, reads a clock of its own, or logs a key.
 
+mod allowed_names;
 mod config;
-mod names;
 mod reload;
 mod stream;
 

@@ -7,7 +7,7 @@
 //! What waits in here is bounded: what one read brought, one record that is not yet whole, and the records of one
 //! write. A write takes new bytes only when those of the last one have left, so it must be flushed, as TLS always must.
 
-use crate::wire::Filled;
+use crate::socket::Filled;
 use bytes::{Buf, Bytes};
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use rustls::pki_types::ServerName;

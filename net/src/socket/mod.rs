@@ -4,11 +4,11 @@
 //! h2 owns its end ([`Wire`]) and writes frame by frame; all that lands in one buffer, and the connection's task calls
 //! [`WireHandle::flush`] at the end of its pass. So the answers of many streams leave in one system call.
 
-mod filled;
-mod meter;
+mod flood;
+mod read_buffer;
 
-pub(crate) use filled::Filled;
-pub(crate) use meter::{Flood, Meter};
+pub(crate) use flood::{Flood, Meter};
+pub(crate) use read_buffer::Filled;
 
 use crate::metrics::{NetMetrics, add};
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! The calls of one connection, in slots that are used again, with their wakers.
 
-use super::hub::{Hub, SlotWaker};
+use super::waker::{Hub, SlotWaker};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
