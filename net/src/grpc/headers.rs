@@ -1,6 +1,7 @@
 //! Header maps of gRPC: custom metadata, content types and encodings.
 
-use super::base64;
+use base64::Engine;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use proto::rpc::{Metadata, Status};
 
@@ -12,6 +13,15 @@ pub(crate) const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grp
 pub(crate) const CONTENT_TYPE_GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 pub(crate) const ENCODINGS: HeaderValue = HeaderValue::from_static("identity,gzip");
 pub(crate) const GZIP: HeaderValue = HeaderValue::from_static("gzip");
+
+/// The encoding of `-bin` metadata. gRPC asks senders to omit the padding, and receivers to accept both forms.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new()
+        .with_encode_padding(false)
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+        .with_decode_allow_trailing_bits(true),
+);
 
 /// Whether a request or answer with this content type is gRPC: `application/grpc`, alone or with `+proto` or
 /// parameters.
@@ -64,12 +74,20 @@ pub fn metadata(headers: &HeaderMap) -> Metadata {
             continue;
         }
         for part in value.as_bytes().split(|byte| *byte == b',') {
-            if let Some(bytes) = base64::decode(part.trim_ascii()) {
+            if let Some(bytes) = decode_base64(part.trim_ascii()) {
                 metadata.push(name, bytes);
             }
         }
     }
     metadata
+}
+
+/// Decodes base64 that is fully padded or not padded at all. `BASE64` alone also accepts partial padding.
+fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
+    if text.ends_with(b"=") && !text.len().is_multiple_of(4) {
+        return None;
+    }
+    BASE64.decode(text).ok()
 }
 
 /// Adds custom metadata to `headers`.
@@ -84,7 +102,7 @@ pub fn append_metadata(headers: &mut HeaderMap, metadata: &Metadata) -> Result<(
         }
         let header = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad("is no header name"))?;
         let value = if name.ends_with("-bin") {
-            HeaderValue::try_from(base64::encode(value))
+            HeaderValue::try_from(BASE64.encode(value))
         } else {
             HeaderValue::from_bytes(value)
         };
@@ -158,6 +176,21 @@ mod tests {
             pairs
         };
         assert_eq!(sorted(&back), sorted(&metadata));
+    }
+
+    #[test]
+    fn base64_is_decoded_with_full_padding_or_none() {
+        for (plain, padded) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")] {
+            let unpadded = padded.trim_end_matches('=');
+            assert_eq!(BASE64.encode(plain), unpadded);
+            for text in [padded, unpadded] {
+                assert_eq!(decode_base64(text.as_bytes()), Some(plain.into()), "{text}");
+            }
+        }
+        assert_eq!(decode_base64(b"Zh"), Some(b"f".into()), "trailing bits are ignored");
+        for bad in ["A", "AA*A", "====", "Zg=", "Z g=", "Z===", "Zm9v====", "Zg==Zg==", "Zg=A", "-_-_"] {
+            assert_eq!(decode_base64(bad.as_bytes()), None, "{bad}");
+        }
     }
 
     #[test]

@@ -1,9 +1,7 @@
 //! What gRPC puts on top of HTTP/2: message framing, time-outs, metadata, statuses, compression. Pure.
 
-pub(crate) mod base64;
 pub mod gzip;
 pub mod headers;
 pub mod message;
-pub(crate) mod percent;
 pub mod status;
 pub mod timeout;

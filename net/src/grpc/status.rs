@@ -1,15 +1,17 @@
 //! Statuses as headers, and HTTP/2's own failures as statuses.
 
 use super::headers::{CONTENT_TYPE_GRPC, GRPC_MESSAGE, GRPC_STATUS};
-use super::percent;
 use h2::Reason;
 use http::StatusCode;
 use http::header::{HeaderMap, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use proto::rpc::{Code, Status};
 
 /// Longest message that is sent, in bytes of UTF-8, so that its header stays below what clients take (8 KiB in gRPC
 /// core, percent-encoding trebles).
 const MESSAGE_BYTES_MAX: usize = 2048;
+/// The ASCII characters that are percent-encoded in `grpc-message`. Non-ASCII bytes always are.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// The trailers of a call that went well.
 pub(crate) fn ok_trailers() -> HeaderMap {
@@ -36,7 +38,7 @@ pub(crate) fn trailers_only(status: &Status) -> HeaderMap {
 fn write(headers: &mut HeaderMap, status: &Status) {
     headers.insert(GRPC_STATUS, HeaderValue::from(status.code.number()));
     if !status.message.is_empty() {
-        let value = HeaderValue::try_from(percent::encode(shortened(&status.message)));
+        let value = HeaderValue::try_from(utf8_percent_encode(shortened(&status.message), ESCAPED).to_string());
         headers.insert(GRPC_MESSAGE, value.expect("percent-encoding leaves printable ASCII"));
     }
 }
@@ -53,7 +55,8 @@ fn shortened(message: &str) -> &str {
 pub fn read(headers: &HeaderMap) -> Option<Status> {
     let code = std::str::from_utf8(headers.get(GRPC_STATUS)?.as_bytes()).ok();
     let number = code.and_then(|text| text.parse().ok()).unwrap_or(Code::Unknown.number());
-    let message = headers.get(GRPC_MESSAGE).map(|value| percent::decode(value.as_bytes()));
+    // Decoding is lossy, because a malformed message must not hide the status code.
+    let message = headers.get(GRPC_MESSAGE).map(|value| percent_decode(value.as_bytes()).decode_utf8_lossy());
     Some(Status::new(Code::from_number(number), message.unwrap_or_default()))
 }
 
@@ -96,6 +99,17 @@ mod tests {
         }
         assert_eq!(read(&ok_trailers()), Some(Status::new(Code::Ok, "")));
         assert_eq!(read(&HeaderMap::new()), None);
+    }
+
+    #[test]
+    fn messages_are_percent_encoded_and_invalid_escapes_are_kept() {
+        let mut headers = trailers(&Status::internal("a %\n\u{7f}é"));
+        assert_eq!(headers[GRPC_MESSAGE], "a %25%0A%7F%C3%A9");
+        for (value, message) in [("50%", "50%"), ("%4", "%4"), ("%zz!", "%zz!"), ("%FF", "\u{fffd}"), ("%2541", "%41")]
+        {
+            headers.insert(GRPC_MESSAGE, HeaderValue::from_static(value));
+            assert_eq!(read(&headers), Some(Status::internal(message)));
+        }
     }
 
     #[test]
