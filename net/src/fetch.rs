@@ -1,101 +1,150 @@
-//! One question over HTTP/1.1, on a connection of its own: for tools that ask PD's REST paths and status pages.
+//! A one-shot HTTP/1.1 client, for tools that query PD's REST API and status pages.
 
 use crate::channel::Transport;
 use crate::http1::HttpResponse;
 use crate::tls::Tls;
 use bytes::Bytes;
-use executor::io::{AsyncReadExt, AsyncWriteExt};
+use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
+use http::Request;
+use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::rt::ReadBufCursor;
+use std::error::Error;
+use std::future::poll_fn;
 use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// Largest answer, in bytes: `/regions` of a large cluster.
-const ANSWER_BYTES_MAX: u64 = 256 << 20;
-const HEADERS_MAX: usize = 64;
+/// Maximum size of a response body. It allows for `/regions` of a large cluster.
+const BODY_BYTES_MAX: usize = 256 << 20;
+const READ_BYTES: usize = 16 << 10;
 
-/// Sends `method path` with a body, which is JSON if there is one, to `address` (`host:port`, a scheme is allowed) and
-/// returns the answer, whatever its status. With `tls` the connection is mutual TLS.
+/// Sends one request on a new connection, and returns the response regardless of its status code.
+///
+/// `address` is `host:port` with an optional scheme. A non-empty `body` must be JSON. With `tls`, the connection uses
+/// mutual TLS.
 ///
 /// # Errors
-/// The server cannot be reached, does not want us, does not answer within `limit`, or answers what is no HTTP/1.
+/// Fails if the request is invalid, the connection or TLS handshake fails, `timeout` expires, or the response is malformed.
 pub async fn fetch(
     address: &str,
     tls: Option<&Tls>,
     (method, path): (&str, &str),
     body: &[u8],
-    limit: Duration,
+    timeout: Duration,
 ) -> io::Result<HttpResponse> {
-    let exchange = async {
-        let mut stream = Transport::dial(address, tls).await?;
+    let response = async {
         let host = address.split_once("://").map_or(address, |(_, host)| host).trim_end_matches('/');
-        let mut request = format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n");
+        let mut request = Request::builder().method(method).uri(path).header(HOST, host).header(CONNECTION, "close");
         if !body.is_empty() || method != "GET" {
-            request += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
+            request = request.header(CONTENT_TYPE, "application/json").header(CONTENT_LENGTH, body.len());
         }
-        stream.write_all(&[request.as_bytes(), b"\r\n", body].concat()).await?;
-        stream.flush().await?;
-        let mut answer = Vec::new();
-        stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
-        io::Result::Ok(answer)
+        let request = request.body(Full::new(Bytes::copy_from_slice(body))).map_err(|error| {
+            io::Error::new(io::ErrorKind::InvalidInput, format!("invalid request {method} {path}: {error}"))
+        })?;
+        let stream = Transport::dial(address, tls).await?;
+        Box::pin(exchange(stream, request)).await.map_err(|error| to_io_error(address, &*error))
     };
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not answer"));
-    let answer = executor::timeout(limit, exchange).await.map_err(late)??;
-    parse(&answer).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{address} does not speak HTTP/1")))
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("timed out waiting for {address}"));
+    executor::timeout(timeout, response).await.map_err(timed_out)?
 }
 
-/// A whole answer, as it was read to the end of the connection.
-fn parse(answer: &[u8]) -> Option<HttpResponse> {
-    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut head = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(length) = head.parse(answer).ok()? else { return None };
-    let header = |name: &str| {
-        let found = head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
-        std::str::from_utf8(found.value).ok().map(str::trim)
-    };
-    let rest = &answer[length..];
-    let body = match (header("transfer-encoding"), header("content-length")) {
-        (Some(coding), _) if coding.eq_ignore_ascii_case("chunked") => joined(rest)?,
-        (_, Some(length)) => rest.get(..length.parse().ok()?)?.to_vec(),
-        (_, None) => rest.to_vec(),
-    };
-    Some(HttpResponse::new(head.code?, header("content-type").unwrap_or_default(), Bytes::from(body)))
+async fn exchange(
+    stream: Transport,
+    request: Request<Full<Bytes>>,
+) -> Result<HttpResponse, Box<dyn Error + Send + Sync>> {
+    let mut builder = hyper::client::conn::http1::Builder::new();
+    let (mut sender, connection) = builder.writev(false).handshake(ClientStream(stream)).await?;
+    let response = sender.send_request(request);
+    let mut response = pin!(async {
+        let (head, body) = response.await?.into_parts();
+        let content_type = head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let body = Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes();
+        Ok(HttpResponse::new(head.status.as_u16(), content_type, body))
+    });
+    // The connection reports its errors through the response.
+    let mut connection = Some(connection);
+    poll_fn(|cx| {
+        connection.take_if(|connection| Pin::new(connection).poll(cx).is_ready());
+        response.as_mut().poll(cx)
+    })
+    .await
 }
 
-/// The chunks of a body; `None` if the last one is missing.
-fn joined(mut rest: &[u8]) -> Option<Vec<u8>> {
-    let mut body = Vec::new();
-    loop {
-        let httparse::Status::Complete((start, length)) = httparse::parse_chunk_size(rest).ok()? else { return None };
-        if length == 0 {
-            return Some(body);
-        }
-        let end = start.checked_add(usize::try_from(length).ok()?)?;
-        body.extend_from_slice(rest.get(start..end)?);
-        rest = rest.get(end..)?.strip_prefix(b"\r\n")?;
+/// Returns the socket or TLS error that caused `error`, if any, because hyper's message omits it.
+fn to_io_error(address: &str, error: &(dyn Error + 'static)) -> io::Error {
+    match std::iter::successors(Some(error), |&error| error.source()).find_map(<dyn Error>::downcast_ref::<io::Error>) {
+        Some(cause) => io::Error::new(cause.kind(), cause.to_string()),
+        None => io::Error::new(io::ErrorKind::InvalidData, format!("invalid HTTP/1 response from {address}: {error}")),
+    }
+}
+
+/// Adapts a [`Transport`] to hyper's I/O traits.
+struct ClientStream(Transport);
+
+impl hyper::rt::Read for ClientStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, mut out: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+        let mut bytes = [0; READ_BYTES];
+        let mut buffer = ReadBuf::new(&mut bytes[..out.remaining().min(READ_BYTES)]);
+        ready!(Pin::new(&mut self.0).poll_read(cx, &mut buffer))?;
+        out.put_slice(buffer.filled());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl hyper::rt::Write for ClientStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use executor::io::{AsyncReadExt, AsyncWriteExt};
 
-    fn body(answer: &str) -> Option<(u16, String)> {
-        let answer = parse(answer.as_bytes())?;
-        Some((answer.status, String::from_utf8(answer.body.to_vec()).expect("ASCII")))
+    /// Fetches from a server that replies with `raw`. Returns the status code and the body, or `None` on an error.
+    fn fetch_from(raw: &str) -> Option<(u16, Bytes)> {
+        let raw = raw.to_owned();
+        executor::run_one(executor::IoChoice::Epoll, || async {
+            let any = "127.0.0.1:0".parse().expect("an address");
+            let listener = executor::net::TcpListener::bind(any).await.expect("a free port");
+            let address = listener.local_addr().expect("bound").to_string();
+            executor::spawn_local(executor::Class::Foreground, async move {
+                let (mut stream, _) = listener.accept().await.expect("a client");
+                assert_ne!(stream.read(&mut [0; 1000]).await.expect("a request"), 0);
+                stream.write_all(raw.as_bytes()).await.expect("the client reads");
+            });
+            let response = fetch(&address, None, ("GET", "/"), b"", Duration::from_secs(30)).await;
+            let response = response.inspect_err(|error| assert_ne!(error.kind(), io::ErrorKind::TimedOut)).ok()?;
+            Some((response.status, response.body))
+        })
     }
 
     #[test]
-    fn bodies_of_every_form_are_read() {
-        let head = "HTTP/1.1 200 OK\r\n";
-        let whole = Some((200, "abcdef".to_owned()));
-        assert_eq!(body(&format!("{head}Content-Length: 6\r\n\r\nabcdef")), whole);
-        assert_eq!(body(&format!("{head}\r\nabcdef")), whole);
-        assert_eq!(body(&format!("{head}Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n4\r\ncdef\r\n0\r\n\r\n")), whole);
-        assert_eq!(body("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"), Some((404, String::new())));
+    fn bodies_are_read_in_every_framing() {
+        for rest in [
+            "Content-Length: 6\r\n\r\nabcdef",
+            "\r\nabcdef",
+            "Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n4\r\ncdef\r\n0\r\n\r\n",
+        ] {
+            assert_eq!(fetch_from(&format!("HTTP/1.1 200 OK\r\n{rest}")), Some((200, "abcdef".into())));
+        }
+        assert_eq!(fetch_from("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"), Some((404, Bytes::new())));
     }
 
     #[test]
-    fn answers_that_were_cut_are_none() {
-        for cut in [
+    fn truncated_responses_are_errors() {
+        for truncated in [
             "",
             "HTTP/1.1 200 OK\r\n",
             "HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nabc",
@@ -103,7 +152,7 @@ mod tests {
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n",
             "\u{16}\u{3}\u{3}",
         ] {
-            assert_eq!(body(cut), None, "{cut:?}");
+            assert_eq!(fetch_from(truncated), None, "{truncated:?}");
         }
     }
 }

@@ -23,7 +23,6 @@ use std::fmt::Display;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::time::Duration;
 
 /// SETTINGS without a setting, and GOAWAY for stream 0: what a connection too many is told, before the reason.
@@ -133,7 +132,7 @@ impl Server {
             }
             Sniffed::Http1(bytes) => {
                 if let Some(handler) = &self.http {
-                    let serving = http1::serve(stream, bytes, peer, Rc::clone(handler), &self.shared);
+                    let serving = http1::serve(stream, bytes, peer, &**handler, &self.shared);
                     lifecycle.unless(Phase::Closing, serving).await;
                 }
             }

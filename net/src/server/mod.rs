@@ -13,7 +13,6 @@ mod sniff;
 mod waker;
 mod writer;
 
-pub(crate) use lifecycle::Phase;
 pub use router::Router;
 pub(crate) use shared::CoreShared;
 
@@ -24,7 +23,7 @@ use crate::memory::CoreMemory;
 use crate::metrics::{NetMetrics, add, sub};
 use executor::io::{AsyncRead, AsyncWrite};
 use executor::net::TcpStream;
-use lifecycle::{Lifecycle, Open};
+use lifecycle::{Lifecycle, Open, Phase};
 use refusal_log::RefusalLog;
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
