@@ -1,6 +1,6 @@
-//! Placing of connections: one core accepts, the core with the fewest busy connections serves.
+//! Connection placement: one core accepts connections, and the core with the fewest busy connections serves each one.
 //!
-//! Clients open one to four connections and keep them; hashing them would leave cores without any.
+//! Clients open one to four long-lived connections, so hashing would leave some cores without any.
 
 use executor::MailSender;
 use executor::net::{StreamHandoff, TcpListener, TcpStream};
@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Wait after an error of accept, which is most often a lack of descriptors.
+/// Delay after a failed accept, which usually means that the process is out of file descriptors.
+//RENAME ERROR_WAIT ACCEPT_RETRY_DELAY
 const ERROR_WAIT: Duration = Duration::from_millis(50);
 
-/// How many connections a core has; shared between the core and the acceptor.
+/// The connection counts of one core, shared between the core and the acceptor.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionCounter(Arc<Counts>);
 
@@ -22,22 +23,22 @@ struct Counts {
 }
 
 impl ConnectionCounter {
-    /// No connection yet.
+    /// Creates a counter at zero.
     pub fn new() -> ConnectionCounter {
         ConnectionCounter::default()
     }
 
-    /// Connections that are open, on their way to the core included.
+    /// Returns the number of open connections, including those still in transit to the core.
     pub fn open(&self) -> u64 {
         self.0.open.load(Ordering::Relaxed)
     }
 
-    /// Those of them that are new or had a call within the last minute or so.
+    /// Returns the number of open connections that are new or had a call within about the last minute.
     pub fn busy(&self) -> u64 {
         self.0.busy.load(Ordering::Relaxed)
     }
 
-    /// Counts one more connection, busy at first, until the guard drops.
+    /// Counts a new connection, initially busy, until the guard is dropped.
     fn count(&self) -> ConnectionGuard {
         self.0.open.fetch_add(1, Ordering::Relaxed);
         self.0.busy.fetch_add(1, Ordering::Relaxed);
@@ -45,7 +46,7 @@ impl ConnectionCounter {
     }
 }
 
-/// One counted connection.
+/// Keeps a connection counted in a [`ConnectionCounter`].
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard {
     counter: ConnectionCounter,
@@ -53,7 +54,6 @@ pub(crate) struct ConnectionGuard {
 }
 
 impl ConnectionGuard {
-    /// Says whether the connection has work.
     pub(crate) fn set_busy(&mut self, is_busy: bool) {
         if is_busy != self.is_busy {
             self.is_busy = is_busy;
@@ -74,14 +74,16 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// A connection on its way to its core: for [`Server::serve_placed`](crate::Server::serve_placed).
+/// A connection in transit to its core, which passes it to [`Server::serve_placed`](crate::Server::serve_placed).
 #[derive(Debug)]
+//RENAME Placed PlacedConnection
 pub struct Placed {
     pub(crate) stream: StreamHandoff,
     pub(crate) guard: ConnectionGuard,
 }
 
-/// How to send a connection to its core; gives it back if the core does not take it.
+/// Sends a connection to a core. Returns the connection if the core cannot take it.
+//RENAME Send SendConnection
 type Send = Box<dyn Fn(Placed) -> Result<(), Placed>>;
 
 /// A core that serves connections.
@@ -91,34 +93,35 @@ pub struct Target {
 }
 
 impl Target {
-    /// A core that gets its connections by `send`, which must not wait and gives back what it cannot take.
+    /// Creates a target that receives connections through `send`. `send` must not block, and returns a rejected
+    /// connection.
     pub fn new(counter: ConnectionCounter, send: impl Fn(Placed) -> Result<(), Placed> + 'static) -> Target {
         Target { counter, send: Box::new(send) }
     }
 
-    /// A core that gets its connections from a mailbox.
+    /// Creates a target that receives connections through a mailbox.
     pub fn mailbox(counter: ConnectionCounter, mailbox: MailSender<Placed>) -> Target {
         Target::new(counter, move |placed| mailbox.try_send(placed).map_err(|full| full.0))
     }
 }
 
-/// Accepts for several cores.
+/// Accepts connections on behalf of several cores.
 pub struct Acceptor {
     targets: Vec<Target>,
     next: usize,
 }
 
 impl Acceptor {
-    /// An acceptor that places connections on `targets`, of which there is at least one.
+    /// Creates an acceptor that places connections on `targets`.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if `targets` is empty.
     pub fn new(targets: Vec<Target>) -> Acceptor {
-        assert!(!targets.is_empty(), "somebody has to serve");
+        assert!(!targets.is_empty(), "an acceptor needs at least one target");
         Acceptor { targets, next: 0 }
     }
 
-    /// Accepts until the future is dropped.
+    /// Accepts connections until the future is dropped.
     pub async fn run(mut self, listener: TcpListener) {
         loop {
             match listener.accept().await {
@@ -128,10 +131,9 @@ impl Acceptor {
         }
     }
 
-    /// Gives a connection to the core with the fewest busy ones, then the fewest open ones, then the next in turn; if
-    /// that one takes none, to another. If none does, the connection is closed.
+    /// Offers a connection to the cores in order of preference. Closes the connection if no core takes it.
     fn place(&mut self, stream: TcpStream) {
-        // An error has closed the connection.
+        // On an error the connection is already closed.
         let Ok(mut stream) = stream.into_handoff() else {
             return;
         };
@@ -142,12 +144,12 @@ impl Acceptor {
                     self.next = index + 1;
                     return;
                 }
-                Err(back) => stream = back.stream,
+                Err(rejected) => stream = rejected.stream,
             }
         }
     }
 
-    /// The cores, best first.
+    /// Returns the cores by fewest busy connections, then by fewest open connections, then round-robin.
     fn order(&self) -> Vec<usize> {
         let count = self.targets.len();
         let mut order: Vec<usize> = (0..count).map(|i| (self.next + i) % count).collect();
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_cores_take_turns() {
+    fn equally_loaded_cores_are_picked_round_robin() {
         let (mut acceptor, _) = acceptor(3);
         let mut firsts = Vec::new();
         for _ in 0..6 {

@@ -1,73 +1,76 @@
-//! Settings of servers and channels. Each default says its reason.
+//! Server and channel configuration.
 
 use crate::tls::Tls;
 use proto::rpc::Metadata;
 use std::time::Duration;
 
-/// Settings of a [`Server`](crate::Server): what one connection and one core may take.
+/// Configuration of a [`Server`](crate::Server): timeouts, and resource limits per connection and per core.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// HTTP/2 window of a stream, in bytes. 2 MiB, as TiKV announces.
+    /// HTTP/2 stream window, in bytes. Default: 2 MiB, as in TiKV.
     pub stream_window_bytes: u32,
-    /// HTTP/2 window of a connection, in bytes: what may be on its way to us and unread. It is taken from
-    /// `core_window_bytes` while that lasts; a connection that gets none has HTTP/2's 64 KiB. 16 MiB, so that a few
-    /// streams whose handlers are slow do not stop the others.
+    /// HTTP/2 connection window, in bytes, reserved from `core_window_bytes`. If too little is left, the connection
+    /// gets HTTP/2's default of 64 KiB. Default: 16 MiB, so that a few streams with slow handlers do not block the
+    /// others.
     pub connection_window_bytes: u32,
-    /// Sum of the windows of a core's connections, in bytes. 512 MiB.
+    /// Limit on the sum of a core's connection windows, in bytes. Default: 512 MiB.
     pub core_window_bytes: u64,
-    /// Open streams of a connection. 1024, as TiKV announces; more are refused by HTTP/2 (safe to repeat).
+    /// Maximum open streams per connection. Further streams are refused, which is safe to retry. Default: 1024, as in
+    /// TiKV.
     pub streams_max: u32,
-    /// Largest HTTP/2 frame, in bytes. 256 KiB: a large message needs few frames, and clients that look at the
-    /// setting (h2, gRPC C++) use it.
+    /// Maximum HTTP/2 frame size, in bytes. Default: 256 KiB, so that clients that honor the setting (h2, gRPC C++)
+    /// send a large message in few frames.
     pub frame_bytes_max: u32,
-    /// Largest header list of a request, in bytes, after decompression. 32 KiB; clients send under 1 KiB.
+    /// Maximum decompressed size of a request's headers, in bytes. Default: 32 KiB. Clients send less than 1 KiB.
     pub header_bytes_max: u32,
-    /// Largest message, in bytes, after decompression. 256 MiB, since a batch is limited by count and not by bytes.
+    /// Maximum decompressed message size, in bytes. Default: 256 MiB, because batches are limited by count, not by
+    /// size.
     pub message_bytes_max: usize,
-    /// Bytes of requests, arrived or being handled, over which a connection gets no more window. 64 MiB.
+    /// A connection's quota for buffered and in-flight requests, in bytes. Above it, window updates stop. Default: 64
+    /// MiB.
     pub connection_inbound_bytes: u64,
-    /// The same for all connections of a core. 512 MiB. One message per core may go beyond, so that there is progress.
+    /// A core's quota for requests, in bytes. One message at a time may exceed it, to ensure progress. Default: 512
+    /// MiB.
     pub core_inbound_bytes: u64,
-    /// Bytes of answers not yet written to the socket over which a connection's new calls wait. 64 MiB.
+    /// A connection's quota for unwritten responses, in bytes. Above it, new calls wait. Default: 64 MiB.
     pub connection_outbound_bytes: u64,
-    /// The same for all connections of a core. 512 MiB.
+    /// A core's quota for unwritten responses, in bytes. Default: 512 MiB.
     pub core_outbound_bytes: u64,
-    /// Bytes of one stream's answers not yet written over which its handler waits. 1 MiB.
+    /// A stream's quota for unwritten responses, in bytes. Above it, the handler waits. Default: 1 MiB.
     pub stream_outbound_bytes: u64,
-    /// Connections of a core; one more is told to go away at once. 4096.
+    /// Maximum connections per core. Further connections are refused immediately. Default: 4096.
     pub connections_max: u64,
-    /// Calls of a core in progress; one more is answered RESOURCE_EXHAUSTED. 65536.
+    /// Maximum calls in progress per core. Further calls fail with RESOURCE_EXHAUSTED. Default: 65536.
     pub calls_max: u64,
-    /// How long a client may take until its TLS handshake is done and its first bytes are there, and from then on until
-    /// its first complete request line or HTTP/2 settings. 10 s.
+    /// Timeout for the TLS handshake and the client's first bytes. It then applies again to the client's first HTTP/2
+    /// SETTINGS frame. Default: 10 s.
     pub handshake_timeout: Duration,
-    /// How long a started frame, header block, message or HTTP/1 request may go without a byte of progress. 30 s.
+    /// Timeout for progress on a partial frame, header block or message, and for a whole HTTP/1 request. Default: 30 s.
     pub half_sent_timeout: Duration,
-    /// How long bytes may wait for a client that reads nothing. Then the connection is closed. 30 s.
+    /// How long output may wait for a client that does not read, before the connection is closed. Default: 30 s.
     pub stalled_write_timeout: Duration,
-    /// How long a message may wait, without progress, because the memory of `core_inbound_bytes` or
-    /// `connection_inbound_bytes` is used up. Then it is answered RESOURCE_EXHAUSTED. 5 s; twice that for the one that
-    /// may go beyond.
+    /// How long a message may wait without progress for `core_inbound_bytes` or `connection_inbound_bytes`, before its
+    /// call fails with RESOURCE_EXHAUSTED. The message that may exceed the quotas waits twice as long. Default: 5 s.
     pub memory_wait: Duration,
-    /// Quiet time after which a client is pinged; one that does not answer within `keepalive_timeout` is gone. 60 s:
-    /// it finds dead peers, live ones ping us sooner. `None` = never.
+    /// Time without a read after which the server pings a client. `None` disables pings. Default: 60 s, which only has
+    /// to detect dead clients, because live clients ping sooner.
     pub keepalive_interval: Option<Duration>,
-    /// How long a client may take to answer a ping. 20 s.
+    /// How long a client may take to acknowledge a ping, before the connection is closed. Default: 20 s.
     pub keepalive_timeout: Duration,
-    /// Frames without progress (pings, settings, window updates, priorities, resets of nothing) that a client may send
-    /// at once; see `net/src/wire/meter.rs` for what earns new ones. 10,000.
+    /// Burst limit for a client's frames that make no progress, such as pings, settings, window updates and priorities.
+    /// Requests, data frames and time replenish it. Default: 10,000.
     pub control_frames_burst: u32,
-    /// Streams that a client may reset at once before they were answered; 1/4 of that again per second. 4,000: a
-    /// client whose 1,024 calls time out together may do that a few times.
+    /// Burst limit for a client's stream resets. A quarter of it is replenished per second. Default: 4,000, so that a
+    /// client's 1,024 calls can time out together a few times.
     pub resets_burst: u32,
-    /// Whether answers of 1 KiB and more are compressed with gzip for clients that accept it. No: cores are dearer
-    /// than bytes inside a data centre.
+    /// Whether to gzip responses of at least 1 KiB for clients that accept it. Default: off, because CPU costs more
+    /// than bandwidth within a data center.
     pub gzip: bool,
-    /// Largest body of an HTTP/1.1 request, in bytes. 1 MiB.
+    /// Maximum size of an HTTP/1.1 request body, in bytes. Default: 1 MiB.
     pub http1_body_bytes_max: usize,
-    /// How long an HTTP/1.1 connection may stay idle between requests. 75 s, a little above usual clients.
+    /// Idle timeout of an HTTP/1.1 connection between requests. Default: 75 s, slightly above that of common clients.
     pub http1_idle_timeout: Duration,
-    /// The certificates. With them, all that is not mutual TLS is refused; without, all that is TLS. Without.
+    /// If set, the server accepts only mutual TLS. Otherwise it accepts only plaintext. Default: `None`.
     pub tls: Option<Tls>,
 }
 
@@ -104,40 +107,40 @@ impl Default for ServerConfig {
     }
 }
 
-/// Settings of a [`Channel`](crate::Channel).
+/// Configuration of a [`Channel`](crate::Channel).
 #[derive(Clone, Debug)]
 pub struct ChannelConfig {
-    /// HTTP/2 window of a stream, in bytes. 2 MiB.
+    /// HTTP/2 stream window, in bytes. Default: 2 MiB.
     pub stream_window_bytes: u32,
-    /// HTTP/2 window of the connection, in bytes. 16 MiB.
+    /// HTTP/2 connection window, in bytes. Default: 16 MiB.
     pub connection_window_bytes: u32,
-    /// Largest message that is received, in bytes. 256 MiB.
+    /// Maximum size of a received message, in bytes. Default: 256 MiB.
     pub message_bytes_max: usize,
-    /// Bytes of one stream not yet written over which its sender waits. 1 MiB.
+    /// A stream's quota for unwritten requests, in bytes. Above it, the sender waits. Default: 1 MiB.
     pub stream_outbound_bytes: u64,
-    /// How long connecting may take, name look-up and TLS handshake included. 3 s.
+    /// Timeout for connecting, including the DNS lookup and the TLS handshake. Default: 3 s.
     pub connect_timeout: Duration,
-    /// Wait after the first failed connect. Grows by 1.6 per failure. 100 ms. Calls made meanwhile fail at once.
+    /// Initial reconnect backoff, multiplied by 1.6 per failure. Calls fail immediately during it. Default: 100 ms.
     pub backoff_min: Duration,
-    /// Longest such wait. 3 s.
+    /// Maximum reconnect backoff. Default: 3 s.
     pub backoff_max: Duration,
-    /// Quiet time, while calls are open, after which the server is pinged. `None` = never. 10 s, as clients of TiKV do.
+    /// Time without a read, while calls are open, after which the channel pings the server. `None` disables pings.
+    /// Default: 10 s, as in TiKV's clients.
     pub keepalive_interval: Option<Duration>,
-    /// How long the server may take to answer a ping before the connection counts as dead. 3 s.
+    /// How long the server may take to acknowledge a ping, before the connection is closed. Default: 3 s.
     pub keepalive_timeout: Duration,
-    /// The slowest link to allow for. A ping waits behind what was sent before it, so the time that those bytes take at this
-    /// rate is added to `keepalive_timeout`, up to `stalled_write_timeout`. `None` adds nothing. None.
+    /// The slowest link to allow for. A ping queues behind earlier writes, so their transfer time at this rate is added
+    /// to `keepalive_timeout`, up to `stalled_write_timeout`. Default: `None`, which adds nothing.
     pub keepalive_bytes_per_second: Option<u64>,
-    /// How long bytes may wait for a server that reads nothing. 30 s.
+    /// How long output may wait for a server that does not read. Default: 30 s.
     pub stalled_write_timeout: Duration,
-    /// How long sent bytes may wait for the server's machine to acknowledge them before the connection counts as dead
-    /// (`TCP_USER_TIMEOUT`). Slow links do not break by it. `None` = the kernel's quarter of an hour. None.
+    /// `TCP_USER_TIMEOUT`: how long sent bytes may stay unacknowledged before the connection is closed. A slow link
+    /// does not trigger it. Default: `None`, which leaves the kernel's limit of about 15 minutes.
     pub user_timeout: Option<Duration>,
-    /// What every call has besides its own metadata. Nothing.
+    /// Metadata that is added to every call. Default: empty.
     pub metadata: Metadata,
-    /// The certificates. With them, every connection is mutual TLS, whether the address begins with `https://`,
-    /// `http://` or neither: TiKV's clients do so, as the addresses that PD hands out name no scheme, or the wrong one.
-    /// Without them an address that begins with `https://` cannot be reached. Without.
+    /// If set, every connection uses mutual TLS regardless of the address's scheme. TiKV's clients do the same, because
+    /// addresses from PD have no scheme or the wrong one. If unset, `https://` addresses fail. Default: `None`.
     pub tls: Option<Tls>,
 }
 

@@ -1,4 +1,4 @@
-//! A service that gives back what it gets: the floor under every other service, for tests and benchmarks.
+//! An echo service for tests and benchmarks. It measures the cost of the transport alone.
 
 use bytes::Bytes;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
@@ -10,7 +10,7 @@ pub const CALL: &str = "/basalt.Echo/Call";
 /// The path of the bidirectional method.
 pub const STREAM: &str = "/basalt.Echo/Stream";
 
-/// Service `basalt.Echo`: `Call` (unary) and `Stream` (bidirectional), bytes in, the same bytes out.
+/// The service `basalt.Echo`. Its methods `Call` (unary) and `Stream` (bidirectional) return each message unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Echo;
 

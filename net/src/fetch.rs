@@ -26,7 +26,7 @@ const READ_BYTES: usize = 16 << 10;
 /// mutual TLS.
 ///
 /// # Errors
-/// Fails if the request is invalid, the connection or TLS handshake fails, `timeout` expires, or the response is malformed.
+/// Fails if the request is invalid, connecting fails, `timeout` expires, or the response is malformed.
 pub async fn fetch(
     address: &str,
     tls: Option<&Tls>,

@@ -1,4 +1,4 @@
-//! Calls that are meant for another server: a client that cannot reach it sends them to one that can, and names it in their
+//! Request forwarding. A client that cannot reach a server sends its calls to a proxy, and names the target in their
 //! metadata.
 
 use proto::rpc::{CallContext, Metadata, RawInbound, RawOutbound, Shape, Status, Streams};
@@ -8,26 +8,27 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 
-/// Paths of methods, `/service/method`. In a `static` they last as long as a [`Channel`](crate::Channel) wants them.
+/// A set of `/service/method` paths. Kept in a `static`, it provides the `&'static str` that a channel needs.
+//RENAME Paths MethodPaths
 pub struct Paths(BTreeSet<String>);
 
 impl Paths {
-    /// Those of all methods of `services`.
+    /// Collects the paths of all methods of `services`.
     pub fn new(services: &[(&str, &[(&str, Shape)])]) -> Paths {
-        let of = |(name, methods): &(&str, &[(&str, Shape)])| {
+        let paths_of = |(name, methods): &(&str, &[(&str, Shape)])| {
             methods.iter().map(|(method, _)| format!("/{name}/{method}")).collect::<Vec<_>>()
         };
-        Paths(services.iter().flat_map(of).collect())
+        Paths(services.iter().flat_map(paths_of).collect())
     }
 
-    /// The path of a method; `None` if no service has it.
+    /// Returns the path of a method, or `None` if the method is unknown.
     pub fn find(&self, service: &str, method: &str) -> Option<&str> {
         self.0.get(&format!("/{service}/{method}")).map(String::as_str)
     }
 }
 
-/// The context with which a call goes on to the server that its metadata names under `name`: without that pair, so that it
-/// goes no further.
+/// Returns the context for a forwarded call. It omits the metadata key `name`, so that the call is not forwarded again.
+//RENAME onward forwarded_context
 pub fn onward(cx: &CallContext, name: &str) -> CallContext {
     let mut metadata = Metadata::new();
     let others = cx.metadata.iter().filter(|(other, _)| *other != name);
@@ -35,16 +36,16 @@ pub fn onward(cx: &CallContext, name: &str) -> CallContext {
     CallContext { metadata, peer: None, deadline: cx.deadline }
 }
 
-/// Carries a stream's messages to another server, and its answers back; ends as that server ends it.
+/// Relays a stream's requests to the target server and its responses back, until the target finishes the call.
 ///
 /// # Errors
-/// The other server's status, or what broke on the way.
+/// Returns the target's status, or the error of either stream.
 pub async fn relay(
-    (mut answers, requests): Streams,
+    (mut responses, requests): Streams,
     mut inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
-    let mut to = pin!(async {
+    let mut forward_requests = pin!(async {
         while let Some(request) = poll_fn(|cx| inbound.poll_message(cx)).await {
             let mut request = Some(request?);
             poll_fn(|cx| requests.poll_send(cx, &mut request)).await?;
@@ -52,16 +53,16 @@ pub async fn relay(
         requests.close();
         pending::<Result<(), Status>>().await
     });
-    let mut back = pin!(async {
-        while let Some(answer) = poll_fn(|cx| answers.poll_message(cx)).await {
-            let mut answer = Some(answer?);
-            poll_fn(|cx| outbound.poll_send(cx, &mut answer)).await?;
+    let mut forward_responses = pin!(async {
+        while let Some(response) = poll_fn(|cx| responses.poll_message(cx)).await {
+            let mut response = Some(response?);
+            poll_fn(|cx| outbound.poll_send(cx, &mut response)).await?;
         }
         Ok(())
     });
-    poll_fn(|cx| match back.as_mut().poll(cx) {
-        Poll::Ready(ended) => Poll::Ready(ended),
-        Poll::Pending => to.as_mut().poll(cx),
+    poll_fn(|cx| match forward_responses.as_mut().poll(cx) {
+        Poll::Ready(result) => Poll::Ready(result),
+        Poll::Pending => forward_requests.as_mut().poll(cx),
     })
     .await
 }
@@ -78,11 +79,11 @@ mod tests {
     }
 
     #[test]
-    fn a_call_goes_on_without_the_name_of_its_next_server() {
+    fn a_forwarded_call_omits_the_forwarding_metadata() {
         let mut metadata = Metadata::new();
-        metadata.push("there", "b:2");
+        metadata.push("target", "b:2");
         metadata.push("kept", "1");
-        let onward = onward(&CallContext { metadata, ..CallContext::default() }, "there");
-        assert_eq!((onward.metadata.get("there"), onward.metadata.get_str("kept")), (None, Some("1")));
+        let forwarded = onward(&CallContext { metadata, ..CallContext::default() }, "target");
+        assert_eq!((forwarded.metadata.get("target"), forwarded.metadata.get_str("kept")), (None, Some("1")));
     }
 }

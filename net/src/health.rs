@@ -1,4 +1,4 @@
-//! `grpc.health.v1`: what clients and load balancers ask before they trust a server.
+//! The `grpc.health.v1` service, which clients and load balancers use to check a server.
 
 use executor::Notify;
 use proto::health::health_check_response::ServingStatus;
@@ -8,18 +8,19 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Whether a service does its work.
+/// The health status of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Serving {
-    /// It does.
+    /// The service handles requests.
     Yes,
-    /// It does not, now.
+    /// The service does not handle requests.
     No,
-    /// Nobody knows. client-go takes it as unknown liveness, not as an unreachable store.
+    /// The status is unknown. client-go treats this as unknown liveness, not as an unreachable store.
     Unknown,
 }
 
 impl Serving {
+    //RENAME answer to_response
     fn answer(self) -> HealthCheckResponse {
         answer(match self {
             Serving::Yes => ServingStatus::Serving,
@@ -29,11 +30,12 @@ impl Serving {
     }
 }
 
+//RENAME answer health_response
 fn answer(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-/// The health service of one core. The empty name is the server as a whole, and serves from the start.
+/// The health service of one core. The empty service name stands for the whole server, which starts as serving.
 pub struct Health {
     services: RefCell<BTreeMap<String, Serving>>,
     changed: Notify,
@@ -51,23 +53,23 @@ impl Default for Health {
 }
 
 impl Health {
-    /// The server as a whole serves; nothing else is known.
+    /// Creates a health service that knows only the whole server's status.
     pub fn new() -> Rc<Health> {
         Rc::default()
     }
 
-    /// What a [`Router`](crate::Router) takes.
+    /// Returns the service to add to a [`Router`](crate::Router).
     pub fn service(self: &Rc<Self>) -> Rc<dyn Service> {
         Rc::new(health::HealthService::new(Rc::clone(self)))
     }
 
-    /// Sets the status of a service (`""` for the server as a whole) and tells who watches it.
+    /// Sets the status of a service (`""` for the whole server), and notifies the watchers.
     pub fn set(&self, service: &str, serving: Serving) {
         self.services.borrow_mut().insert(service.to_owned(), serving);
         self.changed.notify();
     }
 
-    /// The server stops: nothing serves any more, and who watches is told so and let go.
+    /// Marks all services as not serving. Each watcher receives that status, and then its stream ends.
     pub fn stop(&self) {
         self.services.borrow_mut().values_mut().for_each(|serving| *serving = Serving::No);
         self.is_stopped.set(true);
@@ -90,20 +92,20 @@ impl health::Health for Health {
         &self,
         _cx: CallContext,
         request: HealthCheckRequest,
-        answers: Outbound<HealthCheckResponse>,
+        responses: Outbound<HealthCheckResponse>,
     ) -> Result<(), Status> {
-        let mut told = None;
+        let mut last_sent = None;
         loop {
             let changed = self.changed.notified();
             let serving = self.find(&request.service);
-            if told != Some(serving) {
+            if last_sent != Some(serving) {
                 let unknown = answer(ServingStatus::ServiceUnknown);
-                answers.send(&serving.map_or(unknown, Serving::answer)).await?;
-                told = Some(serving);
+                responses.send(&serving.map_or(unknown, Serving::answer)).await?;
+                last_sent = Some(serving);
                 continue;
             }
             if self.is_stopped.get() {
-                return Err(Status::unavailable("the server stops"));
+                return Err(Status::unavailable("the server is shutting down"));
             }
             changed.await;
         }

@@ -1,20 +1,18 @@
-//! gRPC over HTTP/2, and a little HTTP/1.1, on the executor.
+//! A gRPC server and client over HTTP/2, and HTTP/1.1 on the same port, running on the executor.
 //!
 //! ```text
-//!   Acceptor ── a connection to the core with the fewest ──> Server::serve
-//!                                                               │ sniff, and tls if the server has certificates
-//!                       HTTP/1.1 <── http1 ─────────────────────┴── server::connection (h2)
-//!                                                                        │ wire: one read, one write per pass
-//!                                                                        └ calls ──> Router ──> rpc::Service
-//!   stubs ──> Channel ── channel::driver (h2, the same wire) ──> another process
+//!   Acceptor ── least loaded core ──> Server::serve ── sniff the protocol, TLS if configured
+//!                                        ├──> http1 (hyper) ──> HttpHandler
+//!                                        └──> server::connection (h2) ──> Router ──> rpc::Service
+//!   stubs ──> Channel ── channel::driver (h2) ──> another process
 //! ```
 //!
-//! - [`Server`] dispatches to [`proto::rpc::Service`]s; [`Channel`] is a [`proto::rpc::Channel`]. h2 does the framing of
-//!   HTTP/2, `grpc` (pure) that of gRPC.
-//! - All handlers of a connection run inside of its one task, until they wait. Their answers leave in one write per pass.
-//! - Everything is bounded, per connection and per core: see [`ServerConfig`] and the module `memory`.
+//! - [`Server`] dispatches to [`proto::rpc::Service`]s, and [`Channel`] implements [`proto::rpc::Channel`].
+//! - All handlers of a connection run in the connection's task. One poll of that task is a *pass*, and the responses of
+//!   a pass go out in one write.
+//! - Memory is bounded per connection and per core. See [`ServerConfig`] and the `memory` module.
 //!
-//! It never: names a service of ours other than the two below, retries a call, or starts a thread.
+//! The crate implements only the health and echo services. It never retries a call or starts a thread.
 
 mod acceptor;
 mod channel;

@@ -1,4 +1,4 @@
-//! From an address to a connection, and what is known about it.
+//! Address parsing, connection setup and reconnect backoff.
 
 use super::driver::Driver;
 use super::{Channel, Connected, Transport};
@@ -19,35 +19,33 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-/// An address, read once.
+/// A parsed server address.
 pub(crate) struct Target {
     pub(crate) authority: Authority,
-    /// Whether it is spoken to over TLS.
     pub(crate) is_tls: bool,
     pub(super) host: String,
     port: u16,
 }
 
 impl Target {
-    /// Reads `host:port`, `http://host:port` or `https://host:port`. The scheme decides nothing: with certificates
-    /// (`is_tls`) it is TLS in any case, and without them `https` cannot be.
+    /// Parses `host:port`, `http://host:port` or `https://host:port`. Only `is_tls` selects TLS; the scheme does not.
     ///
     /// # Errors
-    /// UNAVAILABLE if it is none of these, or `https` without certificates.
+    /// Returns UNAVAILABLE for any other form, and for `https` without `is_tls`.
     pub(crate) fn parse(address: &str, is_tls: bool) -> Result<Target, Status> {
-        let bad = |why: &str| Status::unavailable(format!("address {address:?}: {why}"));
+        let bad = |why: &str| Status::unavailable(format!("invalid address {address:?}: {why}"));
         if address.starts_with("https://") && !is_tls {
-            return Err(bad("no certificates are configured for TLS"));
+            return Err(bad("https needs TLS, but no certificates are configured"));
         }
         let plain = address.strip_prefix("http://").or_else(|| address.strip_prefix("https://")).unwrap_or(address);
         let plain = plain.strip_suffix('/').unwrap_or(plain);
-        let authority: Authority = plain.parse().map_err(|_| bad("neither host:port nor http(s)://host:port"))?;
-        let port = authority.port_u16().ok_or_else(|| bad("it has no port"))?;
+        let authority: Authority = plain.parse().map_err(|_| bad("expected host:port or http(s)://host:port"))?;
+        let port = authority.port_u16().ok_or_else(|| bad("missing port"))?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(Target { authority, is_tls, host, port })
     }
 
-    /// The socket addresses, in the order to be tried.
+    /// Returns the socket addresses in the order to try them.
     async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         if let Ok(ip) = self.host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip, self.port)]);
@@ -61,7 +59,7 @@ impl Target {
     }
 
     pub(super) async fn connect(&self) -> io::Result<TcpStream> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+        let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no address");
         for address in self.resolve().await? {
             match TcpStream::connect(address).await {
                 Ok(stream) => return Ok(stream),
@@ -72,13 +70,15 @@ impl Target {
     }
 }
 
-/// The state of a channel's connection.
+/// The state of a channel's connection, and its reconnect history.
 #[derive(Default)]
+//RENAME Link ConnectionState
 pub(crate) struct Link {
     state: State,
-    /// Attempts that failed since the last that did not.
+    /// Consecutive failed connection attempts.
     failures: u32,
-    /// The number of the newest connection.
+    /// The id of the newest connection.
+    //RENAME number last_id
     number: u64,
 }
 
@@ -99,14 +99,16 @@ impl Link {
         matches!(self.state, State::Up(_))
     }
 
-    /// The connection of this number is of no use any more.
-    pub(crate) fn broke(&mut self, number: u64) {
-        if matches!(&self.state, State::Up(connected) if connected.number == number) {
+    /// Discards the connection with this id, if it is still the current one.
+    //RENAME broke mark_broken
+    pub(crate) fn broke(&mut self, id: u64) {
+        if matches!(&self.state, State::Up(connected) if connected.number == id) {
             self.state = State::Idle;
         }
     }
 
-    /// An attempt failed: none is made until some time has passed, and the longer the more have failed.
+    /// Records a failed attempt, and delays the next one by the backoff.
+    //RENAME failed record_failure
     fn failed(&mut self, status: Status, config: &ChannelConfig) {
         let wait = backoff(self.failures, config, executor::with_rng(|rng| rng.unit()));
         self.failures = self.failures.saturating_add(1);
@@ -114,23 +116,23 @@ impl Link {
     }
 }
 
-/// The wait after `failures` failures before this one: 1.6 times longer each, and up to a fifth more or less.
-fn backoff(failures: u32, config: &ChannelConfig, chance: f64) -> Duration {
+/// Returns the delay after `failures` earlier failures. It grows by a factor of 1.6 per failure, with 20% jitter.
+fn backoff(failures: u32, config: &ChannelConfig, jitter: f64) -> Duration {
     let grown = config.backoff_min.as_secs_f64() * 1.6f64.powi(failures.min(64) as i32);
     let wait = grown.min(config.backoff_max.as_secs_f64());
-    Duration::from_secs_f64(wait * (0.8 + 0.4 * chance))
+    Duration::from_secs_f64(wait * (0.8 + 0.4 * jitter))
 }
 
 impl Channel {
-    /// The connection, made if there is none.
+    /// Returns the current connection, and connects first if there is none.
     ///
     /// # Errors
-    /// UNAVAILABLE if it cannot be made, or could not a moment ago.
+    /// Returns UNAVAILABLE if the attempt fails, or while the backoff of an earlier failure lasts.
     pub(super) async fn connected(&self) -> Result<Connected, Status> {
         loop {
             let connecting = {
-                let mut link = self.0.link.borrow_mut();
-                match &link.state {
+                let mut connection = self.0.link.borrow_mut();
+                match &connection.state {
                     State::Up(connected) => return Ok(connected.clone()),
                     State::Down { until, status } if executor::now() < *until => {
                         return Err(status.clone());
@@ -138,23 +140,24 @@ impl Channel {
                     State::Connecting(done) => Rc::clone(done),
                     State::Idle | State::Down { .. } => {
                         let done = Rc::new(Notify::new());
-                        link.state = State::Connecting(Rc::clone(&done));
-                        // A task of its own: the call that began it may be dropped, others may wait for it.
+                        connection.state = State::Connecting(Rc::clone(&done));
+                        // Connect in a separate task: this call may be dropped while other calls wait for the
+                        // connection.
                         executor::spawn_local(Class::Foreground, connect(Rc::downgrade(&self.0), Rc::clone(&done)));
                         done
                     }
                 }
             };
             connecting.notified().await;
-            let link = self.0.link.borrow();
-            if let State::Down { status, .. } = &link.state {
+            let connection = self.0.link.borrow();
+            if let State::Down { status, .. } = &connection.state {
                 return Err(status.clone());
             }
         }
     }
 }
 
-/// Connects, tells those who wait, and drives the connection to its end.
+/// Connects, wakes the waiting calls, and drives the connection until it closes.
 async fn connect(channel: Weak<super::Inner>, done: Rc<Notify>) {
     let driver = match channel.upgrade() {
         Some(channel) => {
@@ -164,52 +167,54 @@ async fn connect(channel: Weak<super::Inner>, done: Rc<Notify>) {
         }
         None => None,
     };
-    let Some((driver, number)) = driver else {
+    let Some((driver, id)) = driver else {
         return;
     };
-    let began = executor::now();
-    let ended = driver.await;
+    let started = executor::now();
+    let exit = driver.await;
     if let Some(channel) = channel.upgrade() {
-        let mut link = channel.link.borrow_mut();
-        let is_current = matches!(&link.state, State::Up(connected) if connected.number == number);
-        let was_useless = !ended.has_read && executor::now().since(began) < channel.config.backoff_max;
-        if is_current && was_useless {
-            let why = ended.error.map(|error| format!(": {error}")).unwrap_or_default();
-            let status = Status::unavailable(format!("the server closed the connection at once{why}"));
-            link.failed(status, &channel.config);
+        let mut connection = channel.link.borrow_mut();
+        let is_current = matches!(&connection.state, State::Up(connected) if connected.number == id);
+        let closed_early = !exit.has_read && executor::now().since(started) < channel.config.backoff_max;
+        if is_current && closed_early {
+            let why = exit.error.map(|error| format!(": {error}")).unwrap_or_default();
+            let status = Status::unavailable(format!("the server closed the connection immediately{why}"));
+            connection.failed(status, &channel.config);
         } else if is_current {
-            link.state = State::Idle;
+            connection.state = State::Idle;
         }
     }
 }
 
 async fn handshake(channel: &Rc<super::Inner>) -> Option<(Driver<Transport>, u64)> {
     let result = attempt(channel).await;
-    let mut link = channel.link.borrow_mut();
+    let mut connection = channel.link.borrow_mut();
     match result {
         Ok((send, mut driver)) => {
-            link.number += 1;
-            link.failures = 0;
-            let number = link.number;
+            connection.number += 1;
+            connection.failures = 0;
+            let id = connection.number;
             add(&channel.metrics.connections_total, 1);
             driver.counted = Some(Counted::begin(&channel.metrics));
             let open: Rc<Cell<u64>> = Rc::default();
             driver.open = Rc::clone(&open);
             let memory = Rc::clone(&driver.memory);
-            link.state = State::Up(Connected { send, memory, open, number });
-            Some((driver, number))
+            connection.state = State::Up(Connected { send, memory, open, number: id });
+            Some((driver, id))
         }
         Err(status) => {
-            link.failed(status, &channel.config);
+            connection.failed(status, &channel.config);
             None
         }
     }
 }
 
-/// Counts a connection as open while it lives, which may be longer than its channel.
+/// Counts a connection as open. The connection may outlive its channel.
+//RENAME Counted OpenConnectionGuard
 pub(crate) struct Counted(Rc<NetMetrics>);
 
 impl Counted {
+    //RENAME begin new
     fn begin(metrics: &Rc<NetMetrics>) -> Counted {
         add(&metrics.connections, 1);
         Counted(Rc::clone(metrics))
@@ -227,19 +232,20 @@ type Ready = (h2::client::SendRequest<crate::memory::OutMessage>, Driver<Transpo
 async fn attempt(channel: &super::Inner) -> Result<Ready, Status> {
     let config = &channel.config;
     let target = channel.target.as_ref().map_err(Clone::clone)?;
-    let cannot = |why: String| Status::unavailable(format!("cannot connect to {}:{}: {why}", target.host, target.port));
+    let connect_error =
+        |why: String| Status::unavailable(format!("failed to connect to {}:{}: {why}", target.host, target.port));
     let connecting = Transport::connect(target, config.tls.as_ref(), config.user_timeout);
     let stream = executor::timeout(config.connect_timeout, connecting)
         .await
-        .map_err(|_| cannot("no answer in time".to_owned()))?
-        .map_err(|error| cannot(error.to_string()))?;
+        .map_err(|_| connect_error("timed out".to_owned()))?
+        .map_err(|error| connect_error(error.to_string()))?;
     if target.is_tls {
         add(&channel.metrics.tls_handshakes_total, 1);
     }
-    let budgets = ServerConfig { core_window_bytes: 0, ..ServerConfig::default() };
-    let core = CoreMemory::new(&budgets, Rc::clone(&channel.metrics));
-    let memory = ConnectionMemory::new(&core, &budgets);
-    let (end, handle) = wire(stream, Bytes::new(), None, Rc::clone(&channel.metrics));
+    let limits = ServerConfig { core_window_bytes: 0, ..ServerConfig::default() };
+    let core = CoreMemory::new(&limits, Rc::clone(&channel.metrics));
+    let memory = ConnectionMemory::new(&core, &limits);
+    let (socket, handle) = wire(stream, Bytes::new(), None, Rc::clone(&channel.metrics));
     let (send, mut h2) = h2::client::Builder::new()
         .enable_push(false)
         .initial_window_size(config.stream_window_bytes)
@@ -249,9 +255,9 @@ async fn attempt(channel: &super::Inner) -> Result<Ready, Status> {
         .max_concurrent_reset_streams(1024)
         .reset_stream_duration(Duration::from_secs(30))
         .max_local_error_reset_streams(None)
-        .handshake(end)
+        .handshake(socket)
         .await
-        .map_err(|error| cannot(error.to_string()))?;
+        .map_err(|error| connect_error(error.to_string()))?;
     let pings = h2.ping_pong();
     Ok((send, Driver::new(h2, handle, memory, pings, config.clone())))
 }
@@ -261,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_with_and_without_scheme() {
+    fn addresses_are_parsed_with_and_without_scheme() {
         for good in ["127.0.0.1:20160", "http://127.0.0.1:20160", "http://127.0.0.1:20160/", "https://127.0.0.1:20160"]
         {
             let target = Target::parse(good, true).expect(good);
@@ -276,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_grows_to_its_bound_and_is_scattered() {
+    fn backoff_grows_to_its_limit_and_has_jitter() {
         let config = ChannelConfig::default();
         let waits: Vec<_> = (0..10).map(|n| backoff(n, &config, 0.5).as_millis()).collect();
         assert_eq!(waits[..4], [100, 160, 256, 409]);

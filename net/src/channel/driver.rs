@@ -1,4 +1,4 @@
-//! The task of a client's connection: drives h2, writes once per pass, pings a quiet server.
+//! The task of a client connection. It drives h2, flushes once per pass, and sends keepalive pings.
 
 use super::connect::Counted;
 use crate::config::ChannelConfig;
@@ -16,35 +16,38 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 /// How a connection ended.
+//RENAME Ended DriverExit
 pub(crate) struct Ended {
-    /// Whether the server has ever sent anything.
+    /// Whether the server ever sent a byte.
     pub(crate) has_read: bool,
-    /// What went wrong, if h2 knows.
+    /// The error that h2 reported, if any.
     pub(crate) error: Option<h2::Error>,
 }
 
-/// A connection to a server: a future that ends with it.
+/// A future that drives a client connection until it closes.
 pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
     h2: h2::client::Connection<Wire<S>, OutMessage>,
+    //RENAME wire socket
     wire: WireHandle<S>,
     pub(crate) memory: Rc<ConnectionMemory>,
-    /// Calls in progress.
+    //RENAME open open_calls
     pub(crate) open: Rc<Cell<u64>>,
-    /// Its entry in the gauge of connections.
     #[allow(dead_code, reason = "kept for its drop")]
+    //RENAME counted open_guard
     pub(crate) counted: Option<Counted>,
     config: ChannelConfig,
     pings: Option<PingPong>,
     ping_sent: Option<Instant>,
-    /// Bytes written before the last ping, and before the last one that was answered.
+    /// Total bytes written before the last ping, and before the last acknowledged ping.
     pinged_bytes: u64,
     confirmed_bytes: u64,
     timer: Option<Sleep>,
     has_read: bool,
     error: Option<h2::Error>,
-    /// When bytes came last, or when the first call after a quiet time began.
+    /// The time of the last read, or the start of the first call after an idle period.
     last_read: Instant,
     last_written: Instant,
+    //RENAME was_quiet was_idle
     was_quiet: bool,
     had_output: bool,
 }
@@ -52,7 +55,7 @@ pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     pub(crate) fn new(
         h2: h2::client::Connection<Wire<S>, OutMessage>,
-        wire: WireHandle<S>,
+        socket: WireHandle<S>,
         memory: Rc<ConnectionMemory>,
         pings: Option<PingPong>,
         config: ChannelConfig,
@@ -60,7 +63,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let now = executor::now();
         Driver {
             h2,
-            wire,
+            wire: socket,
             memory,
             open: Rc::default(),
             counted: None,
@@ -81,8 +84,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
     fn pass(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.wire.begin_pass();
-        if let Poll::Ready(ended) = Pin::new(&mut self.h2).poll(cx) {
-            self.error = ended.err();
+        if let Poll::Ready(closed) = Pin::new(&mut self.h2).poll(cx) {
+            self.error = closed.err();
             self.has_read |= self.wire.activity().has_read;
             return Poll::Ready(());
         }
@@ -97,42 +100,45 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.watch(executor::now(), activity, frames > 0, cx)
     }
 
-    /// How long the last ping may take. A server's first bytes wait for nothing of ours.
+    /// Returns the timeout of the last ping. The server's first bytes do not wait behind our writes, and get no extra
+    /// time.
     fn ping_timeout(&self) -> Duration {
         let rate = self.config.keepalive_bytes_per_second.filter(|_| self.has_read).unwrap_or(0);
         let millis = (self.pinged_bytes - self.confirmed_bytes).saturating_mul(1000).checked_div(rate).unwrap_or(0);
         self.config.keepalive_timeout + Duration::from_millis(millis).min(self.config.stalled_write_timeout)
     }
 
-    /// Gives up on a server that does not read or does not answer pings; sets the timer for the next look.
-    fn watch(&mut self, now: Instant, activity: Activity, has_framed: bool, cx: &mut Context<'_>) -> Poll<()> {
-        let is_quiet = self.open.get() == 0;
-        if activity.has_read || (self.was_quiet && !is_quiet) {
+    /// Sends keepalive pings and sets the timer. Returns `Ready` if the server has stopped reading or acknowledging
+    /// pings.
+    //RENAME watch poll_timeouts
+    fn watch(&mut self, now: Instant, activity: Activity, sent_frames: bool, cx: &mut Context<'_>) -> Poll<()> {
+        let is_idle = self.open.get() == 0;
+        if activity.has_read || (self.was_quiet && !is_idle) {
             self.has_read |= activity.has_read;
             self.last_read = now;
             self.ping_sent = None;
         }
-        self.was_quiet = is_quiet;
+        self.was_quiet = is_idle;
         let has_output = activity.has_unwritten || self.memory.outbound_bytes() > 0;
-        if activity.has_written || has_framed || (has_output && !self.had_output) {
+        if activity.has_written || sent_frames || (has_output && !self.had_output) {
             self.last_written = now;
         }
         self.had_output = has_output;
         let output = has_output.then(|| self.last_written + self.config.stalled_write_timeout);
         let mut ping = match (self.ping_sent, self.config.keepalive_interval) {
             (Some(sent), _) => Some(sent + self.ping_timeout()),
-            (None, Some(interval)) if !is_quiet => Some(self.last_read + interval),
+            (None, Some(interval)) if !is_idle => Some(self.last_read + interval),
             (None, _) => None,
         };
         if self.ping_sent.is_none() && ping.is_some_and(|at| at <= now) {
             self.ping_sent = Some(now);
             if let Some(pings) = &mut self.pings {
-                // h2 sends no other one before the answer to the last one was taken. That it came is seen by the bytes
-                // that are read, so nobody waits for it here.
+                // h2 sends no new ping until the previous pong is consumed. Any read counts as a pong, so no waker is
+                // needed.
                 if pings.poll_pong(&mut Context::from_waker(Waker::noop())).is_ready() {
                     self.confirmed_bytes = self.pinged_bytes;
                 }
-                // An error means that the answer to the last one is still out.
+                // An error means that the previous ping is still unacknowledged.
                 if pings.send_ping(Ping::opaque()).is_ok() {
                     self.pinged_bytes = activity.written_bytes;
                 }
@@ -175,7 +181,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Drop for Driver<S> {
     }
 }
 
-/// A question that the standard library lacks.
+/// The equivalent of `Option::is_some_and` for `Poll`.
 trait ReadyAnd<T> {
     #[allow(clippy::wrong_self_convention, reason = "named like Option::is_some_and")]
     fn is_ready_and(self, test: impl FnOnce(T) -> bool) -> bool;

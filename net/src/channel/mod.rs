@@ -1,4 +1,4 @@
-//! The client side: a channel that connects when it is needed and again when it must.
+//! The gRPC client: a channel that connects lazily and reconnects after failures.
 
 mod connect;
 mod driver;
@@ -26,86 +26,92 @@ use std::task::Poll;
 use bytes::Bytes;
 use stream::{ClientReader, ClientWriter};
 
-/// A way to one server: one HTTP/2 connection, made at the first call and made again when it broke. Cheap to clone;
-/// clones share the connection. When the last clone and the last call are gone, the connection closes.
+/// A gRPC channel to one server over one HTTP/2 connection. It connects at the first call, and reconnects after a
+/// failure. Clones are cheap and share the connection, which closes when the last clone and the last call are dropped.
 ///
-/// A call that finds no connection waits for one; while the server cannot be reached, calls fail at once with
-/// UNAVAILABLE until the next attempt is due. No call is ever sent twice.
+/// A call waits while the channel connects. After a failed attempt, calls fail immediately with UNAVAILABLE until the
+/// backoff expires. The channel never sends a call twice.
 #[derive(Clone)]
 pub struct Channel(Rc<Inner>);
 
 struct Inner {
     target: Result<Target, Status>,
     config: ChannelConfig,
+    //RENAME link connection
     link: RefCell<Link>,
     metrics: Rc<NetMetrics>,
 }
 
-/// What a call needs of a connection.
+/// A call's handle to an established connection.
 #[derive(Clone)]
+//RENAME Connected ConnectionHandle
 struct Connected {
     send: SendRequest<OutMessage>,
     memory: Rc<ConnectionMemory>,
-    /// Calls in progress, for the connection's keepalive.
+    /// The number of calls in progress. The driver sends keepalive pings only while there are any.
+    //RENAME open open_calls
     open: Rc<Cell<u64>>,
+    //RENAME number id
     number: u64,
 }
 
-/// A call that has begun: headers are on their way.
+/// A call whose request headers are queued for sending.
+//RENAME Begun StartedCall
 struct Begun {
     response: ResponseFuture,
     send: SendStream<OutMessage>,
+    //RENAME connected connection
     connected: Connected,
     open: OpenCall,
 }
 
 impl Channel {
-    /// A channel to `address`, which is `host:port`, `http://host:port` or `https://host:port`; whether it is by TLS is
-    /// said by [`ChannelConfig::tls`] alone. Nothing is sent before the first call.
+    /// Creates a channel to `address`, which is `host:port`, `http://host:port` or `https://host:port`. Only
+    /// [`ChannelConfig::tls`] selects TLS. The channel does not connect before the first call.
     pub fn new(address: String, config: ChannelConfig) -> Channel {
         Channel::with_metrics(address, config, Rc::default())
     }
 
-    /// The same, counting in `metrics`, which other channels of the core may share.
+    /// Creates a channel that records into `metrics`, which other channels on the core may share.
     pub fn with_metrics(address: String, config: ChannelConfig, metrics: Rc<NetMetrics>) -> Channel {
         let target = Target::parse(&address, config.tls.is_some());
         Channel(Rc::new(Inner { target, config, link: RefCell::default(), metrics }))
     }
 
-    /// The counters.
+    /// Returns the channel's metrics.
     pub fn metrics(&self) -> &Rc<NetMetrics> {
         &self.0.metrics
     }
 
-    /// Whether there is a connection now.
+    /// Returns whether the channel has a connection.
     pub fn is_connected(&self) -> bool {
         self.0.link.borrow().is_up()
     }
 
-    /// Begins a call on a live connection.
+    //RENAME begin start_call
     async fn begin(&self, path: &'static str, cx: &CallContext) -> Result<Begun, Status> {
         let target = self.0.target.as_ref().map_err(Clone::clone)?;
-        let mut connected = self.connected().await?;
-        if let Err(error) = poll_fn(|cx| connected.send.poll_ready(cx)).await {
-            // It broke while it was idle, and nothing was sent: one new connection is worth a try.
-            self.0.link.borrow_mut().broke(connected.number);
+        let mut connection = self.connected().await?;
+        if let Err(error) = poll_fn(|cx| connection.send.poll_ready(cx)).await {
+            // The connection broke while idle. Nothing was sent yet, so retry once on a new connection.
+            self.0.link.borrow_mut().broke(connection.number);
             drop(error);
-            connected = self.connected().await?;
-            poll_fn(|cx| connected.send.poll_ready(cx)).await.map_err(|error| status::from_h2(&error))?;
+            connection = self.connected().await?;
+            poll_fn(|cx| connection.send.poll_ready(cx)).await.map_err(|error| status::from_h2(&error))?;
         }
         let request = request::head(target, path, cx, &self.0.config.metadata)?;
-        let (response, send) = connected
+        let (response, send) = connection
             .send
             .send_request(request, false)
             .map_err(|error| Status::unavailable(format!("HTTP/2: {error}")))?;
         add(&self.0.metrics.requests_total, 1);
-        let open = OpenCall::begin(&connected.open, &self.0.metrics);
-        Ok(Begun { response, send, connected, open })
+        let open = OpenCall::begin(&connection.open, &self.0.metrics);
+        Ok(Begun { response, send, connected: connection, open })
     }
 
     async fn call(self, path: &'static str, cx: CallContext, request: Bytes) -> Result<Bytes, Status> {
-        let mut begun = self.begin(path, &cx).await?;
-        let memory = &begun.connected.memory;
+        let mut started = self.begin(path, &cx).await?;
+        let memory = &started.connected.memory;
         poll_fn(|cx| {
             if memory.has_outbound_room() || memory.is_closed() {
                 return Poll::Ready(());
@@ -115,16 +121,16 @@ impl Channel {
         })
         .await;
         let message = OutMessage::new(memory, None, false, request);
-        let sent = begun.send.send_data(message, true);
-        // If the server has ended the call already, its answer says why.
+        let sent = started.send.send_data(message, true);
+        // If the server has already finished the call, its response carries the reason.
         drop(sent);
         let deframer = Deframer::new(self.0.config.message_bytes_max);
-        let mut reader = ClientReader::new(begun.response, deframer, self.0.config.message_bytes_max, None);
+        let mut reader = ClientReader::new(started.response, deframer, self.0.config.message_bytes_max, None);
         let message = poll_fn(|cx| reader.poll_next(cx)).await?;
-        let message = message.ok_or_else(|| Status::internal("OK without an answer"))?;
+        let message = message.ok_or_else(|| Status::internal("the server returned OK without a response message"))?;
         match poll_fn(|cx| reader.poll_next(cx)).await? {
             None => Ok(message),
-            Some(_) => Err(Status::internal("more than one answer to a unary call")),
+            Some(_) => Err(Status::internal("more than one response message for a unary call")),
         }
     }
 }
@@ -149,23 +155,24 @@ impl rpc::Channel for Channel {
         let channel = self.clone();
         Box::pin(async move {
             let deadline = cx.deadline;
-            let begin = channel.begin(path, &cx);
-            let begun = match deadline {
-                None => begin.await?,
-                Some(deadline) => before(deadline, begin).await?,
+            let start = channel.begin(path, &cx);
+            let started = match deadline {
+                None => start.await?,
+                Some(deadline) => before(deadline, start).await?,
             };
             let config = &channel.0.config;
-            let writer = ClientWriter::new(begun.send, &begun.connected.memory, config.stream_outbound_bytes);
+            let writer = ClientWriter::new(started.send, &started.connected.memory, config.stream_outbound_bytes);
             let writer = Rc::new(writer);
             let deframer = Deframer::new(config.message_bytes_max);
-            let mut reader = ClientReader::new(begun.response, deframer, config.message_bytes_max, deadline);
-            reader.attach(&writer, begun.open);
+            let mut reader = ClientReader::new(started.response, deframer, config.message_bytes_max, deadline);
+            reader.attach(&writer, started.open);
             Ok((Box::new(reader) as Box<dyn rpc::RawInbound>, writer as Rc<dyn rpc::RawOutbound>))
         })
     }
 }
 
-/// Waits for `call` until `deadline`; then it is dropped, which resets its stream.
+/// Runs `call` until `deadline`. A call that times out is dropped, which resets its stream.
+//RENAME before with_deadline
 async fn before<T>(deadline: base::Instant, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let mut call = pin!(call);
     let mut timer = pin!(executor::sleep_until(deadline));
@@ -178,17 +185,19 @@ async fn before<T>(deadline: base::Instant, call: impl Future<Output = Result<T,
     .await
 }
 
+//RENAME deadline_passed deadline_exceeded
 fn deadline_passed() -> Status {
-    Status::deadline_exceeded("the deadline passed before the answer came")
+    Status::deadline_exceeded("deadline exceeded while waiting for the response")
 }
 
-/// Counts a call as open while it lives.
+/// Counts a call as open until it is dropped.
 pub(super) struct OpenCall {
     open: Rc<Cell<u64>>,
     metrics: Rc<NetMetrics>,
 }
 
 impl OpenCall {
+    //RENAME begin new
     fn begin(open: &Rc<Cell<u64>>, metrics: &Rc<NetMetrics>) -> OpenCall {
         add(open, 1);
         add(&metrics.streams, 1);

@@ -1,4 +1,4 @@
-//! The head of a request.
+//! Request headers of a gRPC call.
 
 use super::connect::Target;
 use crate::grpc::headers::{CONTENT_TYPE_GRPC, ENCODINGS, GRPC_ACCEPT_ENCODING, GRPC_TIMEOUT, append_metadata};
@@ -8,17 +8,17 @@ use http::uri::{Parts, PathAndQuery, Scheme, Uri};
 use http::{Method, Request};
 use proto::rpc::{CallContext, Metadata, Status};
 
-/// Method, address and headers of a call. `metadata` is what every call to this server has.
+/// Builds the method, URI and headers of a call. `metadata` is the channel's metadata, which every call carries.
 ///
 /// # Errors
-/// DEADLINE_EXCEEDED if the deadline has passed, INVALID_ARGUMENT for metadata or a path that cannot be sent.
+/// Returns DEADLINE_EXCEEDED if the deadline has passed, and INVALID_ARGUMENT for an invalid path or invalid metadata.
 pub(crate) fn head(
     target: &Target,
     path: &'static str,
     cx: &CallContext,
     metadata: &Metadata,
 ) -> Result<Request<()>, Status> {
-    let path = PathAndQuery::try_from(path).map_err(|_| Status::invalid_argument(format!("{path:?} is no path")))?;
+    let path = PathAndQuery::try_from(path).map_err(|_| Status::invalid_argument(format!("invalid path {path:?}")))?;
     let mut uri = Parts::default();
     uri.scheme = Some(if target.is_tls { Scheme::HTTPS } else { Scheme::HTTP });
     uri.authority = Some(target.authority.clone());
@@ -42,6 +42,7 @@ pub(crate) fn head(
     Ok(request)
 }
 
+//RENAME fixed insert_fixed_headers
 fn fixed(headers: &mut HeaderMap) {
     const AGENT: HeaderValue = HeaderValue::from_static(concat!("basalt/", env!("CARGO_PKG_VERSION")));
     const CONTENT_TYPE: HeaderName = http::header::CONTENT_TYPE;

@@ -1,4 +1,4 @@
-//! The two halves of a client's call.
+//! The receiving and sending halves of a client call.
 
 use super::OpenCall;
 use crate::grpc::gzip::{self, InflateError};
@@ -23,16 +23,17 @@ enum Stage {
     Headers(ResponseFuture),
     Body(RecvStream, Encoding),
     Trailers(RecvStream),
+    //RENAME Over Finished
     Over,
 }
 
-/// Reads the answers of a call, and its status.
+/// Reads the response messages and the status of a call.
 pub(crate) struct ClientReader {
     stage: Stage,
     deframer: Deframer,
     message_bytes_max: usize,
     timer: Option<Sleep>,
-    /// Weak, so that dropping the sender is the half-close.
+    /// Weak, so that dropping the writer half-closes the stream.
     writer: Weak<ClientWriter>,
     open: Option<OpenCall>,
 }
@@ -54,13 +55,13 @@ impl ClientReader {
         }
     }
 
-    /// Makes it the reading half of a stream: dropping it resets the call.
+    /// Makes this reader the receiving half of a streaming call. Dropping the reader then resets the call.
     pub(crate) fn attach(&mut self, writer: &Rc<ClientWriter>, open: OpenCall) {
         self.writer = Rc::downgrade(writer);
         self.open = Some(open);
     }
 
-    /// The next answer, or `None` once the status OK has come.
+    /// Returns the next response message, or `None` after an OK status.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let result = match self.poll_stages(cx) {
             Poll::Pending => match &mut self.timer {
@@ -94,7 +95,7 @@ impl ClientReader {
                     if parts.status != StatusCode::OK || !headers::is_grpc(&parts.headers) {
                         return Poll::Ready(Err(status::from_http(parts.status)));
                     }
-                    let unknown = |name| Status::internal(format!("answers in unknown encoding {name:?}"));
+                    let unknown = |name| Status::internal(format!("unknown response encoding {name:?}"));
                     let encoding = headers::encoding(&parts.headers).map_err(unknown)?;
                     self.stage = Stage::Body(body, encoding);
                 }
@@ -104,7 +105,7 @@ impl ClientReader {
                             return Poll::Ready(Ok(Some(message.bytes)));
                         }
                         if *encoding == Encoding::Identity {
-                            let status = Status::internal("answer is compressed but names no compression");
+                            let status = Status::internal("the response is compressed, but grpc-encoding is identity");
                             return Poll::Ready(Err(status));
                         }
                         let inflated = gzip::inflate(&message.bytes, self.message_bytes_max).map_err(bad_gzip)?;
@@ -112,7 +113,7 @@ impl ClientReader {
                     }
                     match ready!(body.poll_data(cx)) {
                         Some(Ok(chunk)) => {
-                            // An error means that the stream is gone, and its window with it.
+                            // An error means that the stream is closed, and its window no longer matters.
                             let _ = body.flow_control().release_capacity(chunk.len());
                             self.deframer.feed(chunk);
                         }
@@ -131,7 +132,7 @@ impl ClientReader {
                     let missing = || Status::unknown("the stream ended without a status");
                     let status = status.unwrap_or_else(missing);
                     if status.code == Code::Ok && !self.deframer.is_at_boundary() {
-                        return Poll::Ready(Err(Status::internal("stream ended inside of a message")));
+                        return Poll::Ready(Err(Status::internal("the stream ended in the middle of a message")));
                     }
                     return Poll::Ready(end(status));
                 }
@@ -140,7 +141,7 @@ impl ClientReader {
         }
     }
 
-    /// The call is over: nothing more may be sent.
+    /// Finishes the call. Later sends fail.
     fn finish(&mut self) {
         self.stage = Stage::Over;
         self.timer = None;
@@ -171,6 +172,7 @@ impl Drop for ClientReader {
     }
 }
 
+//RENAME end end_of_stream
 fn end(status: Status) -> Result<Option<Bytes>, Status> {
     if status.code == Code::Ok { Ok(None) } else { Err(status) }
 }
@@ -202,7 +204,8 @@ impl ClientWriter {
         ClientWriter { send: RefCell::new(Some(send)), memory: Rc::clone(memory), pending: Rc::default(), pending_max }
     }
 
-    /// Ends the sending: by a reset, or by just letting go of a stream that the server has ended.
+    /// Stops sending. Resets the stream if `reset` is set; otherwise the server has already finished it.
+    //RENAME end abort
     fn end(&self, reset: Option<Reason>) {
         if let Some(mut send) = self.send.borrow_mut().take()
             && let Some(reason) = reset
@@ -217,10 +220,10 @@ impl RawOutbound for ClientWriter {
     fn poll_send(&self, cx: &mut Context<'_>, message: &mut Option<Bytes>) -> Poll<Result<(), Status>> {
         let mut send = self.send.borrow_mut();
         let Some(stream) = &mut *send else {
-            return Poll::Ready(Err(Status::cancelled("the call is over")));
+            return Poll::Ready(Err(Status::cancelled("the call has finished")));
         };
         if self.memory.is_closed() {
-            return Poll::Ready(Err(Status::unavailable("the connection is gone")));
+            return Poll::Ready(Err(Status::unavailable("the connection is closed")));
         }
         if self.pending.get() >= self.pending_max || !self.memory.has_outbound_room() {
             self.memory.wait_for_outbound_room(cx.waker());
@@ -238,7 +241,7 @@ impl RawOutbound for ClientWriter {
 
     fn close(&self) {
         if let Some(mut send) = self.send.borrow_mut().take() {
-            // The server may have ended the call; then there is nothing to close.
+            // This fails only if the server has already finished the call.
             let _ = send.send_data(OutMessage::end(&self.memory), true);
         }
     }

@@ -1,4 +1,4 @@
-//! What a client's connection runs over: a socket, or TLS on a socket.
+//! The byte stream under a client connection: TCP, or TLS over TCP.
 
 use super::connect::Target;
 use crate::tls::{Tls, TlsStream};
@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// A connected stream of bytes, as a client has it.
+/// A client's connected byte stream.
 pub struct Transport(Kind);
 
 enum Kind {
@@ -19,22 +19,22 @@ enum Kind {
 }
 
 impl Transport {
-    /// Connects to `host:port`, with or without a scheme: for clients that speak HTTP by themselves. It waits for as long
-    /// as the kernel does.
+    /// Connects to `host:port`, with or without a scheme, for a client that implements HTTP itself. Only the kernel's
+    /// connect timeout applies.
     ///
     /// # Errors
-    /// An address that is none, what the kernel says, or why one side does not want the other.
+    /// Fails if the address is invalid, the TCP connection fails, or either side rejects the TLS handshake.
     pub async fn dial(address: &str, tls: Option<&Tls>) -> io::Result<Transport> {
         let target = Target::parse(address, tls.is_some());
         let target = target.map_err(|status| io::Error::new(io::ErrorKind::InvalidInput, status.message))?;
         Transport::connect(&target, tls, None).await
     }
 
-    /// Connects, and shakes hands if there are certificates. `user_timeout` as [`ChannelConfig`](crate::ChannelConfig) has it.
+    /// Connects, and performs the TLS handshake if `tls` is set. See [`crate::ChannelConfig::user_timeout`].
     ///
     /// # Errors
-    /// What the kernel says, or why one side does not want the other. With TLS 1.3 a server's refusal comes after the
-    /// handshake, when something is read for the first time.
+    /// Fails if the TCP connection fails or either side rejects the handshake. With TLS 1.3, the server's rejection
+    /// only shows at the first read.
     pub(crate) async fn connect(
         target: &Target,
         tls: Option<&Tls>,
@@ -44,14 +44,13 @@ impl Transport {
         if let Some(limit) = user_timeout {
             stream.set_user_timeout(limit)?;
         }
-        // Without it small requests wait for acknowledgements; a failure shows at the first write.
+        // Nagle's algorithm would delay small requests. A broken socket fails the first write, so the error is ignored.
         let _ = stream.set_nodelay(true);
         let Some(tls) = tls else {
             return Ok(Transport(Kind::Plain(stream)));
         };
-        let no_name =
-            |_| io::Error::new(io::ErrorKind::InvalidInput, "its host is no name that a certificate can have");
-        let name = ServerName::try_from(target.host.clone()).map_err(no_name)?;
+        let invalid_name = |_| io::Error::new(io::ErrorKind::InvalidInput, "the host is not a valid TLS server name");
+        let name = ServerName::try_from(target.host.clone()).map_err(invalid_name)?;
         tls.refresh().await;
         let mut stream = TlsStream::client(stream, name, tls.client())?;
         stream.handshake().await.map_err(|error| io::Error::new(error.kind(), format!("TLS: {error}")))?;

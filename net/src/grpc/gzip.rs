@@ -1,4 +1,4 @@
-//! gzip of single messages, with a bound on what a small message may grow to.
+//! Per-message gzip, with a limit on the decompressed size.
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -8,23 +8,23 @@ use std::io::Read;
 /// Messages smaller than this are not worth compressing.
 pub(crate) const COMPRESS_BYTES_MIN: usize = 1024;
 
-/// No byte of deflate's stands for more than this many (zlib's technical notes say 1032).
+/// Deflate's maximum compression ratio, according to zlib's technical notes.
 const DEFLATE_RATIO_MAX: usize = 1032;
 
 /// Why a message could not be inflated.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InflateError {
-    #[error("message inflates beyond the limit of {0} bytes")]
+    #[error("the decompressed message exceeds the limit of {0} bytes")]
     TooLarge(usize),
-    #[error("message is not valid gzip")]
+    #[error("the message is not valid gzip")]
     Corrupt,
 }
 
-/// What `message` says that it inflates to, in bytes: its last four (RFC 1952, section 2.3.1). [`inflate`] holds it to
-/// that, so that memory can be set aside before.
+/// Returns the decompressed size that `message` declares in its last four bytes (RFC 1952, section 2.3.1). [`inflate`]
+/// enforces that size, so the caller can reserve memory in advance.
 ///
 /// # Errors
-/// [`InflateError`] if that is above `bytes_max`, or more than deflate can make of so few bytes.
+/// Fails if the size exceeds `bytes_max`, or is impossible for a message of this length.
 pub(crate) fn inflated_len(message: &[u8], bytes_max: usize) -> Result<usize, InflateError> {
     let (_, last) = message.split_last_chunk::<4>().ok_or(InflateError::Corrupt)?;
     let len = u32::from_le_bytes(*last) as usize;
@@ -37,10 +37,10 @@ pub(crate) fn inflated_len(message: &[u8], bytes_max: usize) -> Result<usize, In
     Ok(len)
 }
 
-/// Inflates `message`, to at most `bytes_max`. Cost: CPU in proportion to the result.
+/// Decompresses `message` to at most `bytes_max` bytes. The CPU cost is proportional to the output.
 ///
 /// # Errors
-/// [`InflateError`] as `inflated_len`, or if the message is no gzip or inflates to another length than it says.
+/// Fails as `inflated_len` does, or if the message is not valid gzip or differs from its declared size.
 pub fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, InflateError> {
     let len = inflated_len(message, bytes_max)?;
     let mut out = Vec::with_capacity(len);
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_compressed_inflates_to_the_same() {
+    fn compression_round_trips() {
         let message: Vec<u8> = (0..100_000u32).map(|i| (i % 251) as u8).collect();
         let small = deflate(&message);
         assert!(small.len() < message.len() / 4);
@@ -78,24 +78,24 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_held_to_the_length_that_it_says() {
+    fn the_declared_size_is_enforced() {
         let whole = deflate(&vec![0; 100_000]);
         assert_eq!(inflated_len(&whole, 100_000), Ok(100_000));
-        for said in [0u32, 99_999, 100_001] {
-            let mut lie = whole.to_vec();
-            let at = lie.len() - 4;
-            lie[at..].copy_from_slice(&said.to_le_bytes());
-            assert_eq!(inflate(&lie, 1 << 20), Err(InflateError::Corrupt), "says {said}");
+        for declared in [0u32, 99_999, 100_001] {
+            let mut forged = whole.to_vec();
+            let at = forged.len() - 4;
+            forged[at..].copy_from_slice(&declared.to_le_bytes());
+            assert_eq!(inflate(&forged, 1 << 20), Err(InflateError::Corrupt), "declares {declared}");
         }
-        let mut wild = whole.to_vec();
-        let at = wild.len() - 4;
-        wild[at..].copy_from_slice(&(200u32 << 20).to_le_bytes());
-        assert_eq!(inflated_len(&wild, 256 << 20), Err(InflateError::Corrupt), "more than deflate can");
+        let mut impossible = whole.to_vec();
+        let at = impossible.len() - 4;
+        impossible[at..].copy_from_slice(&(200u32 << 20).to_le_bytes());
+        assert_eq!(inflated_len(&impossible, 256 << 20), Err(InflateError::Corrupt), "exceeds deflate's ratio");
         assert_eq!(inflate(&deflate(b""), 0), Ok(Bytes::new()));
     }
 
     #[test]
-    fn junk_and_cut_streams_are_corrupt() {
+    fn garbage_and_truncated_streams_are_corrupt() {
         assert_eq!(inflate(b"not gzip", 100), Err(InflateError::Corrupt));
         let whole = deflate(b"some text that is long enough");
         assert_eq!(inflate(&whole[..whole.len() - 9], 100), Err(InflateError::Corrupt));

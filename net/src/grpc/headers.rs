@@ -1,4 +1,4 @@
-//! Header maps of gRPC: custom metadata, content types and encodings.
+//! gRPC headers: custom metadata, content types and encodings.
 
 use base64::Engine;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -23,8 +23,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// Whether a request or answer with this content type is gRPC: `application/grpc`, alone or with `+proto` or
-/// parameters.
+/// Returns whether the content type is `application/grpc`, optionally with `+proto` or parameters.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let Some(value) = headers.get(http::header::CONTENT_TYPE) else {
         return false;
@@ -37,14 +36,14 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     }
 }
 
-/// How the messages of the other side are compressed.
+/// The compression of the peer's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
     Identity,
     Gzip,
 }
 
-/// Reads `grpc-encoding`; the error is the name of an encoding that we do not know.
+/// Parses `grpc-encoding`. The error is the name of an unsupported encoding.
 pub fn encoding(headers: &HeaderMap) -> Result<Encoding, String> {
     match headers.get(GRPC_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(Encoding::Identity),
@@ -53,7 +52,7 @@ pub fn encoding(headers: &HeaderMap) -> Result<Encoding, String> {
     }
 }
 
-/// Whether the other side's `grpc-accept-encoding` names gzip.
+/// Returns whether the peer's `grpc-accept-encoding` includes gzip.
 pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     headers
         .get_all(GRPC_ACCEPT_ENCODING)
@@ -61,7 +60,7 @@ pub fn accepts_gzip(headers: &HeaderMap) -> bool {
         .any(|value| value.as_bytes().split(|byte| *byte == b',').any(|name| name.trim_ascii() == b"gzip"))
 }
 
-/// The custom metadata among `headers`. Values of `-bin` names that are no base64 are left out.
+/// Extracts the custom metadata from `headers`. Skips `-bin` values that are not valid base64.
 pub fn metadata(headers: &HeaderMap) -> Metadata {
     let mut metadata = Metadata::new();
     for (name, value) in headers {
@@ -93,27 +92,27 @@ fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
 /// Adds custom metadata to `headers`.
 ///
 /// # Errors
-/// INVALID_ARGUMENT for a name or value that HTTP/2 cannot carry, or a name that is not the caller's to set.
+/// Returns INVALID_ARGUMENT for a reserved name, or for a name or value that HTTP/2 cannot carry.
 pub fn append_metadata(headers: &mut HeaderMap, metadata: &Metadata) -> Result<(), Status> {
     for (name, value) in metadata.iter() {
         let bad = |what: &str| Status::invalid_argument(format!("metadata {name:?} {what}"));
         if is_reserved(name) {
-            return Err(bad("is a name that gRPC uses itself"));
+            return Err(bad("has a reserved name"));
         }
-        let header = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad("is no header name"))?;
+        let header = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad("has an invalid name"))?;
         let value = if name.ends_with("-bin") {
             HeaderValue::try_from(BASE64.encode(value))
         } else {
             HeaderValue::from_bytes(value)
         };
         headers
-            .try_append(header, value.map_err(|_| bad("has a value that is no header value"))?)
-            .map_err(|_| bad("is one too many"))?;
+            .try_append(header, value.map_err(|_| bad("has an invalid value"))?)
+            .map_err(|_| bad("exceeds the header limit"))?;
     }
     Ok(())
 }
 
-/// Names that belong to HTTP/2 and gRPC and are not custom metadata.
+/// Returns whether `name` belongs to HTTP/2 or gRPC rather than to custom metadata.
 fn is_reserved(name: &str) -> bool {
     name.starts_with("grpc-")
         || matches!(
@@ -151,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn encodings_are_told_apart() {
+    fn encodings_are_parsed() {
         assert_eq!(encoding(&HeaderMap::new()), Ok(Encoding::Identity));
         assert_eq!(encoding(&with("grpc-encoding", "gzip")), Ok(Encoding::Gzip));
         assert_eq!(encoding(&with("grpc-encoding", "snappy")), Err("snappy".to_string()));
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_survives_the_headers() {
+    fn metadata_round_trips_through_headers() {
         let mut metadata = Metadata::new();
         metadata.push("tikv-forwarded-host", "127.0.0.1:20160");
         metadata.push("trace-bin", vec![0, 255, 10]);
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_that_cannot_be_sent_is_refused() {
+    fn invalid_metadata_is_rejected() {
         for (name, value) in [("grpc-timeout", "1S"), ("te", "x"), ("with space", "x"), ("line", "a\nb")] {
             let mut metadata = Metadata::new();
             metadata.push(name, value);

@@ -1,20 +1,20 @@
-//! gRPC's message framing: one byte that says whether the message is compressed, four of length, the message.
+//! gRPC message framing: a one-byte compressed flag, a four-byte length, and the message.
 
 use bytes::{Buf, Bytes};
 
-/// Bytes before each message.
 pub(crate) const PREFIX_BYTES: usize = 5;
-/// A message that spans chunks gets room for so many times what has arrived of it.
+/// The buffer of a message that spans chunks grows to this multiple of the bytes received.
+//RENAME GROWTH GROWTH_FACTOR
 const GROWTH: usize = 4;
 
-/// One message as it came, still compressed if `is_compressed`.
+/// A received message, not yet decompressed.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Framed {
     pub is_compressed: bool,
     pub bytes: Bytes,
 }
 
-/// Why a byte stream is not a stream of messages.
+/// An error in the message framing.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("message of {0} bytes is larger than the limit of {1}")]
@@ -23,10 +23,10 @@ pub enum FrameError {
     BadFlag(u8),
 }
 
-/// Cuts a stream of chunks into messages.
+/// Splits a stream of chunks into messages.
 ///
-/// A message that lies within one chunk is a slice of it; one that spans chunks is copied together once, into memory
-/// that grows as the message arrives, so that a large announced length costs nothing by itself.
+/// A message within one chunk is a slice of that chunk. A message that spans chunks is copied into a buffer that grows
+/// as data arrives, so a large declared length alone allocates nothing.
 #[derive(Debug)]
 pub struct Deframer {
     chunk: Bytes,
@@ -41,13 +41,13 @@ impl Deframer {
         Deframer { chunk: Bytes::new(), prefix: [0; PREFIX_BYTES], prefix_len: 0, body: Vec::new(), message_bytes_max }
     }
 
-    /// Takes the next chunk. Only after [`Deframer::next_message`] has answered `None`.
+    /// Supplies the next chunk. Call it only after [`Deframer::next_message`] has returned `None`.
     pub fn feed(&mut self, chunk: Bytes) {
-        debug_assert!(self.chunk.is_empty(), "the chunk before is used up");
+        debug_assert!(self.chunk.is_empty(), "the previous chunk was not consumed");
         self.chunk = chunk;
     }
 
-    /// The next complete message, or `None` if more bytes are needed.
+    /// Returns the next complete message, or `None` if more bytes are needed.
     pub fn next_message(&mut self) -> Result<Option<Framed>, FrameError> {
         if self.prefix_len < PREFIX_BYTES && !self.take_prefix()? {
             return Ok(None);
@@ -68,18 +68,18 @@ impl Deframer {
         Ok(Some(Framed { is_compressed: self.prefix[0] == 1, bytes }))
     }
 
-    /// Bytes of the incomplete message so far.
+    /// Returns the number of buffered bytes of the incomplete message.
     pub(crate) fn partial_bytes(&self) -> usize {
         self.body.len()
     }
 
-    /// True between messages: the stream may end here.
+    /// Returns whether no message is partly received, so that the stream may end.
     pub fn is_at_boundary(&self) -> bool {
         self.prefix_len == 0 && self.chunk.is_empty()
     }
 
-    /// Moves `count` bytes of the chunk to the body. That grows only when it is full: an allocator copies all of a block that it
-    /// moves, so that room which nobody has used becomes resident.
+    /// Moves `count` bytes from the chunk to the body. The body grows only when it is full, because a reallocation
+    /// copies the whole block and makes unused capacity resident.
     fn gather(&mut self, count: usize) {
         let needed = self.body.len() + count;
         if needed > self.body.capacity() {
@@ -111,7 +111,7 @@ impl Deframer {
     }
 }
 
-/// The five bytes before a message of `len` bytes.
+/// Returns the five-byte prefix for a message of `len` bytes.
 pub fn prefix(is_compressed: bool, len: usize) -> [u8; PREFIX_BYTES] {
     let [a, b, c, d] = u32::try_from(len).expect("callers bound messages below 4 GiB").to_be_bytes();
     [u8::from(is_compressed), a, b, c, d]
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn any_cut_of_the_stream_gives_the_same_messages() {
+    fn any_chunking_yields_the_same_messages() {
         let messages: [&[u8]; 4] = [b"", b"one", b"a longer second message", b""];
         let stream = stream_of(&messages);
         for step in 1..=stream.len() {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_inside_a_message_is_no_boundary() {
+    fn a_partial_message_is_not_a_boundary() {
         let stream = stream_of(&[b"hello"]);
         for cut in 1..stream.len() {
             let mut deframer = Deframer::new(100);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn too_large_and_malformed_are_told_before_the_body_comes() {
+    fn an_invalid_prefix_fails_before_the_body_arrives() {
         let mut deframer = Deframer::new(10);
         deframer.feed(Bytes::from_static(&[0, 0, 0, 0, 11]));
         assert_eq!(deframer.next_message(), Err(FrameError::TooLarge(11, 10)));
@@ -183,10 +183,10 @@ mod tests {
     fn a_body_grows_only_when_it_is_full() {
         let mut deframer = Deframer::new(1 << 20);
         for chunk in stream_of(&[&[7; 100_000]]).chunks(1000).take(100) {
-            let room = deframer.body.capacity();
+            let capacity = deframer.body.capacity();
             deframer.feed(Bytes::copy_from_slice(chunk));
             assert_eq!(deframer.next_message(), Ok(None));
-            assert_eq!(deframer.body.capacity() > room, deframer.body.len() > room);
+            assert_eq!(deframer.body.capacity() > capacity, deframer.body.len() > capacity);
             assert!(deframer.body.capacity() <= 100_000);
         }
     }

@@ -1,4 +1,4 @@
-//! What gRPC puts on top of HTTP/2: message framing, time-outs, metadata, statuses, compression. Pure.
+//! The gRPC layer over HTTP/2: message framing, timeouts, metadata, statuses and compression. It performs no I/O.
 
 pub mod gzip;
 pub mod headers;

@@ -1,4 +1,4 @@
-//! Statuses as headers, and HTTP/2's own failures as statuses.
+//! Conversion of gRPC statuses to and from headers, and of HTTP/2 errors to statuses.
 
 use super::headers::{CONTENT_TYPE_GRPC, GRPC_MESSAGE, GRPC_STATUS};
 use h2::Reason;
@@ -7,27 +7,27 @@ use http::header::{HeaderMap, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use proto::rpc::{Code, Status};
 
-/// Longest message that is sent, in bytes of UTF-8, so that its header stays below what clients take (8 KiB in gRPC
-/// core, percent-encoding trebles).
+/// Maximum size of a sent status message, in UTF-8 bytes. Percent-encoding can triple it, and the header must stay
+/// below the 8 KiB that gRPC core accepts.
 const MESSAGE_BYTES_MAX: usize = 2048;
 /// The ASCII characters that are percent-encoded in `grpc-message`. Non-ASCII bytes always are.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// The trailers of a call that went well.
+/// Returns the trailers of a successful call.
 pub(crate) fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
     trailers
 }
 
-/// The trailers of a call that ended with `status`.
+/// Returns the trailers of a call that finished with `status`.
 pub fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(3);
     write(&mut trailers, status);
     trailers
 }
 
-/// The headers of a call that ends at once: HTTP/2 sees a header block and the end of the stream.
+/// Returns the headers of a Trailers-Only response, which is a single header block that ends the stream.
 pub(crate) fn trailers_only(status: &Status) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(4);
     headers.insert(http::header::CONTENT_TYPE, CONTENT_TYPE_GRPC);
@@ -43,6 +43,7 @@ fn write(headers: &mut HeaderMap, status: &Status) {
     }
 }
 
+//RENAME shortened truncated
 fn shortened(message: &str) -> &str {
     let mut end = message.len().min(MESSAGE_BYTES_MAX);
     while !message.is_char_boundary(end) {
@@ -51,7 +52,7 @@ fn shortened(message: &str) -> &str {
     &message[..end]
 }
 
-/// The status in trailers or trailers-only headers; `None` if they have none.
+/// Returns the status in trailers or Trailers-Only headers, if there is one.
 pub fn read(headers: &HeaderMap) -> Option<Status> {
     let code = std::str::from_utf8(headers.get(GRPC_STATUS)?.as_bytes()).ok();
     let number = code.and_then(|text| text.parse().ok()).unwrap_or(Code::Unknown.number());
@@ -60,7 +61,7 @@ pub fn read(headers: &HeaderMap) -> Option<Status> {
     Some(Status::new(Code::from_number(number), message.unwrap_or_default()))
 }
 
-/// What an HTTP status without a gRPC status means, by gRPC's table.
+/// Maps the HTTP status of a response without a gRPC status, as the gRPC specification defines.
 pub(crate) fn from_http(status: StatusCode) -> Status {
     let code = match status.as_u16() {
         400 => Code::Internal,
@@ -73,7 +74,7 @@ pub(crate) fn from_http(status: StatusCode) -> Status {
     Status::new(code, format!("HTTP status {status} without a gRPC status"))
 }
 
-/// What a failure of HTTP/2 means for a call.
+/// Maps an HTTP/2 error to the status of a call.
 pub(crate) fn from_h2(error: &h2::Error) -> Status {
     let code = match error.reason() {
         Some(Reason::REFUSED_STREAM) => Code::Unavailable,
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_survive_the_trailers() {
+    fn statuses_round_trip_through_trailers() {
         for status in [Status::new(Code::Ok, ""), Status::unavailable("später: 100%\n"), Status::unauthenticated("no")]
         {
             assert_eq!(read(&trailers(&status)), Some(status.clone()));
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_message_is_cut_at_a_character() {
+    fn a_long_message_is_truncated_at_a_character_boundary() {
         let long = "é".repeat(5000);
         let status = read(&trailers(&Status::internal(long))).expect("written above");
         assert_eq!(status.message, "é".repeat(1024));

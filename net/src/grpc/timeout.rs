@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Reads a `grpc-timeout` value such as `200m`. `None` if it is malformed.
+/// Parses a `grpc-timeout` value such as `200m`. Returns `None` if it is malformed.
 pub fn parse(value: &[u8]) -> Option<Duration> {
     let (&unit, digits) = value.split_last()?;
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
@@ -20,8 +20,7 @@ pub fn parse(value: &[u8]) -> Option<Duration> {
     }
 }
 
-/// Writes `timeout` as a `grpc-timeout` value, in the finest unit that holds it; rounded up, so that a peer never
-/// gives up before we do.
+/// Formats `timeout` in the finest unit that fits. Rounds up, so that the server never times out before the client.
 pub fn format(timeout: Duration) -> String {
     const LARGEST: u128 = 99_999_999;
     let units: [(u128, char); 6] = [
@@ -46,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_unit_is_read() {
+    fn every_unit_is_parsed() {
         assert_eq!(parse(b"2S"), Some(Duration::from_secs(2)));
         assert_eq!(parse(b"200m"), Some(Duration::from_millis(200)));
         assert_eq!(parse(b"7u"), Some(Duration::from_micros(7)));
@@ -63,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back_no_shorter() {
+    fn formatting_never_rounds_down() {
         for nanos in [0u64, 1, 99_999_999, 100_000_000, 1_500_000_000, 86_400_000_000_000, u64::MAX] {
             let timeout = Duration::from_nanos(nanos);
             let text = format(timeout);

@@ -1,7 +1,7 @@
 //! The HTTP/1.1 server for status pages and PD's REST API.
 //!
-//! hyper parses and encodes messages. This module bounds request bodies, and [`stream`] applies the timeouts. hyper's own
-//! timers and its `Date` header are off, so the system clock cannot affect a simulated run.
+//! hyper parses and encodes messages. This module bounds request bodies, and [`stream`] applies the timeouts.
+//! hyper's timers and `Date` header are off, so the system clock cannot affect a simulated run.
 
 mod stream;
 

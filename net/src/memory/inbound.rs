@@ -1,4 +1,4 @@
-//! What requests are charged, and the line of those that wait for memory.
+//! Memory accounting for requests, and the queue of streams that wait for the inbound quota.
 
 use super::{ConnectionMemory, CoreMemory, push_waker};
 use crate::metrics::{add, sub};
@@ -7,27 +7,31 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-/// A stream's place in the queue of those that owe.
+/// A stream's entry in the core's wait queue.
+//RENAME Place Waiter
 pub(super) struct Place {
     pub(super) waker: RefCell<Option<Waker>>,
 }
 
-/// Where a stream stands in the line for memory.
+/// A stream's position in the core's wait queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Line QueuePosition
 pub(crate) enum Line {
-    /// It does not wait for memory.
+    //RENAME No NotQueued
     No,
-    /// Somewhere behind the head.
+    //RENAME Waits Queued
     Waits,
-    /// At the head: it may go beyond the budgets until its message is complete.
+    /// First in the queue. The stream may exceed the quotas until its message is complete.
     Head,
 }
 
-/// What one stream's requests take.
+/// The memory charged to one stream's requests.
 pub(crate) struct InboundCharge {
     memory: Rc<ConnectionMemory>,
     bytes: u64,
+    //RENAME owed unreleased
     owed: usize,
+    //RENAME place waiter
     place: Option<Rc<Place>>,
 }
 
@@ -36,97 +40,101 @@ impl InboundCharge {
         InboundCharge { memory: Rc::clone(memory), bytes: 0, owed: 0, place: None }
     }
 
-    /// Charges `bytes` that arrived through the stream's window; the window is to be released for them.
+    /// Charges received bytes, and records that their flow-control window must be released.
+    //RENAME arrived record_received
     pub(crate) fn arrived(&mut self, bytes: usize) {
         self.take(bytes);
         self.owed += bytes;
     }
 
+    //RENAME take charge
     fn take(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
         add(&self.memory.inbound, bytes as u64);
         add(&self.memory.core.metrics.inbound_bytes, bytes as u64);
     }
 
-    /// Releases window for what arrived if the budgets allow. If not, and the stream is in the midst of a message, it
-    /// gets in line: the first of the line may go beyond the budgets, the others are woken when that changes. Between
-    /// messages it is just woken when there is room.
+    /// Releases the window for received bytes if the quotas allow it. Otherwise a stream in the middle of a message
+    /// joins the wait queue, whose head may exceed the quotas. A stream between messages is woken when memory is freed.
     pub(crate) fn release(&mut self, flow: &mut FlowControl, is_inside_message: bool, cx: &mut Context<'_>) {
         if self.owed == 0 {
             return;
         }
-        let mut may = self.memory.has_inbound_room();
-        if !may && is_inside_message {
-            may = self.line_up(cx);
-        } else if !may {
+        let mut is_allowed = self.memory.has_inbound_room();
+        if !is_allowed && is_inside_message {
+            is_allowed = self.line_up(cx);
+        } else if !is_allowed {
             push_waker(&mut self.memory.core.inbound_waiters.borrow_mut(), cx.waker());
         }
-        if may {
+        if is_allowed {
             self.release_now(flow);
         }
     }
 
-    /// Releases window for what arrived, whatever the budgets say.
+    /// Releases the window for received bytes regardless of the quotas.
     pub(crate) fn release_now(&mut self, flow: &mut FlowControl) {
         if self.owed > 0 {
-            // An error means that the stream is gone, and its window with it.
+            // An error means that the stream is closed, and its window no longer matters.
             let _ = flow.release_capacity(std::mem::take(&mut self.owed));
         }
     }
 
-    /// Charges `bytes` that a message will have when it is inflated, if the budgets allow all of them, or if the stream
-    /// is the first of the line. If not, it gets in line.
+    /// Charges a message's decompressed size, if it fits the quotas or the stream heads the wait queue. Otherwise the
+    /// stream stays queued, and the result is `false`.
     pub(crate) fn reserve(&mut self, bytes: usize, cx: &mut Context<'_>) -> bool {
-        let may = self.memory.has_inbound_room_for(bytes as u64) || self.line_up(cx);
-        if may {
+        let is_allowed = self.memory.has_inbound_room_for(bytes as u64) || self.line_up(cx);
+        if is_allowed {
             self.take(bytes);
             self.completed();
         }
-        may
+        is_allowed
     }
 
-    /// Gets in line, if the stream is not there, and says whether it is the first.
+    /// Joins the wait queue if necessary. Returns whether the stream is at its head.
+    //RENAME line_up enqueue
     pub(super) fn line_up(&mut self, cx: &mut Context<'_>) -> bool {
         let core = &self.memory.core;
-        let place = self.place.get_or_insert_with(|| {
-            let place = Rc::new(Place { waker: RefCell::default() });
-            core.queue.borrow_mut().push_back(Rc::clone(&place));
-            place
+        let waiter = self.place.get_or_insert_with(|| {
+            let waiter = Rc::new(Place { waker: RefCell::default() });
+            core.queue.borrow_mut().push_back(Rc::clone(&waiter));
+            waiter
         });
-        *place.waker.borrow_mut() = Some(cx.waker().clone());
-        core.is_head(place)
+        *waiter.waker.borrow_mut() = Some(cx.waker().clone());
+        core.is_head(waiter)
     }
 
-    /// Whether window is still to be released.
+    //RENAME is_owing has_unreleased_window
     pub(crate) fn is_owing(&self) -> bool {
         self.owed > 0
     }
 
-    /// Where the stream stands in the line for memory.
+    //RENAME line queue_position
     pub(crate) fn line(&self) -> Line {
         match &self.place {
             None => Line::No,
-            Some(place) if self.memory.core.is_head(place) => Line::Head,
+            Some(waiter) if self.memory.core.is_head(waiter) => Line::Head,
             Some(_) => Line::Waits,
         }
     }
 
-    /// The message is complete: the stream leaves the line. The first stays until the message is used up; if it made
-    /// room for the next one now, each in turn would go beyond the budgets.
+    /// Leaves the wait queue after a complete message. The head stays until its message is consumed; otherwise every
+    /// queued stream would exceed the quotas in turn.
+    //RENAME completed finish_message
     pub(crate) fn completed(&mut self) {
         if self.line() == Line::Waits {
             self.leave();
         }
     }
 
-    /// The messages so far are used up.
+    /// Frees the charge for the consumed messages.
+    //RENAME settle discharge
     pub(crate) fn settle(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if bytes > 0 {
             sub(&self.memory.inbound, bytes);
             let core = &self.memory.core;
             sub(&core.metrics.inbound_bytes, bytes);
-            // Others may wait for the core's room only, whatever this connection still holds.
+            // Other connections may wait only for the core's quota, so this connection's own usage does not matter.
             if core.metrics.inbound_bytes.get() <= core.inbound_max {
                 core.wake_queue();
             }
@@ -134,9 +142,10 @@ impl InboundCharge {
         self.leave();
     }
 
+    //RENAME leave dequeue
     fn leave(&mut self) {
-        if let Some(place) = self.place.take() {
-            self.memory.core.leave(&place);
+        if let Some(waiter) = self.place.take() {
+            self.memory.core.leave(&waiter);
         }
     }
 }
@@ -147,14 +156,14 @@ impl Drop for InboundCharge {
     }
 }
 
-/// What the body of an HTTP/1.1 request takes.
+/// A charge against the core's inbound quota, for an HTTP/1.1 body or large gRPC headers.
 pub(crate) struct BodyCharge {
     core: Rc<CoreMemory>,
     bytes: u64,
 }
 
 impl BodyCharge {
-    /// `None` if the core has no room for `bytes` more. Nothing is always room for.
+    /// Returns `None` if `bytes` do not fit the core's quota. Zero bytes always fit.
     pub(crate) fn new(core: &Rc<CoreMemory>, bytes: usize) -> Option<BodyCharge> {
         let bytes = bytes as u64;
         if bytes > 0 && core.metrics.inbound_bytes.get() + bytes > core.inbound_max {

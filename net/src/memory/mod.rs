@@ -1,14 +1,13 @@
-//! What the messages of a core's connections take, and who must wait when it is too much.
+//! Memory quotas for the messages of a core's connections.
 //!
-//! Inbound: bytes are charged to their connection and to the core as they arrive. Over either limit the stream gets
-//! no more window (it *owes* a release), so the client stops sending; nothing is an error yet. Streams that owe stand in
-//! one queue per core, and the one at its head goes on beyond the limits, so that there is always progress; it stays
-//! there until its message is used up, so that no more than one message at a time is beyond them. What a compressed
-//! message inflates to is charged before. Who makes no progress for `memory_wait` is answered RESOURCE_EXHAUSTED by
-//! its connection.
+//! Inbound: received bytes are charged to the connection and to the core. Above either quota, the stream's flow-control
+//! window is not released, which stops the client without an error. Such streams wait in one queue per core. The head
+//! of the queue may exceed the quotas, which ensures progress. It stays at the head until its message is consumed, so
+//! only one message at a time exceeds them. A compressed message's full size is charged before decompression. A call
+//! that makes no progress for `memory_wait` fails with RESOURCE_EXHAUSTED.
 //!
-//! Outbound: answers are charged until h2 has passed them to the socket's buffer. Over a limit, handlers that stream
-//! wait, and a connection takes no new calls.
+//! Outbound: responses are charged until h2 copies them to the write buffer. Above a quota, streaming handlers wait,
+//! and the connection accepts no new calls.
 
 mod inbound;
 mod outbound;
@@ -24,21 +23,22 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::task::Waker;
 
-/// What a connection may always have waiting to be written, however full the core is.
+/// A connection may queue this many response bytes even if the core's quota is exhausted.
+//RENAME OUTBOUND_ALWAYS_BYTES OUTBOUND_GUARANTEED_BYTES
 const OUTBOUND_ALWAYS_BYTES: u64 = 256 << 10;
 
-/// The metadata by which a client says that its connection carries little. The server then reserves only a small window for it.
+/// The metadata key with which a client marks a low-traffic connection. The server then reserves only a small window.
 pub const SMALL_WINDOW: &str = "basalt-small-window";
 const SMALL_WINDOW_BYTES: u32 = 1 << 20;
 
-/// The budgets of one core.
+/// The memory quotas of one core.
 pub(crate) struct CoreMemory {
     inbound_max: u64,
     outbound_max: u64,
     window_left: Cell<u64>,
     queue: RefCell<VecDeque<Rc<Place>>>,
     inbound_waiters: RefCell<Vec<Waker>>,
-    /// Connections with calls that wait for the core's room; each is there once.
+    /// Connections with calls that wait for the core's outbound quota. Each appears once.
     outbound_waiters: RefCell<Vec<Weak<ConnectionMemory>>>,
     metrics: Rc<NetMetrics>,
 }
@@ -57,8 +57,8 @@ impl CoreMemory {
     }
 
     fn wake_queue(&self) {
-        for place in self.queue.borrow().iter() {
-            if let Some(waker) = place.waker.borrow_mut().take() {
+        for waiter in self.queue.borrow().iter() {
+            if let Some(waker) = waiter.waker.borrow_mut().take() {
                 waker.wake();
             }
         }
@@ -69,7 +69,6 @@ impl CoreMemory {
         self.metrics.outbound_bytes.get() >= self.outbound_max
     }
 
-    /// Wakes the calls of all connections that wait for the core's room.
     fn wake_outbound(&self) {
         for memory in self.outbound_waiters.take().iter().filter_map(Weak::upgrade) {
             memory.waits_for_core.set(false);
@@ -77,20 +76,21 @@ impl CoreMemory {
         }
     }
 
-    fn is_head(&self, place: &Rc<Place>) -> bool {
-        self.queue.borrow().front().is_some_and(|head| Rc::ptr_eq(head, place))
+    fn is_head(&self, waiter: &Rc<Place>) -> bool {
+        self.queue.borrow().front().is_some_and(|head| Rc::ptr_eq(head, waiter))
     }
 
-    fn leave(&self, place: &Rc<Place>) {
-        let was_head = self.is_head(place);
-        self.queue.borrow_mut().retain(|other| !Rc::ptr_eq(other, place));
+    //RENAME leave dequeue
+    fn leave(&self, waiter: &Rc<Place>) {
+        let was_head = self.is_head(waiter);
+        self.queue.borrow_mut().retain(|other| !Rc::ptr_eq(other, waiter));
         if was_head {
             self.wake_queue();
         }
     }
 }
 
-/// The budgets of one connection.
+/// The memory quotas of one connection.
 pub(crate) struct ConnectionMemory {
     core: Rc<CoreMemory>,
     inbound: Cell<u64>,
@@ -98,8 +98,9 @@ pub(crate) struct ConnectionMemory {
     outbound: Cell<u64>,
     outbound_max: u64,
     outbound_waiters: RefCell<Vec<Waker>>,
-    /// It stands among the core's waiters.
+    /// Whether this connection is in the core's `outbound_waiters`.
     waits_for_core: Cell<bool>,
+    //RENAME me weak_self
     me: Weak<ConnectionMemory>,
     has_drained: Cell<bool>,
     is_closed: Cell<bool>,
@@ -108,14 +109,14 @@ pub(crate) struct ConnectionMemory {
 }
 
 impl ConnectionMemory {
-    /// Takes a connection's window from the core, or HTTP/2's 64 KiB if the core has too little left.
+    /// Reserves the connection's window from the core. If too little is left, the connection keeps HTTP/2's 64 KiB.
     pub(crate) fn new(core: &Rc<CoreMemory>, config: &ServerConfig) -> Rc<ConnectionMemory> {
-        let asked = u64::from(config.connection_window_bytes);
-        let is_granted = asked <= core.window_left.get();
+        let requested = u64::from(config.connection_window_bytes);
+        let is_granted = requested <= core.window_left.get();
         if is_granted {
-            core.window_left.set(core.window_left.get() - asked);
+            core.window_left.set(core.window_left.get() - requested);
         }
-        Rc::new_cyclic(|me| ConnectionMemory {
+        Rc::new_cyclic(|weak_self| ConnectionMemory {
             core: Rc::clone(core),
             inbound: Cell::new(0),
             inbound_max: config.connection_inbound_bytes,
@@ -123,7 +124,7 @@ impl ConnectionMemory {
             outbound_max: config.connection_outbound_bytes,
             outbound_waiters: RefCell::default(),
             waits_for_core: Cell::new(false),
-            me: Weak::clone(me),
+            me: Weak::clone(weak_self),
             has_drained: Cell::new(false),
             is_closed: Cell::new(false),
             frames_sent: Cell::new(0),
@@ -131,12 +132,12 @@ impl ConnectionMemory {
         })
     }
 
-    /// The window to announce, or 0 for HTTP/2's default.
+    /// Returns the window to announce, or 0 for HTTP/2's default.
     pub(crate) fn window_bytes(&self) -> u32 {
         self.window.get()
     }
 
-    /// Returns all but [`SMALL_WINDOW_BYTES`] of the window to the core. The new window, if it has shrunk.
+    /// Returns all but [`SMALL_WINDOW_BYTES`] of the window to the core. The result is the new window, if it shrank.
     pub(crate) fn shrink_window(&self) -> Option<u32> {
         let spare = self.window.get().checked_sub(SMALL_WINDOW_BYTES).filter(|spare| *spare > 0)?;
         self.core.window_left.set(self.core.window_left.get() + u64::from(spare));
@@ -144,28 +145,31 @@ impl ConnectionMemory {
         Some(SMALL_WINDOW_BYTES)
     }
 
+    //RENAME has_inbound_room has_inbound_quota
     fn has_inbound_room(&self) -> bool {
         self.inbound.get() <= self.inbound_max && self.core.metrics.inbound_bytes.get() <= self.core.inbound_max
     }
 
-    /// Whether `bytes` more stay within the budgets.
+    //RENAME has_inbound_room_for has_inbound_quota_for
     fn has_inbound_room_for(&self, bytes: u64) -> bool {
         self.inbound.get() + bytes <= self.inbound_max
             && self.core.metrics.inbound_bytes.get() + bytes <= self.core.inbound_max
     }
 
-    /// Whether another answer may be queued, or another call taken.
+    /// Returns whether the connection may queue another response or accept another call.
+    //RENAME has_outbound_room has_outbound_quota
     pub(crate) fn has_outbound_room(&self) -> bool {
-        let here = self.outbound.get();
-        here < self.outbound_max && (!self.core.is_outbound_full() || here < OUTBOUND_ALWAYS_BYTES)
+        let queued = self.outbound.get();
+        queued < self.outbound_max && (!self.core.is_outbound_full() || queued < OUTBOUND_ALWAYS_BYTES)
     }
 
-    /// Bytes of answers that are not yet in the socket's buffer.
+    /// Returns the number of response bytes not yet copied to the write buffer.
     pub(crate) fn outbound_bytes(&self) -> u64 {
         self.outbound.get()
     }
 
-    /// Wakes `waker` when there may be room for answers again.
+    /// Registers `waker` to be woken when outbound quota may be available.
+    //RENAME wait_for_outbound_room wait_for_outbound_quota
     pub(crate) fn wait_for_outbound_room(&self, waker: &Waker) {
         push_waker(&mut self.outbound_waiters.borrow_mut(), waker);
         if self.core.is_outbound_full() && !self.waits_for_core.replace(true) {
@@ -173,26 +177,27 @@ impl ConnectionMemory {
         }
     }
 
-    /// Has those who wait for room look again at the end of the pass.
+    /// Makes the next `flush_wakeups` wake the outbound waiters.
+    //RENAME stir schedule_wakeup
     pub(crate) fn stir(&self) {
         self.has_drained.set(true);
     }
 
-    /// The connection is gone: nobody may wait for it any more.
+    /// Marks the connection as closed, and wakes its waiters.
     pub(crate) fn close(&self) {
         self.is_closed.set(true);
         self.outbound_waiters.take().into_iter().for_each(Waker::wake);
-        // What the connection leaves behind is others' room, though a handler may keep us alive for longer.
+        // A handler may keep this object alive after the connection, so other connections cannot wait for its drop.
         self.core.wake_outbound();
     }
 
-    /// Whether the connection is gone.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.get()
     }
 
-    /// Wakes those who wait for room if answers have left since the last call. Not from inside h2: wakers run.
-    /// Returns how many data frames left.
+    /// Wakes the outbound waiters if quota was freed, and returns the number of data frames sent since the last call.
+    /// It runs wakers, so it must not be called from inside h2.
+    //RENAME settle_outbound flush_wakeups
     pub(crate) fn settle_outbound(&self) -> u64 {
         if self.has_drained.take() {
             self.outbound_waiters.take().into_iter().for_each(Waker::wake);
@@ -245,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_that_shrinks_leaves_its_rest_to_other_connections() {
+    fn a_shrunk_window_is_available_to_other_connections() {
         let config = ServerConfig { core_window_bytes: 17 << 20, ..ServerConfig::default() };
         let core = core(&config);
         let control = ConnectionMemory::new(&core, &config);
@@ -256,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_charged_until_its_last_byte_is_copied() {
+    fn a_response_is_charged_until_its_last_byte_is_copied() {
         let config = ServerConfig { connection_outbound_bytes: 100, ..ServerConfig::default() };
         let core = core(&config);
         let memory = ConnectionMemory::new(&core, &config);
@@ -278,16 +283,16 @@ mod tests {
     }
 
     #[test]
-    fn one_connection_keeps_little_when_the_core_is_full() {
+    fn a_connection_keeps_a_minimum_quota_when_the_core_is_full() {
         let config = ServerConfig { core_outbound_bytes: 1 << 20, ..ServerConfig::default() };
         let core = core(&config);
-        let (greedy, modest) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
-        let answers: Vec<_> =
-            (0..2).map(|_| OutMessage::new(&greedy, None, false, Bytes::from(vec![0; 1 << 20]))).collect();
-        assert!(!greedy.has_outbound_room());
-        assert!(modest.has_outbound_room());
-        drop(answers);
-        assert!(greedy.has_outbound_room());
+        let (heavy, light) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
+        let responses: Vec<_> =
+            (0..2).map(|_| OutMessage::new(&heavy, None, false, Bytes::from(vec![0; 1 << 20]))).collect();
+        assert!(!heavy.has_outbound_room());
+        assert!(light.has_outbound_room());
+        drop(responses);
+        assert!(heavy.has_outbound_room());
     }
 
     #[test]
@@ -315,69 +320,69 @@ mod tests {
         }
     }
 
-    /// A waker, and how often it was woken.
+    /// Returns a wake counter and its waker.
     fn waker() -> (std::sync::Arc<Woken>, Waker) {
         let woken = std::sync::Arc::new(Woken::default());
         (std::sync::Arc::clone(&woken), Waker::from(woken))
     }
 
     #[test]
-    fn one_message_at_a_time_goes_beyond_the_budget_until_it_is_used_up() {
+    fn one_message_at_a_time_exceeds_the_quota_until_consumed() {
         let config = ServerConfig { core_inbound_bytes: 100, ..ServerConfig::default() };
         let core = core(&config);
         let memories = [ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config)];
         let [mut first, mut second] = [InboundCharge::new(&memories[0]), InboundCharge::new(&memories[1])];
         let (woken, waker) = waker();
         let cx = &mut Context::from_waker(&waker);
-        assert!(first.reserve(500, cx), "the first of the line, beyond the budget");
+        assert!(first.reserve(500, cx), "the head of the queue may exceed the quota");
         assert_eq!(first.line(), Line::Head);
         assert!(!second.reserve(1, cx));
         first.completed();
-        assert!(!second.reserve(1, cx), "the message is whole, but it is still there");
+        assert!(!second.reserve(1, cx), "the message is complete but not consumed");
         assert_eq!(second.line(), Line::Waits);
         let before = woken.0.load(std::sync::atomic::Ordering::SeqCst);
         first.settle();
-        assert!(woken.0.load(std::sync::atomic::Ordering::SeqCst) > before, "the next one is told");
+        assert!(woken.0.load(std::sync::atomic::Ordering::SeqCst) > before, "the next waiter is woken");
         assert!(second.reserve(1, cx));
         assert_eq!(core.metrics.inbound_bytes.get(), 1);
     }
 
     #[test]
-    fn who_waits_for_the_cores_room_is_woken_by_a_connection_that_is_still_over_its_own() {
+    fn a_connection_over_its_own_quota_still_wakes_waiters_for_the_core_quota() {
         let config =
             ServerConfig { core_inbound_bytes: 1000, connection_inbound_bytes: 400, ..ServerConfig::default() };
         let core = core(&config);
-        let (greedy, modest) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
-        let mut charges: Vec<_> = (0..3).map(|_| InboundCharge::new(&greedy)).collect();
+        let (heavy, light) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
+        let mut charges: Vec<_> = (0..3).map(|_| InboundCharge::new(&heavy)).collect();
         charges.iter_mut().for_each(|charge| charge.arrived(450));
         let (woken, waker) = waker();
-        let mut waits = InboundCharge::new(&modest);
+        let mut waiting = InboundCharge::new(&light);
         let blocker = charges[0].line_up(&mut Context::from_waker(Waker::noop()));
-        assert!(blocker, "the first of the line is another");
-        assert!(!waits.reserve(10, &mut Context::from_waker(&waker)));
+        assert!(blocker, "another stream heads the queue");
+        assert!(!waiting.reserve(10, &mut Context::from_waker(&waker)));
         charges.pop();
-        assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), 1, "900 of 1000, though 900 of 400");
-        assert!(waits.reserve(10, &mut Context::from_waker(&waker)));
+        assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), 1, "the core is below its quota");
+        assert!(waiting.reserve(10, &mut Context::from_waker(&waker)));
     }
 
     #[test]
-    fn who_waits_for_the_cores_outbound_room_is_woken_by_another_connections_end() {
+    fn closing_a_connection_wakes_waiters_for_the_core_outbound_quota() {
         let config = ServerConfig { core_outbound_bytes: 1 << 20, ..ServerConfig::default() };
         let core = core(&config);
-        let (greedy, modest) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
-        let answer = OutMessage::new(&greedy, None, false, Bytes::from(vec![0; 1 << 20]));
-        let own = OutMessage::new(&modest, None, false, Bytes::from(vec![0; OUTBOUND_ALWAYS_BYTES as usize]));
-        assert!(!modest.has_outbound_room());
+        let (heavy, light) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
+        let response = OutMessage::new(&heavy, None, false, Bytes::from(vec![0; 1 << 20]));
+        let own = OutMessage::new(&light, None, false, Bytes::from(vec![0; OUTBOUND_ALWAYS_BYTES as usize]));
+        assert!(!light.has_outbound_room());
         let (woken, waker) = waker();
-        modest.wait_for_outbound_room(&waker);
-        modest.wait_for_outbound_room(&waker);
-        assert_eq!(core.outbound_waiters.borrow().len(), 1, "each connection stands there once");
-        drop(answer);
+        light.wait_for_outbound_room(&waker);
+        light.wait_for_outbound_room(&waker);
+        assert_eq!(core.outbound_waiters.borrow().len(), 1, "a connection is registered once");
+        drop(response);
         assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), 0);
-        // A handler's task may keep `greedy` alive for longer than its connection.
-        greedy.close();
+        // A handler's task may keep `heavy` alive after its connection has closed.
+        heavy.close();
         assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), 1);
-        assert!(modest.has_outbound_room());
+        assert!(light.has_outbound_room());
         drop(own);
     }
 }

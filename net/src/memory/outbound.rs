@@ -1,4 +1,4 @@
-//! An answer, or a client's request, on its way to the socket.
+//! Memory accounting for outgoing messages.
 
 use super::ConnectionMemory;
 use crate::grpc::message::{PREFIX_BYTES, prefix};
@@ -8,8 +8,8 @@ use std::cell::Cell;
 use std::io::IoSlice;
 use std::rc::Rc;
 
-/// A framed message on its way through h2 to the socket. It is charged to its connection, and to its stream if that
-/// counts, until its bytes have been copied out.
+/// A framed response or client request. It is charged to its connection, and optionally to its stream, until h2 has
+/// copied its bytes out.
 pub(crate) struct OutMessage {
     prefix: [u8; PREFIX_BYTES],
     prefix_at: usize,
@@ -41,7 +41,8 @@ impl OutMessage {
         message
     }
 
-    /// No message at all: what carries the end of a stream.
+    /// Returns an empty buffer for the DATA frame that ends a stream.
+    //RENAME end end_of_stream
     pub(crate) fn end(memory: &Rc<ConnectionMemory>) -> OutMessage {
         OutMessage {
             prefix: [0; PREFIX_BYTES],

@@ -1,11 +1,11 @@
-//! How a connection begins: who may stay, and what it speaks.
+//! Connection admission, the TLS handshake and protocol detection.
 //!
 //! ```text
-//!   too many, or the server stops ──> refused
-//!   first byte 0x16 ── certificates? ── yes ─> TLS handshake ─> first bytes inside ─┐
-//!                                    └─ no ──> closed, the log has the reason       │
-//!   anything else ──── certificates? ── no ────────────────────────────────────────>┴─> HTTP/2 or HTTP/1.1
-//!                                    └─ yes ─> closed, the log has the reason
+//!   at the connection limit, or draining ──> refused
+//!   first byte 0x16 ── TLS configured? ── yes ─> handshake ─> first decrypted bytes ─┐
+//!                                      └─ no ──> closed and logged                   │
+//!   other first byte ─ TLS configured? ── no ───────────────────────────────────────>┴─> HTTP/2 or HTTP/1.1
+//!                                      └─ yes ─> closed and logged
 //! ```
 
 use super::connection::{Connection, Ended};
@@ -25,23 +25,26 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// SETTINGS without a setting, and GOAWAY for stream 0: what a connection too many is told, before the reason.
+/// The frames for a refused connection: empty SETTINGS and GOAWAY. The last byte of the error code is appended.
 const GO_AWAY: [u8; 25] = [
     0, 0, 0, 4, 0, 0, 0, 0, 0, // SETTINGS
     0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, // GOAWAY
 ];
-/// The reason: none, since the server stops, or ENHANCE_YOUR_CALM, since it has too many.
+/// The GOAWAY error codes for a shutdown and for the connection limit.
 const NO_ERROR: u8 = 0;
 const ENHANCE_YOUR_CALM: u8 = 11;
-/// The same for TLS: a record with the fatal alert `internal_error`. TLS knows no better word.
+/// The refusal for a TLS connection: a fatal `internal_error` alert. TLS has no more specific alert.
 const TLS_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
-/// How long one that is refused may take to read that, and how many may do so at a time; others are closed at once.
+/// How long a refused client has to read the refusal, and how many may linger at a time. Others are closed immediately.
+//RENAME REFUSAL_TIME REFUSAL_TIMEOUT
 const REFUSAL_TIME: Duration = Duration::from_millis(100);
 const REFUSALS_MAX: u64 = 64;
 
-/// Why a connection ends before it has asked for anything.
+/// Why a connection closed before its first request.
+//RENAME Early SetupError
 enum Early {
     Failed(io::Error),
+    //RENAME Late TimedOut
     Late,
     Stopped,
 }
@@ -57,32 +60,32 @@ impl Server {
             return;
         }
         let _open = OpenConnection::begin(&shared.metrics, &shared.lifecycle);
-        let until = executor::now() + shared.config.handshake_timeout;
-        let Ok(first) = self.in_time(until, sniff(&mut stream)).await else {
+        let deadline = executor::now() + shared.config.handshake_timeout;
+        let Ok(first) = self.in_time(deadline, sniff(&mut stream)).await else {
             return;
         };
         match (first, &shared.config.tls) {
             (Sniffed::Nothing, _) => {}
-            // A box: TLS makes the future larger, and servers that run without it need not pay.
+            // Boxed, so that the large TLS future does not enlarge the tasks of plaintext servers.
             (Sniffed::Tls(bytes), Some(tls)) => {
-                if let Some((stream, first)) = Box::pin(self.accept_tls(stream, bytes, tls, peer, until)).await {
+                if let Some((stream, first)) = Box::pin(self.accept_tls(stream, bytes, tls, peer, deadline)).await {
                     Box::pin(self.serve_http(stream, first, peer, guard)).await;
                 }
             }
-            (Sniffed::Tls(_), None) => self.refuse(peer, &"it speaks TLS, and no certificates are configured"),
-            (_, Some(_)) => self.refuse(peer, &"it does not speak TLS, and certificates are configured"),
+            (Sniffed::Tls(_), None) => self.refuse(peer, &"the client uses TLS, but no certificates are configured"),
+            (_, Some(_)) => self.refuse(peer, &"client rejected: it does not speak TLS, which is required"),
             (first, None) => self.serve_http(stream, first, peer, guard).await,
         }
     }
 
-    /// The handshake, and what is spoken inside. `None`: the connection is over, and the log has the reason.
+    /// Performs the handshake and detects the protocol inside. Returns `None` if the connection must close.
     async fn accept_tls<S>(
         &self,
         stream: S,
         first: Bytes,
         tls: &Tls,
         peer: Option<SocketAddr>,
-        until: Instant,
+        deadline: Instant,
     ) -> Option<(TlsStream<S>, Sniffed)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -90,22 +93,22 @@ impl Server {
         tls.refresh().await;
         let mut stream =
             TlsStream::server(stream, first, tls.server()).map_err(|error| self.refuse(peer, &error)).ok()?;
-        match self.in_time(until, stream.handshake()).await {
+        match self.in_time(deadline, stream.handshake()).await {
             Ok(()) => add(&self.shared.metrics.tls_handshakes_total, 1),
-            Err(early) => {
-                match early {
+            Err(setup_error) => {
+                match setup_error {
                     Early::Failed(error) => self.refuse(peer, &error),
-                    Early::Late => self.refuse(peer, &"the TLS handshake was not done in time"),
+                    Early::Late => self.refuse(peer, &"the TLS handshake timed out"),
                     Early::Stopped => {}
                 }
-                // The peer has been told why, if it still listens.
+                // Let the client read the TLS alert.
                 self.linger(stream.io_mut()).await;
                 return None;
             }
         }
-        match self.in_time(until, sniff(&mut stream)).await {
+        match self.in_time(deadline, sniff(&mut stream)).await {
             Ok(Sniffed::Tls(_)) => {
-                self.refuse(peer, &"it speaks TLS inside of TLS");
+                self.refuse(peer, &"the client started a second TLS handshake inside TLS");
                 None
             }
             Ok(first) => Some((stream, first)),
@@ -121,10 +124,10 @@ impl Server {
         match first {
             Sniffed::Http2(bytes) => {
                 let connection = Connection::new(stream, bytes, peer, guard, &self.shared);
-                let wire = connection.wire();
-                let ended = connection.await;
-                if ended == Ended::InOrder
-                    && let Some(mut stream) = wire.into_io()
+                let socket = connection.wire();
+                let reason = connection.await;
+                if reason == Ended::InOrder
+                    && let Some(mut stream) = socket.into_io()
                 {
                     let linger = http1::linger(&mut stream, config.stalled_write_timeout);
                     lifecycle.unless(Phase::Closing, linger).await;
@@ -140,12 +143,13 @@ impl Server {
         }
     }
 
-    /// Runs a step of a connection that has not asked for anything yet: not beyond the time for that, which is counted,
-    /// nor beyond a stop of the server, since there is no work that it would have to wait for.
-    async fn in_time<T>(&self, until: Instant, step: impl Future<Output = io::Result<T>>) -> Result<T, Early> {
+    /// Runs a setup step until `deadline`, or until the server drains. Draining need not wait, because the connection
+    /// has no request yet. A timeout counts as a stall.
+    //RENAME in_time setup_step
+    async fn in_time<T>(&self, deadline: Instant, step: impl Future<Output = io::Result<T>>) -> Result<T, Early> {
         let shared = &self.shared;
         let step = shared.lifecycle.unless(Phase::Draining, step);
-        match executor::timeout(until.since(executor::now()), step).await {
+        match executor::timeout(deadline.since(executor::now()), step).await {
             Ok(Some(done)) => done.map_err(Early::Failed),
             Ok(None) => Err(Early::Stopped),
             Err(_) => {
@@ -155,33 +159,35 @@ impl Server {
         }
     }
 
-    /// Counts a connection that is refused because of TLS, and says why.
+    /// Counts and logs a connection that is refused because of TLS.
+    //RENAME refuse record_tls_refusal
     fn refuse(&self, peer: Option<SocketAddr>, reason: &dyn Display) {
         add(&self.shared.metrics.tls_refused_total, 1);
         self.shared.refusal_log.say(peer, reason);
     }
 
-    /// Tells a connection too many to go away. Best effort: the peer sees the end of the stream in any case.
+    /// Sends a best-effort refusal to a connection that is over the limit or arrives during a shutdown.
+    //RENAME turn_away send_refusal
     async fn turn_away(&self, stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
         let shared = &self.shared;
         add(&shared.metrics.connections_refused_total, 1);
         if shared.refusals.get() < REFUSALS_MAX {
-            let goodbye = if shared.config.tls.is_some() {
+            let refusal = if shared.config.tls.is_some() {
                 TLS_ALERT.to_vec()
             } else {
                 let reason = if shared.is_draining() { NO_ERROR } else { ENHANCE_YOUR_CALM };
                 [&GO_AWAY[..], &[reason]].concat()
             };
             add(&shared.refusals, 1);
-            let said = executor::timeout(REFUSAL_TIME, stream.write_all(&goodbye)).await;
-            if matches!(said, Ok(Ok(()))) {
+            let written = executor::timeout(REFUSAL_TIME, stream.write_all(&refusal)).await;
+            if matches!(written, Ok(Ok(()))) {
                 http1::linger(stream, REFUSAL_TIME).await;
             }
             sub(&shared.refusals, 1);
         }
     }
 
-    /// Gives one that was refused the time to read why.
+    /// Gives a refused client time to read the reason.
     async fn linger(&self, stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
         let shared = &self.shared;
         if shared.refusals.get() < REFUSALS_MAX {

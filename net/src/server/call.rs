@@ -1,10 +1,10 @@
-//! One gRPC call on a server, from its headers to its trailers.
+//! The server side of one gRPC call, from its headers to its trailers.
 //!
 //! ```text
-//!   begin ─> Collect ──────> Handle ─> over        unary: one message, half-close, handler, answer
-//!        └─> Stream ─────────────────> over        others: the handler reads and writes on its own
+//!   accept ─> Collect ─> Handle ─> finished      unary: one message, half-close, handler, response
+//!          └> Stream ────────────> finished      streaming: the handler reads and writes by itself
 //! ```
-//! A call is a future inside of its connection's task. Dropping it drops the handler.
+//! A call is polled within its connection's task. Dropping the call drops its handler.
 
 use super::reader::{Held, Progress, ReadError, Reader};
 use super::router::Router;
@@ -30,11 +30,13 @@ pub(crate) struct Call {
     deadline: Option<Instant>,
     shared: Rc<ConnectionShared>,
     _open: OpenCall,
-    /// For large headers, while the call lives.
+    /// The memory charge for large headers.
+    //RENAME _head _header_charge
     _head: Option<BodyCharge>,
 }
 
-/// Headers up to this many bytes are not charged: stock clients send a few hundred.
+/// Headers up to this size are not charged. Stock clients send a few hundred bytes.
+//RENAME HEAD_BYTES_FREE UNCHARGED_HEADER_BYTES
 const HEAD_BYTES_FREE: usize = 1 << 10;
 
 #[allow(clippy::large_enum_variant, reason = "most calls pass through the large stage; a box would cost each of them")]
@@ -44,7 +46,7 @@ enum Stage {
         future: LocalFuture<Result<Bytes, Status>>,
         writer: Writer,
         held: Held,
-        /// The future gives the answer compressed.
+        /// Whether `future` yields a compressed response.
         is_compressed: bool,
     },
     Stream {
@@ -54,7 +56,7 @@ enum Stage {
     },
 }
 
-/// A unary call whose request is on its way.
+/// A unary call that is still receiving its request.
 struct Collect {
     reader: Option<Reader>,
     message: Option<Bytes>,
@@ -65,7 +67,8 @@ struct Collect {
 }
 
 impl Call {
-    /// Looks at the headers of a request. `None`: it is answered already.
+    /// Validates the request headers and starts the call. Returns `None` if the request was rejected with a response.
+    //RENAME begin accept
     pub(crate) fn begin(
         request: Request<RecvStream>,
         mut respond: SendResponse<OutMessage>,
@@ -73,9 +76,9 @@ impl Call {
     ) -> Option<Call> {
         add(&shared.metrics().requests_total, 1);
         let (parts, body) = request.into_parts();
-        if let Some(answer) = refuse_as_http(&parts.method, &parts.headers) {
+        if let Some(rejection) = refuse_as_http(&parts.method, &parts.headers) {
             add(&shared.metrics().errors_total, 1);
-            drop(respond.send_response(answer, true));
+            drop(respond.send_response(rejection, true));
             return None;
         }
         let writer = Writer::new(respond, headers::accepts_gzip(&parts.headers), shared);
@@ -112,11 +115,11 @@ impl Call {
         };
         let Some(open) = OpenCall::begin(&shared.core) else {
             add(&shared.metrics().refused_total, 1);
-            return Err((writer, Status::resource_exhausted("the server has too many calls in progress")));
+            return Err((writer, Status::resource_exhausted("too many calls in progress on the server")));
         };
         let Ok(head) = charge_head(&parts.headers, shared) else {
             add(&shared.metrics().refused_total, 1);
-            return Err((writer, Status::resource_exhausted("the server's memory for requests is used up")));
+            return Err((writer, Status::resource_exhausted("the request memory quota is exhausted")));
         };
         if let Some(deadline) = deadline {
             shared.look_at(deadline);
@@ -143,7 +146,7 @@ impl Call {
         Ok(Call { stage, deadline, shared: Rc::clone(shared), _open: open, _head: head })
     }
 
-    /// Goes on. Ready: the call is over.
+    /// Drives the call. Returns `Ready` once it has finished.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             match &mut self.stage {
@@ -176,7 +179,7 @@ impl Call {
                         writer.open();
                         return self.poll_cancelled(cx);
                     };
-                    // A handler may hear of a reset from its stream of requests before we look.
+                    // The handler may have seen a reset on its request stream first.
                     if writer.poll_gone(cx).is_ready() {
                         add(&self.shared.metrics().cancelled_total, 1);
                     } else {
@@ -188,12 +191,13 @@ impl Call {
         }
     }
 
-    /// Looks at the clock. Ready: the call is over.
+    /// Checks the call's deadline and its read timeouts. Returns `Ready` if that failed the call.
+    //RENAME look check_timeouts
     pub(crate) fn look(&mut self, now: Instant) -> Poll<()> {
         if let Some(deadline) = self.deadline {
             if now >= deadline {
                 add(&self.shared.metrics().deadlines_total, 1);
-                self.end(Status::deadline_exceeded("the deadline passed while the call was handled"));
+                self.end(Status::deadline_exceeded("deadline exceeded while handling the call"));
                 return Poll::Ready(());
             }
             self.shared.look_at(deadline);
@@ -217,6 +221,7 @@ impl Call {
         }
     }
 
+    //RENAME end fail
     fn end(&mut self, status: Status) {
         match &self.stage {
             Stage::Collect(Collect { writer: Some(writer), .. }) | Stage::Handle { writer, .. } => {
@@ -228,20 +233,20 @@ impl Call {
     }
 
     fn poll_cancelled(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let gone = match &self.stage {
+        let reset = match &self.stage {
             Stage::Handle { writer, .. } => writer.poll_gone(cx),
             Stage::Stream { writer, .. } => writer.poll_gone(cx),
             Stage::Collect(_) => Poll::Pending,
         };
-        if gone.is_ready() {
+        if reset.is_ready() {
             add(&self.shared.metrics().cancelled_total, 1);
         }
-        gone
+        reset
     }
 }
 
 impl Collect {
-    /// Reads until the half-close. Ready with the next stage, or with nothing if the call is over.
+    /// Reads until the half-close. Returns the next stage, or `None` if the call has finished.
     fn poll(&mut self, metrics: &NetMetrics, cx: &mut Context<'_>) -> Poll<Option<Stage>> {
         loop {
             let Some(reader) = &mut self.reader else {
@@ -276,13 +281,13 @@ impl Collect {
         let method = path.path().rsplit_once('/').map_or("", |(_, method)| method);
         let context = std::mem::take(&mut self.context);
         let future = self.service.unary(method, context, message);
-        let reader = self.reader.take().expect("it gave the message just now");
-        let writer = self.writer.take().expect("taken only here and when the call is over");
+        let reader = self.reader.take().expect("the reader just returned the message");
+        let writer = self.writer.take().expect("the call has not finished");
         Stage::Handle { future, writer, held: reader.into_held(), is_compressed: false }
     }
 }
 
-/// Compresses a large answer on a helper.
+/// Compresses a large response on the blocking pool.
 fn compress(message: Bytes) -> LocalFuture<Result<Bytes, Status>> {
     Box::pin(async move {
         let deflate = move || gzip::deflate(&message);
@@ -290,7 +295,8 @@ fn compress(message: Bytes) -> LocalFuture<Result<Bytes, Status>> {
     })
 }
 
-/// The answer to a request that is not gRPC.
+/// Returns the HTTP error response if the request is not gRPC.
+//RENAME refuse_as_http reject_non_grpc
 fn refuse_as_http(method: &Method, headers: &HeaderMap) -> Option<http::Response<()>> {
     if method != Method::POST {
         let allow = HeaderMap::from_iter([(http::header::ALLOW, HeaderValue::from_static("POST"))]);
@@ -302,7 +308,8 @@ fn refuse_as_http(method: &Method, headers: &HeaderMap) -> Option<http::Response
     None
 }
 
-/// Charges the headers of a call, which its context copies, if they are large. The error: there is no room.
+/// Charges large headers, because the call's context copies them. Fails if the quota is exhausted.
+//RENAME charge_head charge_headers
 fn charge_head(headers: &HeaderMap, shared: &ConnectionShared) -> Result<Option<BodyCharge>, ()> {
     let bytes = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     if bytes <= HEAD_BYTES_FREE {
@@ -311,14 +318,14 @@ fn charge_head(headers: &HeaderMap, shared: &ConnectionShared) -> Result<Option<
     BodyCharge::new(&shared.core.memory, bytes).map(Some).ok_or(())
 }
 
-/// When the client stops waiting.
+/// Returns the deadline that `grpc-timeout` sets, if any.
 fn deadline(headers: &HeaderMap, now: Instant) -> Result<Option<Instant>, Status> {
     let Some(value) = headers.get(GRPC_TIMEOUT) else {
         return Ok(None);
     };
     match timeout::parse(value.as_bytes()) {
         None => Err(Status::internal("malformed grpc-timeout")),
-        Some(timeout) if timeout.is_zero() => Err(Status::deadline_exceeded("the deadline had passed on arrival")),
+        Some(timeout) if timeout.is_zero() => Err(Status::deadline_exceeded("deadline exceeded on arrival")),
         Some(timeout) => Ok(Some(now + timeout)),
     }
 }

@@ -1,4 +1,4 @@
-//! The calls of one connection, in slots that are used again, with their wakers.
+//! The calls of one connection, stored in reusable slots with their wakers.
 
 use super::waker::{Hub, SlotWaker};
 use std::sync::Arc;
@@ -10,26 +10,28 @@ struct Slot<C> {
     waker: Waker,
 }
 
-/// A set of futures of one type that a connection's task polls as they become ready, in the order in which they do.
+/// A set of futures that a connection's task polls in the order in which they are woken.
 ///
-/// Cost: nothing is allocated for a call whose slot was used before.
+/// A call that reuses a slot allocates nothing.
 pub(crate) struct CallSet<C> {
+    //RENAME hub connection_waker
     hub: Arc<Hub>,
     slots: Vec<Slot<C>>,
     free: Vec<u32>,
 }
 
 impl<C> CallSet<C> {
-    pub(crate) fn new(hub: Arc<Hub>) -> CallSet<C> {
-        CallSet { hub, slots: Vec::new(), free: Vec::new() }
+    pub(crate) fn new(connection_waker: Arc<Hub>) -> CallSet<C> {
+        CallSet { hub: connection_waker, slots: Vec::new(), free: Vec::new() }
     }
 
-    /// How many calls are open.
+    /// Returns the number of open calls.
     pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
     /// Adds a call and polls it for the first time.
+    //RENAME begin insert
     pub(crate) fn begin(&mut self, call: C, poll: impl FnOnce(&mut C, &mut Context<'_>) -> Poll<()>) {
         let index = self.free.pop().unwrap_or_else(|| {
             let index = u32::try_from(self.slots.len()).expect("streams are limited below 2^32");
@@ -42,7 +44,7 @@ impl<C> CallSet<C> {
         self.poll(index, poll);
     }
 
-    /// Polls at most `limit` calls that are ready; returns how many it found.
+    /// Polls at most `limit` woken calls. Returns how many it polled.
     pub(crate) fn poll_ready(
         &mut self,
         limit: usize,
@@ -58,12 +60,11 @@ impl<C> CallSet<C> {
         polled
     }
 
-    /// Has every call polled.
     pub(crate) fn wake_all(&self) {
         self.slots.iter().filter(|slot| slot.call.is_some()).for_each(|slot| slot.waker.wake_by_ref());
     }
 
-    /// Shows every call to `visit`; those for which it answers ready are over.
+    /// Calls `visit` on every call, and removes those for which it returns `Ready`.
     pub(crate) fn sweep(&mut self, mut visit: impl FnMut(&mut C) -> Poll<()>) {
         for index in 0..self.slots.len() as u32 {
             let slot = &mut self.slots[index as usize];
@@ -79,7 +80,7 @@ impl<C> CallSet<C> {
     fn poll(&mut self, index: u32, poll: impl FnOnce(&mut C, &mut Context<'_>) -> Poll<()>) {
         let slot = &mut self.slots[index as usize];
         slot.wake.begin_poll();
-        // A waker may outlive its call; then it wakes nobody, or the next call for nothing.
+        // A waker may outlive its call. It then finds an empty slot, or wakes the next call spuriously.
         let Some(call) = &mut slot.call else { return };
         if poll(call, &mut Context::from_waker(&slot.waker)).is_ready() {
             slot.call = None;
@@ -93,17 +94,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_used_again_and_late_wakers_harm_nobody() {
+    fn slots_are_reused_and_stale_wakers_are_harmless() {
         let mut calls: CallSet<u32> = CallSet::new(Arc::default());
-        let mut late = None;
+        let mut stale = None;
         calls.begin(1, |_, cx| {
-            late = Some(cx.waker().clone());
+            stale = Some(cx.waker().clone());
             Poll::Ready(())
         });
         assert_eq!(calls.len(), 0);
         calls.begin(2, |_, _| Poll::Pending);
         assert_eq!((calls.len(), calls.slots.len()), (1, 1));
-        late.expect("set by the first call").wake();
+        stale.expect("set by the first call").wake();
         let mut seen = Vec::new();
         let polled = calls.poll_ready(10, |call, _| {
             seen.push(*call);
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_wakes_itself_is_polled_again_but_not_without_end() {
+    fn a_call_that_wakes_itself_is_polled_up_to_the_limit() {
         let mut calls: CallSet<u32> = CallSet::new(Arc::default());
         let poll = |call: &mut u32, cx: &mut Context<'_>| {
             *call += 1;
@@ -127,7 +128,7 @@ mod tests {
             Poll::Ready(())
         });
         assert_eq!(calls.len(), 0);
-        assert_eq!(calls.poll_ready(5, poll), 1, "the waker of a call that is over");
+        assert_eq!(calls.poll_ready(5, poll), 1, "the waker of a finished call");
         assert_eq!(calls.poll_ready(5, poll), 0);
     }
 }

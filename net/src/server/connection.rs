@@ -1,8 +1,7 @@
-//! One HTTP/2 connection: the task that drives h2, polls the calls and writes the answers.
+//! The task of a server's HTTP/2 connection. It drives h2, polls the calls and writes the responses.
 //!
-//! A pass: read what the socket has (at most 256 KiB), begin the calls that came, poll the calls that are ready, let
-//! h2 frame what they answered, write all of it at once. Handlers run inside of the pass; one that waits is polled
-//! again when its own waker fires.
+//! Each poll is one pass: read up to 256 KiB, start the new calls, poll the woken calls, let h2 frame their responses,
+//! and flush once. Handlers run inside the pass. A pending handler is polled again only when its own waker fires.
 
 use super::call::Call;
 use super::call_set::CallSet;
@@ -28,19 +27,22 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Calls that a pass polls before others on the core get their turn.
+/// Limits after which a pass yields to the core's other tasks.
 const PASS_CALLS_MAX: usize = 256;
-/// Time after which a pass ends, whatever is left.
 const PASS_TIME_MAX: Duration = Duration::from_micros(500);
-/// How long a connection that is told to go away may take to hear it.
+/// How long a flooding client has to receive its GOAWAY.
+//RENAME FAREWELL_TIME GOAWAY_TIMEOUT
 const FAREWELL_TIME: Duration = Duration::from_secs(1);
-/// Local resets that h2 remembers, to tell late frames from wrong ones, and for how long. h2 counts that time by its
-/// own clock; it is long enough that nothing within a simulated run depends on it.
+/// How many local resets h2 remembers, and for how long, to distinguish late frames from invalid ones. h2 uses the
+/// system clock for this, so the duration is long enough not to affect a simulated run.
+//RENAME RESETS_REMEMBERED LOCAL_RESETS_MAX
 const RESETS_REMEMBERED: usize = 1024;
+//RENAME RESETS_REMEMBERED_TIME LOCAL_RESET_RETENTION
 const RESETS_REMEMBERED_TIME: Duration = Duration::from_secs(30);
-/// Streams reset by the client before their call was begun, within one pass. The meter stops floods before that.
+/// Limit on streams that the client resets before they are accepted. The flood detector triggers earlier.
+//RENAME RESETS_UNSEEN_MAX UNACCEPTED_RESETS_MAX
 const RESETS_UNSEEN_MAX: usize = 8192;
-/// Stream errors of the client over the life of a connection.
+/// Limit on a client's stream errors over the lifetime of a connection.
 const STREAM_ERRORS_MAX: usize = 10_000;
 
 enum Phase<S> {
@@ -48,38 +50,43 @@ enum Phase<S> {
     Open(h2::server::Connection<Wire<S>, OutMessage>),
 }
 
-/// How a connection ended.
+/// How a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Ended CloseReason
 pub(crate) enum Ended {
-    /// All was said, and the socket is shut down. To close it before the client does would reset the connection if the
-    /// client has sent anything since, and may cost it our last answers.
+    /// h2 sent everything and shut the socket down. The caller should linger: closing first resets the connection if
+    /// the client has sent more data, and the client may then lose the last responses.
+    //RENAME InOrder Graceful
     InOrder,
-    /// By an error, an abuse or a limit.
+    /// An error, a flood or a timeout closed the connection.
+    //RENAME Broken Aborted
     Broken,
 }
 
-/// What h2 has for us.
-#[allow(clippy::large_enum_variant, reason = "nearly all that comes is a call; a box would cost each of them")]
+/// The result of polling h2 for a new request.
+#[allow(clippy::large_enum_variant, reason = "nearly all events are calls; a box would cost each of them")]
+//RENAME Came H2Event
 enum Came {
-    /// A call to be begun.
     Call(Call),
-    /// A request that is answered already.
+    /// A request that was rejected with a response.
     Refused,
-    /// The connection is over.
+    //RENAME End Closed
     End,
 }
 
-/// Whether a pass has done its share.
-fn is_tired(polled: usize, began: Instant) -> bool {
-    polled >= PASS_CALLS_MAX || executor::now().since(began) >= PASS_TIME_MAX
+//RENAME is_tired should_yield
+fn is_tired(polled: usize, started: Instant) -> bool {
+    polled >= PASS_CALLS_MAX || executor::now().since(started) >= PASS_TIME_MAX
 }
 
-/// A connection in progress: a future that ends with it.
+/// A future that serves an HTTP/2 connection until it closes.
 pub(crate) struct Connection<S> {
     phase: Phase<S>,
+    //RENAME wire socket
     wire: WireHandle<S>,
     calls: CallSet<Call>,
     shared: Rc<ConnectionShared>,
+    //RENAME hub connection_waker
     hub: Arc<Hub>,
     waker: Waker,
     timer: Option<Sleep>,
@@ -89,13 +96,15 @@ pub(crate) struct Connection<S> {
     last_read: Instant,
     last_written: Instant,
     had_output: bool,
-    /// h2 has said all that it had to say.
+    /// Whether h2 closed the connection without an error.
+    //RENAME in_order is_graceful
     in_order: bool,
-    /// When we said goodbye for an abuse.
+    /// When a GOAWAY was sent because of a flood.
+    //RENAME farewell goaway_sent
     farewell: Option<Instant>,
     is_draining: bool,
     has_settings: bool,
-    /// Our entry in the acceptor's books, if it placed us.
+    /// The connection's entry in the acceptor's counts, if an acceptor placed it.
     guard: Option<ConnectionGuard>,
 }
 
@@ -109,19 +118,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     ) -> Connection<S> {
         let config = &core.config;
         let memory = ConnectionMemory::new(&core.memory, config);
-        let meter = Meter::of_client(config.control_frames_burst, config.resets_burst);
-        let (end, wire) = wire(io, sniffed, Some(meter), Rc::clone(&core.metrics));
+        let detector = Meter::of_client(config.control_frames_burst, config.resets_burst);
+        let (h2_socket, socket) = wire(io, sniffed, Some(detector), Rc::clone(&core.metrics));
         let shared = ConnectionShared::new(core, memory, peer);
-        let hub = Arc::new(Hub::default());
-        core.register(&hub);
+        let waker = Arc::new(Hub::default());
+        core.register(&waker);
         let now = shared.now.get();
         Connection {
-            phase: Phase::Handshake(builder(config, shared.memory.window_bytes()).handshake(end)),
-            wire,
-            calls: CallSet::new(Arc::clone(&hub)),
+            phase: Phase::Handshake(builder(config, shared.memory.window_bytes()).handshake(h2_socket)),
+            wire: socket,
+            calls: CallSet::new(Arc::clone(&waker)),
             shared,
-            waker: Waker::from(Arc::clone(&hub)),
-            hub,
+            waker: Waker::from(Arc::clone(&waker)),
+            hub: waker,
             timer: None,
             pings: None,
             ping_sent: None,
@@ -137,7 +146,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// The socket, for when the connection has ended.
+    /// Returns a handle for recovering the socket after the connection has closed.
+    //RENAME wire socket
     pub(crate) fn wire(&self) -> WireHandle<S> {
         self.wire.clone()
     }
@@ -146,7 +156,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let now = executor::now();
         let elapsed = now.since(self.shared.now.replace(now));
         self.wire.begin_pass();
-        self.wire.with_meter(|meter| meter.elapsed(elapsed));
+        self.wire.with_meter(|detector| detector.elapsed(elapsed));
         let waker = self.waker.clone();
         let cx = &mut Context::from_waker(&waker);
         if self.obey(cx).is_ready() || self.work(now, cx).is_ready() {
@@ -163,8 +173,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.watch(now, activity, cx)
     }
 
-    /// Drives h2 and the calls until none of them has anything to do.
-    fn work(&mut self, began: Instant, cx: &mut Context<'_>) -> Poll<()> {
+    /// Drives h2 and the calls until they are idle or the pass must yield. Returns `Ready` if the connection closed.
+    //RENAME work drive
+    fn work(&mut self, started: Instant, cx: &mut Context<'_>) -> Poll<()> {
         let mut polled = 0;
         loop {
             loop {
@@ -178,25 +189,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     Poll::Pending => break,
                 }
                 polled += 1;
-                if is_tired(polled, began) {
+                if is_tired(polled, started) {
                     break;
                 }
             }
             polled += self.calls.poll_ready(PASS_CALLS_MAX / 4, Call::poll);
             self.account();
-            if is_tired(polled, began) {
-                // What was answered so far leaves with this pass; the rest has to wait for the next.
+            if is_tired(polled, started) {
+                // Send the finished responses in this pass, and schedule another pass for the remaining work.
                 self.hub.notify();
                 return self.frame(cx);
             }
-            // More calls may be ready than were polled, though nothing woke since the pass began.
+            // `poll_ready` may have left woken calls in the queue without any new wakeup.
             if !self.hub.take_woken() && !self.hub.has_ready() {
                 return Poll::Pending;
             }
         }
     }
 
-    /// Lets h2 read and frame, without taking new calls.
+    /// Lets h2 read and write frames without accepting new calls.
+    //RENAME frame poll_frames
     fn frame(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.phase {
             Phase::Open(h2) => h2.poll_closed(cx).map(|closed| self.in_order = closed.is_ok()),
@@ -204,7 +216,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Lets h2 read and frame; what came, if there is room for its answer.
+    /// Lets h2 read and write frames. Accepts a new call only if there is outbound quota for its response.
     fn poll_h2(&mut self, cx: &mut Context<'_>) -> Poll<Came> {
         if let Phase::Handshake(handshake) = &mut self.phase {
             match Pin::new(handshake).poll(cx) {
@@ -226,14 +238,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 Came::End
             });
         }
-        let came = h2.poll_accept(cx);
-        if let Poll::Ready(Some(Ok((request, _)))) = &came
+        let accepted = h2.poll_accept(cx);
+        if let Poll::Ready(Some(Ok((request, _)))) = &accepted
             && request.headers().contains_key(crate::SMALL_WINDOW)
             && let Some(bytes) = self.shared.memory.shrink_window()
         {
             h2.set_target_window_size(bytes);
         }
-        came.map(|came| match came {
+        accepted.map(|accepted| match accepted {
             Some(Ok((request, respond))) => match Call::begin(request, respond, &self.shared) {
                 Some(call) => Came::Call(call),
                 None => Came::Refused,
@@ -251,35 +263,37 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         })
     }
 
-    /// Carries what left and what was answered over to the meter and to those who wait for room.
+    /// Wakes the outbound waiters, and credits the flood detector for sent frames and finished calls.
+    //RENAME account record_progress
     fn account(&mut self) {
         let frames = self.shared.memory.settle_outbound();
-        let answered = self.shared.answered.take();
+        let finished = self.shared.answered.take();
         if frames > 0 {
             self.last_written = self.shared.now.get();
         }
-        if frames > 0 || answered > 0 {
-            self.wire.with_meter(|meter| {
-                meter.sent(frames);
-                meter.answered(answered);
+        if frames > 0 || finished > 0 {
+            self.wire.with_meter(|detector| {
+                detector.sent(frames);
+                detector.answered(finished);
             });
         }
     }
 
-    /// Says goodbye once the server takes no new work. Ready: the connection is to be dropped.
+    /// Sends GOAWAY when the server drains or closes. Returns `Ready` if the connection must be dropped.
+    //RENAME obey poll_lifecycle
     fn obey(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let phase = self.shared.core.lifecycle.phase();
         match &mut self.phase {
             Phase::Open(h2) if phase == ServerPhase::Draining && !self.is_draining => {
                 self.is_draining = true;
                 h2.graceful_shutdown();
-                // Streams that wait for requests are to learn of it.
+                // Streams that wait for a request must notice the shutdown.
                 self.calls.wake_all();
                 Poll::Pending
             }
             Phase::Open(h2) if phase == ServerPhase::Closing => {
                 h2.abrupt_shutdown(Reason::NO_ERROR);
-                // As much of the goodbye as the socket takes; the connection ends in any case.
+                // Send the GOAWAY as far as the socket allows. The connection closes regardless.
                 let _ = h2.poll_closed(cx);
                 let _ = self.wire.flush(cx);
                 Poll::Ready(())
@@ -289,7 +303,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Looks at what the client owes, and sets the timer for the next look.
+    /// Handles floods and expired timeouts, and sets the timer. Returns `Ready` if the connection must be dropped.
+    //RENAME watch poll_timeouts
     fn watch(&mut self, now: Instant, activity: Activity, cx: &mut Context<'_>) -> Poll<()> {
         if activity.has_read {
             self.last_read = now;
@@ -297,7 +312,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         let has_output = activity.has_unwritten || self.shared.memory.outbound_bytes() > 0;
         if activity.has_written || (has_output && !self.had_output) {
-            // Patience begins when there is something to wait for.
+            // The write timeout starts when output first appears.
             self.last_written = now;
         }
         self.had_output = has_output;
@@ -324,32 +339,34 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// The earliest of all that the clock may end.
+    /// Returns the earliest deadline of the connection and its calls.
+    //RENAME next_look next_deadline
     fn next_look(&self, activity: Activity) -> Option<Instant> {
         let config = self.shared.config();
         let handshake = (!self.has_settings).then(|| self.opened + config.handshake_timeout);
         let inside = activity.is_inside_frame.then(|| self.last_read + config.half_sent_timeout);
         let has_output = activity.has_unwritten || self.shared.memory.outbound_bytes() > 0;
         let output = has_output.then(|| self.last_written.max(self.opened) + config.stalled_write_timeout);
-        let farewell = self.farewell.map(|at| at + FAREWELL_TIME);
+        let goaway = self.farewell.map(|at| at + FAREWELL_TIME);
         let ping = match (self.ping_sent, config.keepalive_interval) {
             (Some(sent), _) => Some(sent + config.keepalive_timeout),
             (None, Some(interval)) => Some(self.last_read + interval),
             (None, None) => None,
         };
-        [handshake, inside, output, farewell, ping, self.shared.next_look()].into_iter().flatten().min()
+        [handshake, inside, output, goaway, ping, self.shared.next_look()].into_iter().flatten().min()
     }
 
-    /// Ends what has run out of time. Ready: the connection is to be dropped.
+    /// Fails timed-out calls and sends a keepalive ping if one is due. Returns `Ready` if the connection timed out.
+    //RENAME look check_timeouts
     fn look(&mut self, now: Instant, activity: Activity) -> Poll<()> {
         let config = self.shared.config();
-        let is_late = (!self.has_settings && now >= self.opened + config.handshake_timeout)
+        let timed_out = (!self.has_settings && now >= self.opened + config.handshake_timeout)
             || (activity.is_inside_frame && now >= self.last_read + config.half_sent_timeout)
             || ((activity.has_unwritten || self.shared.memory.outbound_bytes() > 0)
                 && now >= self.last_written + config.stalled_write_timeout)
             || self.farewell.is_some_and(|at| now >= at + FAREWELL_TIME)
             || self.ping_sent.is_some_and(|at| now >= at + config.keepalive_timeout);
-        if is_late {
+        if timed_out {
             return Poll::Ready(());
         }
         if self.ping_sent.is_none()
@@ -358,23 +375,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.ping_sent = Some(now);
             self.set_busy(self.calls.len() > 0);
             if let Some(pings) = &mut self.pings {
-                // h2 sends no other one before the answer to the last one was taken. That it came is seen by the bytes
-                // that are read, so nobody waits for it here.
+                // h2 sends no new ping until the previous pong is consumed. Any read counts as a pong, so no waker is
+                // needed.
                 let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
-                // An error means that the answer to the last one is still out; then this one is not needed.
+                // An error means that the previous ping is still unacknowledged, which makes this one unnecessary.
                 let _ = pings.send_ping(Ping::opaque());
             }
         }
         self.shared.clear_looks();
         self.calls.sweep(|call| call.look(now));
-        // What ended has answers to be written.
+        // The failed calls have responses to write.
         self.hub.notify();
         Poll::Pending
     }
 
     fn set_timer(&mut self, now: Instant, at: Instant, cx: &mut Context<'_>) {
-        // Timers never fire early, so one that is not yet due still holds our waker. If what it was set for has gone,
-        // it fires for nothing and is set anew.
+        // Timers never fire early, so a timer that is not due still holds the waker. If its deadline is obsolete, it
+        // fires spuriously and is set again.
         let is_set = self.timer.as_ref().is_some_and(|timer| now < timer.deadline() && timer.deadline() <= at);
         if !is_set {
             let mut timer = executor::sleep_until(at);
@@ -391,6 +408,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
+    //RENAME say_goodbye abort_for_flood
     fn say_goodbye(&mut self, now: Instant) {
         self.farewell = Some(now);
         match &mut self.phase {
@@ -406,9 +424,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Connection<S> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Ended> {
         self.hub.begin_pass(cx.waker());
-        let ended = self.pass();
+        let result = self.pass();
         self.hub.end_pass();
-        ended.map(|()| if self.in_order { Ended::InOrder } else { Ended::Broken })
+        result.map(|()| if self.in_order { Ended::InOrder } else { Ended::Broken })
     }
 }
 

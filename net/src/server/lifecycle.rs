@@ -1,4 +1,4 @@
-//! Whether a server takes work, and who is told when that changes.
+//! The shutdown phase of a server, and its count of open connections.
 
 use executor::Notify;
 use std::cell::Cell;
@@ -7,22 +7,22 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 
-/// What a server does with work; it only goes forward.
+/// The shutdown phase of a server. It only advances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// It takes what comes.
+    /// The server accepts new connections and calls.
     Serving,
-    /// It finishes what it has.
+    /// The server only finishes the calls in progress.
     Draining,
-    /// It drops what is left.
+    /// The server drops the remaining connections.
     Closing,
 }
 
-/// The phase of a server, and how many connections it has.
 pub(crate) struct Lifecycle {
     phase: Cell<Phase>,
     changed: Notify,
     open: Cell<u64>,
+    //RENAME ended idle
     ended: Notify,
 }
 
@@ -37,7 +37,7 @@ impl Lifecycle {
         self.phase.get()
     }
 
-    /// Goes on to `phase`, unless it is there or beyond.
+    /// Advances to `phase`, unless it was already reached.
     pub(crate) fn advance(&self, phase: Phase) {
         if phase > self.phase.get() {
             self.phase.set(phase);
@@ -45,33 +45,35 @@ impl Lifecycle {
         }
     }
 
-    /// Waits until `phase` has come.
+    //RENAME until wait_for
     async fn until(&self, phase: Phase) {
         while self.phase.get() < phase {
             self.changed.notified().await;
         }
     }
 
-    /// Runs `work`, but not beyond the coming of `phase`; `None` if that came first. Not for what is polled often: each
-    /// poll looks through all who wait.
+    /// Runs `work`, or returns `None` if `phase` is reached first. Each poll scans all waiters, so this is unsuitable
+    /// for a future that is polled often.
+    //RENAME unless run_until
     pub(crate) async fn unless<T>(&self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
-        let mut until = pin!(self.until(phase));
+        let mut reached = pin!(self.until(phase));
         poll_fn(|cx| {
             if let Poll::Ready(done) = work.as_mut().poll(cx) {
                 return Poll::Ready(Some(done));
             }
-            until.as_mut().poll(cx).map(|()| None)
+            reached.as_mut().poll(cx).map(|()| None)
         })
         .await
     }
 
-    /// How many connections are open.
+    /// Returns the number of open connections.
     pub(crate) fn open(&self) -> u64 {
         self.open.get()
     }
 
     /// Waits until no connection is open.
+    //RENAME until_idle wait_idle
     pub(crate) async fn until_idle(&self) {
         while self.open.get() > 0 {
             self.ended.notified().await;
@@ -79,10 +81,12 @@ impl Lifecycle {
     }
 }
 
-/// Counts a connection as open while it lives.
+/// Counts a connection as open until it is dropped.
+//RENAME Open LifecycleGuard
 pub(crate) struct Open(Rc<Lifecycle>);
 
 impl Open {
+    //RENAME begin new
     pub(crate) fn begin(lifecycle: &Rc<Lifecycle>) -> Open {
         lifecycle.open.set(lifecycle.open.get() + 1);
         Open(Rc::clone(lifecycle))

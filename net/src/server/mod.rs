@@ -1,4 +1,4 @@
-//! The server: what it serves, and one function that serves a connection.
+//! The gRPC and HTTP/1.1 server.
 
 mod accept;
 mod call;
@@ -30,7 +30,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A server on one core. Clones are the same server.
+/// A server on one core. Clones share its state.
 #[derive(Clone)]
 pub struct Server {
     shared: Rc<CoreShared>,
@@ -38,8 +38,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server of `router`'s services, and of HTTP/1.1 by `http` if there is one. With [`ServerConfig::tls`] it serves
-    /// all of it over TLS and nothing else.
+    /// Creates a server for the services of `router`, and for HTTP/1.1 if `http` is set. With [`ServerConfig::tls`], it
+    /// accepts only TLS connections.
     pub fn new(
         router: Rc<Router>,
         http: Option<Rc<dyn HttpHandler>>,
@@ -62,27 +62,27 @@ impl Server {
         }
     }
 
-    /// Serves one connection until it ends. Its handlers run inside of this future; dropping it drops them.
+    /// Serves one connection until it closes. The handlers run inside this future, and are dropped with it.
     pub async fn serve(&self, stream: TcpStream) {
         self.serve_tcp(stream, None).await;
     }
 
     /// Serves a connection that an [`Acceptor`](crate::Acceptor) has placed on this core.
     pub async fn serve_placed(&self, placed: Placed) {
-        // An error means that the peer has gone.
+        // An error means that the client has disconnected.
         if let Ok(stream) = TcpStream::from_handoff(placed.stream) {
             self.serve_tcp(stream, Some(placed.guard)).await;
         }
     }
 
     async fn serve_tcp(&self, stream: TcpStream, guard: Option<ConnectionGuard>) {
-        // Without it, small answers wait for acknowledgements; a failure means that the peer has gone.
+        // Nagle's algorithm would delay small responses. An error means that the client has disconnected.
         let _ = stream.set_nodelay(true);
         let peer = stream.peer_addr().ok();
         self.serve_guarded(stream, peer, guard).await;
     }
 
-    /// Serves one connection over any stream of bytes, as if it were a socket.
+    /// Serves one connection over an arbitrary byte stream.
     pub async fn serve_stream<S>(&self, stream: S, peer: Option<SocketAddr>)
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
@@ -90,37 +90,38 @@ impl Server {
         self.serve_guarded(stream, peer, None).await;
     }
 
-    /// Stops taking new work; returns at once. New connections are refused. Open ones are told to go away (GOAWAY) and
-    /// end when their calls have; those of HTTP/1.1 end after the answer under way. Bidirectional streams, which have no
-    /// end of their own, get UNAVAILABLE from their inbound half once all that came was read.
+    /// Stops accepting work, and returns immediately. New connections are refused. HTTP/2 connections receive GOAWAY
+    /// and close when their calls finish. HTTP/1.1 connections close after the current response. Client-streaming and
+    /// bidirectional handlers receive UNAVAILABLE from their request stream after the last buffered message.
     pub fn drain(&self) {
         self.shared.advance(Phase::Draining);
     }
 
-    /// Stops: [`Server::drain`], then waits until all connections have ended, for at most `limit`. What is left then is
-    /// cut off, its handlers are dropped. Returns how many connections that were.
+    /// Drains the server, and waits up to `limit` for all connections to close. Then it aborts the remaining
+    /// connections, drops their handlers, and returns their number.
     pub async fn stop(&self, limit: Duration) -> u64 {
         self.drain();
         let lifecycle = &self.shared.lifecycle;
-        // Whether the limit came first shows in what is open.
+        // A timeout shows in the number of open connections.
         let _ = executor::timeout(limit, lifecycle.until_idle()).await;
         let left = lifecycle.open();
         self.shared.advance(Phase::Closing);
-        // They end as soon as their tasks are polled.
+        // The connections close the next time their tasks are polled.
         lifecycle.until_idle().await;
         left
     }
 
-    /// The counters.
+    /// Returns the server's metrics.
     pub fn metrics(&self) -> &Rc<NetMetrics> {
         &self.shared.metrics
     }
 }
 
-/// Counts a connection as open while it lives.
+/// Counts a connection as open until it is dropped.
 struct OpenConnection(Rc<NetMetrics>, #[allow(dead_code, reason = "kept for its drop")] Open);
 
 impl OpenConnection {
+    //RENAME begin new
     fn begin(metrics: &Rc<NetMetrics>, lifecycle: &Rc<Lifecycle>) -> OpenConnection {
         add(&metrics.connections_total, 1);
         add(&metrics.connections, 1);

@@ -1,4 +1,4 @@
-//! The messages of one request stream: from h2's chunks to whole, inflated messages, charged and bounded.
+//! Reads the messages of a request stream: deframing, decompression, memory accounting and read timeouts.
 
 use super::shared::ConnectionShared;
 use crate::grpc::gzip::{self, InflateError};
@@ -15,29 +15,32 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-/// Messages that inflate to more than this are inflated on a helper, since they hold the core too long.
+/// Messages with a larger decompressed size would block the core, and are decompressed on the blocking pool.
+//RENAME INFLATE_HERE_BYTES_MAX INLINE_INFLATE_BYTES_MAX
 const INFLATE_HERE_BYTES_MAX: usize = 64 << 10;
 
-/// Why a reader is waiting, for the connection's clock.
+/// The reason that a reader waits. It selects the timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waiting {
-    /// For nothing, or for a message that has not begun.
+    /// The reader is not waiting, or waits between messages. No timeout applies.
     No,
-    /// For the rest of a message.
+    /// The reader waits for the rest of a message.
     HalfSent,
-    /// For memory.
+    /// The reader waits for memory quota.
     Memory,
-    /// For memory, though it may go beyond the limits: the client is slow.
+    /// The reader heads the memory queue and may exceed the quotas, so it only waits for a slow client.
+    //RENAME MemoryFavoured QueueHead
     MemoryFavoured,
 }
 
-/// What the connection may look at while the reader belongs to a handler.
+/// A reader's wait state, which the connection checks for timeouts.
 pub(crate) struct Progress {
     pub(crate) waiting: Cell<Waiting>,
     pub(crate) since: Cell<Instant>,
 }
 
-/// Whose eyes are on a reader's progress. Most calls are unary, and spare the allocation.
+/// A [`Progress`] that is shared only if a handler owns the reader. Unary calls avoid the allocation.
+//RENAME Watched ProgressRef
 enum Watched {
     Own(Progress),
     Shared(Rc<Progress>),
@@ -54,7 +57,7 @@ impl Deref for Watched {
     }
 }
 
-/// Reads messages off a request stream.
+/// Reads messages from a request stream.
 pub(crate) struct Reader {
     body: RecvStream,
     deframer: Deframer,
@@ -63,33 +66,38 @@ pub(crate) struct Reader {
     inflating: Option<Inflating>,
     progress: Watched,
     shared: Rc<ConnectionShared>,
-    /// The client owes the rest of the stream, not only the rest of a message.
+    /// The read timeout also applies between messages, until the half-close. Set for unary calls.
+    //RENAME owes_end expects_half_close
     owes_end: bool,
-    /// The stream has no end of its own, and is told when the server stops.
+    /// The client may stream indefinitely, so the reader fails when the server drains.
+    //RENAME is_session is_client_streaming
     is_session: bool,
+    //RENAME is_over is_finished
     is_over: bool,
     /// See [`RawInbound::exempt_small_messages`].
     exempt_bytes: usize,
 }
 
-/// A whole message that is still compressed.
+/// A complete message that is still compressed.
 enum Inflating {
-    /// It waits for memory for the bytes that it will have.
+    /// Waiting for quota for the decompressed size.
+    //RENAME Waits AwaitingQuota
     Waits(Bytes, usize),
-    /// A helper works on it.
+    /// Running on the blocking pool.
+    //RENAME Runs Running
     Runs(LocalFuture<Result<Bytes, InflateError>>),
 }
 
-/// What is kept of a request while it is handled.
+/// The resources that a unary request holds while its handler runs.
+//RENAME Held RequestGuard
 pub(crate) enum Held {
-    /// The charge for its bytes.
     Charge(#[allow(dead_code, reason = "kept for its drop")] InboundCharge),
-    /// Everything: memory was short, so its window is not released yet.
+    /// The whole reader, because its window could not be released for lack of quota.
     Stream(Box<Reader>),
 }
 
 impl Held {
-    /// Releases the window if there is room now.
+    /// Releases the flow-control window if there is quota.
     pub(crate) fn release(&mut self, cx: &mut Context<'_>) {
         if let Held::Stream(reader) = self {
             reader.charge.release(reader.body.flow_control(), false, cx);
@@ -97,11 +105,12 @@ impl Held {
     }
 }
 
-/// A read that gave no message.
 pub(crate) enum ReadError {
-    /// The client reset the stream, or the connection broke: nobody waits for an answer.
+    /// The client reset the stream or the connection broke, so no response is needed.
+    //RENAME Gone Cancelled
     Gone(Status),
-    /// What the client sent is not right.
+    /// The call must fail with this status.
+    //RENAME Bad Failed
     Bad(Status),
 }
 
@@ -122,29 +131,30 @@ impl Reader {
         }
     }
 
-    /// How far it is, to be looked at by the clock.
     pub(crate) fn progress(&self) -> &Progress {
         &self.progress
     }
 
-    /// The same, to be looked at while the reader belongs to a handler. Before anything is read.
+    /// Returns a progress handle that stays usable while a handler owns the reader. Call it before the first read.
     pub(crate) fn share_progress(&mut self) -> Rc<Progress> {
         let progress = Rc::new(Progress::new(self.shared.now.get()));
         self.progress = Watched::Shared(Rc::clone(&progress));
         progress
     }
 
-    /// All messages are read. What stays is their charge; the stream too, if window is owed for them.
+    /// Converts a finished reader to a guard that keeps the charge, and also the stream if its window is unreleased.
+    //RENAME into_held into_guard
     pub(crate) fn into_held(self) -> Held {
         if self.charge.is_owing() { Held::Stream(Box::new(self)) } else { Held::Charge(self.charge) }
     }
 
-    /// The messages read so far are used up.
+    /// Frees the charge for the consumed messages.
+    //RENAME settle discharge
     pub(crate) fn settle(&mut self) {
         self.charge.settle();
     }
 
-    /// The next message, or `None` at the end of the stream.
+    /// Returns the next message, or `None` at the end of the stream.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
         loop {
             if self.inflating.is_some() {
@@ -158,7 +168,7 @@ impl Reader {
                     return Poll::Ready(Ok(Some(message.bytes)));
                 }
                 if self.encoding == Encoding::Identity {
-                    let status = Status::internal("message is compressed but grpc-encoding names no compression");
+                    let status = Status::internal("the message is compressed, but grpc-encoding is identity");
                     return Poll::Ready(Err(ReadError::Bad(status)));
                 }
                 let len = gzip::inflated_len(&message.bytes, self.shared.config().message_bytes_max);
@@ -171,7 +181,7 @@ impl Reader {
                 return Poll::Ready(if self.deframer.is_at_boundary() {
                     Ok(None)
                 } else {
-                    Err(ReadError::Bad(Status::internal("stream ended inside of a message")))
+                    Err(ReadError::Bad(Status::internal("the stream ended in the middle of a message")))
                 });
             }
             match self.body.poll_data(cx) {
@@ -189,22 +199,22 @@ impl Reader {
                     let is_inside = !self.deframer.is_at_boundary();
                     if self.is_session && !is_inside && self.shared.core.is_draining() {
                         self.is_over = true;
-                        return Poll::Ready(Err(ReadError::Bad(Status::unavailable("the server stops"))));
+                        return Poll::Ready(Err(ReadError::Bad(Status::unavailable("the server is shutting down"))));
                     }
                     if self.deframer.partial_bytes() < self.exempt_bytes {
                         self.charge.release_now(self.body.flow_control());
                     } else {
                         self.charge.release(self.body.flow_control(), is_inside, cx);
                     }
-                    let owes = is_inside || self.owes_end;
-                    self.note(if owes { waiting_in(self.charge.line()) } else { Waiting::No });
+                    let expects_data = is_inside || self.owes_end;
+                    self.note(if expects_data { waiting_in(self.charge.line()) } else { Waiting::No });
                     return Poll::Pending;
                 }
             }
         }
     }
 
-    /// Waits for memory, then inflates: here if it is little.
+    /// Waits for quota, and then decompresses the message. A small message is decompressed inline.
     fn poll_inflated(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         if let Some(Inflating::Waits(message, len)) = &self.inflating {
             let (message, len) = (message.clone(), *len);
@@ -231,6 +241,7 @@ impl Reader {
         Poll::Ready(result.map_err(bad_gzip))
     }
 
+    //RENAME note set_waiting
     fn note(&self, waiting: Waiting) {
         self.progress.waiting.set(waiting);
         if let Some(at) = self.progress.deadline(&self.shared) {
@@ -244,32 +255,34 @@ impl Progress {
         Progress { waiting: Cell::new(Waiting::No), since: Cell::new(now) }
     }
 
-    /// When patience ends; `None` if nothing is owed to us.
+    /// Returns when the current wait times out, if it has a timeout.
     pub(crate) fn deadline(&self, shared: &ConnectionShared) -> Option<Instant> {
         let config = shared.config();
-        let patience = match self.waiting.get() {
+        let timeout = match self.waiting.get() {
             Waiting::No => return None,
             Waiting::HalfSent => config.half_sent_timeout,
             Waiting::Memory => config.memory_wait,
             Waiting::MemoryFavoured => 2 * config.memory_wait,
         };
-        Some(self.since.get() + patience)
+        Some(self.since.get() + timeout)
     }
 
-    /// What to tell the client when patience has ended.
+    /// Returns the status for a wait that timed out.
+    //RENAME complaint timeout_status
     pub(crate) fn complaint(&self) -> Status {
         match self.waiting.get() {
-            Waiting::No | Waiting::HalfSent => Status::deadline_exceeded("the rest of a message did not come in time"),
+            Waiting::No | Waiting::HalfSent => Status::deadline_exceeded("timed out waiting for the rest of a message"),
             Waiting::Memory | Waiting::MemoryFavoured => {
-                Status::resource_exhausted("the server's memory for requests is used up; try again later")
+                Status::resource_exhausted("the request memory quota is exhausted; try again later")
             }
         }
     }
 }
 
-/// What a reader waits for that owes us something.
-fn waiting_in(line: Line) -> Waiting {
-    match line {
+/// Returns the wait reason of a reader that expects more data.
+//RENAME waiting_in wait_reason
+fn waiting_in(position: Line) -> Waiting {
+    match position {
         Line::No => Waiting::HalfSent,
         Line::Waits => Waiting::Memory,
         Line::Head => Waiting::MemoryFavoured,
@@ -290,7 +303,6 @@ fn bad_frame(error: FrameError) -> ReadError {
     })
 }
 
-/// A request stream as handlers see it.
 impl RawInbound for Reader {
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         if self.inflating.is_none() {

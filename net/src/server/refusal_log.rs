@@ -1,4 +1,4 @@
-//! What the log says of connections that are refused.
+//! Rate-limited logging of refused connections.
 
 use base::Instant;
 use std::cell::Cell;
@@ -6,31 +6,34 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Time from one line to the next: whoever knocks at a port does not fill the disk.
+/// Minimum time between log lines, so that repeated connection attempts cannot fill the disk.
+//RENAME LINE_INTERVAL LOG_INTERVAL
 const LINE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One core's lines about connections that it refused.
+/// The rate limiter for one core's log of refused connections.
 #[derive(Default)]
 pub(crate) struct RefusalLog {
     /// When the next line may be written.
     next: Cell<Instant>,
     /// Refusals since the last line.
+    //RENAME untold suppressed
     untold: Cell<u64>,
 }
 
 impl RefusalLog {
-    /// Says who was refused and why, unless another line was written within the last second.
+    /// Logs the peer and the reason, unless a line was logged within the last second.
+    //RENAME say log
     pub(crate) fn say(&self, peer: Option<SocketAddr>, reason: &dyn Display) {
-        let Some(untold) = self.admit(executor::now()) else {
+        let Some(suppressed) = self.admit(executor::now()) else {
             return;
         };
         match peer {
-            Some(peer) => tracing::warn!(%peer, %reason, untold, "connection refused"),
-            None => tracing::warn!(%reason, untold, "connection refused"),
+            Some(peer) => tracing::warn!(%peer, %reason, suppressed, "connection refused"),
+            None => tracing::warn!(%reason, suppressed, "connection refused"),
         }
     }
 
-    /// Whether a line may be written now, and how many refusals it has to make up for.
+    /// Returns the number of suppressed refusals if a line may be logged at `now`.
     fn admit(&self, now: Instant) -> Option<u64> {
         if now < self.next.get() {
             self.untold.set(self.untold.get() + 1);
@@ -46,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_a_second_counts_those_in_between() {
+    fn one_line_per_second_is_logged_with_the_suppressed_count() {
         let log = RefusalLog::default();
         let at = |millis| Instant(0) + Duration::from_millis(millis);
         assert_eq!(log.admit(at(5)), Some(0));

@@ -1,4 +1,4 @@
-//! From a request's path to the service that handles it.
+//! Routes a request path to its service.
 
 use proto::rpc::{Service, Shape, Status};
 use std::rc::Rc;
@@ -10,30 +10,30 @@ pub struct Router {
 }
 
 impl Router {
-    /// No service yet.
+    /// Creates an empty router.
     pub fn new() -> Router {
         Router::default()
     }
 
-    /// Adds a service. A later one of the same name takes its place.
+    /// Adds a service, replacing any service with the same name.
     #[must_use]
-    #[allow(clippy::should_implement_trait, reason = "a builder's step, not a sum")]
+    #[allow(clippy::should_implement_trait, reason = "a builder method, not addition")]
     pub fn add(mut self, service: Rc<dyn Service>) -> Router {
         self.services.retain(|other| other.name() != service.name());
         self.services.push(service);
         self
     }
 
-    /// Finds what `path`, such as `/tikvpb.Tikv/RawGet`, names.
+    /// Returns the service, method name and shape for a path such as `/tikvpb.Tikv/RawGet`.
     ///
     /// # Errors
-    /// UNIMPLEMENTED if there is no such service or method.
+    /// Returns UNIMPLEMENTED if the service or method is unknown.
     pub(crate) fn find<'a>(&self, path: &'a str) -> Result<(&Rc<dyn Service>, &'a str, Shape), Status> {
         let (name, method) = path
             .strip_prefix('/')
             .and_then(|path| path.split_once('/'))
             .ok_or_else(|| Status::unimplemented(format!("malformed method name: {path:?}")))?;
-        // A server has two to six services: looking at each beats hashing.
+        // A server has two to six services, so a linear search is faster than hashing.
         let service = self
             .services
             .iter()

@@ -1,4 +1,4 @@
-//! What the calls of one connection share, and what connections of one core share.
+//! State shared by the connections of a core, and by the calls of a connection.
 
 use crate::config::ServerConfig;
 use crate::memory::{ConnectionMemory, CoreMemory};
@@ -14,63 +14,65 @@ use super::lifecycle::{Lifecycle, Phase};
 use super::refusal_log::RefusalLog;
 use super::waker::Hub;
 
-/// What the connections of a server share.
+/// State shared by the connections of a server.
 pub(crate) struct CoreShared {
     pub(crate) config: ServerConfig,
     pub(crate) router: Rc<Router>,
     pub(crate) metrics: Rc<NetMetrics>,
     pub(crate) memory: Rc<CoreMemory>,
-    /// Connections that are being told to go away.
+    /// The number of refused connections that are still lingering.
     pub(crate) refusals: Cell<u64>,
-    /// Says why connections are refused.
     pub(crate) refusal_log: RefusalLog,
     pub(crate) lifecycle: Rc<Lifecycle>,
+    //RENAME hubs connection_wakers
     pub(crate) hubs: RefCell<Vec<Weak<Hub>>>,
 }
 
 impl CoreShared {
-    /// Whether no new work is taken.
+    /// Returns whether the server has stopped accepting work.
     pub(crate) fn is_draining(&self) -> bool {
         self.lifecycle.phase() >= Phase::Draining
     }
 
-    /// Goes on to `phase` and tells every connection.
+    /// Advances to `phase`, and wakes every connection.
     pub(crate) fn advance(&self, phase: Phase) {
         self.lifecycle.advance(phase);
         self.notify_all();
     }
 
-    /// Has every HTTP/2 connection look at the phase.
+    /// Wakes every HTTP/2 connection.
     fn notify_all(&self) {
-        self.hubs.borrow_mut().retain(|hub| match hub.upgrade() {
-            Some(hub) => {
-                hub.notify();
+        self.hubs.borrow_mut().retain(|waker| match waker.upgrade() {
+            Some(waker) => {
+                waker.notify();
                 true
             }
             None => false,
         });
     }
 
-    /// Remembers the hub of a new connection, and forgets those of old ones now and then.
-    pub(crate) fn register(&self, hub: &Arc<Hub>) {
-        let mut hubs = self.hubs.borrow_mut();
-        if hubs.len() == hubs.capacity() {
-            hubs.retain(|hub| hub.strong_count() > 0);
+    /// Registers a new connection's waker. Prunes closed connections when the list is full.
+    pub(crate) fn register(&self, waker: &Arc<Hub>) {
+        let mut wakers = self.hubs.borrow_mut();
+        if wakers.len() == wakers.capacity() {
+            wakers.retain(|waker| waker.strong_count() > 0);
         }
-        hubs.push(Arc::downgrade(hub));
+        wakers.push(Arc::downgrade(waker));
     }
 }
 
-/// What the calls of a connection share.
+/// State shared by the calls of a connection.
 pub(crate) struct ConnectionShared {
     pub(crate) core: Rc<CoreShared>,
     pub(crate) memory: Rc<ConnectionMemory>,
     pub(crate) peer: Option<SocketAddr>,
-    /// The time at which the running pass began.
+    /// The start time of the current pass.
     pub(crate) now: Cell<Instant>,
-    /// When the next call wants to be looked at by the clock.
+    /// The earliest deadline among the calls.
+    //RENAME next_look next_deadline
     next_look: Cell<Option<Instant>>,
-    /// Calls answered since it was last asked.
+    /// Calls finished since the connection last took this count.
+    //RENAME answered finished_calls
     pub(crate) answered: Cell<u64>,
 }
 
@@ -94,26 +96,30 @@ impl ConnectionShared {
         &self.core.metrics
     }
 
-    /// Asks for a look at `at` or before.
+    /// Requests a timeout check at or before `at`.
+    //RENAME look_at schedule_check
     pub(crate) fn look_at(&self, at: Instant) {
         let next = self.next_look.get();
         self.next_look.set(Some(next.map_or(at, |next| next.min(at))));
     }
 
+    //RENAME next_look next_deadline
     pub(crate) fn next_look(&self) -> Option<Instant> {
         self.next_look.get()
     }
 
+    //RENAME clear_looks clear_deadline
     pub(crate) fn clear_looks(&self) {
         self.next_look.set(None);
     }
 }
 
-/// Counts a call as open while it lives.
+/// Counts a call as open until it is dropped.
 pub(crate) struct OpenCall(Rc<CoreShared>);
 
 impl OpenCall {
-    /// `None` if the core has too many.
+    /// Returns `None` if the core is at `calls_max`.
+    //RENAME begin try_new
     pub(crate) fn begin(core: &Rc<CoreShared>) -> Option<OpenCall> {
         if core.metrics.streams.get() >= core.config.calls_max {
             return None;

@@ -1,25 +1,25 @@
-//! Tells TLS, HTTP/2 and HTTP/1.1 apart by the first bytes.
+//! Detects TLS, HTTP/2 or HTTP/1.1 from the first bytes of a connection.
 
 use bytes::{Bytes, BytesMut};
 use executor::io::{AsyncRead, AsyncReadExt};
 use std::io;
 
-/// What a client of HTTP/2 sends first (RFC 9113, section 3.4).
+/// The HTTP/2 client preface (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// How a TLS record with a ClientHello begins (RFC 8446, section 5.1). No request of HTTP/1.1 does.
+/// The first byte of a TLS handshake record (RFC 8446, section 5.1). No HTTP/1.1 request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What a connection speaks, with the bytes read so far.
+/// The detected protocol, with the bytes read so far.
 pub(crate) enum Sniffed {
     Tls(Bytes),
     Http2(Bytes),
     Http1(Bytes),
-    /// It ended before it said anything.
+    /// The client closed the connection without sending anything.
     Nothing,
 }
 
-/// Reads until the first bytes are those of TLS, or the preface of HTTP/2, or cannot become it.
+/// Reads until the bytes identify TLS or the HTTP/2 preface, or rule both out.
 pub(crate) async fn sniff(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Sniffed> {
     let mut bytes = BytesMut::with_capacity(1024);
     loop {

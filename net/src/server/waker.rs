@@ -1,25 +1,28 @@
-//! Wakers of one connection: h2's, the timer's, and one per call.
+//! The wakers of a connection: one for h2 and the timer, and one per call.
 //!
-//! All calls of a connection run inside its one task. A call's waker puts the call's number on a list; the task polls
-//! what is on the list, and nothing else. While a pass runs, waking costs a flag: what woke is seen before the pass
-//! ends, and the task is not scheduled again for it.
+//! All calls run in the connection's task. A call's waker queues the call's slot, and the task polls only queued slots.
+//! During a pass, a wakeup only sets a flag. The pass checks the flag before it ends, which avoids rescheduling the
+//! task.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
 
-/// Where the wakers of a connection meet. Wakers may be used from any thread.
+/// The wakeup state of a connection. Its wakers may be used from any thread.
 #[derive(Default)]
+//RENAME Hub ConnectionWaker
 pub(crate) struct Hub {
     task: Mutex<Option<Waker>>,
     ready: Mutex<VecDeque<u32>>,
+    //RENAME is_passing in_pass
     is_passing: AtomicBool,
     is_woken: AtomicBool,
 }
 
 impl Hub {
-    /// Begins a pass of the task that `waker` wakes.
+    /// Starts a pass of the task that `waker` wakes.
+    //RENAME begin_pass start_pass
     pub(crate) fn begin_pass(&self, waker: &Waker) {
         let mut task = lock(&self.task);
         match &mut *task {
@@ -30,7 +33,8 @@ impl Hub {
         self.is_woken.store(false, Ordering::SeqCst);
     }
 
-    /// Ends a pass. If something woke too late for it, the task is scheduled again.
+    /// Finishes a pass. Reschedules the task if a wakeup arrived too late for the pass.
+    //RENAME end_pass finish_pass
     pub(crate) fn end_pass(&self) {
         self.is_passing.store(false, Ordering::SeqCst);
         if self.is_woken.load(Ordering::SeqCst) {
@@ -38,22 +42,21 @@ impl Hub {
         }
     }
 
-    /// Whether anything woke since the last call.
+    /// Returns whether a wakeup occurred since the last call.
     pub(crate) fn take_woken(&self) -> bool {
         self.is_woken.swap(false, Ordering::SeqCst)
     }
 
-    /// The next call that is ready.
+    /// Returns the slot of the next woken call.
     pub(crate) fn pop_ready(&self) -> Option<u32> {
         lock(&self.ready).pop_front()
     }
 
-    /// Whether a call is ready.
     pub(crate) fn has_ready(&self) -> bool {
         !lock(&self.ready).is_empty()
     }
 
-    /// Schedules the task, or has the running pass go on.
+    /// Schedules the task, or makes the running pass continue.
     pub(crate) fn notify(&self) {
         if !self.is_woken.swap(true, Ordering::SeqCst) && !self.is_passing.load(Ordering::SeqCst) {
             self.wake_task();
@@ -67,7 +70,7 @@ impl Hub {
     }
 }
 
-/// Wakes the connection itself: for h2, the socket and the timer.
+/// Wakes the connection itself. h2, the socket and the timer use this waker.
 impl Wake for Hub {
     fn wake(self: Arc<Self>) {
         self.notify();
@@ -80,17 +83,19 @@ impl Wake for Hub {
 
 /// Wakes the call in one slot.
 pub(crate) struct SlotWaker {
+    //RENAME hub connection
     hub: Arc<Hub>,
     slot: u32,
     is_ready: AtomicBool,
 }
 
 impl SlotWaker {
-    pub(crate) fn new(hub: &Arc<Hub>, slot: u32) -> Arc<SlotWaker> {
-        Arc::new(SlotWaker { hub: Arc::clone(hub), slot, is_ready: AtomicBool::new(false) })
+    pub(crate) fn new(connection: &Arc<Hub>, slot: u32) -> Arc<SlotWaker> {
+        Arc::new(SlotWaker { hub: Arc::clone(connection), slot, is_ready: AtomicBool::new(false) })
     }
 
-    /// The call is about to be polled: what wakes from now on is news.
+    /// Must be called before the call is polled, so that a later wakeup queues the slot again.
+    //RENAME begin_poll rearm
     pub(crate) fn begin_poll(&self) {
         self.is_ready.store(false, Ordering::SeqCst);
     }
@@ -132,41 +137,41 @@ mod tests {
     }
 
     #[test]
-    fn waking_schedules_outside_of_a_pass_and_flags_inside() {
-        let (hub, counter) = (Arc::new(Hub::default()), Arc::new(Counter::default()));
+    fn a_wakeup_schedules_the_task_only_outside_a_pass() {
+        let (connection, counter) = (Arc::new(Hub::default()), Arc::new(Counter::default()));
         let task = Waker::from(Arc::clone(&counter));
-        hub.begin_pass(&task);
-        hub.notify();
+        connection.begin_pass(&task);
+        connection.notify();
         assert_eq!(counter.0.load(Ordering::SeqCst), 0);
-        assert!(hub.take_woken());
-        assert!(!hub.take_woken());
-        hub.end_pass();
+        assert!(connection.take_woken());
+        assert!(!connection.take_woken());
+        connection.end_pass();
         assert_eq!(counter.0.load(Ordering::SeqCst), 0);
-        hub.notify();
-        hub.notify();
+        connection.notify();
+        connection.notify();
         assert_eq!(counter.0.load(Ordering::SeqCst), 1, "scheduled once");
     }
 
     #[test]
-    fn what_woke_too_late_for_a_pass_schedules_another() {
-        let (hub, counter) = (Arc::new(Hub::default()), Arc::new(Counter::default()));
-        hub.begin_pass(&Waker::from(Arc::clone(&counter)));
-        assert!(!hub.take_woken());
-        hub.notify();
-        hub.end_pass();
+    fn a_late_wakeup_schedules_another_pass() {
+        let (connection, counter) = (Arc::new(Hub::default()), Arc::new(Counter::default()));
+        connection.begin_pass(&Waker::from(Arc::clone(&counter)));
+        assert!(!connection.take_woken());
+        connection.notify();
+        connection.end_pass();
         assert_eq!(counter.0.load(Ordering::SeqCst), 1);
     }
 
     #[test]
-    fn a_slot_is_on_the_list_once_until_it_is_polled() {
-        let hub = Arc::new(Hub::default());
-        let slot = SlotWaker::new(&hub, 7);
+    fn a_slot_is_queued_once_until_it_is_polled() {
+        let connection = Arc::new(Hub::default());
+        let slot = SlotWaker::new(&connection, 7);
         let waker = Waker::from(Arc::clone(&slot));
         waker.wake_by_ref();
         waker.wake_by_ref();
-        assert_eq!((hub.pop_ready(), hub.pop_ready()), (Some(7), None));
+        assert_eq!((connection.pop_ready(), connection.pop_ready()), (Some(7), None));
         slot.begin_poll();
         waker.wake();
-        assert_eq!(hub.pop_ready(), Some(7));
+        assert_eq!(connection.pop_ready(), Some(7));
     }
 }

@@ -1,4 +1,4 @@
-//! The answers of one call: headers, messages, trailers.
+//! Writes the response of a call: headers, messages and trailers.
 
 use super::shared::ConnectionShared;
 use crate::grpc::gzip::{COMPRESS_BYTES_MIN, deflate};
@@ -16,33 +16,34 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-/// Largest message that h2 can send: its windows are 31 bits.
+/// The largest message that h2 can send, because its windows have 31 bits.
 const SENT_BYTES_MAX: usize = (1 << 31) - 64;
 
-/// Larger messages hold the core too long: a helper compresses the answer of a unary call, and those of a stream
-/// are sent as they are.
+/// Compressing a larger message would block the core. A larger unary response is compressed on the blocking pool, and a
+/// larger stream message is sent uncompressed.
+//RENAME DEFLATE_HERE_BYTES_MAX INLINE_DEFLATE_BYTES_MAX
 const DEFLATE_HERE_BYTES_MAX: usize = 16 << 10;
 
 enum Stage {
     /// Nothing was sent.
+    //RENAME Begun Initial
     Begun(SendResponse<OutMessage>),
     /// Headers were sent.
     Open(SendStream<OutMessage>),
-    /// All was sent, or the stream is gone.
+    /// The trailers were sent, or the stream was reset.
     Closed,
 }
 
-/// Writes the answers of one call.
 pub(crate) struct Writer {
     stage: RefCell<Stage>,
-    /// Bytes of this stream that are not yet written.
+    /// The unwritten bytes of this stream.
     pending: OnceCell<Rc<Cell<u64>>>,
     gzip: bool,
     shared: Rc<ConnectionShared>,
 }
 
 impl Writer {
-    /// `accepts_gzip`: whether the client can read compressed answers.
+    /// `accepts_gzip` is whether the client can read compressed responses.
     pub(crate) fn new(respond: SendResponse<OutMessage>, accepts_gzip: bool, shared: &Rc<ConnectionShared>) -> Writer {
         Writer {
             stage: RefCell::new(Stage::Begun(respond)),
@@ -52,7 +53,8 @@ impl Writer {
         }
     }
 
-    /// Sends the headers, if that has not been done.
+    /// Sends the response headers, unless they were already sent.
+    //RENAME open send_headers
     pub(crate) fn open(&self) {
         let mut stage = self.stage.borrow_mut();
         if let Stage::Begun(respond) = &mut *stage {
@@ -68,37 +70,39 @@ impl Writer {
         }
     }
 
-    /// Whether a message is to be compressed, and is so large that a helper should do it.
+    /// Returns whether `message` should be compressed on the blocking pool.
+    //RENAME wants_helper needs_blocking_compression
     pub(crate) fn wants_helper(&self, message: &Bytes) -> bool {
         self.gzip && message.len() > DEFLATE_HERE_BYTES_MAX
     }
 
-    /// Sends one message, compressed here if that is worth it; headers first, if needed.
+    /// Sends one message, compressed inline if worthwhile. `charge_stream` charges it to the stream's outbound quota.
     ///
     /// # Errors
-    /// CANCELLED if the stream is gone, RESOURCE_EXHAUSTED if the message is beyond what HTTP/2 carries.
-    pub(crate) fn send(&self, message: Bytes, counts: bool) -> Result<(), Status> {
+    /// Returns CANCELLED if the stream is closed, and RESOURCE_EXHAUSTED if the message is too large for HTTP/2.
+    pub(crate) fn send(&self, message: Bytes, charge_stream: bool) -> Result<(), Status> {
         if self.gzip && (COMPRESS_BYTES_MIN..=DEFLATE_HERE_BYTES_MAX).contains(&message.len()) {
-            self.send_as(deflate(&message), true, counts)
+            self.send_as(deflate(&message), true, charge_stream)
         } else {
-            self.send_as(message, false, counts)
+            self.send_as(message, false, charge_stream)
         }
     }
 
-    /// Sends one message as it is.
+    /// Sends one message without compressing it.
     ///
     /// # Errors
-    /// As [`Writer::send`].
-    pub(crate) fn send_as(&self, message: Bytes, is_compressed: bool, counts: bool) -> Result<(), Status> {
+    /// Same as [`Writer::send`].
+    //RENAME send_as send_encoded
+    pub(crate) fn send_as(&self, message: Bytes, is_compressed: bool, charge_stream: bool) -> Result<(), Status> {
         if message.len() > SENT_BYTES_MAX {
-            return Err(Status::resource_exhausted(format!("an answer of {} bytes is too large", message.len())));
+            return Err(Status::resource_exhausted(format!("a response of {} bytes is too large", message.len())));
         }
         self.open();
         let mut stage = self.stage.borrow_mut();
         let Stage::Open(send) = &mut *stage else {
-            return Err(Status::cancelled("the call is over"));
+            return Err(Status::cancelled("the call has finished"));
         };
-        let stream = counts.then(|| Rc::clone(self.pending.get_or_init(Rc::default)));
+        let stream = charge_stream.then(|| Rc::clone(self.pending.get_or_init(Rc::default)));
         let message = OutMessage::new(&self.shared.memory, stream, is_compressed, message);
         send.send_data(message, false).map_err(|_| {
             *stage = Stage::Closed;
@@ -106,10 +110,10 @@ impl Writer {
         })
     }
 
-    /// Ends the call. Nothing happens if it has ended before.
+    /// Finishes the call with `result`, unless it has already finished.
     pub(crate) fn finish(&self, result: Result<(), Status>) {
         let metrics = self.shared.metrics();
-        // A stream that is gone meanwhile refuses what is sent; nobody waits for it then.
+        // A send fails only if the stream was reset, and then the client no longer waits for it.
         match (std::mem::replace(&mut *self.stage.borrow_mut(), Stage::Closed), &result) {
             (Stage::Closed, _) => return,
             (Stage::Open(mut send), Ok(())) => drop(send.send_trailers(status::ok_trailers())),
@@ -130,23 +134,23 @@ impl Writer {
         }
     }
 
-    /// Ready once the client has reset the stream, or the connection is gone.
+    /// Returns `Ready` once the client has reset the stream or the connection has closed.
+    //RENAME poll_gone poll_reset
     pub(crate) fn poll_gone(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut stage = self.stage.borrow_mut();
-        let gone = match &mut *stage {
+        let reset = match &mut *stage {
             Stage::Begun(respond) => respond.poll_reset(cx),
             Stage::Open(send) => send.poll_reset(cx),
             Stage::Closed => return Poll::Ready(()),
         };
-        gone.map(|_| *stage = Stage::Closed)
+        reset.map(|_| *stage = Stage::Closed)
     }
 }
 
-/// Answers of a streaming call as handlers see them.
 impl RawOutbound for Writer {
     fn poll_send(&self, cx: &mut Context<'_>, message: &mut Option<Bytes>) -> Poll<Result<(), Status>> {
         if matches!(*self.stage.borrow(), Stage::Closed) || self.shared.memory.is_closed() {
-            return Poll::Ready(Err(Status::cancelled("the call is over")));
+            return Poll::Ready(Err(Status::cancelled("the call has finished")));
         }
         let pending = self.pending.get().map_or(0, |pending| pending.get());
         let is_full = pending >= self.shared.config().stream_outbound_bytes;
@@ -163,7 +167,7 @@ impl RawOutbound for Writer {
     fn close(&self) {}
 }
 
-/// An answer of HTTP without a body so far.
+/// Builds the head of an HTTP response.
 pub(crate) fn response(status: StatusCode, headers: HeaderMap) -> Response<()> {
     let mut response = Response::new(());
     *response.status_mut() = status;

@@ -1,36 +1,37 @@
-//! Counts HTTP/2 frames as they arrive and tells a flood.
+//! Detects floods of HTTP/2 frames.
 //!
-//! h2 bounds the memory of a connection, but lets a peer have as much CPU as its frames ask for. So each frame that
-//! makes no progress (ping, settings, window update, priority, empty data, continuation, unknown kinds) costs one
-//! credit. Credit is earned by what does: a request, data in either direction, and time. Stock clients ping after each
-//! burst of data that they get (they measure bandwidth so), therefore what we send earns, too.
-//! Resets have a purse of their own, which answered calls fill again.
+//! h2 bounds a connection's memory but not its CPU use. Each frame without progress (ping, settings, window update,
+//! priority, empty data, continuation, unknown type) therefore costs one credit. Requests, data in either direction and
+//! elapsed time earn credit. Sent data counts because stock clients ping after each burst to estimate the bandwidth.
+//! Resets have a separate budget, which finished calls and elapsed time replenish.
 //!
-//! It reads only frame heads: nine bytes per frame, and skips the rest.
+//! The detector parses only the nine-byte frame headers.
 
 use std::time::Duration;
 
 const HEAD_BYTES: usize = 9;
 const PREFACE_BYTES: usize = 24;
 
-/// Credit for one frame that makes progress. grpc-go answers one data frame with a ping and two window updates.
+/// Credit for a frame that makes progress. grpc-go responds to one data frame with a ping and two window updates.
 const EARNED_PER_FRAME: i64 = 8;
 
-/// A peer that asks for work without end.
+/// The kind of a detected flood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flood {
     /// Frames without progress.
     Control,
-    /// Streams opened and reset.
+    /// Stream resets.
     Resets,
 }
 
-/// Credit in whole units; refilled by time at `burst / 4` per second.
+/// A token bucket that refills at `burst / 4` per second.
 #[derive(Debug)]
+//RENAME Purse Budget
 struct Purse {
     left: i64,
     burst: i64,
-    /// What time has earned, in 1/4000 units.
+    /// Fractional credit from elapsed time, in 1/4000 units.
+    //RENAME earning fraction
     earning: i64,
 }
 
@@ -39,6 +40,7 @@ impl Purse {
         Purse { left: i64::from(burst), burst: i64::from(burst), earning: 0 }
     }
 
+    //RENAME elapsed refill
     fn elapsed(&mut self, millis: i64) {
         self.earning += millis * self.burst;
         self.earn(self.earning / 4000);
@@ -55,8 +57,9 @@ impl Purse {
     }
 }
 
-/// Follows the frames of one direction of one connection.
+/// Tracks the frames that a client sends on one connection.
 #[derive(Debug)]
+//RENAME Meter FloodDetector
 pub(crate) struct Meter {
     preface_left: usize,
     head: [u8; HEAD_BYTES],
@@ -66,11 +69,13 @@ pub(crate) struct Meter {
     settings_seen: bool,
     control: Purse,
     resets: Purse,
+    //RENAME unearned uncredited_time
     unearned: Duration,
 }
 
 impl Meter {
-    /// For what a client sends: the preface, then frames.
+    /// Creates a detector that expects the client preface first.
+    //RENAME of_client new
     pub(crate) fn of_client(control_burst: u32, resets_burst: u32) -> Meter {
         Meter {
             preface_left: PREFACE_BYTES,
@@ -85,10 +90,11 @@ impl Meter {
         }
     }
 
-    /// Follows `bytes`, the next ones of the stream.
+    /// Inspects the next `bytes` of the stream.
     ///
     /// # Errors
-    /// [`Flood`] once a purse is empty. The meter is of no use afterwards.
+    /// Returns a [`Flood`] once a budget is exhausted. The detector must not be used afterwards.
+    //RENAME follow inspect
     pub(crate) fn follow(&mut self, mut bytes: &[u8]) -> Result<(), Flood> {
         let skip = self.preface_left.min(bytes.len());
         self.preface_left -= skip;
@@ -109,29 +115,33 @@ impl Meter {
         Ok(())
     }
 
-    /// True inside of a frame, of a header block or of the preface: what was begun must go on.
+    /// Returns whether a frame, a header block or the preface is incomplete.
+    //RENAME is_inside is_inside_frame
     pub(crate) fn is_inside(&self) -> bool {
         self.head_len > 0 || self.payload_left > 0 || self.in_header_block || self.preface_left > 0
     }
 
-    /// Whether the peer's first settings have come, the end of the handshake.
+    /// Returns whether the client's first SETTINGS frame has arrived, which completes the handshake.
     pub(crate) fn has_settings(&self) -> bool {
         self.settings_seen
     }
 
-    /// Frames with data were sent to the peer.
+    /// Credits data frames sent to the client.
+    //RENAME sent credit_sent_frames
     pub(crate) fn sent(&mut self, frames: u64) {
         self.control.earn(EARNED_PER_FRAME.saturating_mul(frames.min(1 << 32) as i64));
     }
 
-    /// Calls were answered.
+    /// Credits finished calls.
+    //RENAME answered credit_finished_calls
     pub(crate) fn answered(&mut self, calls: u64) {
         self.resets.earn(calls.min(1 << 32) as i64);
     }
 
-    /// Time went by.
+    /// Credits elapsed time.
+    //RENAME elapsed credit_time
     pub(crate) fn elapsed(&mut self, time: Duration) {
-        // A purse is full after four seconds. What is less than a millisecond counts later.
+        // A budget refills completely in four seconds. Fractions of a millisecond carry over.
         self.unearned += time.min(Duration::from_secs(4));
         let millis = self.unearned.as_millis() as i64;
         if millis > 0 {
@@ -141,6 +151,7 @@ impl Meter {
         }
     }
 
+    //RENAME frame inspect_header
     fn frame(&mut self) -> Result<(), Flood> {
         const DATA: u8 = 0;
         const HEADERS: u8 = 1;
@@ -194,87 +205,88 @@ mod tests {
         out
     }
 
+    //RENAME meter new_detector
     fn meter(control: u32, resets: u32) -> Meter {
-        let mut meter = Meter::of_client(control, resets);
-        meter.follow(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("no frame yet");
-        meter
+        let mut detector = Meter::of_client(control, resets);
+        detector.follow(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("no frame yet");
+        detector
     }
 
     #[test]
-    fn any_cut_of_the_bytes_counts_the_same_frames() {
+    fn any_chunking_counts_the_same_frames() {
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         for _ in 0..10 {
             bytes.extend(frame(6, 0, 8));
             bytes.extend(frame(0xEE, 0, 3));
         }
         for step in 1..bytes.len() {
-            let mut meter = Meter::of_client(20, 1);
+            let mut detector = Meter::of_client(20, 1);
             let mut at_boundaries = 0;
             for chunk in bytes.chunks(step) {
-                assert_eq!(meter.follow(chunk), Ok(()), "in steps of {step}");
-                at_boundaries += usize::from(!meter.is_inside());
+                assert_eq!(detector.follow(chunk), Ok(()), "in steps of {step}");
+                at_boundaries += usize::from(!detector.is_inside());
             }
             assert!(at_boundaries > 0);
-            assert_eq!(meter.follow(&frame(6, 0, 8)), Err(Flood::Control), "in steps of {step}");
+            assert_eq!(detector.follow(&frame(6, 0, 8)), Err(Flood::Control), "in steps of {step}");
         }
     }
 
     #[test]
-    fn pings_are_paid_by_requests_by_answers_and_by_time() {
-        let mut meter = meter(100, 10);
+    fn requests_responses_and_time_earn_credit_for_pings() {
+        let mut detector = meter(100, 10);
         for _ in 0..1000 {
-            meter.follow(&frame(1, 4, 20)).expect("a request");
+            detector.follow(&frame(1, 4, 20)).expect("a request");
             for _ in 0..8 {
-                meter.follow(&frame(6, 0, 8)).expect("paid by the request");
+                detector.follow(&frame(6, 0, 8)).expect("paid by the request");
             }
         }
         for _ in 0..1000 {
-            meter.sent(1);
-            meter.follow(&frame(6, 0, 8)).expect("paid by the answer");
+            detector.sent(1);
+            detector.follow(&frame(6, 0, 8)).expect("paid by the response");
         }
         for _ in 0..1000 {
-            meter.elapsed(Duration::from_millis(40));
-            meter.follow(&frame(6, 0, 8)).expect("paid by time");
+            detector.elapsed(Duration::from_millis(40));
+            detector.follow(&frame(6, 0, 8)).expect("paid by time");
         }
     }
 
     #[test]
-    fn floods_of_each_kind_are_told() {
+    fn floods_of_each_frame_type_are_detected() {
         for (kind, flags, payload) in [(6, 0, 8), (4, 0, 6), (2, 0, 5), (8, 0, 4), (9, 0, 0), (0, 0, 0), (77, 0, 0)] {
-            let mut meter = meter(50, 50);
-            let taken = (0..1000).take_while(|_| meter.follow(&frame(kind, flags, payload)).is_ok()).count();
+            let mut detector = meter(50, 50);
+            let taken = (0..1000).take_while(|_| detector.follow(&frame(kind, flags, payload)).is_ok()).count();
             assert_eq!(taken, 50, "kind {kind}");
         }
     }
 
     #[test]
-    fn resets_are_paid_by_answered_calls_not_by_requests() {
-        let mut meter = meter(50, 50);
+    fn finished_calls_but_not_requests_earn_credit_for_resets() {
+        let mut detector = meter(50, 50);
         for _ in 0..50 {
-            meter.follow(&frame(1, 4, 20)).expect("a request");
-            meter.follow(&frame(3, 0, 4)).expect("out of the purse");
+            detector.follow(&frame(1, 4, 20)).expect("a request");
+            detector.follow(&frame(3, 0, 4)).expect("within the budget");
         }
         for _ in 0..1000 {
-            meter.answered(1);
+            detector.answered(1);
         }
         for _ in 0..50 {
-            meter.follow(&frame(1, 4, 20)).expect("a request");
-            meter.follow(&frame(3, 0, 4)).expect("the purse is full again, and no larger than it was");
+            detector.follow(&frame(1, 4, 20)).expect("a request");
+            detector.follow(&frame(3, 0, 4)).expect("the budget has refilled");
         }
-        meter.follow(&frame(1, 4, 20)).expect("a request");
-        assert_eq!(meter.follow(&frame(3, 0, 4)), Err(Flood::Resets));
+        detector.follow(&frame(1, 4, 20)).expect("a request");
+        assert_eq!(detector.follow(&frame(3, 0, 4)), Err(Flood::Resets));
     }
 
     #[test]
     fn a_header_block_is_open_until_its_last_continuation() {
-        let mut meter = meter(50, 50);
-        assert!(!meter.is_inside());
-        meter.follow(&frame(1, 0, 20)).expect("within limits");
-        assert!(meter.is_inside());
-        meter.follow(&frame(9, 4, 20)).expect("within limits");
-        assert!(!meter.is_inside());
-        assert!(!meter.has_settings());
-        meter.follow(&frame(4, 0, 0)).expect("within limits");
-        assert!(meter.has_settings());
+        let mut detector = meter(50, 50);
+        assert!(!detector.is_inside());
+        detector.follow(&frame(1, 0, 20)).expect("within limits");
+        assert!(detector.is_inside());
+        detector.follow(&frame(9, 4, 20)).expect("within limits");
+        assert!(!detector.is_inside());
+        assert!(!detector.has_settings());
+        detector.follow(&frame(4, 0, 0)).expect("within limits");
+        assert!(detector.has_settings());
     }
 }

@@ -1,8 +1,7 @@
-//! The socket as h2 sees it, with what h2 leaves to its user: one read and one write per pass, a bound on what a pass
-//! reads, and a count of frames.
+//! The socket as h2 sees it. It batches writes, limits the bytes read per pass, and detects frame floods.
 //!
-//! h2 owns its end ([`Wire`]) and writes frame by frame; all that lands in one buffer, and the connection's task calls
-//! [`WireHandle::flush`] at the end of its pass. So the answers of many streams leave in one system call.
+//! h2 owns a [`BufferedSocket`], which collects its frames in one buffer. The connection's task calls
+//! [`SocketHandle::flush`] at the end of each pass, so the responses of many streams go out in one system call.
 
 mod flood;
 mod read_buffer;
@@ -19,37 +18,41 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-/// Bytes that one pass reads before others get their turn.
+/// Maximum bytes that a pass reads before it yields to other tasks.
 const PASS_READ_BYTES: usize = 256 << 10;
-/// Bytes that wait to be written; beyond them h2 is told to wait.
+/// Maximum unwritten bytes. Above this, h2's writes return `Pending`.
 const WRITE_BYTES_MAX: usize = 64 << 10;
-/// An empty write buffer larger than this is given back.
+/// An empty write buffer with a larger capacity is freed.
 const WRITE_BYTES_KEPT: usize = 16 << 10;
 
 struct State<S> {
     io: S,
-    /// What was read before h2 took over.
+    /// Bytes that protocol detection read before h2 started.
     sniffed: Bytes,
+    //RENAME filled input
     filled: Option<Filled>,
-    /// The socket had nothing more in this pass.
+    /// A read returned `Pending` in this pass.
+    //RENAME is_dry is_read_blocked
     is_dry: bool,
-    /// A reason to read nothing more, ever.
+    /// Once set, nothing more is read.
     flood: Option<Flood>,
-    /// What this pass may still read.
+    /// Bytes that this pass may still read.
     pass_left: usize,
-    /// Something was left undone for the next pass: bytes to read, or h2 was refused room that it has got since.
+    /// Another pass is needed: the read limit was reached, or buffer space was freed for a blocked h2.
     has_more: bool,
-    /// h2 was told to wait for room.
+    /// One of h2's writes returned `Pending` on a full buffer.
+    //RENAME has_refused is_write_blocked
     has_refused: bool,
-    /// Bytes were read since it was last asked.
+    /// Bytes were read since the last call of `activity`.
     has_read: bool,
     out: Vec<u8>,
     out_at: usize,
-    /// `io` took bytes that it may not have passed on: TLS has a buffer of its own.
+    /// `io` may still buffer written bytes, as TLS does.
     is_unflushed: bool,
-    /// Bytes were written since it was last asked.
+    /// Bytes were written since the last call of `activity`.
     has_written: bool,
     written_bytes: u64,
+    //RENAME meter flood_detector
     meter: Option<Meter>,
     metrics: Rc<NetMetrics>,
 }
@@ -70,8 +73,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
                 self.has_more = true;
                 return Poll::Pending;
             }
-            let mut filled = Filled::empty();
-            match filled.poll_fill(&mut self.io, cx) {
+            let mut input = Filled::empty();
+            match input.poll_fill(&mut self.io, cx) {
                 Poll::Pending => {
                     self.is_dry = true;
                     return Poll::Pending;
@@ -85,22 +88,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
                     add(&self.metrics.received_bytes_total, read as u64);
                 }
             }
-            self.filled = Some(filled);
+            self.filled = Some(input);
         }
-        let mut filled = self.filled.take().expect("filled above if it was empty");
-        let take = filled.rest().len().min(out.remaining());
-        self.hand_on(&filled.rest()[..take], out);
-        filled.advance(take);
-        if !filled.rest().is_empty() {
-            self.filled = Some(filled);
+        let mut input = self.filled.take().expect("set above");
+        let take = input.rest().len().min(out.remaining());
+        self.hand_on(&input.rest()[..take], out);
+        input.advance(take);
+        if !input.rest().is_empty() {
+            self.filled = Some(input);
         }
         if self.flood.is_some() { Poll::Pending } else { Poll::Ready(Ok(())) }
     }
 
-    /// Gives `bytes` to h2, unless the meter finds a flood in them.
+    /// Passes `bytes` to h2, unless they contain a flood.
+    //RENAME hand_on deliver
     fn hand_on(&mut self, bytes: &[u8], out: &mut ReadBuf<'_>) {
-        if let Some(meter) = &mut self.meter
-            && let Err(flood) = meter.follow(bytes)
+        if let Some(flood_detector) = &mut self.meter
+            && let Err(flood) = flood_detector.follow(bytes)
         {
             self.flood = Some(flood);
             return;
@@ -135,15 +139,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Room for this many bytes, at least one, or pending.
+    /// Returns the free space in the write buffer, or `Pending` if there is none.
+    //RENAME poll_room poll_free_space
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.room() == 0
             && let Poll::Ready(Err(error)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(error));
         }
-        // What was written goes before something is added: the buffer never holds more than twice its bound, however
-        // seldom it runs empty.
+        // Drop the written prefix, so that a buffer that never empties still stays within twice its limit.
         if self.out_at >= WRITE_BYTES_MAX {
             self.out.drain(..self.out_at);
             self.out_at = 0;
@@ -155,43 +159,45 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
         Poll::Pending
     }
 
+    //RENAME room free_space
     fn room(&self) -> usize {
         WRITE_BYTES_MAX.saturating_sub(self.out.len() - self.out_at)
     }
 }
 
-/// The end of a socket that h2 owns.
+/// The side of the socket that h2 owns.
+//RENAME Wire BufferedSocket
 pub(crate) struct Wire<S>(Rc<RefCell<State<S>>>);
 
-/// The end of a socket that the connection's task keeps.
+/// The side of the socket that the connection's task keeps.
+//RENAME WireHandle SocketHandle
 pub(crate) struct WireHandle<S>(Rc<RefCell<State<S>>>);
 
-/// What happened on a socket since it was last asked.
+/// The state of a socket, and its activity since the previous report.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Activity {
-    /// Bytes came.
     pub(crate) has_read: bool,
-    /// Bytes went.
     pub(crate) has_written: bool,
-    /// All bytes that went so far.
+    /// Total bytes written on this socket.
     pub(crate) written_bytes: u64,
-    /// Something was left undone for the next pass: come again.
+    /// Another pass is needed.
     pub(crate) has_more: bool,
-    /// The peer is in the midst of a frame or header block.
+    /// A frame or header block from the peer is incomplete.
     pub(crate) is_inside_frame: bool,
-    /// The peer's first settings have come.
+    /// The peer's first SETTINGS frame has arrived.
     pub(crate) has_settings: bool,
-    /// Bytes wait for the socket to take them.
+    /// Output is waiting for the socket.
     pub(crate) has_unwritten: bool,
-    /// The meter found a flood; nothing is read any more.
+    /// A flood was detected, and reading has stopped.
     pub(crate) flood: Option<Flood>,
 }
 
-/// Puts a wire between h2 and `io`. `sniffed` is what was read already; `meter`, if any, watches what comes in.
+/// Wraps `io` for h2. `sniffed` holds the bytes that were already read from it.
+//RENAME wire wrap_socket
 pub(crate) fn wire<S: AsyncRead + AsyncWrite + Unpin>(
     io: S,
     sniffed: Bytes,
-    meter: Option<Meter>,
+    flood_detector: Option<Meter>,
     metrics: Rc<NetMetrics>,
 ) -> (Wire<S>, WireHandle<S>) {
     let state = Rc::new(RefCell::new(State {
@@ -209,7 +215,7 @@ pub(crate) fn wire<S: AsyncRead + AsyncWrite + Unpin>(
         is_unflushed: false,
         has_written: false,
         written_bytes: 0,
-        meter,
+        meter: flood_detector,
         metrics,
     }));
     (Wire(Rc::clone(&state)), WireHandle(state))
@@ -222,14 +228,15 @@ impl<S> Clone for WireHandle<S> {
 }
 
 impl<S> WireHandle<S> {
-    /// The socket, if h2 and the connection's task have let go of it.
+    /// Returns the underlying stream, if no other handle to it is left.
     pub(crate) fn into_io(self) -> Option<S> {
         Rc::try_unwrap(self.0).ok().map(|state| state.into_inner().io)
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> WireHandle<S> {
-    /// Begins a pass: the socket is asked again, and the budget is whole.
+    /// Starts a pass: reads are tried again, with a fresh read limit.
+    //RENAME begin_pass start_pass
     pub(crate) fn begin_pass(&self) {
         let mut state = self.0.borrow_mut();
         state.is_dry = false;
@@ -237,19 +244,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WireHandle<S> {
         state.pass_left = PASS_READ_BYTES;
     }
 
-    /// Writes what h2 has left in the buffer. Pending: the socket is full, and wakes when it is not.
+    /// Writes the buffered output. Returns `Pending` while the socket is full.
     pub(crate) fn flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.borrow_mut();
         let flushed = state.poll_flush(cx);
         if flushed.is_ready() && state.has_refused {
-            // The wake-up for the room may have gone to this very write.
+            // This write may have consumed the wakeup that h2 was waiting for.
             state.has_refused = false;
             state.has_more = true;
         }
         flushed
     }
 
-    /// What happened since the last call.
+    /// Returns the activity since the last call.
     pub(crate) fn activity(&self) -> Activity {
         let mut state = self.0.borrow_mut();
         let state = &mut *state;
@@ -265,10 +272,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WireHandle<S> {
         }
     }
 
-    /// Changes the meter, if there is one.
+    /// Updates the flood detector, if there is one.
+    //RENAME with_meter with_flood_detector
     pub(crate) fn with_meter(&self, change: impl FnOnce(&mut Meter)) {
-        if let Some(meter) = &mut self.0.borrow_mut().meter {
-            change(meter);
+        if let Some(flood_detector) = &mut self.0.borrow_mut().meter {
+            change(flood_detector);
         }
     }
 }
@@ -282,8 +290,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Wire<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Wire<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut state = self.0.borrow_mut();
-        let room = ready!(state.poll_room(cx))?;
-        let taken = bytes.len().min(room);
+        let space = ready!(state.poll_room(cx))?;
+        let taken = bytes.len().min(space);
         state.out.extend_from_slice(&bytes[..taken]);
         Poll::Ready(Ok(taken))
     }
@@ -294,11 +302,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Wire<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.0.borrow_mut();
-        // A client may allow frames of 16 MiB: what is in the buffer is charged to nobody, so it takes no whole frame.
-        let room = ready!(state.poll_room(cx))?;
+        // A client may allow 16 MiB frames. The buffer is not charged to any quota, so it takes only a part of such a
+        // frame.
+        let space = ready!(state.poll_room(cx))?;
         let mut taken = 0;
         for slice in slices {
-            let part = slice.len().min(room - taken);
+            let part = slice.len().min(space - taken);
             state.out.extend_from_slice(&slice[..part]);
             taken += part;
         }
@@ -309,7 +318,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Wire<S> {
         true
     }
 
-    /// Nothing to do: the connection's task flushes once per pass.
+    /// Does nothing, because the connection's task flushes once per pass.
     fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -326,12 +335,14 @@ mod tests {
     use super::*;
     use std::task::Waker;
 
-    /// A socket that takes as many bytes as it is allowed.
+    /// A socket that accepts at most `may_take` bytes.
     #[derive(Default)]
+    //RENAME Slow SlowSocket
     struct Slow {
         may_take: usize,
         taken: usize,
-        /// Taken and kept back, as TLS does.
+        /// Keeps flushes pending, as TLS can.
+        //RENAME holds blocks_flush
         holds: bool,
     }
 
@@ -359,11 +370,11 @@ mod tests {
     }
 
     #[test]
-    fn what_the_stream_below_holds_is_flushed_again_and_counts_as_unwritten() {
-        let (mut end, handle) =
+    fn a_pending_flush_is_retried_and_counts_as_unwritten() {
+        let (mut socket, handle) =
             wire(Slow { may_take: 100, holds: true, ..Slow::default() }, Bytes::new(), None, Rc::default());
         let cx = &mut Context::from_waker(Waker::noop());
-        assert!(Pin::new(&mut end).poll_write(cx, b"answer").is_ready());
+        assert!(Pin::new(&mut socket).poll_write(cx, b"response").is_ready());
         for _ in 0..2 {
             assert!(handle.flush(cx).is_pending());
             assert!(handle.activity().has_unwritten);
@@ -375,19 +386,19 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_slow_socket_is_bounded_whatever_the_size_of_a_frame() {
-        let (mut end, handle) = wire(Slow::default(), Bytes::new(), None, Rc::default());
+    fn buffering_for_a_slow_socket_is_bounded_for_any_frame_size() {
+        let (mut socket, handle) = wire(Slow::default(), Bytes::new(), None, Rc::default());
         let cx = &mut Context::from_waker(Waker::noop());
         let frame = vec![7; 1 << 20];
-        let first = Pin::new(&mut end).poll_write_vectored(cx, &[IoSlice::new(&frame[..9]), IoSlice::new(&frame)]);
+        let first = Pin::new(&mut socket).poll_write_vectored(cx, &[IoSlice::new(&frame[..9]), IoSlice::new(&frame)]);
         assert!(matches!(first, Poll::Ready(Ok(WRITE_BYTES_MAX))), "{first:?}");
-        assert!(Pin::new(&mut end).poll_write(cx, &frame).is_pending());
-        // The socket takes a little, always between h2's writes, and the buffer never runs empty.
+        assert!(Pin::new(&mut socket).poll_write(cx, &frame).is_pending());
+        // The socket accepts a little between h2's writes, so the buffer never empties.
         let mut written = WRITE_BYTES_MAX;
         for _ in 0..1000 {
             handle.0.borrow_mut().io.may_take = 1000;
             assert!(handle.flush(cx).is_pending());
-            while let Poll::Ready(taken) = Pin::new(&mut end).poll_write(cx, &frame) {
+            while let Poll::Ready(taken) = Pin::new(&mut socket).poll_write(cx, &frame) {
                 written += taken.expect("no error");
             }
         }

@@ -1,4 +1,4 @@
-//! Read buffers, lent by the core.
+//! Read buffers from a per-core pool.
 
 use executor::io::{AsyncRead, ReadBuf};
 use std::cell::RefCell;
@@ -6,17 +6,17 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Bytes asked of the socket at once.
 const READ_BYTES: usize = 64 << 10;
-/// Idle buffers that a core keeps.
+/// Maximum number of idle buffers per core.
 const BUFFERS_KEPT: usize = 4;
 
 thread_local! {
-    /// Read buffers of this core's connections. A pass empties what it fills, so one or two serve all.
+    /// A pass consumes all that it reads, so one or two buffers serve all of a core's connections.
     static BUFFERS: RefCell<Vec<Box<[u8]>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A buffer of 64 KiB with what is not yet handed on. It goes back to its core when it is dropped.
+/// A 64 KiB buffer with unconsumed input. It returns to the core's pool when dropped.
+//RENAME Filled ReadBuffer
 pub(crate) struct Filled {
     buffer: Box<[u8]>,
     at: usize,
@@ -24,13 +24,13 @@ pub(crate) struct Filled {
 }
 
 impl Filled {
-    /// A buffer of the core, or a new one.
+    /// Takes a buffer from the pool, or allocates one.
     pub(crate) fn empty() -> Filled {
         let buffer = BUFFERS.with_borrow_mut(Vec::pop);
         Filled { buffer: buffer.unwrap_or_else(|| vec![0; READ_BYTES].into_boxed_slice()), at: 0, len: 0 }
     }
 
-    /// Reads once, in place of what it held. Zero: the stream has ended.
+    /// Replaces the contents with one read from `io`. Returns 0 at EOF.
     pub(crate) fn poll_fill(
         &mut self,
         io: &mut (impl AsyncRead + Unpin),
@@ -42,15 +42,16 @@ impl Filled {
         Poll::Ready(Ok(self.len))
     }
 
-    /// What is not yet handed on.
+    /// Returns the unconsumed bytes.
+    //RENAME rest unread
     pub(crate) fn rest(&self) -> &[u8] {
         &self.buffer[self.at..self.len]
     }
 
-    /// `count` bytes more are handed on.
+    /// Consumes `count` bytes.
     pub(crate) fn advance(&mut self, count: usize) {
         self.at += count;
-        debug_assert!(self.at <= self.len, "more is handed on than there was");
+        debug_assert!(self.at <= self.len, "advanced past the end of the buffer");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Which clients are admitted: those whose certificate has one of the allowed names.
+//! Enforces `cert-allowed-cn` on client certificates.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -12,19 +12,20 @@ use x509_cert::der::{Any, Decode};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
-/// Names that a complaint lists; more say nothing to who reads it.
+/// Maximum number of a certificate's names in an error message.
+//RENAME NAMES_TOLD REPORTED_NAMES_MAX
 const NAMES_TOLD: usize = 8;
 
-/// A client that the authority knows and we do not admit.
+/// Why a client with a valid certificate is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NameError {
-    #[error("its certificate's names {0:?} are not among the allowed ones")]
+    #[error("the certificate's names {0:?} are not among the allowed names in cert-allowed-cn")]
     NotAllowed(Vec<String>),
-    #[error("its certificate's names cannot be read")]
+    #[error("failed to parse the certificate's names")]
     Unreadable,
 }
 
-/// Checks certificates as `inner` does, then their names.
+/// Verifies a certificate with `inner`, and then checks its names.
 #[derive(Debug)]
 pub(super) struct AllowedNames {
     inner: Arc<dyn ClientCertVerifier>,
@@ -36,6 +37,7 @@ impl AllowedNames {
         AllowedNames { inner, allowed }
     }
 
+    //RENAME admit check_names
     fn admit(&self, certificate: &[u8]) -> Result<(), NameError> {
         let mut names = names(certificate).ok_or(NameError::Unreadable)?;
         if names.iter().any(|name| self.allowed.contains(name)) {
@@ -46,7 +48,7 @@ impl AllowedNames {
     }
 }
 
-/// The common names and DNS names of a certificate, by its DER. `None`: it is no certificate.
+/// Returns the common names and DNS names of a DER certificate, or `None` if it is malformed.
 fn names(certificate: &[u8]) -> Option<Vec<String>> {
     let certificate = Certificate::from_der(certificate).ok()?.tbs_certificate;
     let subject = certificate.subject.0.iter().flat_map(|part| part.0.iter());
@@ -61,7 +63,7 @@ fn names(certificate: &[u8]) -> Option<Vec<String>> {
     Some(names)
 }
 
-/// The text of an attribute, in the encodings of RFC 5280 that have only one reading.
+/// Decodes an attribute in one of RFC 5280's unambiguous string encodings.
 fn text(value: &Any) -> Option<String> {
     let utf8 = value.decode_as::<Utf8StringRef<'_>>().map(|text| text.to_string());
     let printable = || value.decode_as::<PrintableStringRef<'_>>().map(|text| text.to_string());
@@ -83,7 +85,7 @@ impl ClientCertVerifier for AllowedNames {
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
         match self.admit(end_entity) {
             Ok(()) => Ok(verified),
-            Err(why) => Err(CertificateError::Other(OtherError(Arc::new(why))).into()),
+            Err(error) => Err(CertificateError::Other(OtherError(Arc::new(error))).into()),
         }
     }
 

@@ -1,4 +1,4 @@
-//! From the names of three files to rustls's settings.
+//! Loads certificate files into rustls configurations.
 
 use super::allowed_names::AllowedNames;
 use super::reload::Tls;
@@ -16,63 +16,65 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Where the certificates are: TiKV's `security.*` settings. All paths empty = no TLS.
+/// TiKV's `security.*` settings. TLS is off if all of them are empty.
 ///
-/// The files are PEM. A node's certificate serves both directions: if it restricts its use (extended key usage), it
-/// must allow `serverAuth` and `clientAuth`; the hosts that nodes and clients dial stand in it as subject alternative
-/// names (DNS or IP), as the common name is not looked at for that. ECDSA keys cost a core much less per connection than
-/// RSA's.
+/// The files are in PEM format. A node uses one certificate as both server and client, so an extended key usage must
+/// allow `serverAuth` and `clientAuth`. The node's hosts must be subject alternative names (DNS or IP); host
+/// verification ignores the common name. ECDSA keys cost much less CPU per connection than RSA keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// `ca-path`: certificates of the authorities that are trusted, in both directions.
+    /// `ca-path`: the CA certificates that are trusted for both servers and clients.
     pub ca_path: PathBuf,
-    /// `cert-path`: our certificate, then the intermediate ones.
+    /// `cert-path`: this process's certificate, followed by any intermediate certificates.
     pub cert_path: PathBuf,
-    /// `key-path`: the private key of our certificate (PKCS #8, PKCS #1 or SEC 1).
+    /// `key-path`: the certificate's private key (PKCS #8, PKCS #1 or SEC 1).
     pub key_path: PathBuf,
-    /// `cert-allowed-cn`: names that clients may have. A client is admitted if the common name of its certificate, or
-    /// one of its DNS names, is exactly one of these. Empty = every client with a certificate of the authority.
+    /// `cert-allowed-cn`: a client is accepted only if its certificate's common name or one of its DNS names is exactly
+    /// one of these. If the list is empty, any client with a certificate from the CA is accepted.
     pub cert_allowed_cn: Vec<String>,
 }
 
-/// Why certificates cannot be used.
+/// An error in loading certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// Some settings are there, others are not.
-    #[error("ca-path, cert-path and key-path belong together, but {0} is empty")]
+    /// Only some of the paths are set.
+    #[error("ca-path, cert-path and key-path must be set together, but {0} is empty")]
     Incomplete(&'static str),
     /// A file cannot be read.
     #[error("{}: {error}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// A file has not what it should have.
+    /// A file has invalid contents.
     #[error("{}: {reason}", path.display())]
+    //RENAME Unusable Invalid
     Unusable {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The problem with its contents.
         reason: String,
     },
 }
 
-/// What handshakes need: both sides' settings out of one reading of the files.
+/// The server and client configurations from one load of the files.
 #[derive(Clone)]
+//RENAME Settings RustlsConfigs
 pub(super) struct Settings {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
 }
 
 impl TlsConfig {
-    /// Whether anything is set.
+    /// Returns whether any setting is non-empty.
+    //RENAME is_on is_enabled
     pub fn is_on(&self) -> bool {
         *self != TlsConfig::default()
     }
 
-    /// The same settings as the flags of `basalt pd`, `ctl` and `perf`, for a child.
+    /// Returns the settings as command-line flags for a `basalt pd`, `ctl` or `perf` child process.
     pub fn flags(&self) -> Vec<OsString> {
         let paths = [("--cacert", &self.ca_path), ("--cert", &self.cert_path), ("--key", &self.key_path)];
         let set = paths.into_iter().filter(|(_, path)| !path.as_os_str().is_empty());
@@ -83,10 +85,10 @@ impl TlsConfig {
         flags
     }
 
-    /// Reads the files; `None` if nothing is set. Blocks on the files: for the start of a process, or a helper.
+    /// Loads the files, or returns `None` if TLS is off. This blocks, so call it at startup or on the blocking pool.
     ///
     /// # Errors
-    /// [`TlsError`]: some settings are missing, a file cannot be read, or what it has is of no use.
+    /// Fails if a path is missing, or if a file is unreadable or invalid.
     pub fn load(self) -> Result<Option<Tls>, TlsError> {
         if !self.is_on() {
             return Ok(None);
@@ -98,30 +100,30 @@ impl TlsConfig {
         }
     }
 
-    /// The files, in the order of the settings.
     pub(super) fn paths(&self) -> [&Path; 3] {
         [&self.ca_path, &self.cert_path, &self.key_path]
     }
 
-    /// Reads and checks the files.
+    /// Reads and validates the files.
+    //RENAME settings build_configs
     pub(super) fn settings(&self) -> Result<Settings, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock);
-        let authorities = Arc::new(self.authorities()?);
+        let roots = Arc::new(self.authorities()?);
         let chain = certificates(&self.cert_path)?;
         let key = PrivateKeyDer::from_pem_slice(&read(&self.key_path)?)
-            .map_err(|error| unusable(&self.key_path, format!("no private key in it: {error}")))?;
+            .map_err(|error| unusable(&self.key_path, format!("no private key found: {error}")))?;
 
-        let admits = WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), Arc::clone(&provider));
-        let admits = admits.build().map_err(|error| unusable(&self.ca_path, error.to_string()))?;
-        let admits: Arc<dyn ClientCertVerifier> = match self.cert_allowed_cn.as_slice() {
-            [] => admits,
-            names => Arc::new(AllowedNames::new(admits, names.to_vec())),
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
+        let verifier = verifier.build().map_err(|error| unusable(&self.ca_path, error.to_string()))?;
+        let verifier: Arc<dyn ClientCertVerifier> = match self.cert_allowed_cn.as_slice() {
+            [] => verifier,
+            names => Arc::new(AllowedNames::new(verifier, names.to_vec())),
         };
         let mut server = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&clock))
             .with_safe_default_protocol_versions()
             .map_err(|error| unusable(&self.cert_path, error.to_string()))?
-            .with_client_cert_verifier(admits)
+            .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(|error| self.mismatched(&error))?;
         server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -131,7 +133,7 @@ impl TlsConfig {
         let mut client = ClientConfig::builder_with_details(provider, clock)
             .with_safe_default_protocol_versions()
             .map_err(|error| unusable(&self.cert_path, error.to_string()))?
-            .with_root_certificates(authorities)
+            .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)
             .map_err(|error| self.mismatched(&error))?;
         client.alpn_protocols = vec![b"h2".to_vec()];
@@ -139,6 +141,7 @@ impl TlsConfig {
         Ok(Settings { server: Arc::new(server), client: Arc::new(client) })
     }
 
+    //RENAME authorities root_store
     fn authorities(&self) -> Result<RootCertStore, TlsError> {
         let mut store = RootCertStore::empty();
         for certificate in certificates(&self.ca_path)? {
@@ -147,16 +150,20 @@ impl TlsConfig {
         Ok(store)
     }
 
+    //RENAME mismatched key_mismatch
     fn mismatched(&self, error: &rustls::Error) -> TlsError {
-        unusable(&self.cert_path, format!("not usable with the key in {}: {error}", self.key_path.display()))
+        unusable(
+            &self.cert_path,
+            format!("the certificate does not match the key in {}: {error}", self.key_path.display()),
+        )
     }
 }
 
-/// At least one certificate.
+/// Reads the certificates in a file. Fails if there are none.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
     match found {
-        Ok(found) if found.is_empty() => Err(unusable(path, "no certificate in it".to_owned())),
+        Ok(found) if found.is_empty() => Err(unusable(path, "no certificate found".to_owned())),
         found => found.map_err(|error| unusable(path, error.to_string())),
     }
 }
@@ -165,11 +172,12 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }
 
+//RENAME unusable invalid_file
 fn unusable(path: &Path, reason: String) -> TlsError {
     TlsError::Unusable { path: path.to_owned(), reason }
 }
 
-/// The executor's clock, for the dates in certificates.
+/// Checks certificate validity periods against the executor's clock.
 #[derive(Debug)]
 struct Clock;
 
@@ -185,35 +193,35 @@ mod tests {
     use crate::tls::testing::Authority;
 
     #[test]
-    fn nothing_set_is_no_tls_and_half_of_it_is_a_mistake() {
+    fn empty_settings_disable_tls_and_partial_settings_fail() {
         assert!(TlsConfig::default().load().expect("no file is needed").is_none());
-        let whole = Authority::new().node("node").config(&[]);
-        let lacks = |change: fn(&mut TlsConfig)| {
-            let mut config = whole.clone();
+        let valid = Authority::new().node("node").config(&[]);
+        let error_after = |change: fn(&mut TlsConfig)| {
+            let mut config = valid.clone();
             change(&mut config);
             config.load().expect_err("incomplete").to_string()
         };
-        assert!(lacks(|config| config.ca_path = PathBuf::new()).contains("ca-path is empty"));
-        assert!(lacks(|config| config.cert_path = PathBuf::new()).contains("cert-path is empty"));
-        assert!(lacks(|config| config.key_path = PathBuf::new()).contains("key-path is empty"));
+        assert!(error_after(|config| config.ca_path = PathBuf::new()).contains("ca-path is empty"));
+        assert!(error_after(|config| config.cert_path = PathBuf::new()).contains("cert-path is empty"));
+        assert!(error_after(|config| config.key_path = PathBuf::new()).contains("key-path is empty"));
         let only_names = TlsConfig { cert_allowed_cn: vec!["tidb".to_owned()], ..TlsConfig::default() };
         assert!(only_names.load().expect_err("names without TLS").to_string().contains("ca-path is empty"));
     }
 
     #[test]
-    fn files_of_no_use_are_named_with_the_reason() {
+    fn errors_name_the_invalid_file_and_the_reason() {
         let authority = Authority::new();
         let (node, other) = (authority.node("node"), authority.node("other"));
-        let whole = node.config(&[]);
-        let why = |config: TlsConfig| config.load().expect_err("of no use").to_string();
-        let gone = TlsConfig { ca_path: "/nonexistent/ca.pem".into(), ..whole.clone() };
-        assert!(why(gone).starts_with("/nonexistent/ca.pem: "), "the file that is not there");
-        let swapped = TlsConfig { cert_path: whole.key_path.clone(), ..whole.clone() };
-        assert!(why(swapped).contains("no certificate in it"));
-        let swapped = TlsConfig { key_path: whole.ca_path.clone(), ..whole.clone() };
-        assert!(why(swapped).contains("no private key in it"));
-        let foreign = TlsConfig { key_path: other.config(&[]).key_path, ..whole.clone() };
-        assert!(why(foreign).contains("not usable with the key in"));
-        assert!(whole.load().expect("as it should be").is_some());
+        let valid = node.config(&[]);
+        let error_of = |config: TlsConfig| config.load().expect_err("invalid").to_string();
+        let missing = TlsConfig { ca_path: "/nonexistent/ca.pem".into(), ..valid.clone() };
+        assert!(error_of(missing).starts_with("/nonexistent/ca.pem: "), "names the missing file");
+        let swapped = TlsConfig { cert_path: valid.key_path.clone(), ..valid.clone() };
+        assert!(error_of(swapped).contains("no certificate found"));
+        let swapped = TlsConfig { key_path: valid.ca_path.clone(), ..valid.clone() };
+        assert!(error_of(swapped).contains("no private key found"));
+        let foreign = TlsConfig { key_path: other.config(&[]).key_path, ..valid.clone() };
+        assert!(error_of(foreign).contains("does not match the key in"));
+        assert!(valid.load().expect("valid files").is_some());
     }
 }

@@ -1,19 +1,19 @@
-//! TLS over any stream of bytes: rustls as a state machine, certificates that are read again when they change.
+//! Mutual TLS over any byte stream, using rustls, with certificate reloading.
 //!
 //! ```text
-//!   TlsConfig ── load ──> Tls ── server() / client(): rustls's settings, shared by all cores
-//!                          │ reload_if_changed: the files are newer? read, check, swap
+//!   TlsConfig ── load ──> Tls ── server() / client(): rustls configurations, shared by all cores
+//!                          │ reload_if_changed: read, validate and swap changed files
 //!                          v
-//!   TcpStream ── TlsStream (handshake, records) ── wire, http1: as if it were the socket
+//!   TcpStream ── TlsStream (handshake, records) ──> HTTP/2 or HTTP/1.1
 //! ```
 //!
-//! - Always mutual: both sides show a certificate that the same authority signed. A server may admit only some names
-//!   ([`TlsConfig::cert_allowed_cn`]); a client checks that the server's certificate is for the host it asked for.
-//! - TLS 1.2 and 1.3. No session is resumed: connections live long, and so every one of them is checked in full, by the
-//!   authority, names and dates of its day.
-//! - A certificate that changes is for new connections; those that are open go on.
+//! - Both sides present a certificate from the same CA. A server may restrict the client's name
+//!   ([`TlsConfig::cert_allowed_cn`]), and a client verifies the server's host name.
+//! - TLS 1.2 and 1.3 are supported. Connections are long-lived, so session resumption is off, and each connection is
+//!   verified against the current CA, names and time.
+//! - Reloaded certificates apply only to new connections.
 //!
-//! It never: waits, reads a clock of its own, or logs a key.
+//! This module uses only the executor's clock, and never logs a key.
 
 mod allowed_names;
 mod config;

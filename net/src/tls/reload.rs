@@ -1,4 +1,4 @@
-//! Certificates in use, and how new ones come into use.
+//! The current certificates, and their reloading.
 
 use super::config::{Settings, TlsConfig, TlsError};
 use executor::Class;
@@ -10,60 +10,68 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How often new connections may look at the files.
+/// Minimum time between the file checks that new connections trigger.
+//RENAME LOOK_INTERVAL CHECK_INTERVAL
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// TLS with the certificates of a [`TlsConfig`]. Cheap to clone; clones are the same and may be used on all cores.
+/// The certificates of a [`TlsConfig`]. Clones are cheap, share their state, and may be used on any core.
 ///
-/// Files that change are read again without anybody's doing: the first connection of each second that is accepted or
-/// made has a helper look at them. [`Tls::reload_if_changed`] does it at once.
+/// Changed files are reloaded automatically: at most once per second, a new inbound or outbound connection checks them
+/// on the blocking pool. [`Tls::reload_if_changed`] checks them immediately.
 #[derive(Clone)]
 pub struct Tls(Arc<Shared>);
 
 struct Shared {
     config: TlsConfig,
-    /// Held for two clones of an `Arc` per handshake, and to swap.
+    /// Locked only to clone or swap the configurations.
     current: Mutex<Settings>,
-    /// Held while the files are looked at.
+    /// Locked for the duration of a file check.
+    //RENAME watch versions
     watch: Mutex<Watch>,
-    /// When the next connection may look at the files, by `executor::now`.
+    /// The earliest time for the next automatic check, on the executor's clock.
+    //RENAME next_look next_check
     next_look: AtomicU64,
     swapped_total: AtomicU64,
+    //RENAME unusable_total refused_total
     unusable_total: AtomicU64,
 }
 
-/// How often changed files were read again since the start.
+/// The numbers of reloads since the certificates were first loaded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReloadCounts {
-    /// Times that new certificates came into use.
+    /// Reloads that installed new certificates.
     pub swapped: u64,
-    /// Times that what was in the files was of no use, so that the old ones stayed.
+    /// Reloads that found invalid files and kept the old certificates.
     pub refused: u64,
 }
 
-/// What was last seen of the files.
+/// The file versions seen by earlier checks.
+//RENAME Watch SeenVersions
 struct Watch {
     loaded: Stamps,
-    /// The state of the files that was found to be of no use, so that it is tried and told of once.
+    /// The versions that failed to load. They are not retried or logged again.
+    //RENAME broken invalid
     broken: Option<Stamps>,
 }
 
-/// What a look at the files has brought.
+/// The result of checking the certificate files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reload {
-    /// They are as they were at the last look.
+    /// The files have not changed since the last check.
     Unchanged,
-    /// They have changed, and new connections use what is in them.
+    /// The files have changed, and new connections use the new certificates.
     Swapped,
-    /// They have changed, and are of no use: the old certificates stay. The log has the reason.
+    /// The files have changed but are invalid. The old certificates stay in use, and the error is logged.
     Refused,
 }
 
+//RENAME Stamps FileVersions
 type Stamps = [Option<Stamp>; 3];
 
-/// What tells one state of a file from another: times of its content and of its inode (seconds, nanoseconds), inode,
-/// length. More than the time of the content, which `cp -p` and mounted secrets may set back.
+/// Identifies a version of a file by mtime and ctime (seconds, nanoseconds), inode and length. The mtime alone is not
+/// enough, because `cp -p` and mounted secrets can set it back.
 #[derive(Clone, Copy, PartialEq, Eq)]
+//RENAME Stamp FileVersion
 struct Stamp {
     modified: (i64, i64),
     changed: (i64, i64),
@@ -72,7 +80,7 @@ struct Stamp {
 }
 
 impl Stamp {
-    /// `None` if there is no such file, or it cannot be seen.
+    /// Returns `None` if the file is missing or inaccessible.
     fn of(path: &Path) -> Option<Stamp> {
         let seen = std::fs::metadata(path).ok()?;
         Some(Stamp {
@@ -86,14 +94,14 @@ impl Stamp {
 
 impl Tls {
     pub(super) fn load(config: TlsConfig) -> Result<Tls, TlsError> {
-        // Looked at before they are read: a change between the two is seen at the next look.
+        // Take the versions before reading, so that the next check detects a change in between.
         let loaded = config.paths().map(Stamp::of);
         let current = Mutex::new(config.settings()?);
-        let watch = Mutex::new(Watch { loaded, broken: None });
+        let versions = Mutex::new(Watch { loaded, broken: None });
         let shared = Shared {
             config,
             current,
-            watch,
+            watch: versions,
             next_look: AtomicU64::new(0),
             swapped_total: AtomicU64::new(0),
             unusable_total: AtomicU64::new(0),
@@ -101,7 +109,7 @@ impl Tls {
         Ok(Tls(Arc::new(shared)))
     }
 
-    /// How often the files were read again, for metrics.
+    /// Returns the reload counts, for metrics.
     pub fn reloads(&self) -> ReloadCounts {
         ReloadCounts {
             swapped: self.0.swapped_total.load(Ordering::Relaxed),
@@ -109,39 +117,39 @@ impl Tls {
         }
     }
 
-    /// Looks at the files, and if one has changed, reads all and uses them for new connections. Files of no use (one is
-    /// written and the other not yet, say) change nothing; they are told of once and tried again when they change.
+    /// Reloads all files if any has changed. Invalid files, such as a new certificate with the old key, leave the
+    /// current certificates in use. They are logged once, and retried when they change again.
     ///
-    /// Blocks on the files: for helpers, or threads that are no cores. Servers and channels call it by themselves.
+    /// This blocks on file I/O, so do not call it on a core. Servers and channels call it automatically.
     pub fn reload_if_changed(&self) -> Reload {
-        let mut watch = lock(&self.0.watch);
+        let mut versions = lock(&self.0.watch);
         let seen = self.0.config.paths().map(Stamp::of);
-        if seen == watch.loaded {
-            watch.broken = None;
+        if seen == versions.loaded {
+            versions.broken = None;
             return Reload::Unchanged;
         }
-        if watch.broken == Some(seen) {
+        if versions.broken == Some(seen) {
             return Reload::Unchanged;
         }
         match self.0.config.settings() {
             Ok(settings) => {
                 *lock(&self.0.current) = settings;
-                *watch = Watch { loaded: seen, broken: None };
+                *versions = Watch { loaded: seen, broken: None };
                 self.0.swapped_total.fetch_add(1, Ordering::Relaxed);
-                tracing::info!(certificate = %self.0.config.cert_path.display(), "new certificates are in use");
+                tracing::info!(certificate = %self.0.config.cert_path.display(), "reloaded the TLS certificates");
                 Reload::Swapped
             }
             Err(error) => {
-                watch.broken = Some(seen);
+                versions.broken = Some(seen);
                 self.0.unusable_total.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(%error, "new certificates are of no use, the old ones stay");
+                tracing::warn!(%error, "failed to reload the TLS certificates; keeping the old ones");
                 Reload::Refused
             }
         }
     }
 
-    /// Has a helper look at the files, unless somebody did so within the last second. For each new connection, before
-    /// its handshake.
+    /// Checks the files on the blocking pool, at most once per second. Each new connection calls it before its
+    /// handshake.
     pub(crate) async fn refresh(&self) {
         let now = executor::now();
         let next = self.0.next_look.load(Ordering::Relaxed);
@@ -153,12 +161,10 @@ impl Tls {
         }
     }
 
-    /// For a handshake as server.
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&lock(&self.0.current).server)
     }
 
-    /// For a handshake as client.
     pub(crate) fn client(&self) -> Arc<ClientConfig> {
         Arc::clone(&lock(&self.0.current).client)
     }
@@ -180,7 +186,7 @@ mod tests {
     use crate::tls::testing::Authority;
 
     #[test]
-    fn changed_files_are_swapped_in_and_broken_ones_are_tried_once() {
+    fn changed_files_are_reloaded_and_invalid_ones_are_tried_once() {
         let authority = Authority::new();
         let node = authority.node("node");
         let tls = node.tls();
@@ -189,20 +195,20 @@ mod tests {
 
         std::fs::write(node.path().join("key.pem"), "half").expect("a file");
         assert_eq!(tls.reload_if_changed(), Reload::Refused);
-        assert_eq!(tls.reload_if_changed(), Reload::Unchanged, "told of once");
-        std::fs::remove_file(node.path().join("cert.pem")).expect("it was there");
+        assert_eq!(tls.reload_if_changed(), Reload::Unchanged, "reported once");
+        std::fs::remove_file(node.path().join("cert.pem")).expect("the file exists");
         assert_eq!(tls.reload_if_changed(), Reload::Refused, "broken in another way");
         assert!(Arc::ptr_eq(&first, &tls.server()), "the old certificates stay");
 
         authority.write(&node, "node");
         assert_eq!(tls.clone().reload_if_changed(), Reload::Swapped);
-        assert!(!Arc::ptr_eq(&first, &tls.server()), "clones are the same");
+        assert!(!Arc::ptr_eq(&first, &tls.server()), "clones share the certificates");
         assert_eq!(tls.reload_if_changed(), Reload::Unchanged);
         assert_eq!(tls.reloads(), ReloadCounts { swapped: 1, refused: 2 });
     }
 
     #[test]
-    fn one_connection_a_second_looks_at_the_files() {
+    fn files_are_checked_at_most_once_per_second() {
         executor::run_one(executor::IoChoice::Epoll, || async {
             let authority = Authority::new();
             let node = authority.node("node");
@@ -211,15 +217,15 @@ mod tests {
             tls.refresh().await;
             authority.write(&node, "node");
             tls.refresh().await;
-            assert!(Arc::ptr_eq(&first, &tls.server()), "too early for another look");
+            assert!(Arc::ptr_eq(&first, &tls.server()), "too early for another check");
             executor::sleep(LOOK_INTERVAL).await;
             tls.refresh().await;
-            assert!(!Arc::ptr_eq(&first, &tls.server()), "the second is over");
+            assert!(!Arc::ptr_eq(&first, &tls.server()), "the interval has passed");
         });
     }
 
     #[test]
-    fn what_is_printed_has_paths_and_no_key() {
+    fn debug_output_has_paths_but_no_key() {
         let node = Authority::new().node("node");
         let text = format!("{:?}", node.tls());
         assert!(text.contains("key.pem") && !text.contains("PRIVATE"), "{text}");

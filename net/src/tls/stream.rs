@@ -1,11 +1,11 @@
-//! TLS as a stream of bytes: rustls keeps the state, this moves its bytes.
+//! An asynchronous TLS stream over rustls.
 //!
 //! ```text
-//!   poll_read    socket ── 64 KiB of the core ──> rustls ──> caller        one read of the socket, all its records
-//!   poll_write   caller ── 64 KiB ──> rustls ── all records ──> socket     one write of the socket, if it takes them
+//!   poll_read    socket ── 64 KiB read buffer ──> rustls ──> caller      one socket read, all of its records
+//!   poll_write   caller ── up to 64 KiB ──> rustls ──> socket            one socket write, if the socket takes it all
 //! ```
-//! What waits in here is bounded: what one read brought, one record that is not yet whole, and the records of one
-//! write. A write takes new bytes only when those of the last one have left, so it must be flushed, as TLS always must.
+//! Buffering is bounded by one socket read, one partial record, and the records of one write. A write accepts new bytes
+//! only after the previous records were sent. The caller must flush.
 
 use crate::socket::Filled;
 use bytes::{Buf, Bytes};
@@ -18,39 +18,42 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-/// Plain bytes that one write takes.
+/// Maximum plaintext bytes that one write accepts.
 const WRITE_BYTES_MAX: usize = 64 << 10;
-/// Reads of the socket that bring nothing for the caller (records that are not whole, messages of TLS's own) before
-/// others on the core get their turn.
+/// A read yields to other tasks after this many socket reads without plaintext (partial records or control messages).
+//RENAME BARREN_READS_MAX EMPTY_READS_MAX
 const BARREN_READS_MAX: usize = 4;
 
 /// One side of a TLS connection over `io`.
 pub(crate) struct TlsStream<S> {
     io: S,
     session: Box<Connection>,
-    /// What was read before TLS took over.
+    /// Bytes that protocol detection read before the handshake.
     sniffed: Bytes,
-    /// What was read and is not yet decrypted.
+    /// Received bytes that are not decrypted yet.
+    //RENAME filled input
     filled: Option<Filled>,
-    /// Why nothing more can be read: the peer has broken the rules.
+    /// The protocol error that fails all further reads.
+    //RENAME broken read_error
     broken: Option<Error>,
+    //RENAME has_said_goodbye sent_close_notify
     has_said_goodbye: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
-    /// The server's side; `sniffed` is what came already.
+    /// Creates the server side. `sniffed` holds the bytes that were already read from `io`.
     ///
     /// # Errors
-    /// Settings that rustls does not take.
+    /// Fails if rustls rejects the configuration.
     pub(crate) fn server(io: S, sniffed: Bytes, config: Arc<ServerConfig>) -> io::Result<TlsStream<S>> {
         let session = ServerConnection::new(config).map_err(io::Error::other)?;
         Ok(TlsStream::new(io, sniffed, session.into()))
     }
 
-    /// The client's side of a connection to the server of that name.
+    /// Creates the client side of a connection to the server `name`.
     ///
     /// # Errors
-    /// Settings that rustls does not take.
+    /// Fails if rustls rejects the configuration.
     pub(crate) fn client(io: S, name: ServerName<'static>, config: Arc<ClientConfig>) -> io::Result<TlsStream<S>> {
         let session = ClientConnection::new(config, name).map_err(io::Error::other)?;
         Ok(TlsStream::new(io, Bytes::new(), session.into()))
@@ -62,15 +65,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         TlsStream { io, session, sniffed, filled: None, broken: None, has_said_goodbye: false }
     }
 
-    /// Greets the peer and checks who it is. Before this, nothing can be read or written.
+    /// Performs the handshake and verifies the peer. It must complete before any read or write.
     ///
     /// # Errors
-    /// The peer is refused, which it is told, or refuses us, or breaks the rules, or goes.
+    /// Fails if either side rejects the other, or if the peer violates the protocol or disconnects.
     pub(crate) async fn handshake(&mut self) -> io::Result<()> {
         poll_fn(|cx| self.poll_handshake(cx)).await
     }
 
-    /// The stream below.
+    /// Returns the underlying stream.
     pub(crate) fn io_mut(&mut self) -> &mut S {
         &mut self.io
     }
@@ -82,11 +85,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                 return Pin::new(&mut self.io).poll_flush(cx);
             }
             if !self.has_input() && ready!(self.poll_fill(cx))? == 0 {
-                let why = "the peer closed the connection during the TLS handshake";
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, why)));
+                let reason = "the peer closed the connection during the TLS handshake";
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason)));
             }
             if let Err(error) = self.decrypt() {
-                // Best effort: the peer is to learn why.
+                // Try to send the alert, so that the peer learns the reason.
                 let _ = self.poll_push(cx);
                 return Poll::Ready(Err(error));
             }
@@ -97,24 +100,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         !self.sniffed.is_empty() || self.filled.is_some()
     }
 
-    /// Reads the socket once. Zero: it has ended, which rustls is told.
+    /// Reads from the socket once. Returns 0 at EOF, and passes the EOF on to rustls.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let mut filled = Filled::empty();
-        let read = ready!(filled.poll_fill(&mut self.io, cx))?;
+        let mut buffer = Filled::empty();
+        let read = ready!(buffer.poll_fill(&mut self.io, cx))?;
         if read == 0 {
             self.session.read_tls(&mut io::empty())?;
         } else {
-            self.filled = Some(filled);
+            self.filled = Some(buffer);
         }
         Poll::Ready(Ok(read))
     }
 
-    /// Gives rustls a part of what was read, as much as it takes at once.
+    /// Feeds rustls as much buffered input as it takes in one call.
     fn decrypt(&mut self) -> io::Result<()> {
-        if let Some(filled) = self.filled.as_mut().filter(|_| self.sniffed.is_empty()) {
-            let taken = self.session.read_tls(&mut filled.rest())?;
-            filled.advance(taken);
-            if filled.rest().is_empty() {
+        if let Some(input) = self.filled.as_mut().filter(|_| self.sniffed.is_empty()) {
+            let taken = self.session.read_tls(&mut input.rest())?;
+            input.advance(taken);
+            if input.rest().is_empty() {
                 self.filled = None;
             }
         } else {
@@ -128,7 +131,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         })
     }
 
-    /// Writes the records that wait.
+    /// Writes the pending records.
+    //RENAME poll_push poll_write_records
     fn poll_push(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.session.wants_write() {
             match self.session.write_tls(&mut Sink { io: &mut self.io, cx }) {
@@ -141,10 +145,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Fills `out` from what is at hand: decrypted bytes, then those that are read and not decrypted.
+    /// Fills `out` with buffered plaintext, and decrypts buffered input as needed.
     ///
     /// # Errors
-    /// The end of all reading, once nothing is left that came before it.
+    /// Returns a fatal error only after all the plaintext that preceded it.
     fn drain(&mut self, out: &mut ReadBuf<'_>) -> io::Result<Drained> {
         loop {
             match self.session.reader().read(out.initialize_unfilled()) {
@@ -158,25 +162,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                         return Ok(Drained::Dry);
                     }
                     match self.decrypt() {
-                        // What came before the broken record is to be read first.
+                        // Deliver the plaintext before the invalid record first.
                         Err(error) if self.broken.is_none() => return Err(error),
                         _ => {}
                     }
                 }
                 Err(_) => {
-                    let why = "the connection was cut off: it ended without TLS's close_notify";
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
+                    let reason = "the peer closed the connection without a TLS close_notify";
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
                 }
             }
         }
     }
 }
 
-/// How far a read has come.
+/// Why `drain` stopped.
 enum Drained {
-    /// The caller's buffer is full, or the peer has said goodbye.
+    /// The caller's buffer is full, or the peer sent close_notify.
     Full,
-    /// Nothing is at hand any more.
+    /// No buffered input is left.
+    //RENAME Dry Empty
     Dry,
 }
 
@@ -185,13 +190,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
         let before = out.filled().len();
         for _ in 0..BARREN_READS_MAX {
             let drained = self.drain(out);
-            // TLS has answers of its own: alerts, new keys. If they do not go now, the next write takes them along;
-            // its error is the one to report.
+            // Reading can queue alerts and key updates. If they cannot be sent, the next write retries and reports the
+            // error.
             let _ = self.poll_push(cx);
             let has_some = out.filled().len() > before;
             match drained {
                 Ok(Drained::Full) => return Poll::Ready(Ok(())),
-                // An error is found again by the next read.
+                // The next read returns the error again.
                 _ if has_some => return Poll::Ready(Ok(())),
                 Ok(Drained::Dry) => {}
                 Err(error) => return Poll::Ready(Err(error)),
@@ -207,7 +212,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_push(cx))?;
         let taken = self.session.writer().write(bytes)?;
-        // What the socket does not take now is for the next write or flush.
+        // The next write or flush sends any remaining records.
         match self.poll_push(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             _ => Poll::Ready(Ok(taken)),
@@ -219,7 +224,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
-    /// Says goodbye (close_notify), then closes this direction of the stream below.
+    /// Sends close_notify, and then shuts down the write side of the underlying stream.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.has_said_goodbye {
             self.has_said_goodbye = true;
@@ -230,7 +235,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
     }
 }
 
-/// The stream below as rustls wants it: a full one is `WouldBlock`, and the task is woken when it is not.
+/// Adapts the underlying stream to [`Write`] for rustls. `Pending` becomes `WouldBlock`.
 struct Sink<'a, 'b, S> {
     io: &'a mut S,
     cx: &'a mut Context<'b>,
@@ -257,10 +262,11 @@ fn or_would_block<T>(polled: Poll<io::Result<T>>) -> io::Result<T> {
     }
 }
 
-/// rustls's error in words for people: it prints what other checks of certificates say as Rust values.
+/// Converts a rustls error to a readable message. rustls formats custom certificate errors with `Debug`.
+//RENAME explain to_io_error
 fn explain(error: Error) -> io::Error {
     let text = match &error {
-        Error::InvalidCertificate(CertificateError::Other(why)) => format!("invalid peer certificate: {why}"),
+        Error::InvalidCertificate(CertificateError::Other(reason)) => format!("invalid peer certificate: {reason}"),
         _ => error.to_string(),
     };
     io::Error::new(io::ErrorKind::InvalidData, text)

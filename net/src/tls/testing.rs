@@ -1,15 +1,16 @@
-//! Certificates for unit tests: an authority and what it signs, in a folder that goes with it.
+//! A CA and node certificates in temporary directories, for unit tests.
 
 use super::{Tls, TlsConfig};
 use std::path::Path;
 use tempfile::TempDir;
 use test_certificates::Wish;
 
-/// An authority.
+/// A certificate authority.
 pub(crate) struct Authority(test_certificates::Authority);
 
 /// The files of one node.
 pub(crate) struct Node {
+    //RENAME folder dir
     folder: TempDir,
 }
 
@@ -18,14 +19,14 @@ impl Authority {
         Authority(test_certificates::Authority::new("test authority"))
     }
 
-    /// A node that is called `name` and reached at `localhost`.
+    /// Creates a node with the common name `name` and the host `localhost`.
     pub(crate) fn node(&self, name: &str) -> Node {
-        let node = Node { folder: tempfile::tempdir().expect("a folder") };
+        let node = Node { folder: tempfile::tempdir().expect("a temporary directory") };
         self.write(&node, name);
         node
     }
 
-    /// Writes new files over those of `node`.
+    /// Replaces the files of `node` with a new certificate and key.
     pub(crate) fn write(&self, node: &Node, name: &str) {
         let identity = self.0.sign(&Wish { common: name, hosts: &["localhost"], is_expired: false });
         let write = |name: &str, text: &str| std::fs::write(node.path().join(name), text).expect("a file");

@@ -1,4 +1,4 @@
-//! Our channel against our server: on sockets of every kind, plain and with mutual TLS, and in the simulator.
+//! Tests of `Channel` against `Server`: on every I/O backend, with and without TLS, and in the simulator.
 
 use crate::common::certificates::Files;
 use crate::common::{Seen, TestServer, kinds, server};
@@ -40,7 +40,7 @@ async fn send(outbound: &Rc<dyn rpc::RawOutbound>, message: impl Into<Bytes>) ->
     poll_fn(|cx| outbound.poll_send(cx, &mut message)).await
 }
 
-/// All that a channel has to do while the server is there.
+/// Makes calls of every shape against a running server.
 async fn exercise(address: String, config: ChannelConfig) {
     let channel = Channel::new(address, config);
     assert!(!channel.is_connected(), "nothing is sent before the first call");
@@ -71,7 +71,7 @@ async fn exercise(address: String, config: ChannelConfig) {
 
     let mut cx = context(&[("twice", "a"), ("twice", "b")], Some(Duration::from_secs(9)));
     cx.metadata.push("raw-bin", vec![0, 255]);
-    let text = channel.unary("/test.Test/Describe", cx, Bytes::new()).await.expect("an answer");
+    let text = channel.unary("/test.Test/Describe", cx, Bytes::new()).await.expect("a response");
     assert_eq!(&text[..], b"raw-bin=[0, 255]\ntwice=[97]\ntwice=[98]\npeer=true\ndeadline=true");
 
     let cx = context(&[("messages", "300"), ("bytes", "10000")], None);
@@ -90,7 +90,7 @@ async fn exercise(address: String, config: ChannelConfig) {
         assert_eq!(next(&mut inbound).await, Ok(Some(Bytes::from(vec![i; 1000]))));
     }
     drop(outbound);
-    assert_eq!(next(&mut inbound).await, Ok(None), "dropping the sender is the half-close");
+    assert_eq!(next(&mut inbound).await, Ok(None), "dropping the sender half-closes the stream");
 
     let cx = context(&[("end-after", "2")], None);
     let (mut inbound, outbound) = channel.stream("/test.Test/Bidi", cx).await.expect("a stream");
@@ -120,8 +120,8 @@ async fn exercise(address: String, config: ChannelConfig) {
 fn calls_of_all_shapes_over_sockets() {
     let authority = Authority::new("test authority");
     let files = Files::new(&authority, &authority.sign(&Wish::default()));
-    let ways = kinds().into_iter().flat_map(|io| [(io, None), (io, Some(files.tls(&["node"])))]);
-    for (io, tls) in ways {
+    let variants = kinds().into_iter().flat_map(|io| [(io, None), (io, Some(files.tls(&["node"])))]);
+    for (io, tls) in variants {
         let server = TestServer::start(io, ServerConfig { tls: tls.clone(), ..ServerConfig::default() });
         let address = server.address.to_string();
         executor::run_one(io, move || exercise(address, ChannelConfig { tls, ..ChannelConfig::default() }));
@@ -132,7 +132,7 @@ fn calls_of_all_shapes_over_sockets() {
 }
 
 #[test]
-fn streams_push_back_on_a_sender_whose_server_does_not_read() {
+fn a_stream_applies_backpressure_if_the_server_does_not_read() {
     for io in kinds() {
         let server = TestServer::start(io, ServerConfig::default());
         let address = format!("http://{}", server.address);
@@ -147,13 +147,13 @@ fn streams_push_back_on_a_sender_whose_server_does_not_read() {
             }
             while executor::timeout(Duration::from_millis(300), send(&outbound, vec![0; 100_000])).await.is_ok() {
                 sent += 100_000;
-                assert!(sent < 16 << 20, "no push-back");
+                assert!(sent < 16 << 20, "no backpressure");
             }
-            // Others are not held up.
+            // Other calls are not blocked.
             assert_eq!(echo(&channel, "x").await, Ok(Bytes::from("x")));
             drop(inbound);
             assert!(send(&outbound, "late").await.is_err(), "the call is cancelled");
-            // The reset goes out before it; the connection ends with the core.
+            // This call flushes the reset, which would otherwise be lost when the executor stops.
             assert_eq!(echo(&channel, "y").await, Ok(Bytes::from("y")));
         });
         server.wait_for("cancelled_total", |count| count == 1);
@@ -162,7 +162,7 @@ fn streams_push_back_on_a_sender_whose_server_does_not_read() {
 }
 
 #[test]
-fn an_address_that_nobody_serves_is_unavailable_at_once_and_then_by_memory() {
+fn calls_to_an_unreachable_address_fail_fast() {
     for io in kinds() {
         executor::run_one(io, || async {
             let any = "127.0.0.1:0".parse().expect("an address");
@@ -207,18 +207,18 @@ fn health_can_be_watched() {
             }
         }
         assert_eq!(seen, [3, 1, 2, 0], "unknown service, serving, not serving, unknown");
-        let checked = client.check(CallContext::default(), &HealthCheckRequest::default()).await.expect("an answer");
+        let checked = client.check(CallContext::default(), &HealthCheckRequest::default()).await.expect("a response");
         assert_eq!(checked.status, 1);
         health.stop();
         assert_eq!(watch.next().await.expect("a message").expect("not the end").status, 2, "not serving");
-        assert_eq!(watch.next().await.map_err(|status| status.code), Err(Code::Unavailable), "let go");
-        let checked = client.check(CallContext::default(), &HealthCheckRequest::default()).await.expect("an answer");
+        assert_eq!(watch.next().await.map_err(|status| status.code), Err(Code::Unavailable), "the watch ends");
+        let checked = client.check(CallContext::default(), &HealthCheckRequest::default()).await.expect("a response");
         assert_eq!(checked.status, 2);
     });
 }
 
 #[test]
-fn a_channel_that_is_dropped_closes_its_connection_and_is_not_counted_any_more() {
+fn dropping_a_channel_closes_its_connection_and_updates_the_gauge() {
     for io in kinds() {
         let server = TestServer::start(io, ServerConfig::default());
         let address = server.address.to_string();
@@ -227,7 +227,7 @@ fn a_channel_that_is_dropped_closes_its_connection_and_is_not_counted_any_more()
             let new = || Channel::with_metrics(address.clone(), ChannelConfig::default(), Rc::clone(&metrics));
             let (first, second) = (new(), new());
             for channel in [&first, &second] {
-                echo(channel, "x").await.expect("an answer");
+                echo(channel, "x").await.expect("a response");
             }
             assert_eq!(metrics.connections.get(), 2);
             drop(first);
@@ -237,13 +237,14 @@ fn a_channel_that_is_dropped_closes_its_connection_and_is_not_counted_any_more()
                 }
             };
             executor::timeout(Duration::from_secs(30), closed).await.expect("closed");
-            echo(&second, "x").await.expect("the other one goes on");
+            echo(&second, "x").await.expect("the other channel still works");
         });
         server.wait_for("connections", |open| open == 0);
     }
 }
 
-/// A cluster of a server and a client.
+/// A simulated server and client.
+//RENAME World SimCluster
 struct World {
     sim: Sim,
     server: SimNode,
@@ -257,9 +258,9 @@ impl World {
         let sim = Sim::new(seed, SimConfig::default());
         let server = sim.add_node("server", "10.0.0.1".parse().expect("an address"));
         let client = sim.add_node("client", "10.0.0.2".parse().expect("an address"));
-        let world = World { sim, server, client };
-        world.serve(ServerConfig::default());
-        world
+        let cluster = World { sim, server, client };
+        cluster.serve(ServerConfig::default());
+        cluster
     }
 
     fn serve(&self, config: ServerConfig) {
@@ -284,11 +285,11 @@ impl World {
 }
 
 #[test]
-fn calls_of_all_shapes_in_the_simulator_are_the_same_run_for_the_same_seed() {
+fn simulated_calls_of_all_shapes_are_deterministic() {
     let hash = |seed| {
-        let world = World::new(seed);
-        world.run(exercise(ADDRESS.to_owned(), ChannelConfig::default()));
-        world.sim.event_hash()
+        let cluster = World::new(seed);
+        cluster.run(exercise(ADDRESS.to_owned(), ChannelConfig::default()));
+        cluster.sim.event_hash()
     };
     for seed in 0..5 {
         assert_eq!(hash(seed), hash(seed), "seed {seed}");
@@ -299,47 +300,47 @@ fn calls_of_all_shapes_in_the_simulator_are_the_same_run_for_the_same_seed() {
 #[test]
 fn a_channel_outlives_restarts_and_partitions_of_its_server() {
     for seed in 0..20 {
-        let world = World::new(seed);
+        let cluster = World::new(seed);
         let channel: Rc<RefCell<Option<Channel>>> = Rc::default();
         let made = Rc::clone(&channel);
-        world.run(async move {
+        cluster.run(async move {
             let new = Channel::new(ADDRESS.to_owned(), ChannelConfig::default());
-            echo(&new, "first").await.expect("an answer");
+            echo(&new, "first").await.expect("a response");
             *made.borrow_mut() = Some(new);
         });
         let channel = channel.borrow().clone().expect("made above");
-        world.sim.kill(world.server);
+        cluster.sim.kill(cluster.server);
         let down = channel.clone();
-        world.run(async move {
-            let failed = echo(&down, "x").await.expect_err("nobody is there");
+        cluster.run(async move {
+            let failed = echo(&down, "x").await.expect_err("the server is down");
             assert_eq!(failed.code, Code::Unavailable, "{failed}");
         });
-        world.serve(ServerConfig::default());
+        cluster.serve(ServerConfig::default());
         let up = channel.clone();
-        world.run(async move {
+        cluster.run(async move {
             let mut attempts = 0;
             while echo(&up, "x").await.is_err() {
                 attempts += 1;
-                assert!(attempts < 100, "it never comes back");
+                assert!(attempts < 100, "the channel did not reconnect");
                 executor::sleep(Duration::from_millis(100)).await;
             }
         });
-        // A server that is silent is found dead by pings, in about 13 s, though the call has no deadline.
-        world.sim.partition(world.server, world.client);
+        // Keepalive pings detect a silent server in about 13 s, although the call has no deadline.
+        cluster.sim.partition(cluster.server, cluster.client);
         let silent = channel.clone();
-        world.run(async move {
-            let began = executor::now();
-            let failed = echo(&silent, "x").await.expect_err("no answer comes");
+        cluster.run(async move {
+            let started = executor::now();
+            let failed = echo(&silent, "x").await.expect_err("the server is partitioned");
             assert_eq!(failed.code, Code::Unavailable, "{failed}");
-            let took = executor::now().since(began);
+            let took = executor::now().since(started);
             assert!(took > Duration::from_secs(12) && took < Duration::from_secs(15), "{took:?}");
         });
-        world.sim.heal(world.server, world.client);
-        world.run(async move {
+        cluster.sim.heal(cluster.server, cluster.client);
+        cluster.run(async move {
             let mut attempts = 0;
             while echo(&channel, "x").await.is_err() {
                 attempts += 1;
-                assert!(attempts < 100, "it never comes back");
+                assert!(attempts < 100, "the channel did not reconnect");
                 executor::sleep(Duration::from_millis(100)).await;
             }
         });
@@ -347,13 +348,13 @@ fn a_channel_outlives_restarts_and_partitions_of_its_server() {
 }
 
 #[test]
-fn no_call_is_lost_or_answered_with_another_ones_answer_over_a_bad_link() {
+fn responses_match_their_calls_over_a_lossy_link() {
     for seed in 0..20 {
-        let world = World::new(seed);
+        let cluster = World::new(seed);
         let bad = Link { latency: Duration::from_micros(50), jitter: Duration::from_millis(20), reset_rate: 0.002 };
-        world.sim.set_link(world.client, world.server, bad);
-        world.sim.set_link(world.server, world.client, bad);
-        let (good, failed) = world.run(async {
+        cluster.sim.set_link(cluster.client, cluster.server, bad);
+        cluster.sim.set_link(cluster.server, cluster.client, bad);
+        let (good, failed) = cluster.run(async {
             let channel = Channel::new(ADDRESS.to_owned(), ChannelConfig::default());
             let (good, failed) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
             let tasks: Vec<_> = (0..20u32)
@@ -388,17 +389,17 @@ fn no_call_is_lost_or_answered_with_another_ones_answer_over_a_bad_link() {
 }
 
 #[test]
-fn the_server_pings_a_silent_client_and_forgets_it() {
-    let world = World::new(7);
-    world.sim.kill(world.server);
-    let left = Rc::new(Cell::new(false));
+fn the_server_drops_a_client_that_ignores_pings() {
+    let cluster = World::new(7);
+    cluster.sim.kill(cluster.server);
+    let closed = Rc::new(Cell::new(false));
     let config = ServerConfig {
         keepalive_interval: Some(Duration::from_secs(2)),
         keepalive_timeout: Duration::from_secs(1),
         ..ServerConfig::default()
     };
-    let seen = Rc::clone(&left);
-    world.sim.start(world.server, 1, move |_| {
+    let seen = Rc::clone(&closed);
+    cluster.sim.start(cluster.server, 1, move |_| {
         let (config, seen) = (config.clone(), Rc::clone(&seen));
         Box::pin(async move {
             let listener = TcpListener::bind(ADDRESS.parse().expect("an address")).await.expect("a free port");
@@ -409,16 +410,16 @@ fn the_server_pings_a_silent_client_and_forgets_it() {
             std::future::pending::<()>().await;
         })
     });
-    let kept = world.run(async {
+    let kept = cluster.run(async {
         let channel = Channel::new(ADDRESS.to_owned(), ChannelConfig::default());
-        echo(&channel, "x").await.expect("an answer");
+        echo(&channel, "x").await.expect("a response");
         channel
     });
-    world.sim.run_for(Duration::from_secs(20));
-    assert!(!left.get(), "an idle client that answers pings stays");
-    world.sim.partition(world.server, world.client);
-    world.sim.run_for(Duration::from_secs(5));
-    assert!(left.get(), "one that does not is forgotten");
+    cluster.sim.run_for(Duration::from_secs(20));
+    assert!(!closed.get(), "an idle client that acknowledges pings stays connected");
+    cluster.sim.partition(cluster.server, cluster.client);
+    cluster.sim.run_for(Duration::from_secs(5));
+    assert!(closed.get(), "a partitioned client is dropped");
     drop(kept);
 }
 

@@ -1,5 +1,5 @@
-//! The server against clients that mean no good, or are broken. After each, a decent client is served and the memory
-//! is given back.
+//! Tests of the server against malicious or broken clients. After each test, the server must still serve a well-behaved
+//! client and must have freed its memory.
 
 use crate::common::client::{Client, block_on, with};
 use crate::common::raw::{
@@ -12,10 +12,11 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 const ENHANCE_YOUR_CALM: u32 = 11;
-/// A limit for what comes soon, on a busy machine too.
+/// Long enough for a busy machine.
+//RENAME SOON TIMEOUT
 const SOON: Duration = Duration::from_secs(30);
 
-/// Runs `test` once per kind of I/O, then checks that a decent client is served and that nothing is left behind.
+/// Runs `test` on each I/O backend. Then checks that a well-behaved client is served and that nothing has leaked.
 fn on_each(config: ServerConfig, test: impl Fn(&TestServer)) {
     for io in kinds() {
         let server = TestServer::start(io, config.clone());
@@ -29,18 +30,20 @@ fn on_each(config: ServerConfig, test: impl Fn(&TestServer)) {
     }
 }
 
-/// On a busy machine a decent client may be slower than the short limits of some tests; then it comes again.
+/// Retries, because on a busy machine even a well-behaved client can exceed the short timeouts of some tests.
+//RENAME a_decent_client_is_served assert_still_serving
 async fn a_decent_client_is_served(server: &TestServer) {
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     loop {
         let client = Client::connect(server.address).await;
-        match client.call("/test.Test/Echo", "decent").await {
-            Ok(answer) => return assert_eq!(answer, "decent"),
-            Err(status) => assert!(began.elapsed() < SOON, "{status}"),
+        match client.call("/test.Test/Echo", "hello").await {
+            Ok(response) => return assert_eq!(response, "hello"),
+            Err(status) => assert!(started.elapsed() < SOON, "{status}"),
         }
     }
 }
 
+//RENAME quick short_timeouts
 fn quick() -> ServerConfig {
     ServerConfig {
         handshake_timeout: Duration::from_millis(300),
@@ -52,7 +55,8 @@ fn quick() -> ServerConfig {
     }
 }
 
-/// Sends copies of what `make` gives until the server closes; what it said and how much was sent.
+/// Sends the output of `make` up to `limit` times, or until the server closes. Returns the GOAWAY code and how reading
+/// ended.
 fn flood(raw: &mut Raw, limit: usize, mut make: impl FnMut(u32) -> Vec<u8>) -> (Option<u32>, End) {
     let mut reader = Raw(raw.0.try_clone().expect("a socket"));
     let listening = std::thread::spawn(move || reader.rest(SOON));
@@ -111,12 +115,12 @@ fn rapid_resets_end_the_connection_and_start_few_handlers() {
         assert_eq!(end, End::Closed);
         assert!(matches!(code, None | Some(ENHANCE_YOUR_CALM)), "{code:?}");
         server.wait_for("floods_total", |count| count == 1);
-        assert!(server.seen.begun() < 10_000, "{} handlers began", server.seen.begun());
+        assert!(server.seen.begun() < 10_000, "{} handlers started", server.seen.begun());
     });
 }
 
 #[test]
-fn a_burst_of_cancelled_calls_is_no_flood() {
+fn a_burst_of_cancelled_calls_is_not_a_flood() {
     on_each(ServerConfig::default(), |server| {
         let mut raw = Raw::greeted(server.address, &[]);
         for round in 0..3u32 {
@@ -130,15 +134,15 @@ fn a_burst_of_cancelled_calls_is_no_flood() {
         }
         raw.send(&frame(HEADERS, END_HEADERS, 99_999, &call("/test.Test/Echo")));
         raw.send(&frame(DATA, END_STREAM, 99_999, &message(b"still served")));
-        let mut answered = false;
+        let mut responded = false;
         while let Ok(frame) = raw.frame(SOON) {
             assert_ne!(frame.kind, raw::GOAWAY, "{frame:?}");
             if frame.kind == DATA {
-                answered = frame.payload == message(b"still served");
+                responded = frame.payload == message(b"still served");
                 break;
             }
         }
-        assert!(answered);
+        assert!(responded);
         assert_eq!(server.metric("floods_total"), 0);
     });
 }
@@ -167,9 +171,9 @@ fn headers_over_the_limit_are_refused() {
             let flags = if rest.peek().is_none() { END_HEADERS } else { 0 };
             raw.send(&frame(CONTINUATION, flags, 1, part));
         }
-        // Either an answer of HTTP, 431, or the end of the connection.
+        // The server responds with 431 or closes the connection.
         loop {
-            let frame = raw.frame(SOON).expect("an answer");
+            let frame = raw.frame(SOON).expect("a response");
             if (frame.kind == HEADERS && frame.stream == 1) || frame.kind == raw::GOAWAY {
                 break;
             }
@@ -193,9 +197,9 @@ fn garbage_ends_the_connection() {
         for bytes in &garbage {
             let mut raw = Raw::connect(server.address);
             raw.send(bytes);
-            let mut answer = Vec::new();
+            let mut response = Vec::new();
             raw.0.set_read_timeout(Some(SOON)).expect("a socket");
-            let end = raw.0.read_to_end(&mut answer);
+            let end = raw.0.read_to_end(&mut response);
             let is_closed = end.is_ok() || end.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset);
             assert!(is_closed, "{:?}", String::from_utf8_lossy(bytes));
         }
@@ -204,7 +208,7 @@ fn garbage_ends_the_connection() {
 }
 
 #[test]
-fn who_says_nothing_or_half_a_greeting_is_dropped() {
+fn an_incomplete_handshake_times_out() {
     on_each(quick(), |server| {
         let mut clients: Vec<Raw> = (0..6).map(|_| Raw::connect(server.address)).collect();
         clients[1].send(b"PRI * HT");
@@ -222,7 +226,7 @@ fn who_says_nothing_or_half_a_greeting_is_dropped() {
 }
 
 #[test]
-fn half_a_frame_and_half_a_header_block_are_dropped() {
+fn a_partial_frame_or_header_block_times_out() {
     on_each(quick(), |server| {
         let half = frame(DATA, 0, 1, &message(&[0; 100]));
         for bytes in [
@@ -240,7 +244,7 @@ fn half_a_frame_and_half_a_header_block_are_dropped() {
 }
 
 #[test]
-fn half_a_message_is_answered_and_the_connection_goes_on() {
+fn a_partial_message_fails_only_its_call() {
     on_each(quick(), |server| {
         let mut raw = Raw::greeted(server.address, &[]);
         for (stream, path) in [(1, "/test.Test/Echo"), (3, "/test.Test/Bidi")] {
@@ -249,7 +253,7 @@ fn half_a_message_is_answered_and_the_connection_goes_on() {
         }
         let mut ended = Vec::new();
         while ended.len() < 2 {
-            let frame = raw.frame(SOON).expect("an answer");
+            let frame = raw.frame(SOON).expect("a response");
             if frame.kind == HEADERS && frame.flags & END_STREAM != 0 {
                 ended.push(frame.stream);
             }
@@ -265,12 +269,12 @@ fn half_a_message_is_answered_and_the_connection_goes_on() {
                 return;
             }
         }
-        panic!("no answer to a whole message");
+        panic!("no response to a complete message");
     });
 }
 
 #[test]
-fn who_does_not_read_costs_bounded_memory_and_is_dropped() {
+fn a_client_that_does_not_read_uses_bounded_memory_and_is_dropped() {
     let config = ServerConfig {
         connection_outbound_bytes: 8 << 20,
         stalled_write_timeout: Duration::from_secs(2),
@@ -278,7 +282,7 @@ fn who_does_not_read_costs_bounded_memory_and_is_dropped() {
         ..quick()
     };
     on_each(config, |server| {
-        // A window of 2 GiB, so that only the socket holds the answers back.
+        // With a 2 GiB window, only the socket holds the responses back.
         let mut raw = Raw::greeted(server.address, &[(4, 0x7fff_ffff)]);
         raw.send(&frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000u32.to_be_bytes()));
         let mut block = call("/test.Test/Large");
@@ -289,18 +293,18 @@ fn who_does_not_read_costs_bounded_memory_and_is_dropped() {
             requests.extend(frame(DATA, END_STREAM, 2 * i + 1, &message(b"")));
         }
         raw.send(&requests);
-        let most = std::cell::Cell::new(0);
+        let peak = std::cell::Cell::new(0);
         server.wait_for("stalled_total", |count| {
-            most.set(most.get().max(server.metric("outbound_bytes")));
+            peak.set(peak.get().max(server.metric("outbound_bytes")));
             count == 1
         });
-        assert!(most.get() >= 4 << 20, "the answers pile up: {}", most.get());
-        assert!(most.get() < 12 << 20, "bounded: {}", most.get());
+        assert!(peak.get() >= 4 << 20, "responses accumulate: {}", peak.get());
+        assert!(peak.get() < 12 << 20, "bounded: {}", peak.get());
     });
 }
 
 #[test]
-fn who_gives_no_window_is_dropped() {
+fn a_client_that_grants_no_window_is_dropped() {
     on_each(quick(), |server| {
         let mut raw = Raw::greeted(server.address, &[(4, 0)]);
         for i in 0..10 {
@@ -320,11 +324,11 @@ fn a_handler_that_streams_waits_for_a_slow_reader() {
         block_on(async {
             let client = Client::connect(server.address).await;
             let request = with(&[("messages", "20000"), ("bytes", "10000")], "");
-            let mut answers = client.server_stream("/test.Test/Count", request).await.expect("headers");
+            let mut responses = client.server_stream("/test.Test/Count", request).await.expect("headers");
             tokio::time::sleep(Duration::from_millis(200)).await;
             assert!(server.metric("outbound_bytes") < 2 << 20, "{}", server.metric("outbound_bytes"));
             let mut count = 0;
-            while answers.message().await.expect("a message").is_some() {
+            while responses.message().await.expect("a message").is_some() {
                 count += 1;
             }
             assert_eq!(count, 20_000);
@@ -333,7 +337,7 @@ fn a_handler_that_streams_waits_for_a_slow_reader() {
 }
 
 #[test]
-fn requests_beyond_the_memory_wait_and_then_are_refused() {
+fn requests_over_the_quota_wait_and_then_are_refused() {
     let config = ServerConfig {
         connection_inbound_bytes: 4 << 20,
         core_inbound_bytes: 4 << 20,
@@ -343,7 +347,7 @@ fn requests_beyond_the_memory_wait_and_then_are_refused() {
         ..quick()
     };
     on_each(config, |server| {
-        // Half-sent messages of 8 MiB on many streams, as much as the windows allow.
+        // Send parts of 8 MiB messages on many streams.
         let mut raw = Raw::greeted(server.address, &[]);
         let part = message(&vec![0; 8 << 20])[..16_000].to_vec();
         let mut sent = 0usize;
@@ -352,7 +356,7 @@ fn requests_beyond_the_memory_wait_and_then_are_refused() {
         }
         let mut reader = Raw(raw.0.try_clone().expect("a socket"));
         let listening = std::thread::spawn(move || reader.rest(Duration::from_secs(2)));
-        // Within the first windows of streams and connection: 20 streams of 16,000 bytes, 12 times.
+        // 20 streams send 16,000 bytes 12 times, which stays within the initial stream and connection windows.
         for round in 0..12 {
             for i in 0..20u32 {
                 let bytes = if round == 0 { &part[..] } else { &[0; 16_000] };
@@ -361,14 +365,14 @@ fn requests_beyond_the_memory_wait_and_then_are_refused() {
             }
         }
         assert!(sent < 4 << 20);
-        let most = server.metric("inbound_bytes");
-        assert!(most < 9 << 20, "budget and window: {most}");
-        // Now beyond the budget: a decent client's large message still goes through, since one message may.
+        let peak = server.metric("inbound_bytes");
+        assert!(peak < 9 << 20, "quota plus window: {peak}");
+        // Another client's large message either succeeds, because one message may exceed the quota, or is refused.
         block_on(async {
             let client = Client::connect(server.address).await;
             let large = vec![1; 6 << 20];
-            let answer = client.call("/test.Test/Echo", large.clone()).await;
-            match answer {
+            let response = client.call("/test.Test/Echo", large.clone()).await;
+            match response {
                 Ok(back) => assert_eq!(back, large),
                 Err(status) => {
                     assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status}")
@@ -381,12 +385,11 @@ fn requests_beyond_the_memory_wait_and_then_are_refused() {
 }
 
 #[test]
-fn memory_stays_bounded_through_all_of_it() {
-    in_own_process("hostile::memory_stays_bounded_through_all_of_it", half_sent_messages_on_many_connections);
+fn partial_messages_use_bounded_memory() {
+    in_own_process("hostile::partial_messages_use_bounded_memory", half_sent_messages_on_many_connections);
 }
 
 fn half_sent_messages_on_many_connections() {
-    // Many connections at once, each with half-sent messages within its windows.
     let config = ServerConfig {
         core_inbound_bytes: 16 << 20,
         connection_inbound_bytes: 4 << 20,
@@ -400,7 +403,7 @@ fn half_sent_messages_on_many_connections() {
         for raw in &mut clients {
             raw.send(&frame(HEADERS, END_HEADERS, 1, &call("/test.Test/Echo")));
             let whole = message(&vec![0; 4 << 20]);
-            // HTTP/2's first window of a connection: 65,535 bytes.
+            // Stay within HTTP/2's initial connection window of 65,535 bytes.
             for part in whole[..64_000].chunks(16_000) {
                 raw.send(&frame(DATA, 0, 1, part));
             }
@@ -413,7 +416,7 @@ fn half_sent_messages_on_many_connections() {
 }
 
 #[test]
-fn what_messages_inflate_to_is_within_the_budget() {
+fn decompressed_messages_are_charged_to_the_quota() {
     const BUDGET: u64 = 8 << 20;
     const MESSAGE: usize = 4 << 20;
     let config = ServerConfig {
@@ -433,16 +436,16 @@ fn what_messages_inflate_to_is_within_the_budget() {
                     tokio::spawn(async move { client.unary("/test.Test/Sleep", request).await })
                 })
                 .collect();
-            let mut most = 0;
+            let mut peak = 0;
             while !calls.iter().all(tokio::task::JoinHandle::is_finished) {
-                most = most.max(server.metric("inbound_bytes"));
+                peak = peak.max(server.metric("inbound_bytes"));
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             for call in calls {
-                assert_eq!(call.await.expect("no panic").expect("an answer").into_inner().len(), MESSAGE);
+                assert_eq!(call.await.expect("no panic").expect("a response").into_inner().len(), MESSAGE);
             }
-            // One message may go beyond, and there are the compressed bytes.
-            assert!(most <= BUDGET + MESSAGE as u64 + (1 << 20), "{most}");
+            // Allow for the one message that may exceed the quota, and for the compressed bytes.
+            assert!(peak <= BUDGET + MESSAGE as u64 + (1 << 20), "{peak}");
         });
     });
 }
@@ -462,20 +465,20 @@ fn large_headers_are_charged_while_their_call_lives() {
             server.wait_for("streams", |open| open == 2);
             let charged = server.metric("inbound_bytes");
             assert!((40_000..50_000).contains(&charged), "{charged}");
-            let error = client.unary("/test.Test/Echo", with(&[("x", &long)], "")).await.expect_err("no room");
+            let error = client.unary("/test.Test/Echo", with(&[("x", &long)], "")).await.expect_err("over the quota");
             assert_eq!(error.code(), tonic::Code::ResourceExhausted);
-            client.call("/test.Test/Echo", "small").await.expect("stock headers are no matter");
+            client.call("/test.Test/Echo", "small").await.expect("small headers are not charged");
             for call in &sleeping {
                 call.abort();
             }
             server.wait_for("inbound_bytes", |bytes| bytes == 0);
-            client.unary("/test.Test/Echo", with(&[("x", &long)], "")).await.expect("room again");
+            client.unary("/test.Test/Echo", with(&[("x", &long)], "")).await.expect("the quota is free again");
         });
     });
 }
 
 #[test]
-fn requests_that_are_not_grpc_are_told_so() {
+fn non_grpc_requests_are_rejected() {
     on_each(ServerConfig::default(), |server| {
         let mut raw = Raw::greeted(server.address, &[]);
         let plain = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "test")];
@@ -486,12 +489,12 @@ fn requests_that_are_not_grpc_are_told_so() {
         json.extend(header("content-type", "application/json"));
         raw.send(&frame(HEADERS, END_HEADERS, 3, &json));
         raw.send(&frame(DATA, END_STREAM, 3, b"{}"));
-        let mut answers = Vec::new();
-        while answers.len() < 2 {
-            let frame = raw.frame(SOON).expect("an answer");
+        let mut responses = Vec::new();
+        while responses.len() < 2 {
+            let frame = raw.frame(SOON).expect("a response");
             if frame.kind == HEADERS {
                 assert_ne!(frame.flags & END_STREAM, 0);
-                answers.push(String::from_utf8_lossy(&frame.payload).into_owned());
+                responses.push(String::from_utf8_lossy(&frame.payload).into_owned());
             }
         }
         assert_eq!(server.seen.begun(), 0);
@@ -499,7 +502,7 @@ fn requests_that_are_not_grpc_are_told_so() {
 }
 
 #[test]
-fn a_client_that_closes_in_the_midst_leaves_nothing() {
+fn a_client_that_disconnects_midway_leaks_nothing() {
     on_each(ServerConfig::default(), |server| {
         for cut in [10, 30, 40, 60, 100, 150] {
             let mut raw = Raw::connect(server.address);

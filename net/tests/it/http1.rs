@@ -1,4 +1,4 @@
-//! HTTP/1.1 on the same port.
+//! Tests of HTTP/1.1 on the gRPC port.
 
 use crate::common::{TestServer, kinds, server};
 use executor::net::TcpListener;
@@ -8,7 +8,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// Sends `request` in pieces of `step` bytes and reads to the end.
+/// Sends `request` in pieces of `step` bytes, and returns all that the server sends until it closes.
+//RENAME ask exchange
 fn ask(server: &TestServer, request: &[u8], step: usize) -> String {
     let mut stream = TcpStream::connect(server.address).expect("the server accepts");
     stream.set_nodelay(true).expect("a socket");
@@ -18,9 +19,9 @@ fn ask(server: &TestServer, request: &[u8], step: usize) -> String {
             break;
         }
     }
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 fn on_each(config: ServerConfig, test: impl Fn(&TestServer)) {
@@ -31,12 +32,12 @@ fn on_each(config: ServerConfig, test: impl Fn(&TestServer)) {
     }
 }
 
-fn body_of(answer: &str) -> &str {
-    answer.split_once("\r\n\r\n").expect("a head").1
+fn body_of(response: &str) -> &str {
+    response.split_once("\r\n\r\n").expect("a head").1
 }
 
 #[test]
-fn requests_are_answered_however_they_are_cut() {
+fn requests_are_served_under_any_fragmentation() {
     on_each(ServerConfig::default(), |server| {
         let get = b"GET /pd/api/v1/members?a=b HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
         let chunked = b"POST /config HTTP/1.1\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\nTrailer: z\r\n\r\n";
@@ -64,10 +65,10 @@ fn a_connection_serves_many_requests_pipelined_or_not() {
             requests.extend(format!("GET /{i} HTTP/1.1\r\nHost: x\r\n\r\n").into_bytes());
         }
         requests.extend(b"GET /last HTTP/1.1\r\nConnection: close\r\n\r\n");
-        let answers = ask(server, &requests, 100);
-        assert_eq!(answers.matches("HTTP/1.1 200 OK").count(), 101);
-        let places: Vec<_> = (0..100).map(|i| answers.find(&format!("GET /{i} ")).expect("answered")).collect();
-        assert!(places.is_sorted());
+        let responses = ask(server, &requests, 100);
+        assert_eq!(responses.matches("HTTP/1.1 200 OK").count(), 101);
+        let offsets: Vec<_> = (0..100).map(|i| responses.find(&format!("GET /{i} ")).expect("a response")).collect();
+        assert!(offsets.is_sorted());
         assert_eq!(server.metric("http1_requests_total"), 101);
     });
 }
@@ -99,15 +100,15 @@ fn bad_requests_get_their_status() {
             ("bad coding", b"POST / HTTP/1.1\r\nTransfer-Encoding: gzip, chunked\r\n\r\n", "501"),
         ];
         for (name, request, status) in cases {
-            let answer = ask(server, request, 100_000);
-            assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{name}: {answer}");
+            let response = ask(server, request, 100_000);
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{name}: {response}");
         }
         assert_eq!(server.metric("http1_requests_total"), 0);
     });
 }
 
 #[test]
-fn half_a_request_is_told_so_and_idle_connections_end() {
+fn a_partial_request_gets_408_and_an_idle_connection_closes() {
     let config = ServerConfig {
         half_sent_timeout: Duration::from_millis(200),
         http1_idle_timeout: Duration::from_millis(200),

@@ -1,4 +1,4 @@
-//! From the first byte of a connection to what is left of it: greeting, placing, stopping, release.
+//! Tests of a connection's lifecycle: handshake, placement, shutdown and cleanup.
 
 use crate::common::client::{Client, block_on, with};
 use crate::common::raw::{
@@ -22,17 +22,18 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// Longer than anything takes on a busy machine.
+/// Long enough for a busy machine.
+//RENAME PATIENCE TIMEOUT
 const PATIENCE: Duration = Duration::from_secs(30);
-/// A limit that is not to be reached.
+/// A timeout that the tests never reach.
 const NEVER: Duration = Duration::from_secs(300);
 
-/// The answers to a ping after which all that was said before has come.
+/// Sends a ping, and returns the frames that arrive before its acknowledgement.
 fn until_pong(raw: &mut Raw) -> Vec<Frame> {
     raw.send(&frame(PING, 0, 0, b"in order"));
     let mut frames = Vec::new();
     loop {
-        let frame = raw.frame(PATIENCE).expect("the server answers");
+        let frame = raw.frame(PATIENCE).expect("the server responds");
         if frame.kind == PING && frame.flags & ACK != 0 {
             return frames;
         }
@@ -40,14 +41,16 @@ fn until_pong(raw: &mut Raw) -> Vec<Frame> {
     }
 }
 
-/// What comes at the beginning of a connection, its window included: h2 may send that behind its first pong.
+/// Returns the server's initial frames. h2 may send the window update after its first pong.
+//RENAME greeting initial_frames
 fn greeting(raw: &mut Raw) -> Vec<Frame> {
     let mut frames = until_pong(raw);
     frames.extend(until_pong(raw));
     frames
 }
 
-/// Reads to the end, and answers pings as decent clients do.
+/// Reads frames until the connection closes, and acknowledges pings.
+//RENAME rest_politely read_acking_pings
 fn rest_politely(raw: &mut Raw) -> Vec<Frame> {
     let mut frames = Vec::new();
     loop {
@@ -68,14 +71,14 @@ fn number(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(bytes.try_into().expect("four bytes"))
 }
 
-/// What the server adds to the connection's window at its beginning.
+/// Returns the server's initial increment of the connection window.
 fn window_of(raw: &mut Raw) -> u32 {
     let frames = greeting(raw);
     frames.iter().filter(|frame| frame.kind == WINDOW_UPDATE).map(|frame| number(&frame.payload)).sum()
 }
 
 #[test]
-fn a_server_greets_with_its_windows_and_limits() {
+fn the_server_announces_its_windows_and_limits() {
     for io in kinds() {
         let server = TestServer::start(io, ServerConfig::default());
         let mut raw = Raw::greeted(server.address, &[]);
@@ -96,7 +99,7 @@ fn a_server_greets_with_its_windows_and_limits() {
 }
 
 #[test]
-fn streams_beyond_the_limit_are_refused_in_a_way_that_is_safe_to_repeat() {
+fn streams_over_the_limit_get_refused_stream() {
     const REFUSED_STREAM: u32 = 7;
     for io in kinds() {
         let server = TestServer::start(io, ServerConfig { streams_max: 2, ..ServerConfig::default() });
@@ -108,15 +111,15 @@ fn streams_beyond_the_limit_are_refused_in_a_way_that_is_safe_to_repeat() {
         let frames = until_pong(&mut raw);
         let reset: Vec<_> = frames.iter().filter(|frame| frame.kind == RST_STREAM).collect();
         assert_eq!(reset.iter().map(|f| (f.stream, number(&f.payload))).collect::<Vec<_>>(), [(5, REFUSED_STREAM)]);
-        raw.send(&frame(DATA, END_STREAM, 1, &message(b"room")));
+        raw.send(&frame(DATA, END_STREAM, 1, &message(b"done")));
         loop {
-            let frame = raw.frame(PATIENCE).expect("an answer");
+            let frame = raw.frame(PATIENCE).expect("a response");
             if frame.kind == HEADERS && frame.flags & END_STREAM != 0 {
                 break;
             }
         }
         raw.send(&frame(HEADERS, END_HEADERS, 7, &call("/test.Test/Echo")));
-        assert!(until_pong(&mut raw).iter().all(|frame| frame.kind != RST_STREAM), "room again");
+        assert!(until_pong(&mut raw).iter().all(|frame| frame.kind != RST_STREAM), "a stream slot is free again");
     }
 }
 
@@ -134,13 +137,13 @@ fn content_types_of_stock_clients_are_served() {
             block.extend([header("content-type", kind), header("te", "trailers")].concat());
             raw.send(&frame(HEADERS, END_HEADERS, stream, &block));
             raw.send(&frame(DATA, END_STREAM, stream, &message(kind.as_bytes())));
-            let answer = loop {
-                let frame = raw.frame(PATIENCE).expect("an answer");
+            let response = loop {
+                let frame = raw.frame(PATIENCE).expect("a response");
                 if frame.kind == DATA {
                     break frame;
                 }
             };
-            assert_eq!((answer.stream, answer.payload), (stream, message(kind.as_bytes())));
+            assert_eq!((response.stream, response.payload), (stream, message(kind.as_bytes())));
         }
     }
 }
@@ -156,23 +159,23 @@ fn a_deadline_reaches_the_handlers_of_streams() {
                     Some(timeout) => with(&[("grpc-timeout", timeout)], ""),
                     None => with(&[], ""),
                 };
-                let mut answers = client.server_stream("/test.Test/Context", request).await.expect("headers");
-                assert_eq!(answers.message().await.expect("a message"), Some(Bytes::from(expected)));
+                let mut responses = client.server_stream("/test.Test/Context", request).await.expect("headers");
+                assert_eq!(responses.message().await.expect("a message"), Some(Bytes::from(expected)));
             }
         });
     }
 }
 
 #[test]
-fn a_stop_lets_calls_finish_and_ends_all_else_at_once() {
+fn a_stop_lets_calls_finish_and_closes_idle_connections() {
     for io in kinds() {
         let server = TestServer::start(io, ServerConfig::default());
         let mut silent = Raw::connect(server.address);
         let mut idle = Raw::greeted(server.address, &[]);
         until_pong(&mut idle);
-        let mut page = std::net::TcpStream::connect(server.address).expect("the server accepts");
-        page.set_read_timeout(Some(PATIENCE)).expect("a socket");
-        page.write_all(b"GET /kept HTTP/1.1\r\nHost: x\r\n\r\n").expect("the server reads");
+        let mut http = std::net::TcpStream::connect(server.address).expect("the server accepts");
+        http.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        http.write_all(b"GET /kept HTTP/1.1\r\nHost: x\r\n\r\n").expect("the server reads");
         server.wait_for("http1_requests_total", |count| count == 1);
         block_on(async {
             let client = Client::connect(server.address).await;
@@ -181,26 +184,26 @@ fn a_stop_lets_calls_finish_and_ends_all_else_at_once() {
                 tokio::spawn(async move { client.unary("/test.Test/Sleep", with(&[("millis", "2000")], "x")).await })
             };
             let requests =
-                tokio_stream::StreamExt::chain(tokio_stream::once(Bytes::from("answered")), tokio_stream::pending());
+                tokio_stream::StreamExt::chain(tokio_stream::once(Bytes::from("echoed")), tokio_stream::pending());
             let mut session = client.bidi("/test.Test/Bidi", requests).await.expect("headers");
-            assert_eq!(session.message().await.expect("a message"), Some(Bytes::from("answered")));
+            assert_eq!(session.message().await.expect("a message"), Some(Bytes::from("echoed")));
             server.wait_for("streams", |open| open == 2);
             let stopped = server.stop(NEVER);
-            let error = session.message().await.expect_err("a session has no end of its own");
-            assert_eq!((error.code(), error.message()), (Code::Unavailable, "the server stops"));
-            let answer = sleeping.await.expect("no panic").expect("it was begun before");
-            assert_eq!(answer.into_inner(), "x");
+            let error = session.message().await.expect_err("the shutdown ends the stream");
+            assert_eq!((error.code(), error.message()), (Code::Unavailable, "the server is shutting down"));
+            let response = sleeping.await.expect("no panic").expect("it started before the shutdown");
+            assert_eq!(response.into_inner(), "x");
 
             let frames = rest_politely(&mut idle);
-            let goodbyes: Vec<_> =
+            let goaway_codes: Vec<_> =
                 frames.iter().filter(|f| f.kind == GOAWAY).map(|f| number(&f.payload[4..8])).collect();
-            assert!(goodbyes.len() >= 2, "before the ping and after it: {goodbyes:?}");
-            assert!(goodbyes.iter().all(|reason| *reason == 0), "without an error: {goodbyes:?}");
-            assert_eq!(stopped.recv_timeout(PATIENCE), Ok(0), "nothing was cut off");
+            assert!(goaway_codes.len() >= 2, "before the ping and after it: {goaway_codes:?}");
+            assert!(goaway_codes.iter().all(|reason| *reason == 0), "without an error: {goaway_codes:?}");
+            assert_eq!(stopped.recv_timeout(PATIENCE), Ok(0), "no connection was aborted");
         });
         assert_eq!(silent.rest(PATIENCE).1, End::Closed);
         let mut text = String::new();
-        page.read_to_string(&mut text).expect("the end");
+        http.read_to_string(&mut text).expect("the end");
         assert_eq!(text.matches("HTTP/1.1 200").count(), 1, "{text}");
         assert_eq!(server.metric("connections"), 0);
 
@@ -211,7 +214,7 @@ fn a_stop_lets_calls_finish_and_ends_all_else_at_once() {
 }
 
 #[test]
-fn a_stop_cuts_off_what_takes_longer_than_its_limit() {
+fn a_stop_aborts_calls_that_exceed_its_limit() {
     for io in kinds() {
         let server = TestServer::start(io, ServerConfig::default());
         block_on(async {
@@ -221,11 +224,11 @@ fn a_stop_cuts_off_what_takes_longer_than_its_limit() {
                 tokio::spawn(async move { client.unary("/test.Test/Sleep", with(&[("millis", "3600000")], "x")).await })
             };
             server.wait_for("streams", |open| open == 1);
-            let began = Instant::now();
+            let started = Instant::now();
             let stopped = server.stop(Duration::from_millis(200));
-            assert_eq!(stopped.recv_timeout(PATIENCE), Ok(1), "one connection was cut off");
-            assert!(began.elapsed() >= Duration::from_millis(200), "not before the limit");
-            sleeping.await.expect("no panic").expect_err("it never ended");
+            assert_eq!(stopped.recv_timeout(PATIENCE), Ok(1), "one connection was aborted");
+            assert!(started.elapsed() >= Duration::from_millis(200), "not before the limit");
+            sleeping.await.expect("no panic").expect_err("the call was aborted");
         });
         assert_eq!(server.seen.dropped(), 1, "its handler was dropped");
         for gauge in ["connections", "streams", "inbound_bytes", "outbound_bytes"] {
@@ -235,29 +238,29 @@ fn a_stop_cuts_off_what_takes_longer_than_its_limit() {
 }
 
 #[test]
-fn a_connection_of_http1_that_is_kept_alive_ends_with_the_answer_under_way() {
+fn a_stop_closes_an_http1_connection_after_the_current_response() {
     for io in kinds() {
         let server = TestServer::start(io, ServerConfig::default());
-        let mut page = std::net::TcpStream::connect(server.address).expect("the server accepts");
-        page.set_read_timeout(Some(PATIENCE)).expect("a socket");
-        page.write_all(b"POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\nha").expect("the server reads");
+        let mut http = std::net::TcpStream::connect(server.address).expect("the server accepts");
+        http.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        http.write_all(b"POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\nha").expect("the server reads");
         server.wait_for("received_bytes_total", |bytes| bytes > 0);
         let mut witness = Raw::greeted(server.address, &[]);
         until_pong(&mut witness);
         let stopped = server.stop(NEVER);
-        while witness.frame(PATIENCE).expect("the server says that it stops").kind != GOAWAY {}
+        while witness.frame(PATIENCE).expect("the server sends GOAWAY").kind != GOAWAY {}
         drop(witness);
-        page.write_all(b"lf").expect("the server reads");
+        http.write_all(b"lf").expect("the server reads");
         let mut text = String::new();
-        page.read_to_string(&mut text).expect("the end");
+        http.read_to_string(&mut text).expect("the end");
         assert!(text.starts_with("HTTP/1.1 200") && text.contains("Connection: close"), "{text}");
-        drop(page);
+        drop(http);
         assert_eq!(stopped.recv_timeout(PATIENCE), Ok(0));
     }
 }
 
 #[test]
-fn a_closed_connection_gives_its_window_back() {
+fn a_closed_connection_frees_its_window() {
     for io in kinds() {
         let config =
             ServerConfig { connection_window_bytes: 1 << 20, core_window_bytes: 2 << 20, ..ServerConfig::default() };
@@ -274,8 +277,8 @@ fn a_closed_connection_gives_its_window_back() {
 }
 
 #[test]
-fn connections_that_come_and_go_leave_nothing() {
-    in_own_process("lifecycle::connections_that_come_and_go_leave_nothing", open_and_close_many_connections);
+fn connection_churn_leaks_nothing() {
+    in_own_process("lifecycle::connection_churn_leaks_nothing", open_and_close_many_connections);
 }
 
 fn open_and_close_many_connections() {
@@ -285,7 +288,7 @@ fn open_and_close_many_connections() {
             for i in 0..count {
                 let mut raw = Raw::greeted(server.address, &[]);
                 raw.send(&frame(HEADERS, END_HEADERS, 1, &call("/test.Test/Echo")));
-                // In turn: answered, in the midst of a message, reset.
+                // Alternate between a complete call, a partial message and a reset.
                 match i % 3 {
                     0 => drop(raw.send(&frame(DATA, END_STREAM, 1, &message(&[1; 10_000])))),
                     1 => drop(raw.send(&frame(DATA, 0, 1, &message(&[1; 10_000])[..5000]))),
@@ -299,7 +302,7 @@ fn open_and_close_many_connections() {
         let before = resident_bytes();
         churn(1500);
         let grown = resident_bytes().saturating_sub(before);
-        // A connection that stayed would hold 20 KiB and more.
+        // A leaked connection would hold at least 20 KiB.
         assert!(grown < 16 << 20, "{grown} bytes");
         for gauge in ["streams", "inbound_bytes", "outbound_bytes"] {
             assert_eq!(server.metric(gauge), 0, "{gauge}");
@@ -307,10 +310,10 @@ fn open_and_close_many_connections() {
     }
 }
 
-/// Waits at a gate, twice.
+/// A service whose handler waits for `gate` twice.
 struct Gated {
     gate: Rc<executor::Notify>,
-    /// How many have come, have passed once, have passed twice.
+    /// The numbers of calls that have started, passed the gate once, and passed it twice.
     passed: Rc<[Cell<usize>; 3]>,
 }
 
@@ -346,13 +349,14 @@ impl Service for Gated {
     }
 }
 
-async fn until(what: &str, is_so: impl Fn() -> bool) {
+//RENAME until wait_until
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             executor::sleep(Duration::from_millis(1)).await;
         }
     };
-    executor::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("{what} never comes"));
+    executor::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
 #[test]
@@ -378,12 +382,12 @@ fn calls_that_become_ready_together_are_all_polled() {
                 })
                 .collect();
             until("the last call", || passed[0].get() == CALLS).await;
-            // Once they have passed, the calls wait again: nothing but the gate wakes the connection.
+            // The calls wait again after passing, so only the gate wakes the connection.
             gate.notify();
             until("the last call's first passage", || passed[1].get() == CALLS).await;
             gate.notify();
             for call in calls {
-                call.await.expect("an answer");
+                call.await.expect("a response");
             }
             assert_eq!(passed[2].get(), CALLS);
         });
@@ -391,7 +395,7 @@ fn calls_that_become_ready_together_are_all_polled() {
 }
 
 #[test]
-fn connections_are_placed_evenly_and_their_places_given_back() {
+fn connections_are_placed_evenly_and_uncounted_on_close() {
     const CORES: usize = 3;
     let address = "10.0.0.1:7000";
     let sim = Sim::new(11, SimConfig::default());
@@ -399,18 +403,19 @@ fn connections_are_placed_evenly_and_their_places_given_back() {
     let counters: Vec<_> = (0..CORES).map(|_| ConnectionCounter::new()).collect();
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..CORES).map(|_| executor::mailbox::<Placed>(64)).unzip();
     let receivers = Rc::new(RefCell::new(receivers.into_iter().map(Some).collect::<Vec<_>>()));
-    let places = counters.clone();
+    let target_counters = counters.clone();
     sim.start(node, CORES, move |core| {
         let core = usize::from(core.0);
-        let mut mail = receivers.borrow_mut()[core].take().expect("a core starts once");
-        let targets: Vec<_> = places.iter().zip(&senders).map(|(c, s)| Target::mailbox(c.clone(), s.clone())).collect();
+        let mut mailbox = receivers.borrow_mut()[core].take().expect("a core starts once");
+        let targets: Vec<_> =
+            target_counters.iter().zip(&senders).map(|(c, s)| Target::mailbox(c.clone(), s.clone())).collect();
         Box::pin(async move {
             if core == 0 {
                 let listener = TcpListener::bind(address.parse().expect("an address")).await.expect("a free port");
                 executor::spawn_local(Class::Foreground, Acceptor::new(targets).run(listener));
             }
             let server = server(Arc::new(Seen::default()), ServerConfig::default(), Rc::default());
-            while let Some(placed) = mail.recv().await {
+            while let Some(placed) = mailbox.recv().await {
                 let server = server.clone();
                 executor::spawn_local(Class::Foreground, async move { server.serve_placed(placed).await });
             }
@@ -422,7 +427,7 @@ fn connections_are_placed_evenly_and_their_places_given_back() {
             let mut channels = Vec::new();
             for _ in 0..count {
                 let channel = Channel::new(address.to_owned(), ChannelConfig::default());
-                channel.unary("/test.Test/Echo", CallContext::default(), Bytes::new()).await.expect("an answer");
+                channel.unary("/test.Test/Echo", CallContext::default(), Bytes::new()).await.expect("a response");
                 channels.push(channel);
             }
             channels
@@ -436,13 +441,13 @@ fn connections_are_placed_evenly_and_their_places_given_back() {
     assert_eq!(open(), [0; CORES], "closed");
     assert!(counters.iter().all(|counter| counter.busy() == 0));
     let kept = connect(CORES);
-    assert_eq!(open(), [1; CORES], "their places are taken again");
+    assert_eq!(open(), [1; CORES], "new connections are placed evenly");
     sim.run_for(Duration::from_secs(200));
-    assert!(counters.iter().all(|counter| (counter.open(), counter.busy()) == (1, 0)), "idle, but there");
+    assert!(counters.iter().all(|counter| (counter.open(), counter.busy()) == (1, 0)), "open but idle");
     drop(kept);
 }
 
-/// A stream of bytes over another: as TLS would be, if it were this simple.
+/// A minimal stand-in for TLS, which XORs every byte with `KEY`.
 struct Cipher(TcpStream);
 
 const KEY: u8 = 0x5A;
@@ -458,8 +463,8 @@ impl AsyncRead for Cipher {
 
 impl AsyncWrite for Cipher {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
-        let hidden: Vec<u8> = bytes.iter().map(|byte| byte ^ KEY).collect();
-        Pin::new(&mut self.0).poll_write(cx, &hidden)
+        let encrypted: Vec<u8> = bytes.iter().map(|byte| byte ^ KEY).collect();
+        Pin::new(&mut self.0).poll_write(cx, &encrypted)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
@@ -477,7 +482,7 @@ fn a_server_serves_over_any_stream_of_bytes() {
         let listener = TcpListener::bind("127.0.0.1:0".parse().expect("an address")).await.expect("a free port");
         let address = listener.local_addr().expect("bound");
         let client = std::thread::spawn(move || {
-            let hide = |bytes: &[u8]| bytes.iter().map(|byte| byte ^ KEY).collect::<Vec<u8>>();
+            let encrypt = |bytes: &[u8]| bytes.iter().map(|byte| byte ^ KEY).collect::<Vec<u8>>();
             let mut stream = std::net::TcpStream::connect(address).expect("the server accepts");
             stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
             let request = [
@@ -486,19 +491,19 @@ fn a_server_serves_over_any_stream_of_bytes() {
                 frame(HEADERS, END_HEADERS, 1, &call("/test.Test/Echo")),
                 frame(DATA, END_STREAM, 1, &message(b"hidden")),
             ];
-            stream.write_all(&hide(&request.concat())).expect("the server reads");
-            let mut said = Vec::new();
+            stream.write_all(&encrypt(&request.concat())).expect("the server reads");
+            let mut received = Vec::new();
             let expected = frame(DATA, 0, 1, &message(b"hidden"));
-            while !said.windows(expected.len()).any(|window| window == expected) {
+            while !received.windows(expected.len()).any(|window| window == expected) {
                 let mut bytes = [0; 1000];
-                let read = stream.read(&mut bytes).expect("an answer");
-                assert_ne!(read, 0, "the answer comes before the end");
-                said.extend(hide(&bytes[..read]));
+                let read = stream.read(&mut bytes).expect("a response");
+                assert_ne!(read, 0, "the response arrives before EOF");
+                received.extend(encrypt(&bytes[..read]));
             }
         });
         let (stream, peer) = listener.accept().await.expect("a client");
         let server = server(Arc::new(Seen::default()), ServerConfig::default(), Rc::default());
         server.serve_stream(Cipher(stream), Some(peer)).await;
-        client.join().expect("the client is content");
+        client.join().expect("the client succeeds");
     });
 }

@@ -1,4 +1,4 @@
-//! The integration tests of `net`, in one program so that they are linked once.
+//! The integration tests of `net`, in one binary to save link time.
 
 mod channel;
 mod common;

@@ -1,4 +1,4 @@
-//! Mutual TLS: who comes in, who does not and what the log says of it, and certificates that change.
+//! Tests of mutual TLS: accepted and rejected peers, the refusal log, and certificate reloading.
 
 use crate::common::certificates::Files;
 use crate::common::raw;
@@ -25,7 +25,8 @@ const LIMIT: Duration = Duration::from_secs(300);
 
 type Client = StreamOwned<ClientConnection, TcpStream>;
 
-/// An authority, a node that it has signed, and the node's files.
+/// A CA, and the identity and files of a node that it has signed.
+//RENAME World Fixture
 struct World {
     authority: Authority,
     node: Identity,
@@ -40,7 +41,7 @@ impl World {
         World { authority, node, files }
     }
 
-    /// A server with the node's certificate that admits `allowed`, or everybody whom the authority knows.
+    /// Starts a server that accepts the names in `allowed`, or any client of the CA if the list is empty.
     fn serve(&self, io: executor::IoChoice, allowed: &[&str]) -> TestServer {
         TestServer::start(io, secured(self.files.tls(allowed)))
     }
@@ -50,7 +51,7 @@ fn secured(tls: Tls) -> ServerConfig {
     ServerConfig { tls: Some(tls), handshake_timeout: Duration::from_secs(20), ..ServerConfig::default() }
 }
 
-/// An independent client's connection; nothing is said yet.
+/// Connects with an independent TLS client, without starting the handshake.
 fn dial(address: SocketAddr, config: &Arc<ClientConfig>) -> Client {
     let socket = TcpStream::connect(address).expect("the server accepts");
     socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
@@ -58,18 +59,19 @@ fn dial(address: SocketAddr, config: &Arc<ClientConfig>) -> Client {
     StreamOwned::new(ClientConnection::new(Arc::clone(config), name).expect("settings"), socket)
 }
 
-/// Asks for a page and reads as much as its answer has; or why there is none.
+/// Sends `GET`, and returns the response or the error.
+//RENAME page get_page
 fn page(client: &mut Client) -> Result<String, String> {
     client.write_all(GET).map_err(|error| error.to_string())?;
-    let mut answer = Vec::new();
-    while !answer.ends_with(PAGE.as_bytes()) {
+    let mut response = Vec::new();
+    while !response.ends_with(PAGE.as_bytes()) {
         let mut bytes = [0; 1000];
         match client.read(&mut bytes).map_err(|error| error.to_string())? {
-            0 => return Err("the end".to_owned()),
-            read => answer.extend_from_slice(&bytes[..read]),
+            0 => return Err("EOF".to_owned()),
+            read => response.extend_from_slice(&bytes[..read]),
         }
     }
-    Ok(String::from_utf8(answer).expect("ASCII"))
+    Ok(String::from_utf8(response).expect("ASCII"))
 }
 
 fn secure_channel(address: &str, tls: Tls) -> Channel {
@@ -81,17 +83,17 @@ async fn echo(channel: &Channel, message: impl Into<Bytes>) -> Result<Bytes, Sta
     channel.unary("/test.Test/Echo", cx, message.into()).await
 }
 
-/// The error of a call that must fail.
+/// Returns the status of a call that must fail.
 fn failed(io: executor::IoChoice, channel: impl FnOnce() -> Channel + Send + 'static) -> Status {
-    executor::run_one(io, || async move { echo(&channel(), "x").await.expect_err("they do not want each other") })
+    executor::run_one(io, || async move { echo(&channel(), "x").await.expect_err("the handshake fails") })
 }
 
 #[test]
-fn our_channel_calls_by_every_form_of_address() {
-    let world = World::new();
+fn a_channel_uses_tls_for_every_address_form() {
+    let fixture = World::new();
     for io in kinds() {
-        let server = world.serve(io, &["node"]);
-        let (port, tls) = (server.address.port(), world.files.tls(&[]));
+        let server = fixture.serve(io, &["node"]);
+        let (port, tls) = (server.address.port(), fixture.files.tls(&[]));
         executor::run_one(io, move || async move {
             for form in ["localhost:", "127.0.0.1:", "http://localhost:", "https://127.0.0.1:"] {
                 let channel = secure_channel(&format!("{form}{port}"), tls.clone());
@@ -111,8 +113,8 @@ fn our_channel_calls_by_every_form_of_address() {
 #[test]
 fn calls_go_over_tls_in_the_simulator() {
     const ADDRESS: &str = "10.0.0.1:7000";
-    let world = World::new();
-    let authority = &world.authority;
+    let fixture = World::new();
+    let authority = &fixture.authority;
     let files = Files::new(authority, &authority.sign(&Wish { hosts: &["10.0.0.1"], ..Wish::default() }));
     for seed in 0..5 {
         let sim = Sim::new(seed, SimConfig::default());
@@ -145,20 +147,20 @@ fn calls_go_over_tls_in_the_simulator() {
 }
 
 #[test]
-fn pages_come_over_both_versions_and_the_connection_stays() {
-    let world = World::new();
+fn http1_keep_alive_works_over_tls_12_and_13() {
+    let fixture = World::new();
     for io in kinds() {
-        let server = world.serve(io, &[]);
+        let server = fixture.serve(io, &[]);
         for version in [&TLS12, &TLS13] {
-            let mut client = dial(server.address, &world.authority.client(Some(&world.node), &[version]));
+            let mut client = dial(server.address, &fixture.authority.client(Some(&fixture.node), &[version]));
             for _ in 0..3 {
-                let answer = page(&mut client).expect("a page");
-                assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+                let response = page(&mut client).expect("a page");
+                assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
             }
             assert_eq!(client.conn.protocol_version(), Some(version.version));
             client.conn.send_close_notify();
             let mut rest = Vec::new();
-            client.read_to_end(&mut rest).expect("the server says goodbye, too");
+            client.read_to_end(&mut rest).expect("the server sends close_notify");
             assert!(rest.is_empty());
         }
         server.wait_for("connections", |open| open == 0);
@@ -166,10 +168,10 @@ fn pages_come_over_both_versions_and_the_connection_stays() {
 }
 
 #[test]
-fn clients_that_may_not_come_in_are_refused_and_the_log_has_the_reason() {
-    let world = World::new();
-    let (ours, stranger) = (&world.authority, Authority::new("stranger"));
-    let foreign = stranger.sign(&Wish::default());
+fn unauthorized_clients_are_refused_and_logged() {
+    let fixture = World::new();
+    let (ours, other_ca) = (&fixture.authority, Authority::new("stranger"));
+    let foreign = other_ca.sign(&Wish::default());
     let expired = ours.sign(&Wish { is_expired: true, ..Wish::default() });
     let unnamed = ours.sign(&Wish { common: "guest", hosts: &["guest.example"], ..Wish::default() });
     let by_host = ours.sign(&Wish { common: "guest", hosts: &["tidb.example"], ..Wish::default() });
@@ -179,25 +181,25 @@ fn clients_that_may_not_come_in_are_refused_and_the_log_has_the_reason() {
         ("expired", Some(&expired), Some("expired")),
         ("name not allowed", Some(&unnamed), Some(r#"["guest", "guest.example"] are not among the allowed"#)),
         ("name allowed by its host", Some(&by_host), None),
-        ("name allowed", Some(&world.node), None),
+        ("name allowed", Some(&fixture.node), None),
     ];
     for io in kinds() {
         for version in [&TLS12, &TLS13] {
             for (name, identity, reason) in &cases {
-                let server = world.serve(io, &["node", "tidb.example"]);
+                let server = fixture.serve(io, &["node", "tidb.example"]);
                 let mut client = dial(server.address, &ours.client(*identity, &[version]));
                 let peer = client.sock.local_addr().expect("connected");
-                let answer = page(&mut client);
-                assert_eq!(answer.is_ok(), reason.is_none(), "{name}: {answer:?}");
+                let response = page(&mut client);
+                assert_eq!(response.is_ok(), reason.is_none(), "{name}: {response:?}");
                 assert_eq!(server.metric("tls_refused_total"), u64::from(reason.is_some()), "{name}");
                 let Some(reason) = reason else { continue };
-                let told = answer.expect_err("checked above");
-                assert!(told.contains("fatal alert"), "{name}: the client is told: {told}");
+                let error = response.expect_err("checked above");
+                assert!(error.contains("fatal alert"), "{name}: the client gets an alert: {error}");
                 let line = server.log.line_about(peer);
                 assert!(line.contains("WARN") && line.contains(reason), "{name}: {line}");
                 assert_eq!(server.metric("http1_requests_total"), 0, "{name}");
-                // Others are not disturbed.
-                let good = ours.client(Some(&world.node), &[version]);
+                // Other clients are unaffected.
+                let good = ours.client(Some(&fixture.node), &[version]);
                 page(&mut dial(server.address, &good)).expect("a page");
             }
         }
@@ -205,11 +207,11 @@ fn clients_that_may_not_come_in_are_refused_and_the_log_has_the_reason() {
 }
 
 #[test]
-fn what_is_not_tls_is_refused_and_the_log_has_the_reason() {
-    let world = World::new();
+fn invalid_handshakes_are_refused_and_logged() {
+    let fixture = World::new();
     let mut hello = Vec::new();
     let name = ServerName::try_from("localhost").expect("a name");
-    let mut session = ClientConnection::new(world.authority.client(None, &[&TLS13]), name).expect("settings");
+    let mut session = ClientConnection::new(fixture.authority.client(None, &[&TLS13]), name).expect("settings");
     session.write_tls(&mut hello).expect("memory takes it");
     let half = &hello[..hello.len() / 2];
     let garbage = [&hello[..], &[0xff; 3000]].concat();
@@ -219,21 +221,21 @@ fn what_is_not_tls_is_refused_and_the_log_has_the_reason() {
         ("HTTP/1", GET, plain),
         ("noise", &[0; 100], plain),
         ("garbage after the ClientHello", &garbage, "corrupt message"),
-        ("half a ClientHello, then silence", half, "not done in time"),
-        ("a ClientHello, then silence", &hello, "not done in time"),
+        ("half a ClientHello, then silence", half, "timed out"),
+        ("a ClientHello, then silence", &hello, "timed out"),
     ];
     for io in kinds() {
         for (name, bytes, reason) in cases {
             let config =
-                ServerConfig { handshake_timeout: Duration::from_millis(500), ..secured(world.files.tls(&[])) };
+                ServerConfig { handshake_timeout: Duration::from_millis(500), ..secured(fixture.files.tls(&[])) };
             let server = TestServer::start(io, config);
             let mut socket = TcpStream::connect(server.address).expect("the server accepts");
             let peer = socket.local_addr().expect("connected");
             socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
             socket.write_all(bytes).expect("sent");
-            let mut answer = Vec::new();
-            // A reset is an end, too.
-            let end = socket.read_to_end(&mut answer);
+            let mut response = Vec::new();
+            // A reset also counts as closed.
+            let end = socket.read_to_end(&mut response);
             let is_open = end.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
             assert!(!is_open, "{name}: the connection stays open");
             let line = server.log.line_about(peer);
@@ -247,50 +249,50 @@ fn what_is_not_tls_is_refused_and_the_log_has_the_reason() {
 
 #[test]
 fn tls_to_a_port_without_certificates_is_refused_and_plain_bytes_are_not() {
-    let world = World::new();
+    let fixture = World::new();
     for io in kinds() {
         let server = TestServer::start(io, ServerConfig::default());
-        let mut client = dial(server.address, &world.authority.client(Some(&world.node), &[&TLS13]));
+        let mut client = dial(server.address, &fixture.authority.client(Some(&fixture.node), &[&TLS13]));
         let peer = client.sock.local_addr().expect("connected");
-        page(&mut client).expect_err("nobody shakes hands");
+        page(&mut client).expect_err("the server has no certificates");
         let line = server.log.line_about(peer);
         assert!(line.contains("no certificates are configured"), "{line}");
         assert_eq!(server.metric("tls_refused_total"), 1);
         let mut socket = TcpStream::connect(server.address).expect("the server accepts");
         socket.write_all(b"GET /page HTTP/1.1\r\nConnection: close\r\n\r\n").expect("sent");
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).expect("an answer");
-        assert!(answer.ends_with(PAGE), "{answer}");
+        let mut response = String::new();
+        socket.read_to_string(&mut response).expect("a response");
+        assert!(response.ends_with(PAGE), "{response}");
     }
 }
 
 #[test]
-fn the_log_has_one_line_a_second_and_counts_the_others() {
-    let world = World::new();
-    let server = world.serve(executor::IoChoice::Epoll, &[]);
-    let knock = || {
+fn the_refusal_log_is_rate_limited_and_counts_suppressed_lines() {
+    let fixture = World::new();
+    let server = fixture.serve(executor::IoChoice::Epoll, &[]);
+    let connect = || {
         let mut socket = TcpStream::connect(server.address).expect("the server accepts");
         socket.write_all(GET).expect("sent");
         let _ = socket.read(&mut [0; 10]);
         socket.local_addr().expect("connected")
     };
-    let first = knock();
-    let others: Vec<_> = (0..20).map(|_| knock()).collect();
+    let first = connect();
+    let others: Vec<_> = (0..20).map(|_| connect()).collect();
     server.wait_for("tls_refused_total", |refused| refused == 21);
     std::thread::sleep(Duration::from_millis(1100));
-    let last = knock();
+    let last = connect();
     server.log.line_about(first);
-    let told = others.iter().filter(|&&peer| server.log.find(peer).is_some()).count();
-    assert!(told <= 1, "{told} of 20 within about a second");
-    let untold = server.log.line_about(last);
-    assert!(told == 1 || untold.contains("untold=20"), "{untold}");
+    let logged = others.iter().filter(|&&peer| server.log.find(peer).is_some()).count();
+    assert!(logged <= 1, "{logged} of 20 within about a second");
+    let last_line = server.log.line_about(last);
+    assert!(logged == 1 || last_line.contains("suppressed=20"), "{last_line}");
 }
 
 #[test]
-fn our_channel_refuses_servers_it_should_not_trust() {
-    let world = World::new();
-    let (ours, stranger) = (&world.authority, Authority::new("stranger"));
-    let foreign = Files::new(&stranger, &stranger.sign(&Wish::default()));
+fn a_channel_rejects_untrusted_servers() {
+    let fixture = World::new();
+    let (ours, other_ca) = (&fixture.authority, Authority::new("stranger"));
+    let foreign = Files::new(&other_ca, &other_ca.sign(&Wish::default()));
     let expired = Files::new(ours, &ours.sign(&Wish { is_expired: true, ..Wish::default() }));
     let elsewhere = Files::new(ours, &ours.sign(&Wish { hosts: &["elsewhere.example"], ..Wish::default() }));
     let cases = [
@@ -301,7 +303,7 @@ fn our_channel_refuses_servers_it_should_not_trust() {
     for io in kinds() {
         for (name, files, reason) in cases {
             let server = TestServer::start(io, secured(files.tls(&[])));
-            let (address, tls) = (server.address.to_string(), world.files.tls(&[]));
+            let (address, tls) = (server.address.to_string(), fixture.files.tls(&[]));
             let status = failed(io, move || secure_channel(&address, tls));
             assert_eq!(status.code, Code::Unavailable, "{name}: {status}");
             assert!(status.message.contains("TLS: ") && status.message.contains(reason), "{name}: {status}");
@@ -311,11 +313,11 @@ fn our_channel_refuses_servers_it_should_not_trust() {
 }
 
 #[test]
-fn our_channel_says_why_a_server_does_not_want_it() {
-    let world = World::new();
-    let guest = Files::new(&world.authority, &world.authority.sign(&Wish { common: "guest", ..Wish::default() }));
+fn a_channel_reports_why_the_server_rejected_it() {
+    let fixture = World::new();
+    let guest = Files::new(&fixture.authority, &fixture.authority.sign(&Wish { common: "guest", ..Wish::default() }));
     for io in kinds() {
-        let server = world.serve(io, &["tidb"]);
+        let server = fixture.serve(io, &["tidb"]);
         let (address, tls) = (server.address.to_string(), guest.tls(&[]));
         let status = failed(io, move || secure_channel(&address, tls));
         assert_eq!(status.code, Code::Unavailable, "{status}");
@@ -326,7 +328,7 @@ fn our_channel_says_why_a_server_does_not_want_it() {
         assert_eq!(status.code, Code::Unavailable, "plaintext to a TLS port: {status}");
 
         let plain = TestServer::start(io, ServerConfig::default());
-        let (address, tls) = (plain.address.to_string(), world.files.tls(&[]));
+        let (address, tls) = (plain.address.to_string(), fixture.files.tls(&[]));
         let status = failed(io, move || secure_channel(&address, tls));
         assert_eq!(status.code, Code::Unavailable, "TLS to a plain port: {status}");
         assert!(status.message.contains("TLS handshake"), "{status}");
@@ -338,37 +340,38 @@ fn our_channel_says_why_a_server_does_not_want_it() {
 }
 
 #[test]
-fn one_connection_too_many_is_told_in_tls() {
-    let world = World::new();
+fn a_connection_over_the_limit_gets_a_tls_alert() {
+    let fixture = World::new();
     for io in kinds() {
-        let server = TestServer::start(io, ServerConfig { connections_max: 1, ..secured(world.files.tls(&[])) });
-        let config = world.authority.client(Some(&world.node), &[&TLS13]);
+        let server = TestServer::start(io, ServerConfig { connections_max: 1, ..secured(fixture.files.tls(&[])) });
+        let config = fixture.authority.client(Some(&fixture.node), &[&TLS13]);
         let mut first = dial(server.address, &config);
         page(&mut first).expect("a page");
-        let told = page(&mut dial(server.address, &config)).expect_err("there is no room");
-        assert!(told.contains("InternalError"), "{told}");
+        let error = page(&mut dial(server.address, &config)).expect_err("over the connection limit");
+        assert!(error.contains("InternalError"), "{error}");
         page(&mut first).expect("a page");
     }
 }
 
 #[test]
 fn new_connections_see_new_certificates_and_old_ones_stay() {
-    let world = World::new();
-    let config = world.authority.client(Some(&world.node), &[&TLS13]);
+    let fixture = World::new();
+    let config = fixture.authority.client(Some(&fixture.node), &[&TLS13]);
     for io in kinds() {
-        let files = Files::new(&world.authority, &world.node);
+        let files = Files::new(&fixture.authority, &fixture.node);
         let tls = files.tls(&[]);
         let server = TestServer::start(io, secured(tls.clone()));
-        let seen_by = |client: &Client| client.conn.peer_certificates().expect("it shows one")[0].clone().into_owned();
+        let seen_by =
+            |client: &Client| client.conn.peer_certificates().expect("a server certificate")[0].clone().into_owned();
         let mut old = dial(server.address, &config);
         page(&mut old).expect("a page");
-        assert_eq!(seen_by(&old), world.node.der());
+        assert_eq!(seen_by(&old), fixture.node.der());
 
-        let second = world.authority.sign(&Wish::default());
+        let second = fixture.authority.sign(&Wish::default());
         files.replace(&second);
-        // The server has looked at the files for the first connection, so it may have done so again by now.
+        // The server also checks the files, and may have reloaded them already.
         assert!(matches!(tls.reload_if_changed(), Reload::Swapped | Reload::Unchanged));
-        page(&mut old).expect("it goes on");
+        page(&mut old).expect("the connection still works");
         let mut new = dial(server.address, &config);
         page(&mut new).expect("a page");
         assert_eq!(seen_by(&new), second.der());
@@ -378,28 +381,28 @@ fn new_connections_see_new_certificates_and_old_ones_stay() {
         let mut third = dial(server.address, &config);
         page(&mut third).expect("broken files change nothing");
         assert_eq!(seen_by(&third), second.der());
-        assert_eq!(tls.reload_if_changed(), Reload::Unchanged, "the third connection has looked at them");
+        assert_eq!(tls.reload_if_changed(), Reload::Unchanged, "the third connection has checked the files");
 
-        // Without anybody's doing, within a second or so.
-        let last = world.authority.sign(&Wish::default());
+        // The server reloads automatically within about a second.
+        let last = fixture.authority.sign(&Wish::default());
         files.replace(&last);
         std::thread::sleep(Duration::from_millis(1100));
         let mut newest = dial(server.address, &config);
         page(&mut newest).expect("a page");
         assert_eq!(seen_by(&newest), last.der());
         for client in [&mut old, &mut new, &mut third] {
-            page(client).expect("it goes on");
+            page(client).expect("the connection still works");
         }
     }
 }
 
 #[test]
-fn who_reads_nothing_over_tls_is_dropped() {
-    let world = World::new();
-    let config = world.authority.client(Some(&world.node), &[&TLS13]);
+fn a_tls_client_that_does_not_read_is_dropped() {
+    let fixture = World::new();
+    let config = fixture.authority.client(Some(&fixture.node), &[&TLS13]);
     for io in kinds() {
-        let patience = Duration::from_secs(1);
-        let limits = ServerConfig { stalled_write_timeout: patience, ..secured(world.files.tls(&[])) };
+        let timeout = Duration::from_secs(1);
+        let limits = ServerConfig { stalled_write_timeout: timeout, ..secured(fixture.files.tls(&[])) };
         let server = TestServer::start(io, limits);
         let mut client = dial(server.address, &config);
         let window = 0x7fff_ffffu32;

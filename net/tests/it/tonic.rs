@@ -1,4 +1,4 @@
-//! The server against an independent client, on every kind of I/O, over plain sockets and over mutual TLS.
+//! Tests of the server against tonic, on every I/O backend, with and without TLS.
 
 use crate::common::certificates::Files;
 use crate::common::client::{Client, block_on, with};
@@ -13,7 +13,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request};
 
-/// Runs `test` twice per kind of I/O: plain, and over mutual TLS.
+/// Runs `test` on each I/O backend, in plaintext and over mutual TLS.
 fn on_each(config: ServerConfig, test: impl AsyncFn(&TestServer, Client)) {
     on_plain(config.clone(), &test);
     let authority = Authority::new("test authority");
@@ -32,7 +32,7 @@ fn on_each(config: ServerConfig, test: impl AsyncFn(&TestServer, Client)) {
     }
 }
 
-/// Runs `test` once per kind of I/O, without TLS: for tests that dial on their own.
+/// Runs `test` on each I/O backend in plaintext only, for tests that open their own connections.
 fn on_plain(config: ServerConfig, test: impl AsyncFn(&TestServer, Client)) {
     for io in kinds() {
         let server = TestServer::start(io, config.clone());
@@ -44,11 +44,11 @@ fn on_plain(config: ServerConfig, test: impl AsyncFn(&TestServer, Client)) {
 }
 
 #[test]
-fn unary_calls_of_all_sizes_come_back() {
+fn unary_calls_of_all_sizes_are_echoed() {
     on_each(ServerConfig::default(), async |server, client| {
         for size in [0, 1, 1000, 16_379, 16_384, 100_000, 3 << 20] {
             let message = Bytes::from(vec![size as u8; size]);
-            assert_eq!(client.call("/test.Test/Echo", message.clone()).await.expect("an answer"), message);
+            assert_eq!(client.call("/test.Test/Echo", message.clone()).await.expect("a response"), message);
         }
         assert_eq!(server.metric("requests_total"), 7);
         assert_eq!(server.metric("errors_total"), 0);
@@ -62,7 +62,7 @@ fn unary_calls_of_all_sizes_come_back() {
 fn a_message_of_64_mib_goes_both_ways() {
     on_each(ServerConfig::default(), async |server, client| {
         let message = Bytes::from((0..64u32 << 20).map(|i| (i % 251) as u8).collect::<Vec<_>>());
-        let back = client.call("/test.Test/Echo", message.clone()).await.expect("an answer");
+        let back = client.call("/test.Test/Echo", message.clone()).await.expect("a response");
         assert!(back == message);
         server.wait_for("inbound_bytes", |bytes| bytes == 0);
         server.wait_for("outbound_bytes", |bytes| bytes == 0);
@@ -70,7 +70,7 @@ fn a_message_of_64_mib_goes_both_ways() {
 }
 
 #[test]
-fn a_message_over_the_limit_is_refused_and_the_connection_goes_on() {
+fn a_message_over_the_limit_fails_only_its_call() {
     let config = ServerConfig { message_bytes_max: 1 << 20, ..ServerConfig::default() };
     on_each(config, async |_, client| {
         let error = client.call("/test.Test/Echo", vec![0; 5 << 20]).await.expect_err("too large");
@@ -101,13 +101,13 @@ fn statuses_and_their_messages_arrive() {
 fn unknown_services_methods_and_paths_are_unimplemented() {
     on_each(ServerConfig::default(), async |_, client| {
         for path in ["/test.Test/None", "/no.Such/Echo", "/test.Test", "/"] {
-            let error = client.call(path, "x").await.expect_err("nobody serves it");
+            let error = client.call(path, "x").await.expect_err("unknown path");
             assert_eq!(error.code(), Code::Unimplemented, "{path}");
         }
-        // A large body that nobody reads does not disturb the connection.
-        let error = client.call("/no.Such/Echo", vec![0; 10 << 20]).await.expect_err("nobody serves it");
+        // A large unread body does not break the connection.
+        let error = client.call("/no.Such/Echo", vec![0; 10 << 20]).await.expect_err("unknown path");
         assert_eq!(error.code(), Code::Unimplemented);
-        client.call("/test.Test/Echo", "still here").await.expect("an answer");
+        client.call("/test.Test/Echo", "still here").await.expect("a response");
     });
 }
 
@@ -117,7 +117,7 @@ fn metadata_peer_and_deadline_reach_the_handler() {
         let mut request = with(&[("tikv-forwarded-host", "127.0.0.1:1")], "");
         request.metadata_mut().insert_bin("trace-bin", MetadataValue::from_bytes(&[0, 255, 7]));
         request.set_timeout(Duration::from_secs(5));
-        let text = client.unary("/test.Test/Describe", request).await.expect("an answer").into_inner();
+        let text = client.unary("/test.Test/Describe", request).await.expect("a response").into_inner();
         let host = format!("tikv-forwarded-host={:?}", b"127.0.0.1:1");
         let expected = format!("{host}\ntrace-bin=[0, 255, 7]\npeer=true\ndeadline=true");
         assert_eq!(String::from_utf8_lossy(&text), expected);
@@ -125,9 +125,9 @@ fn metadata_peer_and_deadline_reach_the_handler() {
 }
 
 #[test]
-fn a_deadline_ends_the_handler_and_answers() {
+fn a_deadline_drops_the_handler_and_fails_the_call() {
     on_plain(ServerConfig::default(), async |server, client| {
-        // Without tonic, which has a clock of its own and may be the first to give up.
+        // Use h2 directly, because tonic's own timer might fire first.
         let socket = tokio::net::TcpStream::connect(server.address).await.expect("the server accepts");
         let (mut http, connection) = h2::client::handshake(socket).await.expect("it speaks HTTP/2");
         let connection = tokio::spawn(connection);
@@ -141,36 +141,36 @@ fn a_deadline_ends_the_handler_and_answers() {
                 .expect("a request")
         };
         let message = Bytes::from_static(b"\0\0\0\0\x01x");
-        let (answer, mut body) = http.send_request(request("/test.Test/Sleep", "1S"), false).expect("room");
+        let (response, mut body) = http.send_request(request("/test.Test/Sleep", "1S"), false).expect("a free stream");
         body.send_data(message.clone(), true).expect("sent");
-        let answer = answer.await.expect("headers");
-        assert_eq!(answer.headers()["grpc-status"], "4");
-        assert_eq!(answer.headers()["grpc-message"], "the deadline passed while the call was handled");
+        let response = response.await.expect("headers");
+        assert_eq!(response.headers()["grpc-status"], "4");
+        assert_eq!(response.headers()["grpc-message"], "deadline exceeded while handling the call");
         server.wait_for("deadlines_total", |count| count == 1);
         assert_eq!(server.seen.dropped(), 1, "the handler was dropped");
 
-        let (answer, mut body) = http.send_request(request("/test.Test/Bidi", "2S"), false).expect("room");
+        let (response, mut body) = http.send_request(request("/test.Test/Bidi", "2S"), false).expect("a free stream");
         body.send_data(message.clone(), false).expect("sent");
-        let mut answers = answer.await.expect("headers").into_body();
-        assert_eq!(answers.data().await.expect("an answer").expect("whole"), message);
-        let trailers = answers.trailers().await.expect("an end").expect("with trailers");
+        let mut responses = response.await.expect("headers").into_body();
+        assert_eq!(responses.data().await.expect("a response").expect("whole"), message);
+        let trailers = responses.trailers().await.expect("an end").expect("with trailers");
         assert_eq!(trailers["grpc-status"], "4");
 
-        let (answer, mut body) = http.send_request(request("/test.Test/Sleep", "0m"), false).expect("room");
-        // The server may have answered and closed the stream by then.
+        let (response, mut body) = http.send_request(request("/test.Test/Sleep", "0m"), false).expect("a free stream");
+        // The server may already have responded and closed the stream.
         let _ = body.send_data(message, true);
-        assert_eq!(answer.await.expect("headers").headers()["grpc-status"], "4");
-        assert_eq!(server.seen.begun(), 2, "no handler begins without time");
+        assert_eq!(response.await.expect("headers").headers()["grpc-status"], "4");
+        assert_eq!(server.seen.begun(), 2, "an expired call starts no handler");
         connection.abort();
         drop(client);
     });
 }
 
 #[test]
-fn malformed_timeouts_are_told() {
+fn malformed_timeouts_are_rejected() {
     on_each(ServerConfig::default(), async |server, client| {
         let request = with(&[("grpc-timeout", "5x")], "x");
-        let error = client.unary("/test.Test/Echo", request).await.expect_err("no time");
+        let error = client.unary("/test.Test/Echo", request).await.expect_err("malformed");
         assert_eq!(error.code(), Code::Internal, "{error}");
         assert_eq!(server.seen.begun(), 0);
     });
@@ -185,11 +185,10 @@ fn a_cancelled_call_drops_its_handler() {
         };
         server.wait_for("streams", |_| server.seen.begun() == 1);
         call.abort();
-        // Its requests have ended: while they may still come, this client's library sends no reset for answers that
-        // nobody reads.
+        // End the request stream: while it is open, tonic sends no reset when the responses are dropped.
         let requests = tokio_stream::once(Bytes::from("x"));
-        let answers = client.bidi("/test.Test/Ignore", requests).await.expect("headers");
-        drop(answers);
+        let responses = client.bidi("/test.Test/Ignore", requests).await.expect("headers");
+        drop(responses);
         server.wait_for("cancelled_total", |count| count == 2);
         assert_eq!(server.seen.dropped(), 2);
         assert_eq!(server.metric("streams"), 0);
@@ -208,7 +207,7 @@ fn a_lost_connection_drops_its_handlers() {
         let _ = call.await;
         server.wait_for("connections", |open| open == 1);
         assert_eq!(server.seen.dropped(), 1);
-        client.call("/test.Test/Echo", "x").await.expect("an answer");
+        client.call("/test.Test/Echo", "x").await.expect("a response");
     });
 }
 
@@ -216,67 +215,69 @@ fn a_lost_connection_drops_its_handlers() {
 fn streams_of_each_shape() {
     on_each(ServerConfig::default(), async |server, client| {
         let request = with(&[("messages", "1000"), ("bytes", "3000")], "");
-        let mut answers = client.server_stream("/test.Test/Count", request).await.expect("headers");
+        let mut responses = client.server_stream("/test.Test/Count", request).await.expect("headers");
         for i in 0..1000u32 {
-            let message = answers.message().await.expect("a message").expect("not the end");
+            let message = responses.message().await.expect("a message").expect("not the end");
             assert_eq!(message, vec![i as u8; 3000]);
         }
-        assert_eq!(answers.message().await.expect("the end"), None);
+        assert_eq!(responses.message().await.expect("the end"), None);
 
         let requests: Vec<Bytes> = (0..500usize).map(|i| Bytes::from(vec![1; i])).collect();
         let sum = client.client_stream("/test.Test/Sum", Request::new(tokio_stream::iter(requests))).await;
-        assert_eq!(sum.expect("an answer"), (0..500).sum::<usize>().to_string());
+        assert_eq!(sum.expect("a response"), (0..500).sum::<usize>().to_string());
 
         let requests: Vec<Bytes> = (0..500usize).map(|i| Bytes::from(vec![2; i * 10])).collect();
-        let mut answers = client.bidi("/test.Test/Bidi", tokio_stream::iter(requests.clone())).await.expect("headers");
+        let mut responses =
+            client.bidi("/test.Test/Bidi", tokio_stream::iter(requests.clone())).await.expect("headers");
         for request in requests {
-            assert_eq!(answers.message().await.expect("a message"), Some(request));
+            assert_eq!(responses.message().await.expect("a message"), Some(request));
         }
-        assert_eq!(answers.message().await.expect("the end"), None);
+        assert_eq!(responses.message().await.expect("the end"), None);
         server.wait_for("streams", |open| open == 0);
     });
 }
 
 #[test]
-fn one_request_then_half_close_gets_one_answer() {
-    // How client-java asks for timestamps.
+fn one_request_then_half_close_gets_one_response() {
+    // client-java requests timestamps this way.
     on_each(ServerConfig::default(), async |_, client| {
-        let mut answers =
+        let mut responses =
             client.bidi("/basalt.Echo/Stream", tokio_stream::once(Bytes::from("tso"))).await.expect("headers");
-        assert_eq!(answers.message().await.expect("a message"), Some(Bytes::from("tso")));
-        assert_eq!(answers.message().await.expect("the end"), None);
+        assert_eq!(responses.message().await.expect("a message"), Some(Bytes::from("tso")));
+        assert_eq!(responses.message().await.expect("the end"), None);
     });
 }
 
 #[test]
-fn a_stream_may_end_with_an_error_after_answers() {
+fn a_stream_may_end_with_an_error_after_responses() {
     on_each(ServerConfig::default(), async |_, client| {
         let requests = tokio_stream::iter((0..3).map(|_| Bytes::from("x"))).chain(tokio_stream::pending());
         let mut request = Request::new(requests);
         request.metadata_mut().insert("end-after", "3".parse().expect("ASCII"));
-        let mut answers = client.bidi("/test.Test/Bidi", request).await.expect("headers");
+        let mut responses = client.bidi("/test.Test/Bidi", request).await.expect("headers");
         for _ in 0..3 {
-            answers.message().await.expect("a message").expect("not the end");
+            responses.message().await.expect("a message").expect("not the end");
         }
-        let error = answers.message().await.expect_err("the handler gave up");
+        let error = responses.message().await.expect_err("the handler gave up");
         assert_eq!((error.code(), error.message()), (Code::Aborted, "enough"));
     });
 }
 
 #[test]
-fn gzip_is_read_always_and_written_if_asked() {
+fn gzip_is_always_accepted_and_sent_if_enabled() {
     for gzip in [false, true] {
         on_each(ServerConfig { gzip, ..ServerConfig::default() }, async |server, client| {
             let plain = client.clone();
-            let mut packed = client;
-            packed.0 = packed.0.send_compressed(CompressionEncoding::Gzip).accept_compressed(CompressionEncoding::Gzip);
+            let mut compressing = client;
+            compressing.0 =
+                compressing.0.send_compressed(CompressionEncoding::Gzip).accept_compressed(CompressionEncoding::Gzip);
             for size in [10, 5_000, 5 << 20] {
                 let message = Bytes::from((0..size).map(|i| (i % 13) as u8).collect::<Vec<_>>());
                 let before = server.metric("sent_bytes_total");
-                assert_eq!(packed.call("/test.Test/Echo", message.clone()).await.expect("an answer"), message);
+                assert_eq!(compressing.call("/test.Test/Echo", message.clone()).await.expect("a response"), message);
                 let sent = server.metric("sent_bytes_total") - before;
                 assert_eq!(sent < size as u64 / 2, gzip && size > 1000, "{sent} bytes sent for {size}");
-                assert_eq!(plain.call("/test.Test/Echo", message.clone()).await.expect("an answer"), message);
+                assert_eq!(plain.call("/test.Test/Echo", message.clone()).await.expect("a response"), message);
             }
         });
     }
@@ -309,11 +310,11 @@ fn a_thousand_calls_at_once_share_socket_writes() {
             })
             .collect();
         for (i, call) in calls.into_iter().enumerate() {
-            let answer = call.await.expect("no panic").expect("an answer");
-            assert_eq!(answer, (i as u32).to_be_bytes().to_vec());
+            let response = call.await.expect("no panic").expect("a response");
+            assert_eq!(response, (i as u32).to_be_bytes().to_vec());
         }
         let writes = server.metric("socket_writes_total") - before;
-        assert!(writes < 2500, "{writes} writes for 5000 answers");
+        assert!(writes < 2500, "{writes} writes for 5000 responses");
         server.wait_for("streams", |open| open == 0);
     });
 }
@@ -328,15 +329,15 @@ fn sleeping_calls_do_not_hold_up_others() {
             })
             .collect();
         server.wait_for("streams", |open| open == 200);
-        client.call("/test.Test/Echo", "x").await.expect("an answer");
-        assert_eq!(server.metric("streams"), 200, "the others sleep on");
+        client.call("/test.Test/Echo", "x").await.expect("a response");
+        assert_eq!(server.metric("streams"), 200, "the other calls still sleep");
         sleeping.iter().for_each(tokio::task::JoinHandle::abort);
         server.wait_for("streams", |open| open == 0);
     });
 }
 
 #[test]
-fn more_calls_than_the_core_takes_are_refused() {
+fn calls_over_the_limit_are_refused() {
     let config = ServerConfig { calls_max: 10, ..ServerConfig::default() };
     on_each(config, async |server, client| {
         let sleeping: Vec<_> = (0..10)
@@ -346,31 +347,31 @@ fn more_calls_than_the_core_takes_are_refused() {
             })
             .collect();
         server.wait_for("streams", |open| open == 10);
-        let error = client.call("/test.Test/Echo", "x").await.expect_err("one too many");
+        let error = client.call("/test.Test/Echo", "x").await.expect_err("over the limit");
         assert_eq!(error.code(), Code::ResourceExhausted);
         sleeping.iter().for_each(tokio::task::JoinHandle::abort);
         server.wait_for("streams", |open| open == 0);
-        client.call("/test.Test/Echo", "x").await.expect("room again");
+        client.call("/test.Test/Echo", "x").await.expect("below the limit again");
     });
 }
 
 #[test]
-fn more_connections_than_the_core_takes_are_told_to_go_away() {
+fn connections_over_the_limit_get_goaway() {
     let config = ServerConfig { connections_max: 1, ..ServerConfig::default() };
     on_plain(config, async |server, client| {
-        client.call("/test.Test/Echo", "x").await.expect("an answer");
+        client.call("/test.Test/Echo", "x").await.expect("a response");
         let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).expect("an address");
         let channel = endpoint.connect_lazy();
         let other = Client(tonic::client::Grpc::new(channel));
-        let error = other.call("/test.Test/Echo", "x").await.expect_err("one too many");
+        let error = other.call("/test.Test/Echo", "x").await.expect_err("over the limit");
         assert!(matches!(error.code(), Code::Unavailable | Code::Unknown | Code::ResourceExhausted), "{error}");
         assert!(server.metric("connections_refused_total") >= 1);
-        client.call("/test.Test/Echo", "x").await.expect("the first goes on");
+        client.call("/test.Test/Echo", "x").await.expect("the first connection still works");
     });
 }
 
 #[test]
-fn a_draining_server_finishes_what_it_has() {
+fn a_draining_server_finishes_calls_in_progress() {
     on_each(ServerConfig::default(), async |server, client| {
         let sleeping = {
             let client = client.clone();
@@ -378,17 +379,17 @@ fn a_draining_server_finishes_what_it_has() {
         };
         server.wait_for("streams", |open| open == 1);
         server.drain();
-        sleeping.await.expect("no panic").expect("it was begun before");
+        sleeping.await.expect("no panic").expect("it started before the drain");
         server.wait_for("connections", |open| open == 0);
     });
 }
 
 #[test]
-fn health_is_answered() {
+fn health_checks_are_served() {
     on_each(ServerConfig::default(), async |_, client| {
         // HealthCheckResponse { status: SERVING }
-        let answer = client.call("/grpc.health.v1.Health/Check", "").await.expect("an answer");
-        assert_eq!(answer, vec![8, 1]);
+        let response = client.call("/grpc.health.v1.Health/Check", "").await.expect("a response");
+        assert_eq!(response, vec![8, 1]);
         let unknown = client.call("/grpc.health.v1.Health/Check", vec![10, 1, b'x']).await.expect_err("unknown");
         assert_eq!(unknown.code(), Code::NotFound);
         let mut watch =
@@ -398,7 +399,7 @@ fn health_is_answered() {
 }
 
 #[test]
-fn idle_clients_may_ping_as_they_like() {
+fn frequent_pings_from_an_idle_client_are_not_a_flood() {
     on_plain(ServerConfig::default(), async |server, _| {
         let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).expect("an address");
         let endpoint = endpoint
@@ -406,9 +407,9 @@ fn idle_clients_may_ping_as_they_like() {
             .keep_alive_timeout(Duration::from_secs(30))
             .keep_alive_while_idle(true);
         let client = Client::over(endpoint).await;
-        client.call("/test.Test/Echo", "x").await.expect("an answer");
+        client.call("/test.Test/Echo", "x").await.expect("a response");
         tokio::time::sleep(Duration::from_millis(500)).await;
-        client.call("/test.Test/Echo", "x").await.expect("an answer");
+        client.call("/test.Test/Echo", "x").await.expect("a response");
         assert_eq!(server.metric("connections_total"), 2);
         assert_eq!(server.metric("floods_total"), 0);
     });

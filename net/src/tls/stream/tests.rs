@@ -1,4 +1,4 @@
-//! Two ends over a pipe in memory that takes and gives as little as a test wants.
+//! Tests over an in-memory pipe with configurable read, write and buffer sizes.
 
 use super::*;
 use crate::tls::testing::Authority;
@@ -9,43 +9,46 @@ use std::task::Waker;
 
 /// One direction of a pipe.
 #[derive(Default)]
+//RENAME Lane PipeBuffer
 struct Lane {
     bytes: VecDeque<u8>,
     is_closed: bool,
     writes: usize,
 }
 
-/// One end of a pipe. It is polled in turn with the other one, so it wakes nobody.
+/// One end of a pipe. The tests poll both ends alternately, so it needs no waker.
+//RENAME End PipeEnd
 struct End {
     from: Rc<RefCell<Lane>>,
     to: Rc<RefCell<Lane>>,
-    /// Bytes that one read gives, that one write takes, and that may wait in the pipe.
+    /// Maximum bytes per read, per write, and buffered in the pipe.
     read_max: usize,
     write_max: usize,
+    //RENAME room capacity
     room: usize,
 }
 
 impl AsyncRead for End {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut lane = self.from.borrow_mut();
-        if lane.bytes.is_empty() && !lane.is_closed {
+        let mut pipe = self.from.borrow_mut();
+        if pipe.bytes.is_empty() && !pipe.is_closed {
             return Poll::Pending;
         }
-        let count = lane.bytes.len().min(out.remaining()).min(self.read_max);
-        out.put_slice(&lane.bytes.drain(..count).collect::<Vec<_>>());
+        let count = pipe.bytes.len().min(out.remaining()).min(self.read_max);
+        out.put_slice(&pipe.bytes.drain(..count).collect::<Vec<_>>());
         Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for End {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut lane = self.to.borrow_mut();
-        let count = bytes.len().min(self.write_max).min(self.room - lane.bytes.len());
+        let mut pipe = self.to.borrow_mut();
+        let count = bytes.len().min(self.write_max).min(self.room - pipe.bytes.len());
         if count == 0 {
             return Poll::Pending;
         }
-        lane.bytes.extend(&bytes[..count]);
-        lane.writes += 1;
+        pipe.bytes.extend(&bytes[..count]);
+        pipe.writes += 1;
         Poll::Ready(Ok(count))
     }
 
@@ -68,32 +71,32 @@ impl AsyncWrite for End {
     }
 }
 
-/// A client and a server, strangers still.
-fn pair(read_max: usize, write_max: usize, room: usize) -> (TlsStream<End>, TlsStream<End>) {
+/// Returns a client and a server before their handshake.
+fn pair(read_max: usize, write_max: usize, capacity: usize) -> (TlsStream<End>, TlsStream<End>) {
     let authority = Authority::new();
     let tls = authority.node("node").tls();
-    let lanes = [Rc::<RefCell<Lane>>::default(), Rc::<RefCell<Lane>>::default()];
+    let pipes = [Rc::<RefCell<Lane>>::default(), Rc::<RefCell<Lane>>::default()];
     let end = |from: usize| {
-        let (from, to) = (Rc::clone(&lanes[from]), Rc::clone(&lanes[1 - from]));
-        End { from, to, read_max, write_max, room }
+        let (from, to) = (Rc::clone(&pipes[from]), Rc::clone(&pipes[1 - from]));
+        End { from, to, read_max, write_max, room: capacity }
     };
     let name = ServerName::try_from("localhost").expect("a name");
     let client = TlsStream::client(end(0), name, tls.client()).expect("settings");
     (client, TlsStream::server(end(1), Bytes::new(), tls.server()).expect("settings"))
 }
 
-/// Lets both sides greet each other.
+//RENAME greet complete_handshake
 fn greet(client: &mut TlsStream<End>, server: &mut TlsStream<End>) {
     let cx = &mut Context::from_waker(Waker::noop());
     for _ in 0..100_000 {
         let (ours, theirs) = (client.poll_handshake(cx), server.poll_handshake(cx));
         if let (Poll::Ready(ours), Poll::Ready(theirs)) = (ours, theirs) {
-            ours.expect("the client is content");
-            theirs.expect("the server is content");
+            ours.expect("the client handshake succeeds");
+            theirs.expect("the server handshake succeeds");
             return;
         }
     }
-    panic!("the handshake does not end");
+    panic!("the handshake did not finish");
 }
 
 fn read(stream: &mut TlsStream<End>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
@@ -103,10 +106,10 @@ fn read(stream: &mut TlsStream<End>, bytes: &mut [u8]) -> Poll<io::Result<usize>
 }
 
 #[test]
-fn bytes_come_through_however_the_stream_below_cuts_them() {
-    for (read_max, write_max, room) in [(1, 1, 100), (7, 5000, 10_000), (1 << 20, 1 << 20, 1 << 20)] {
+fn data_survives_any_fragmentation() {
+    for (read_max, write_max, capacity) in [(1, 1, 100), (7, 5000, 10_000), (1 << 20, 1 << 20, 1 << 20)] {
         let len = if read_max == 1 { 3000 } else { 300_000 };
-        let (mut client, mut server) = pair(read_max, write_max, room);
+        let (mut client, mut server) = pair(read_max, write_max, capacity);
         greet(&mut client, &mut server);
         let cx = &mut Context::from_waker(Waker::noop());
         let sent: Vec<u8> = (0..len).map(|i: u32| (i % 251) as u8).collect();
@@ -120,12 +123,12 @@ fn bytes_come_through_however_the_stream_below_cuts_them() {
                 got.extend_from_slice(&buffer[..read.expect("open")]);
             }
         }
-        assert!(got == sent, "{read_max} {write_max} {room}");
+        assert!(got == sent, "{read_max} {write_max} {capacity}");
     }
 }
 
 #[test]
-fn a_large_write_is_one_of_the_socket_and_a_large_read_takes_all_its_records() {
+fn large_writes_and_reads_use_one_socket_call_each() {
     let (mut client, mut server) = pair(1 << 20, 1 << 20, 1 << 20);
     greet(&mut client, &mut server);
     let before = client.io.to.borrow().writes;
@@ -133,7 +136,7 @@ fn a_large_write_is_one_of_the_socket_and_a_large_read_takes_all_its_records() {
     let taken = Pin::new(&mut client).poll_write(cx, &[7; 100_000]);
     assert!(matches!(taken, Poll::Ready(Ok(WRITE_BYTES_MAX))), "{taken:?}");
     assert_eq!(client.io.to.borrow().writes, before + 1);
-    // 64 KiB of the socket hold three whole records and most of the fourth.
+    // A 64 KiB socket read holds three complete records and most of the fourth.
     let mut buffer = vec![0; 100_000];
     assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(49_152))));
     assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(16_384))));
@@ -141,35 +144,35 @@ fn a_large_write_is_one_of_the_socket_and_a_large_read_takes_all_its_records() {
 }
 
 #[test]
-fn what_waits_for_a_slow_socket_is_bounded() {
+fn buffering_for_a_slow_socket_is_bounded() {
     let (mut client, mut server) = pair(1 << 20, 1 << 20, 20_000);
     greet(&mut client, &mut server);
     let cx = &mut Context::from_waker(Waker::noop());
     let first = Pin::new(&mut client).poll_write(cx, &[7; 1 << 20]);
     assert!(matches!(first, Poll::Ready(Ok(WRITE_BYTES_MAX))), "{first:?}");
-    assert!(Pin::new(&mut client).poll_write(cx, &[7; 1 << 20]).is_pending(), "the first has not left");
+    assert!(Pin::new(&mut client).poll_write(cx, &[7; 1 << 20]).is_pending(), "the first write is unsent");
     assert!(Pin::new(&mut client).poll_flush(cx).is_pending());
 }
 
 #[test]
-fn a_goodbye_is_the_end_and_without_it_the_connection_was_cut_off() {
-    for says_goodbye in [true, false] {
+fn eof_without_close_notify_is_an_error() {
+    for sends_close_notify in [true, false] {
         let (mut client, mut server) = pair(1 << 20, 1 << 20, 1 << 20);
         greet(&mut client, &mut server);
         let cx = &mut Context::from_waker(Waker::noop());
         assert!(Pin::new(&mut client).poll_write(cx, b"last").is_ready());
-        if says_goodbye {
+        if sends_close_notify {
             assert!(Pin::new(&mut client).poll_shutdown(cx).is_ready());
         } else {
             client.io.to.borrow_mut().is_closed = true;
         }
         let mut buffer = [0; 100];
-        assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(4))), "what came before counts");
+        assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(4))), "earlier data is delivered");
         for _ in 0..2 {
             match read(&mut server, &mut buffer) {
-                Poll::Ready(Ok(0)) => assert!(says_goodbye),
+                Poll::Ready(Ok(0)) => assert!(sends_close_notify),
                 Poll::Ready(Err(error)) => {
-                    assert!(!says_goodbye && error.kind() == io::ErrorKind::UnexpectedEof, "{error}");
+                    assert!(!sends_close_notify && error.kind() == io::ErrorKind::UnexpectedEof, "{error}");
                 }
                 other => panic!("{other:?}"),
             }
@@ -178,7 +181,7 @@ fn a_goodbye_is_the_end_and_without_it_the_connection_was_cut_off() {
 }
 
 #[test]
-fn a_changed_byte_ends_the_reading_for_good_and_is_told() {
+fn a_corrupt_record_fails_all_later_reads_and_sends_an_alert() {
     let (mut client, mut server) = pair(1 << 20, 1 << 20, 1 << 20);
     greet(&mut client, &mut server);
     let cx = &mut Context::from_waker(Waker::noop());
@@ -187,10 +190,10 @@ fn a_changed_byte_ends_the_reading_for_good_and_is_told() {
     assert!(Pin::new(&mut client).poll_write(cx, b"bad").is_ready());
     client.io.to.borrow_mut().bytes[good + 7] ^= 1;
     let mut buffer = [0; 100];
-    assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(4))), "what came before counts");
+    assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(4))), "earlier data is delivered");
     for _ in 0..2 {
         assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Err(_))));
     }
-    let told = read(&mut client, &mut buffer);
-    assert!(matches!(&told, Poll::Ready(Err(error)) if error.to_string().contains("BadRecordMac")), "{told:?}");
+    let alert = read(&mut client, &mut buffer);
+    assert!(matches!(&alert, Poll::Ready(Err(error)) if error.to_string().contains("BadRecordMac")), "{alert:?}");
 }

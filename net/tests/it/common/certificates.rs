@@ -1,17 +1,17 @@
-//! The files of nodes with certificates of [`test_certificates`].
+//! Certificate files for tests.
 
 use net::{Tls, TlsConfig};
 use std::path::Path;
 use tempfile::TempDir;
 use test_certificates::{Authority, Identity};
 
-/// Files in a folder that goes with them.
+/// A CA certificate, a certificate and a key in a temporary directory.
 pub(crate) struct Files(TempDir);
 
 impl Files {
-    /// The files of a node that trusts `authority` and is `identity`.
+    /// Writes the files of a node that trusts `authority` and presents `identity`.
     pub(crate) fn new(authority: &Authority, identity: &Identity) -> Files {
-        let files = Files(tempfile::tempdir().expect("a folder"));
+        let files = Files(tempfile::tempdir().expect("a temporary directory"));
         files.write("ca.pem", &authority.pem);
         files.replace(identity);
         files
@@ -25,7 +25,7 @@ impl Files {
         std::fs::write(self.path().join(name), text).expect("a file");
     }
 
-    /// Writes another identity over the one that is there.
+    /// Replaces the certificate and the key.
     pub(crate) fn replace(&self, identity: &Identity) {
         self.write("cert.pem", &identity.certificate);
         self.write("key.pem", &identity.key);

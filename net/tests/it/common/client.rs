@@ -1,4 +1,4 @@
-//! The independent client: tonic, with messages as bytes.
+//! An independent gRPC client: tonic, with messages as raw bytes.
 
 use bytes::{Buf, BufMut, Bytes};
 use http::uri::PathAndQuery;
@@ -44,7 +44,7 @@ impl Decoder for BytesCodec {
     }
 }
 
-/// Runs a test's client half.
+/// Runs the client side of a test on tokio.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(future)
@@ -82,8 +82,8 @@ impl Client {
     ) -> Result<Streaming<Bytes>, Status> {
         let mut grpc = self.0.clone();
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        let answer = grpc.server_streaming(request, PathAndQuery::from_static(path), BytesCodec).await;
-        answer.map(Response::into_inner)
+        let response = grpc.server_streaming(request, PathAndQuery::from_static(path), BytesCodec).await;
+        response.map(Response::into_inner)
     }
 
     pub(crate) async fn client_stream(
@@ -94,8 +94,8 @@ impl Client {
         let mut grpc = self.0.clone();
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let requests = requests.into_streaming_request();
-        let answer = grpc.client_streaming(requests, PathAndQuery::from_static(path), BytesCodec).await;
-        answer.map(Response::into_inner)
+        let response = grpc.client_streaming(requests, PathAndQuery::from_static(path), BytesCodec).await;
+        response.map(Response::into_inner)
     }
 
     pub(crate) async fn bidi(
@@ -106,12 +106,13 @@ impl Client {
         let mut grpc = self.0.clone();
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let requests = requests.into_streaming_request();
-        let answer = grpc.streaming(requests, PathAndQuery::from_static(path), BytesCodec).await;
-        answer.map(Response::into_inner)
+        let response = grpc.streaming(requests, PathAndQuery::from_static(path), BytesCodec).await;
+        response.map(Response::into_inner)
     }
 }
 
-/// A request with metadata.
+/// Builds a request with metadata.
+//RENAME with request_with
 pub(crate) fn with(pairs: &[(&'static str, &str)], body: impl Into<Bytes>) -> Request<Bytes> {
     let mut request = Request::new(body.into());
     for (name, value) in pairs {

@@ -1,6 +1,6 @@
-//! What one server logs, as tests read it.
+//! Captures the log of a test server.
 //!
-//! Each server has a log of its own: tests run side by side, and their clients may get the same port towards different servers.
+//! Each server has its own log, because tests run concurrently and their clients may get the same local port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,10 +24,10 @@ impl io::Write for Log {
 }
 
 impl Log {
-    /// Records what this thread logs until the guard is dropped.
+    /// Captures this thread's log until the guard is dropped.
     pub(crate) fn record(&self) -> DefaultGuard {
-        // While a process has only one subscriber, tracing asks the thread that first reaches an event whether it is wanted,
-        // and caches the answer for all. A second subscriber keeps a test without a log from silencing this one.
+        // With a single subscriber, tracing caches an event's interest from the first thread that reaches the event. A
+        // second subscriber prevents a test without a log from disabling the event for this one.
         static SECOND: OnceLock<Dispatch> = OnceLock::new();
         SECOND.get_or_init(|| Dispatch::new(NoSubscriber::default()));
         let log = self.clone();
@@ -39,7 +39,7 @@ impl Log {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The line that names `peer`, if there is one. It is taken out: a later connection may get the same port.
+    /// Removes and returns the line that names `peer`. A later connection may reuse the port.
     pub(crate) fn find(&self, peer: SocketAddr) -> Option<String> {
         let name = format!("peer={peer} ");
         let mut lines = self.lines();
@@ -48,7 +48,7 @@ impl Log {
         Some(line)
     }
 
-    /// The line that names `peer`; waits for it for at most ten seconds.
+    /// Waits up to ten seconds for the line that names `peer`.
     pub(crate) fn line_about(&self, peer: SocketAddr) -> String {
         for _ in 0..1000 {
             if let Some(line) = self.find(peer) {

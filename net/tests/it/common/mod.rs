@@ -1,4 +1,4 @@
-//! A server on a core of its own thread, with a service that does what tests need.
+//! A test server on its own thread, and the test service.
 
 pub(crate) mod certificates;
 pub(crate) mod client;
@@ -19,26 +19,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// The kinds of I/O that this machine allows.
+/// Returns the I/O backends that this machine supports.
+//RENAME kinds io_backends
 pub(crate) fn kinds() -> Vec<IoChoice> {
-    let mut kinds = vec![IoChoice::Epoll];
+    let mut backends = vec![IoChoice::Epoll];
     match executor::preflight(IoChoice::Uring, None) {
-        Ok(_) => kinds.extend([IoChoice::Uring, IoChoice::UringBasic, IoChoice::Glommio]),
-        Err(error) => eprintln!("io_uring is left out: {error}"),
+        Ok(_) => backends.extend([IoChoice::Uring, IoChoice::UringBasic, IoChoice::Glommio]),
+        Err(error) => eprintln!("skipping io_uring: {error}"),
     }
-    kinds
+    backends
 }
 
-/// What the handlers did, seen from outside.
+/// Counters of handler activity.
 #[derive(Debug, Default)]
+//RENAME Seen HandlerCounts
 pub(crate) struct Seen {
-    /// Handlers that began.
+    /// Handlers that started.
+    //RENAME begun started
     pub begun: AtomicU64,
-    /// Handlers whose future was dropped before it ended.
+    /// Handlers that were dropped before they finished.
     pub dropped: AtomicU64,
 }
 
 impl Seen {
+    //RENAME begun started
     pub(crate) fn begun(&self) -> u64 {
         self.begun.load(Ordering::SeqCst)
     }
@@ -50,19 +54,21 @@ impl Seen {
 
 /// Service `test.Test`.
 pub(crate) struct TestService {
+    //RENAME seen handlers
     pub seen: Arc<Seen>,
 }
 
-/// Counts a handler that is dropped before [`Guard::done`].
+/// Counts a handler as dropped unless `is_done` is set.
 struct Guard {
+    //RENAME seen handlers
     seen: Arc<Seen>,
     is_done: Cell<bool>,
 }
 
 impl Guard {
-    fn new(seen: &Arc<Seen>) -> Guard {
-        seen.begun.fetch_add(1, Ordering::SeqCst);
-        Guard { seen: Arc::clone(seen), is_done: Cell::new(false) }
+    fn new(handlers: &Arc<Seen>) -> Guard {
+        handlers.begun.fetch_add(1, Ordering::SeqCst);
+        Guard { seen: Arc::clone(handlers), is_done: Cell::new(false) }
     }
 }
 
@@ -179,7 +185,8 @@ async fn send(outbound: &Rc<dyn RawOutbound>, message: Bytes) -> Result<(), Stat
     poll_fn(|cx| outbound.poll_send(cx, &mut message)).await
 }
 
-/// Answers what it was asked.
+/// Echoes the method, path, query and body of an HTTP request.
+//RENAME Pages EchoHttp
 struct Pages;
 
 impl HttpHandler for Pages {
@@ -195,29 +202,34 @@ impl HttpHandler for Pages {
     }
 }
 
+//RENAME Ask Control
 enum Ask {
     Metrics(Sender<Vec<(&'static str, u64)>>),
     Drain,
+    //RENAME Halt GracefulStop
     Halt(Duration, Sender<u64>),
+    //RENAME Stop Exit
     Stop,
 }
 
-/// A server on a thread of its own; it ends with this handle.
+/// A server on its own thread. It stops when this handle is dropped.
 pub(crate) struct TestServer {
     pub address: SocketAddr,
+    //RENAME seen handlers
     pub seen: Arc<Seen>,
     pub log: Log,
+    //RENAME ask control
     ask: MailSender<Ask>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl TestServer {
     pub(crate) fn start(io: IoChoice, config: ServerConfig) -> TestServer {
-        let seen = Arc::new(Seen::default());
-        let for_server = Arc::clone(&seen);
+        let handlers = Arc::new(Seen::default());
+        let for_server = Arc::clone(&handlers);
         let log = Log::default();
         let for_thread = log.clone();
-        let (ask, mut asked) = executor::mailbox(16);
+        let (control, mut commands) = executor::mailbox(16);
         let (bound, address) = channel();
         let thread = std::thread::spawn(move || {
             executor::run_one(io, move || async move {
@@ -236,15 +248,15 @@ impl TestServer {
                         }
                     }
                 });
-                while let Some(ask) = asked.recv().await {
-                    match ask {
-                        Ask::Metrics(answer) => drop(answer.send(snapshot(&metrics))),
+                while let Some(command) = commands.recv().await {
+                    match command {
+                        Ask::Metrics(reply) => drop(reply.send(snapshot(&metrics))),
                         Ask::Drain => server.drain(),
-                        Ask::Halt(limit, answer) => {
+                        Ask::Halt(limit, reply) => {
                             let server = server.clone();
                             executor::spawn_local(Class::Foreground, async move {
-                                // The test may have gone on.
-                                let _ = answer.send(server.stop(limit).await);
+                                // The test may have dropped the receiver.
+                                let _ = reply.send(server.stop(limit).await);
                             });
                         }
                         Ask::Stop => break,
@@ -253,19 +265,19 @@ impl TestServer {
             });
         });
         let address = address.recv().expect("the server starts");
-        TestServer { address, seen, log, ask, thread: Some(thread) }
+        TestServer { address, seen: handlers, log, ask: control, thread: Some(thread) }
     }
 
-    /// One counter or gauge.
+    /// Returns the value of a counter or gauge.
     pub(crate) fn metric(&self, name: &str) -> u64 {
         let (send, receive) = channel();
         let sent = self.ask.try_send(Ask::Metrics(send));
         assert!(sent.is_ok(), "the server runs");
-        let all = receive.recv().expect("the server answers");
+        let all = receive.recv().expect("the server replies");
         all.iter().find(|(other, _)| *other == name).expect("a metric").1
     }
 
-    /// Waits until a counter or gauge is as wanted; for at most thirty seconds.
+    /// Waits up to thirty seconds for a counter or gauge to satisfy `is_good`.
     pub(crate) fn wait_for(&self, name: &str, is_good: impl Fn(u64) -> bool) -> u64 {
         for _ in 0..3000 {
             let value = self.metric(name);
@@ -277,7 +289,7 @@ impl TestServer {
         panic!("{name} stays at {}", self.metric(name));
     }
 
-    /// Begins to stop the server; gives the number of connections that are cut off at the limit.
+    /// Starts a graceful stop. The receiver yields the number of connections aborted at `limit`.
     pub(crate) fn stop(&self, limit: Duration) -> Receiver<u64> {
         let (send, receive) = channel();
         assert!(self.ask.try_send(Ask::Halt(limit, send)).is_ok());
@@ -301,10 +313,11 @@ impl Drop for TestServer {
     }
 }
 
-/// The server that all tests talk to.
-pub(crate) fn server(seen: Arc<Seen>, config: ServerConfig, metrics: Rc<NetMetrics>) -> Server {
+/// Creates the server that the tests use.
+pub(crate) fn server(handlers: Arc<Seen>, config: ServerConfig, metrics: Rc<NetMetrics>) -> Server {
     let health = Health::new();
-    let router = Router::new().add(Rc::new(TestService { seen })).add(Rc::new(net::echo::Echo)).add(health.service());
+    let router =
+        Router::new().add(Rc::new(TestService { seen: handlers })).add(Rc::new(net::echo::Echo)).add(health.service());
     Server::new(Rc::new(router), Some(Rc::new(Pages)), config, metrics)
 }
 
@@ -333,7 +346,8 @@ fn snapshot(metrics: &NetMetrics) -> Vec<(&'static str, u64)> {
     ]
 }
 
-/// Runs `body` in a process of its own, where no other test adds to [`resident_bytes`]. `test` is the caller's full name.
+/// Runs `body` in a child process, so that other tests do not affect [`resident_bytes`]. `test` is the test's full
+/// name.
 pub(crate) fn in_own_process(test: &str, body: impl FnOnce()) {
     const CHILD: &str = "BASALT_TEST_CHILD";
     if std::env::var_os(CHILD).is_some() {
@@ -345,7 +359,7 @@ pub(crate) fn in_own_process(test: &str, body: impl FnOnce()) {
     assert!(output.status.success() && stdout.contains(" 1 passed;"), "{stdout}{stderr}");
 }
 
-/// Resident memory of this process, in bytes.
+/// Returns the resident memory of this process, in bytes.
 pub(crate) fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").expect("Linux");
     let pages: u64 = statm.split(' ').nth(1).and_then(|text| text.parse().ok()).expect("a number");

@@ -1,4 +1,4 @@
-//! A client that speaks HTTP/2 byte by byte, as no decent client does.
+//! A frame-level HTTP/2 client, for sending input that a real client would not.
 #![allow(dead_code, reason = "the wire tests include this file too, and use a part of it")]
 
 use std::io::{ErrorKind, Read, Write};
@@ -28,10 +28,11 @@ pub(crate) struct Frame {
     pub payload: Vec<u8>,
 }
 
-/// What ended a read.
+/// Why a read returned no frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum End {
     Closed,
+    //RENAME Quiet TimedOut
     Quiet,
 }
 
@@ -43,7 +44,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     out
 }
 
-/// HPACK, literal and without index.
+/// Encodes a header as an HPACK literal without indexing.
 pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
     let mut out = vec![0];
     for text in [name, value] {
@@ -63,7 +64,7 @@ pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
     out
 }
 
-/// The header block of a call.
+/// Returns the header block of a gRPC call.
 pub(crate) fn call(path: &str) -> Vec<u8> {
     let pairs = [
         (":method", "POST"),
@@ -76,7 +77,7 @@ pub(crate) fn call(path: &str) -> Vec<u8> {
     pairs.iter().flat_map(|(name, value)| header(name, value)).collect()
 }
 
-/// A gRPC message.
+/// Frames a gRPC message.
 pub(crate) fn message(body: &[u8]) -> Vec<u8> {
     let mut out = vec![0];
     out.extend_from_slice(&(body.len() as u32).to_be_bytes());
@@ -92,7 +93,8 @@ impl Raw {
         Raw(stream)
     }
 
-    /// Connected, and greeted with `settings`: pairs of number and value.
+    /// Connects, and sends the preface and `settings` as (identifier, value) pairs.
+    //RENAME greeted handshake
     pub(crate) fn greeted(address: SocketAddr, settings: &[(u16, u32)]) -> Raw {
         let mut raw = Raw::connect(address);
         let mut payload = Vec::new();
@@ -106,14 +108,14 @@ impl Raw {
         raw
     }
 
-    /// Writes; the server may have closed by then.
+    /// Writes `bytes`. Returns `false` if the write failed, as it does after the server has closed the connection.
     pub(crate) fn send(&mut self, bytes: &[u8]) -> bool {
         self.0.write_all(bytes).is_ok()
     }
 
-    /// The next frame; `Err` at the end, or after `patience` without a whole one.
-    pub(crate) fn frame(&mut self, patience: Duration) -> Result<Frame, End> {
-        self.0.set_read_timeout(Some(patience)).expect("a socket");
+    /// Reads the next frame. Fails at EOF, or after `timeout` without data.
+    pub(crate) fn frame(&mut self, timeout: Duration) -> Result<Frame, End> {
+        self.0.set_read_timeout(Some(timeout)).expect("a socket");
         let mut head = [0; 9];
         self.fill(&mut head)?;
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
@@ -122,11 +124,12 @@ impl Raw {
         Ok(Frame { kind: head[3], flags: head[4], stream, payload })
     }
 
-    /// Reads to the end of the connection, for at most `patience` of quiet; the frames and how it ended.
-    pub(crate) fn rest(&mut self, patience: Duration) -> (Vec<Frame>, End) {
+    /// Reads frames until EOF or `timeout` without data. Returns them with the reason for stopping.
+    //RENAME rest read_to_close
+    pub(crate) fn rest(&mut self, timeout: Duration) -> (Vec<Frame>, End) {
         let mut frames = Vec::new();
         loop {
-            match self.frame(patience) {
+            match self.frame(timeout) {
                 Ok(frame) => frames.push(frame),
                 Err(end) => return (frames, end),
             }
@@ -141,7 +144,7 @@ impl Raw {
     }
 }
 
-/// The error code of the first GOAWAY.
+/// Returns the error code of the first GOAWAY.
 pub(crate) fn go_away(frames: &[Frame]) -> Option<u32> {
     let frame = frames.iter().find(|frame| frame.kind == GOAWAY)?;
     let code = frame.payload.get(4..8)?;
