@@ -45,7 +45,7 @@ impl RocksSource {
                 ttl,
                 block_bytes: config.block_size,
                 bottommost_compression: config.bottommost_compression,
-                drops_garbage: config.gc_in_compactions,
+                enable_compaction_filter: config.gc_in_compactions,
                 memtable_bytes_max: usual.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
                 background_jobs: sizing.background_jobs as i32,
             },

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use basalt::config::{Config, Error, FAULT_LABEL, Machine, NodeLine, Sizing};
 use basalt::engine::RocksSource;
-use server::{MAILBOX_LETTERS, Node, NodeConfig, NodeIdent, NodeReady, run_core};
+use server::{DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
 #[derive(clap::Args)]
 pub(crate) struct ServeArgs {
@@ -77,13 +77,13 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
         listen: args.addr,
         advertise: args.advertise_addr,
         status_listen: args.status_addr,
-        joins: !args.join.is_empty(),
+        join_only: !args.join.is_empty(),
         pd: if args.join.is_empty() { args.pd } else { args.join },
         pd_options: config.pd,
         data_dir: args.data_dir,
         disk: config.disk,
         cores,
-        mailbox_letters: MAILBOX_LETTERS,
+        mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
         api: config.api(),
         labels: config.labels.iter().cloned().chain(fault_label).collect(),
         shard: sizing.shard.clone(),
@@ -94,7 +94,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
         store_heartbeat: config.pd_store_heartbeat,
         config_json: config.to_json(&sizing),
         memory_budget: sizing.budget.clone(),
-        spread: Default::default(),
+        balance: Default::default(),
         seed: 0,
     };
     let source = Arc::new(RocksSource::new(&config, &sizing));

@@ -26,8 +26,7 @@ pub struct EncodedBatch {
 
 /// A position to which a batch can be rolled back.
 #[derive(Clone, Copy, Debug)]
-//RENAME BatchMark SavePoint
-pub struct BatchMark {
+pub struct SavePoint {
     bytes: usize,
     count: u32,
     data_bytes: usize,
@@ -46,8 +45,7 @@ pub enum BatchOp<'a> {
 
 impl<'a> BatchOp<'a> {
     /// Returns the CF and the key, or the start key of the range.
-    //RENAME place cf_and_key
-    pub fn place(&self) -> (Cf, &'a [u8]) {
+    pub fn cf_and_key(&self) -> (Cf, &'a [u8]) {
         let (Self::Put(cf, key, _) | Self::Delete(cf, key) | Self::DeleteRange(cf, key, _)) = *self;
         (cf, key)
     }
@@ -92,14 +90,12 @@ impl EncodedBatch {
     }
 
     /// Returns a save point after the last operation.
-    //RENAME mark save_point
-    pub fn mark(&self) -> BatchMark {
-        BatchMark { bytes: self.bytes.len(), count: self.count, data_bytes: self.data_bytes }
+    pub fn save_point(&self) -> SavePoint {
+        SavePoint { bytes: self.bytes.len(), count: self.count, data_bytes: self.data_bytes }
     }
 
     /// Removes the operations after `save_point`, which must come from this batch since its last `clear`.
-    //RENAME truncate rollback_to
-    pub fn truncate(&mut self, save_point: BatchMark) {
+    pub fn rollback_to(&mut self, save_point: SavePoint) {
         assert!(save_point.bytes <= self.bytes.len() && save_point.count <= self.count);
         self.bytes.truncate(save_point.bytes);
         self.data_bytes = save_point.data_bytes;
@@ -108,37 +104,37 @@ impl EncodedBatch {
 
     /// Sets `key` to `value`.
     pub fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
-        self.record(TAG_VALUE, TAG_CF_VALUE, cf);
-        self.string(&[key]);
-        self.string(&[value]);
+        self.push_tag(TAG_VALUE, TAG_CF_VALUE, cf);
+        self.push_string(&[key]);
+        self.push_string(&[value]);
     }
 
     /// Removes `key`.
     pub fn delete(&mut self, cf: Cf, key: &[u8]) {
-        self.record(TAG_DELETION, TAG_CF_DELETION, cf);
-        self.string(&[key]);
+        self.push_tag(TAG_DELETION, TAG_CF_DELETION, cf);
+        self.push_string(&[key]);
     }
 
     /// Removes all keys in `[start, end)`. An empty or inverted range adds nothing.
     pub fn delete_range(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
         if start < end {
-            self.record(TAG_RANGE_DELETION, TAG_CF_RANGE_DELETION, cf);
-            self.string(&[start]);
-            self.string(&[end]);
+            self.push_tag(TAG_RANGE_DELETION, TAG_CF_RANGE_DELETION, cf);
+            self.push_string(&[start]);
+            self.push_string(&[end]);
         }
     }
 
     /// Like [`EncodedBatch::put`], but adds the `z` prefix to the key.
     pub fn put_data(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
-        self.record(TAG_VALUE, TAG_CF_VALUE, cf);
-        self.string(&[keys::DATA_MIN, key]);
-        self.string(&[value]);
+        self.push_tag(TAG_VALUE, TAG_CF_VALUE, cf);
+        self.push_string(&[keys::DATA_MIN, key]);
+        self.push_string(&[value]);
     }
 
     /// Like [`EncodedBatch::delete`], but adds the `z` prefix to the key.
     pub fn delete_data(&mut self, cf: Cf, key: &[u8]) {
-        self.record(TAG_DELETION, TAG_CF_DELETION, cf);
-        self.string(&[keys::DATA_MIN, key]);
+        self.push_tag(TAG_DELETION, TAG_CF_DELETION, cf);
+        self.push_string(&[keys::DATA_MIN, key]);
     }
 
     /// Iterates over the operations in order.
@@ -190,8 +186,7 @@ impl EncodedBatch {
         }
     }
 
-    //RENAME record push_tag
-    fn record(&mut self, default_tag: u8, cf_tag: u8, cf: Cf) {
+    fn push_tag(&mut self, default_tag: u8, cf_tag: u8, cf: Cf) {
         self.set_count(self.count + 1);
         if cf == Cf::Default {
             self.bytes.push(default_tag);
@@ -201,8 +196,7 @@ impl EncodedBatch {
         }
     }
 
-    //RENAME string push_string
-    fn string(&mut self, parts: &[&[u8]]) {
+    fn push_string(&mut self, parts: &[&[u8]]) {
         let len: usize = parts.iter().map(|part| part.len()).sum();
         self.data_bytes += len;
         let mut left = u32::try_from(len).expect("keys and values are far below 4 GiB");
@@ -285,9 +279,9 @@ mod tests {
         let mut batch = EncodedBatch::new();
         batch.put(Cf::Default, b"a", b"1");
         let before = batch.clone();
-        let save_point = batch.mark();
+        let save_point = batch.save_point();
         batch.delete(Cf::Lock, b"b");
-        batch.truncate(save_point);
+        batch.rollback_to(save_point);
         assert_eq!(batch, before);
         let mut twice = before.clone();
         twice.append(&before);

@@ -22,46 +22,40 @@ use mvcc::txn::{Judge, TimeStamp, Verdict, WriteRecord, key};
 use super::{Horizons, SafePoints};
 
 /// Limit of the deferred keys. The GC worker's periodic scan finds the rest.
-//RENAME KEYS_MAX DEFERRED_KEYS_MAX
-const KEYS_MAX: usize = 4096;
+const DEFERRED_KEYS_MAX: usize = 4096;
 /// This many consecutive kept entries end a range whose GC horizon the filter raises.
 const HORIZON_GAP: u64 = 1024;
 
 /// The GC state that an engine shares with its compaction threads: safe points, GC horizons, and the keys deferred to
 /// the GC worker. Neither side blocks on the deferred keys.
 #[derive(Debug, Default)]
-//RENAME Garbage GcContext
-pub struct Garbage {
+pub struct GcContext {
     safe_points: RwLock<Option<Arc<SafePoints>>>,
     horizons: Horizons,
-    //RENAME holds pauses
-    holds: AtomicU32,
+    pauses: AtomicU32,
     dropped: AtomicU64,
-    //RENAME handed_over deferred
-    handed_over: AtomicU64,
+    deferred: AtomicU64,
     has_keys: AtomicBool,
     keys: Mutex<Vec<Bytes>>,
 }
 
 /// Compactions that start while this guard exists drop no records.
 #[derive(Debug)]
-//RENAME GarbageHold FilterPauseGuard
-pub struct GarbageHold(Arc<Garbage>);
+pub struct FilterPauseGuard(Arc<GcContext>);
 
-impl Drop for GarbageHold {
+impl Drop for FilterPauseGuard {
     fn drop(&mut self) {
-        self.0.holds.fetch_sub(1, Ordering::SeqCst);
+        self.0.pauses.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl Garbage {
-    pub(super) fn new(horizons: Horizons) -> Garbage {
-        Garbage { horizons, ..Garbage::default() }
+impl GcContext {
+    pub(super) fn new(horizons: Horizons) -> GcContext {
+        GcContext { horizons, ..GcContext::default() }
     }
 
     /// Sets the safe points and returns whether they changed. The cluster's safe point never decreases.
-    //RENAME raise set_safe_points
-    pub fn raise(&self, safe_points: impl Into<SafePoints>) -> bool {
+    pub fn set_safe_points(&self, safe_points: impl Into<SafePoints>) -> bool {
         let mut current = self.safe_points.write().unwrap_or_else(PoisonError::into_inner);
         let mut next = safe_points.into();
         next.cluster = next.cluster.max(current.as_ref().map_or(0, |current| current.cluster));
@@ -86,10 +80,9 @@ impl Garbage {
     }
 
     /// Disables the filter for compactions that start before the guard is dropped.
-    //RENAME hold pause_filters
-    pub fn hold(self: &Arc<Garbage>) -> GarbageHold {
-        self.holds.fetch_add(1, Ordering::SeqCst);
-        GarbageHold(self.clone())
+    pub fn pause_filters(self: &Arc<GcContext>) -> FilterPauseGuard {
+        self.pauses.fetch_add(1, Ordering::SeqCst);
+        FilterPauseGuard(self.clone())
     }
 
     /// Returns the number of records that compactions have dropped.
@@ -98,14 +91,12 @@ impl Garbage {
     }
 
     /// Returns the number of keys that compactions have deferred to the GC worker.
-    //RENAME handed_over_total deferred_keys_total
-    pub fn handed_over_total(&self) -> u64 {
-        self.handed_over.load(Ordering::Relaxed)
+    pub fn deferred_keys_total(&self) -> u64 {
+        self.deferred.load(Ordering::Relaxed)
     }
 
     /// Takes the deferred keys (encoded, without the `z` prefix). Returns nothing while a compaction is adding one.
-    //RENAME take_keys take_deferred_keys
-    pub fn take_keys(&self) -> Vec<Bytes> {
+    pub fn take_deferred_keys(&self) -> Vec<Bytes> {
         if !self.has_keys.load(Ordering::Acquire) {
             return Vec::new();
         }
@@ -118,31 +109,36 @@ impl Garbage {
         std::mem::take(&mut *keys)
     }
 
-    //RENAME hand_over defer_key
-    fn hand_over(&self, encoded: &[u8]) {
+    fn defer_key(&self, encoded: &[u8]) {
         let Ok(mut keys) = self.keys.try_lock() else { return };
-        if keys.len() < KEYS_MAX {
+        if keys.len() < DEFERRED_KEYS_MAX {
             keys.push(Bytes::copy_from_slice(encoded));
             self.has_keys.store(true, Ordering::Release);
-            self.handed_over.fetch_add(1, Ordering::Relaxed);
+            self.deferred.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Creates the filter for a new compaction.
-    pub fn filter(self: &Arc<Garbage>) -> GarbageFilter {
-        let is_paused = self.holds.load(Ordering::SeqCst) > 0;
+    pub fn filter(self: &Arc<GcContext>) -> WriteCompactionFilter {
+        let is_paused = self.pauses.load(Ordering::SeqCst) > 0;
         let safe_points = self.safe_points().filter(|points| !is_paused && points.highest() > 0);
-        GarbageFilter { gc: self.clone(), safe_points, key: None, dropped: 0, kept: HORIZON_GAP, raised: Vec::new() }
+        WriteCompactionFilter {
+            gc: self.clone(),
+            safe_points,
+            key: None,
+            dropped: 0,
+            kept: HORIZON_GAP,
+            raised: Vec::new(),
+        }
     }
 }
 
 /// The GC filter of one compaction. It must see entries in key order.
 #[derive(Debug)]
-//RENAME GarbageFilter WriteCompactionFilter
-pub struct GarbageFilter {
-    gc: Arc<Garbage>,
+pub struct WriteCompactionFilter {
+    gc: Arc<GcContext>,
     safe_points: Option<Arc<SafePoints>>,
-    key: Option<Judged>,
+    key: Option<CurrentKey>,
     dropped: u64,
     /// Entries kept since the last one that was dropped.
     kept: u64,
@@ -152,22 +148,18 @@ pub struct GarbageFilter {
 
 /// The user key whose versions are being filtered.
 #[derive(Debug)]
-//RENAME Judged CurrentKey
-struct Judged {
+struct CurrentKey {
     encoded: Vec<u8>,
     judge: Judge,
     /// The key is a valid memcomparable key, as transactions write them.
-    //RENAME is_ours is_txn_key
-    is_ours: bool,
-    //RENAME is_handed_over is_deferred
-    is_handed_over: bool,
+    is_txn_key: bool,
+    is_deferred: bool,
 }
 
-impl GarbageFilter {
+impl WriteCompactionFilter {
     /// Returns whether to drop the entry with engine key `key`.
-    //RENAME drops should_drop
-    pub fn drops(&mut self, key: &[u8], value: &[u8]) -> bool {
-        let should_drop = self.judge(key, value).unwrap_or(false);
+    pub fn should_drop(&mut self, key: &[u8], value: &[u8]) -> bool {
+        let should_drop = self.is_droppable(key, value).unwrap_or(false);
         match self.key.as_ref().filter(|_| should_drop) {
             None => self.kept += 1,
             Some(current) => {
@@ -183,31 +175,30 @@ impl GarbageFilter {
     }
 
     /// Returns `None` for entries that no transaction wrote, and when the filter is disabled.
-    //RENAME judge is_droppable
-    fn judge(&mut self, key: &[u8], value: &[u8]) -> Option<bool> {
+    fn is_droppable(&mut self, key: &[u8], value: &[u8]) -> Option<bool> {
         let safe_points = self.safe_points.as_ref()?;
         let (encoded, commit_ts) = key::split(keys::origin_key(key)?).ok()?;
-        let safe_point = TimeStamp(safe_points.of_key(encoded));
+        let safe_point = TimeStamp(safe_points.for_key(encoded));
         if commit_ts > safe_point {
             return Some(false);
         }
         if self.key.as_ref().is_none_or(|current| current.encoded != encoded) {
             let is_txn_key = key::decode(encoded).is_ok();
             let judge = Judge::new(safe_point);
-            self.key = Some(Judged { encoded: encoded.to_vec(), judge, is_ours: is_txn_key, is_handed_over: false });
+            self.key = Some(CurrentKey { encoded: encoded.to_vec(), judge, is_txn_key, is_deferred: false });
         }
-        let current = self.key.as_mut().filter(|current| current.is_ours)?;
+        let current = self.key.as_mut().filter(|current| current.is_txn_key)?;
         let record = WriteRecord::decode(&Bytes::copy_from_slice(value)).ok()?;
         let verdict = current.judge.judge(commit_ts, &record);
         let must_defer = verdict == Verdict::GoesLast || (verdict == Verdict::Goes && record.has_long_value());
-        if must_defer && !std::mem::replace(&mut current.is_handed_over, true) {
-            self.gc.hand_over(encoded);
+        if must_defer && !std::mem::replace(&mut current.is_deferred, true) {
+            self.gc.defer_key(encoded);
         }
         Some(verdict == Verdict::Goes && !must_defer)
     }
 }
 
-impl Drop for GarbageFilter {
+impl Drop for WriteCompactionFilter {
     /// RocksDB drops a filter before it installs the compaction's output.
     fn drop(&mut self) {
         if !self.raised.is_empty()
@@ -229,55 +220,54 @@ mod tests {
         WriteRecord::new(kind, TimeStamp(start_ts), value.map(Bytes::from_static)).encode()
     }
 
-    //RENAME place write_key
-    fn place(name: &[u8], ts: u64) -> Vec<u8> {
+    fn write_key(name: &[u8], ts: u64) -> Vec<u8> {
         keys::data_key(&key::versioned(&key::encode(name), TimeStamp(ts)))
     }
 
     #[test]
     fn drops_short_values_and_defers_long_values_and_deletes() {
-        let gc = Arc::new(Garbage::default());
+        let gc = Arc::new(GcContext::default());
         let short = record(WriteKind::Put, 9, Some(b"v"));
-        assert!(!gc.filter().drops(&place(b"k", 10), &short), "no safe point");
-        assert!(gc.raise(30) && !gc.raise(20) && gc.safe_point() == 30);
+        assert!(!gc.filter().should_drop(&write_key(b"k", 10), &short), "no safe point");
+        assert!(gc.set_safe_points(30) && !gc.set_safe_points(20) && gc.safe_point() == 30);
         let mut filter = gc.filter();
         let long = record(WriteKind::Put, 14, None);
-        assert!(!filter.drops(&place(b"k", 31), &short));
-        assert!(filter.drops(&place(b"k", 29), &record(WriteKind::Rollback, 29, None)));
-        assert!(!filter.drops(&place(b"k", 20), &short), "the newest version at the safe point");
-        assert!(!filter.drops(&place(b"k", 15), &long));
-        assert!(!filter.drops(&place(b"k", 14), &long));
-        assert!(filter.drops(&place(b"k", 10), &short));
-        assert!(!filter.drops(&place(b"l", 30), &record(WriteKind::Delete, 9, None)));
-        assert!(filter.drops(&place(b"l", 10), &short));
-        assert!(!filter.drops(&place(b"m", 10), &short));
-        assert!(!filter.drops(b"zraw", b"value") && !filter.drops(b"zraw-key-that-is-long", b"Pv"));
-        assert!(!filter.drops(b"\x01\x02", b"value"));
+        assert!(!filter.should_drop(&write_key(b"k", 31), &short));
+        assert!(filter.should_drop(&write_key(b"k", 29), &record(WriteKind::Rollback, 29, None)));
+        assert!(!filter.should_drop(&write_key(b"k", 20), &short), "the newest version at the safe point");
+        assert!(!filter.should_drop(&write_key(b"k", 15), &long));
+        assert!(!filter.should_drop(&write_key(b"k", 14), &long));
+        assert!(filter.should_drop(&write_key(b"k", 10), &short));
+        assert!(!filter.should_drop(&write_key(b"l", 30), &record(WriteKind::Delete, 9, None)));
+        assert!(filter.should_drop(&write_key(b"l", 10), &short));
+        assert!(!filter.should_drop(&write_key(b"m", 10), &short));
+        assert!(!filter.should_drop(b"zraw", b"value") && !filter.should_drop(b"zraw-key-that-is-long", b"Pv"));
+        assert!(!filter.should_drop(b"\x01\x02", b"value"));
         drop(filter);
-        assert_eq!(gc.take_keys(), [key::encode(b"k"), key::encode(b"l")]);
-        assert_eq!(gc.horizons().of(b"", b""), Horizon { read_ts: 30, write_ts: 31 });
-        assert_eq!(gc.horizons().of(&key::encode(b"m"), b""), Horizon::default());
-        assert_eq!((gc.take_keys().len(), gc.dropped_total(), gc.handed_over_total()), (0, 3, 2));
+        assert_eq!(gc.take_deferred_keys(), [key::encode(b"k"), key::encode(b"l")]);
+        assert_eq!(gc.horizons().max_in_range(b"", b""), Horizon { read_ts: 30, write_ts: 31 });
+        assert_eq!(gc.horizons().max_in_range(&key::encode(b"m"), b""), Horizon::default());
+        assert_eq!((gc.take_deferred_keys().len(), gc.dropped_total(), gc.deferred_keys_total()), (0, 3, 2));
     }
 
     #[test]
     fn paused_filter_drops_nothing() {
-        let gc = Arc::new(Garbage::default());
-        gc.raise(30);
+        let gc = Arc::new(GcContext::default());
+        gc.set_safe_points(30);
         let rollback = record(WriteKind::Rollback, 29, None);
-        let pause = gc.hold();
+        let pause = gc.pause_filters();
         let mut paused_filter = gc.filter();
         drop(pause);
-        assert!(!paused_filter.drops(&place(b"k", 29), &rollback));
-        assert!(gc.filter().drops(&place(b"k", 29), &rollback));
+        assert!(!paused_filter.should_drop(&write_key(b"k", 29), &rollback));
+        assert!(gc.filter().should_drop(&write_key(b"k", 29), &rollback));
     }
 
     #[test]
     fn deferred_keys_are_bounded() {
-        let gc = Arc::new(Garbage::default());
-        for number in 0..2 * KEYS_MAX {
-            gc.hand_over(&number.to_be_bytes());
+        let gc = Arc::new(GcContext::default());
+        for number in 0..2 * DEFERRED_KEYS_MAX {
+            gc.defer_key(&number.to_be_bytes());
         }
-        assert_eq!(gc.take_keys().len(), KEYS_MAX);
+        assert_eq!(gc.take_deferred_keys().len(), DEFERRED_KEYS_MAX);
     }
 }

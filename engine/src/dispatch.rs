@@ -7,10 +7,10 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::rocks::RocksEngine;
-use super::sim::TwinEngine;
+use super::sim::SimEngine;
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, Garbage, ScrubCursor,
-    SstFile, TableInfo, Tier, TtlFilter, WriteError, WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, ExternalSstInfo, GcContext,
+    ScrubCursor, SstFile, Tier, TtlFilter, WriteError, WriteMode,
 };
 
 /// A handle to one shard's database, which closes when the last clone, snapshot and iterator are dropped.
@@ -19,8 +19,7 @@ pub enum Engine {
     /// RocksDB.
     Rocks(RocksEngine),
     /// The simulated engine.
-    //RENAME Twin Sim
-    Twin(TwinEngine),
+    Sim(SimEngine),
     /// Another engine behind a test hook.
     Hooked(Arc<dyn EngineHook>),
 }
@@ -31,9 +30,9 @@ impl From<RocksEngine> for Engine {
     }
 }
 
-impl From<TwinEngine> for Engine {
-    fn from(engine: TwinEngine) -> Engine {
-        Engine::Twin(engine)
+impl From<SimEngine> for Engine {
+    fn from(engine: SimEngine) -> Engine {
+        Engine::Sim(engine)
     }
 }
 
@@ -42,7 +41,7 @@ macro_rules! dispatch {
     ($self:ident, $engine:ident => $call:expr) => {
         match $self {
             Engine::Rocks($engine) => $call,
-            Engine::Twin($engine) => $call,
+            Engine::Sim($engine) => $call,
             Engine::Hooked(hook) => forward(hook.as_ref(), |$engine| $call),
         }
     };
@@ -62,7 +61,7 @@ impl Engine {
     pub fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         match self {
             Engine::Rocks(engine) => engine.write(batch, mode),
-            Engine::Twin(engine) => engine.write(batch, mode),
+            Engine::Sim(engine) => engine.write(batch, mode),
             Engine::Hooked(hook) => hook.write(batch, mode),
         }
     }
@@ -72,7 +71,7 @@ impl Engine {
     pub fn snapshot(&self) -> EngineSnapshot {
         match self {
             Engine::Rocks(engine) => EngineSnapshot::Rocks(engine.snapshot()),
-            Engine::Twin(engine) => EngineSnapshot::Twin(engine.snapshot()),
+            Engine::Sim(engine) => EngineSnapshot::Sim(engine.snapshot()),
             Engine::Hooked(hook) => forward(hook.as_ref(), Engine::snapshot),
         }
     }
@@ -102,26 +101,23 @@ impl Engine {
     ///
     /// # Errors
     /// [`EngineError::Failed`] if `entries` is empty or out of order.
-    //RENAME build_table build_sst
-    pub fn build_table<I>(&self, cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
+    pub fn build_sst<I>(&self, cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
     where
         I: IntoIterator<Item = (Bytes, Bytes)>,
     {
         self.before_durable_change()?;
-        dispatch!(self, engine => engine.build_table(cf, path, entries))
+        dispatch!(self, engine => engine.build_sst(cf, path, entries))
     }
 
     /// Lists the SSTs in `dir`, including links that a crash left behind. A missing directory is empty. Blocks.
-    //RENAME tables external_ssts
-    pub fn tables(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
-        dispatch!(self, engine => engine.tables(dir))
+    pub fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
+        dispatch!(self, engine => engine.external_ssts(dir))
     }
 
     /// Removes an external SST if it exists. Ingested data is not affected. Blocks.
-    //RENAME remove_table remove_external_sst
-    pub fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
+    pub fn remove_external_sst(&self, path: &Path) -> Result<(), EngineError> {
         self.before_durable_change()?;
-        dispatch!(self, engine => engine.remove_table(path))
+        dispatch!(self, engine => engine.remove_external_sst(path))
     }
 
     /// Ingests SSTs into `cf`, overwriting existing keys. The data is durable on return, even if earlier writes are
@@ -179,9 +175,8 @@ impl Engine {
     }
 
     /// Returns the GC state that the compaction filter of the write CF uses.
-    //RENAME garbage gc_context
-    pub fn garbage(&self) -> Arc<Garbage> {
-        dispatch!(self, engine => engine.garbage())
+    pub fn gc_context(&self) -> Arc<GcContext> {
+        dispatch!(self, engine => engine.gc_context())
     }
 
     /// Returns the compaction filter for expired raw values, if TTL is configured.
@@ -230,7 +225,7 @@ impl Engine {
             for &cf in cfs {
                 batch.delete_range(cf, start, end);
             }
-            self.write(batch, WriteMode::Helper)?;
+            self.write(batch, WriteMode::Blocking)?;
             self.flush()
         };
         delete_and_flush(cfs)?;
@@ -250,7 +245,7 @@ impl Engine {
 
     fn before_durable_change(&self) -> Result<(), EngineError> {
         match self {
-            Engine::Rocks(_) | Engine::Twin(_) => Ok(()),
+            Engine::Rocks(_) | Engine::Sim(_) => Ok(()),
             Engine::Hooked(hook) => hook.before_durable_change(),
         }
     }

@@ -149,8 +149,7 @@ impl Horizons {
     }
 
     /// Returns the highest horizon in `[start, end)`. An empty `end` is unbounded.
-    //RENAME of max_in_range
-    pub fn of(&self, start: &[u8], end: &[u8]) -> Horizon {
+    pub fn max_in_range(&self, start: &[u8], end: &[u8]) -> Horizon {
         self.map
             .read()
             .unwrap_or_else(PoisonError::into_inner)
@@ -217,7 +216,10 @@ mod tests {
         let horizons = Horizons::open(Some(&file), false, Box::new(|_| Ok(())));
         assert!(!horizons.is_incomplete() && !horizons.are_all_below(7) && horizons.are_all_below(8));
         let none = Horizon::default();
-        assert_eq!([horizons.of(b"", b"b"), horizons.of(b"c", b""), horizons.of(b"d", b"")], [none, at(7), none]);
+        assert_eq!(
+            [horizons.max_in_range(b"", b"b"), horizons.max_in_range(b"c", b""), horizons.max_in_range(b"d", b"")],
+            [none, at(7), none]
+        );
         assert!(Horizons::open(Some(&file[1..]), false, Box::new(|_| Ok(()))).is_incomplete());
     }
 

@@ -4,7 +4,7 @@ use mvcc::ReadError;
 
 use super::Entry;
 use super::rocks::RocksIter;
-use super::sim::TwinIter;
+use super::sim::SimIter;
 
 /// An iterator over one CF. It has no `valid()`: each call returns the new entry, `None` past either end, or an error.
 /// After an error, `next` and `prev` repeat the error until the next seek.
@@ -12,8 +12,7 @@ pub enum EngineIter {
     /// An iterator of RocksDB.
     Rocks(RocksIter),
     /// An iterator of the simulated engine. Boxed, so that it does not enlarge the RocksDB variant.
-    //RENAME Twin Sim
-    Twin(Box<TwinIter>),
+    Sim(Box<SimIter>),
 }
 
 impl EngineIter {
@@ -22,7 +21,7 @@ impl EngineIter {
     pub fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
             EngineIter::Rocks(iter) => iter.first(),
-            EngineIter::Twin(iter) => iter.first(),
+            EngineIter::Sim(iter) => iter.first(),
         }
     }
 
@@ -31,7 +30,7 @@ impl EngineIter {
     pub fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
             EngineIter::Rocks(iter) => iter.last(),
-            EngineIter::Twin(iter) => iter.last(),
+            EngineIter::Sim(iter) => iter.last(),
         }
     }
 
@@ -40,7 +39,7 @@ impl EngineIter {
     pub fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
             EngineIter::Rocks(iter) => iter.seek(key),
-            EngineIter::Twin(iter) => iter.seek(key),
+            EngineIter::Sim(iter) => iter.seek(key),
         }
     }
 
@@ -49,7 +48,7 @@ impl EngineIter {
     pub fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
             EngineIter::Rocks(iter) => iter.seek_for_prev(key),
-            EngineIter::Twin(iter) => iter.seek_for_prev(key),
+            EngineIter::Sim(iter) => iter.seek_for_prev(key),
         }
     }
 
@@ -59,7 +58,7 @@ impl EngineIter {
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
             EngineIter::Rocks(iter) => iter.next(),
-            EngineIter::Twin(iter) => iter.next(),
+            EngineIter::Sim(iter) => iter.next(),
         }
     }
 
@@ -68,7 +67,7 @@ impl EngineIter {
     pub fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         match self {
             EngineIter::Rocks(iter) => iter.prev(),
-            EngineIter::Twin(iter) => iter.prev(),
+            EngineIter::Sim(iter) => iter.prev(),
         }
     }
 
@@ -77,7 +76,7 @@ impl EngineIter {
     pub fn entry(&self) -> Option<Entry<'_>> {
         match self {
             EngineIter::Rocks(iter) => iter.entry(),
-            EngineIter::Twin(iter) => iter.entry(),
+            EngineIter::Sim(iter) => iter.entry(),
         }
     }
 }

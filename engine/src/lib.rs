@@ -36,17 +36,17 @@ mod view;
 use base::keys;
 pub use mvcc::ReadError;
 
-pub use batch::{BatchMark, BatchOp, EncodedBatch};
-pub use compaction_filter::{Garbage, GarbageFilter, GarbageHold};
+pub use batch::{BatchOp, EncodedBatch, SavePoint};
+pub use compaction_filter::{FilterPauseGuard, GcContext, WriteCompactionFilter};
 pub use dispatch::Engine;
 pub use hook::EngineHook;
 pub use horizons::{HorizonRecord, Horizons};
 pub use iter::EngineIter;
 pub use safe_points::SafePoints;
 pub use snapshot::EngineSnapshot;
-pub use sort::in_key_order;
+pub use sort::sort_batch;
 pub use sst::{CorruptionReports, ScrubCursor, SstFile};
-pub use ttl::{RawFormat, TtlFilter, Verdict};
+pub use ttl::{RawFormat, TtlDecision, TtlFilter};
 pub use view::{RegionCursor, RegionView};
 
 /// The deepest storage tier that a read may access.
@@ -64,8 +64,7 @@ pub enum WriteMode {
     /// For cores: the write is rejected during a write stall, or while a blocking call would delay it.
     Core,
     /// For the blocking pool: the write waits out a stall.
-    //RENAME Helper Blocking
-    Helper,
+    Blocking,
 }
 
 /// An engine error. Every variant except [`EngineError::NoSpace`] stops the shard.
@@ -146,8 +145,7 @@ pub struct EngineStats {
 
 /// Describes an SST that [`Engine::build_sst`] wrote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME TableInfo ExternalSstInfo
-pub struct TableInfo {
+pub struct ExternalSstInfo {
     /// Entries in the file.
     pub entries: u64,
     /// File size.

@@ -24,20 +24,18 @@ fn prefix(key: &[u8]) -> Option<u32> {
 
 impl SafePoints {
     /// Returns the safe point of an encoded key.
-    //RENAME of_key for_key
-    pub fn of_key(&self, key: &[u8]) -> u64 {
+    pub fn for_key(&self, key: &[u8]) -> u64 {
         prefix(key).and_then(|prefix| self.keyspaces.get(&(prefix & 0xFF_FFFF))).copied().unwrap_or(self.cluster)
     }
 
     /// Returns the lowest safe point that applies to the encoded range `[start, end)`.
-    //RENAME of_range for_range
-    pub fn of_range(&self, start: &[u8], end: &[u8]) -> u64 {
+    pub fn for_range(&self, start: &[u8], end: &[u8]) -> u64 {
         let ends_inside = |prefix: u32| {
             let bound = mvcc::txn::key::encode(&(prefix + 1).to_be_bytes());
             !end.is_empty() && end <= &bound[..]
         };
         if self.keyspaces.is_empty() || prefix(start).is_some_and(ends_inside) {
-            return self.of_key(start);
+            return self.for_key(start);
         }
         let has_keys_of = |id: u32| {
             [b'r', b'x'].into_iter().any(|mode| {
@@ -64,12 +62,12 @@ mod tests {
     #[test]
     fn each_keyspace_follows_its_own_safe_point() {
         let points = SafePoints { cluster: 50, keyspaces: BTreeMap::from([(1, 10), (2, 90), (0xFF_FFFF, 70)]) };
-        let safe_point = |start: &[u8], end: &[u8]| points.of_range(&encode(start), &encode(end));
+        let safe_point = |start: &[u8], end: &[u8]| points.for_range(&encode(start), &encode(end));
         assert_eq!(safe_point(b"x\0\0\0", b"x\0\0\x01"), 50);
         assert_eq!(safe_point(b"x\0\0\x01", b"x\0\0\x02"), 10);
         assert_eq!(safe_point(b"r\0\0\x02a", b"r\0\0\x02b"), 90);
         assert_eq!(safe_point(b"x\xFF\xFF\xFF", b"y\0\0\0"), 70);
         assert_eq!(safe_point(b"x\0\0\x02", b"x\0\0\x04"), 50, "the lowest of two keyspaces");
-        assert_eq!((safe_point(b"t", b"u"), points.of_range(b"", b"")), (50, 10));
+        assert_eq!((safe_point(b"t", b"u"), points.for_range(b"", b"")), (50, 10));
     }
 }

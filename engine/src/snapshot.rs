@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::rocks::RocksSnapshot;
-use super::sim::TwinSnapshot;
+use super::sim::SimSnapshot;
 use super::{EngineIter, Tier, versions_range};
 
 /// A consistent view of an engine. Clones share it and may be sent to other threads. Its iterators keep it alive.
@@ -13,8 +13,7 @@ pub enum EngineSnapshot {
     /// A snapshot of RocksDB.
     Rocks(RocksSnapshot),
     /// A snapshot of the simulated engine.
-    //RENAME Twin Sim
-    Twin(TwinSnapshot),
+    Sim(SimSnapshot),
 }
 
 impl EngineSnapshot {
@@ -23,7 +22,7 @@ impl EngineSnapshot {
     pub fn sequence(&self) -> u64 {
         match self {
             EngineSnapshot::Rocks(snapshot) => snapshot.sequence(),
-            EngineSnapshot::Twin(snapshot) => snapshot.sequence(),
+            EngineSnapshot::Sim(snapshot) => snapshot.sequence(),
         }
     }
 
@@ -32,7 +31,7 @@ impl EngineSnapshot {
     pub fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
         match self {
             EngineSnapshot::Rocks(snapshot) => snapshot.get(cf, key, tier),
-            EngineSnapshot::Twin(snapshot) => snapshot.get(cf, key, tier),
+            EngineSnapshot::Sim(snapshot) => snapshot.get(cf, key, tier),
         }
     }
 
@@ -40,7 +39,7 @@ impl EngineSnapshot {
     pub fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<Result<Option<Bytes>, ReadError>> {
         match self {
             EngineSnapshot::Rocks(snapshot) => snapshot.multi_get(cf, keys, tier),
-            EngineSnapshot::Twin(snapshot) => snapshot.multi_get(cf, keys, tier),
+            EngineSnapshot::Sim(snapshot) => snapshot.multi_get(cf, keys, tier),
         }
     }
 
@@ -50,8 +49,8 @@ impl EngineSnapshot {
     pub fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, fill_cache: bool) -> EngineIter {
         match self {
             EngineSnapshot::Rocks(snapshot) => EngineIter::Rocks(snapshot.iter(cf, lower, upper, tier, fill_cache)),
-            EngineSnapshot::Twin(snapshot) => {
-                EngineIter::Twin(Box::new(snapshot.iter(cf, lower, upper, tier, fill_cache)))
+            EngineSnapshot::Sim(snapshot) => {
+                EngineIter::Sim(Box::new(snapshot.iter(cf, lower, upper, tier, fill_cache)))
             }
         }
     }
@@ -61,7 +60,7 @@ impl EngineSnapshot {
     pub fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> EngineIter {
         match self {
             EngineSnapshot::Rocks(snapshot) => EngineIter::Rocks(snapshot.versions(key, tier, fill_cache)),
-            EngineSnapshot::Twin(_) => {
+            EngineSnapshot::Sim(_) => {
                 let (lower, upper) = versions_range(key);
                 self.iter(Cf::Write, &lower, &upper, tier, fill_cache)
             }

@@ -7,8 +7,7 @@ use super::{BatchOp, EncodedBatch};
 
 /// Returns an equivalent batch with each CF's keys sorted and only the last operation on each key. No operation moves
 /// across a range deletion. Costs a sort and a copy.
-//RENAME in_key_order sort_batch
-pub fn in_key_order(batch: &EncodedBatch) -> EncodedBatch {
+pub fn sort_batch(batch: &EncodedBatch) -> EncodedBatch {
     let mut ordered = EncodedBatch::new();
     let mut cfs: [Vec<BatchOp<'_>>; 4] = Default::default();
     for op in batch.ops() {
@@ -16,7 +15,7 @@ pub fn in_key_order(batch: &EncodedBatch) -> EncodedBatch {
             cfs.iter_mut().for_each(|ops| add_ordered(&mut ordered, ops));
             ordered.add(op);
         } else {
-            cfs[op.place().0.index()].push(op);
+            cfs[op.cf_and_key().0.index()].push(op);
         }
     }
     cfs.iter_mut().for_each(|ops| add_ordered(&mut ordered, ops));
@@ -25,11 +24,11 @@ pub fn in_key_order(batch: &EncodedBatch) -> EncodedBatch {
 
 /// Drains the operations of one CF into `ordered`.
 fn add_ordered<'a>(ordered: &mut EncodedBatch, ops: &mut Vec<BatchOp<'a>>) {
-    let key = |op: &BatchOp<'a>| op.place().1;
+    let key = |op: &BatchOp<'a>| op.cf_and_key().1;
     let Some(first) = ops.first().map(key) else { return };
     let shared = ops.iter().fold(first.len(), |len, op| shared_len(&first[..len], key(op)));
     // The index breaks ties, so the last operation on a key stays last.
-    let mut order: Vec<_> = ops.iter().map(|op| SortKey::of(&key(op)[shared..])).zip(0..).collect();
+    let mut order: Vec<_> = ops.iter().map(|op| SortKey::new(&key(op)[shared..])).zip(0..).collect();
     order.sort_unstable();
     for &(_, index) in order.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last) {
         ordered.add(ops[index]);
@@ -50,8 +49,7 @@ struct SortKey<'a> {
 }
 
 impl SortKey<'_> {
-    //RENAME of new
-    fn of(key: &[u8]) -> SortKey<'_> {
+    fn new(key: &[u8]) -> SortKey<'_> {
         const HEAD_BYTES: usize = 15;
         let (first, rest) = key.split_at(key.len().min(HEAD_BYTES));
         let mut head = [0; HEAD_BYTES + 1];
@@ -86,8 +84,8 @@ mod tests {
             BatchOp::Put(Cf::Default, b"a", b"3"),
             BatchOp::Put(Cf::Default, b"b", b"3"),
         ];
-        assert_eq!(in_key_order(&batch).ops().collect::<Vec<_>>(), expected);
-        assert_eq!(in_key_order(&EncodedBatch::new()), EncodedBatch::new());
+        assert_eq!(sort_batch(&batch).ops().collect::<Vec<_>>(), expected);
+        assert_eq!(sort_batch(&EncodedBatch::new()), EncodedBatch::new());
     }
 
     #[test]
@@ -96,7 +94,7 @@ mod tests {
             .flat_map(|zeros| [&[][..], &[1], &[15], &[255, 0]].map(|end| [&vec![0; zeros], end].concat()))
             .collect();
         for (a, b) in keys.iter().flat_map(|a| keys.iter().map(move |b| (a, b))) {
-            assert_eq!(SortKey::of(a).cmp(&SortKey::of(b)), a.cmp(b), "{a:?} {b:?}");
+            assert_eq!(SortKey::new(a).cmp(&SortKey::new(b)), a.cmp(b), "{a:?} {b:?}");
         }
     }
 
@@ -106,6 +104,6 @@ mod tests {
             [b"shared", b"shared\0", b"shared\0\0\0\0\0\0\0\0a", b"shared\0\0\0\0\0\0\0\0b", b"sharedb", b"sharedc"];
         let mut batch = EncodedBatch::new();
         keys.iter().rev().for_each(|key| batch.delete(Cf::Lock, key));
-        assert_eq!(in_key_order(&batch).ops().map(|op| op.place().1).collect::<Vec<_>>(), keys);
+        assert_eq!(sort_batch(&batch).ops().map(|op| op.cf_and_key().1).collect::<Vec<_>>(), keys);
     }
 }

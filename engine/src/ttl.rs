@@ -20,15 +20,13 @@ pub enum RawFormat {
 
 /// The filter's decision for one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Verdict TtlDecision
-pub enum Verdict {
+pub enum TtlDecision {
     /// Keep the entry.
     Keep,
     /// Drop the entry.
     Remove,
     /// Replace the value with an API V2 deletion marker.
-    //RENAME Bury MarkDeleted
-    Bury,
+    MarkDeleted,
 }
 
 /// An API V2 deletion marker: only the flags byte, with the deletion bit set.
@@ -57,12 +55,11 @@ impl TtlFilter {
     /// Decides what to do with the entry with engine key `key`.
     ///
     /// Under API V2, dropping an expired version would expose the previous one, so it becomes a deletion marker.
-    //RENAME judge decide
-    pub fn judge(&self, key: &[u8], value: &[u8]) -> Verdict {
+    pub fn decide(&self, key: &[u8], value: &[u8]) -> TtlDecision {
         match self.expiry(key, value) {
-            Some(expiry) if expiry <= self.now() && self.format == RawFormat::V2 => Verdict::Bury,
-            Some(expiry) if expiry <= self.now() => Verdict::Remove,
-            _ => Verdict::Keep,
+            Some(expiry) if expiry <= self.now() && self.format == RawFormat::V2 => TtlDecision::MarkDeleted,
+            Some(expiry) if expiry <= self.now() => TtlDecision::Remove,
+            _ => TtlDecision::Keep,
         }
     }
 
@@ -95,19 +92,19 @@ mod tests {
     fn only_raw_values_expire_and_exactly_at_their_expiry() {
         let now = Arc::new(AtomicU64::new(1000));
         let v1 = TtlFilter::new(RawFormat::V1Ttl, now.clone());
-        assert_eq!(v1.judge(b"zk", &value(1000, b"")), Verdict::Remove);
-        assert_eq!(v1.judge(b"zk", &value(1001, b"")), Verdict::Keep);
-        assert_eq!(v1.judge(b"zk", &value(0, b"")), Verdict::Keep);
-        assert_eq!(v1.judge(b"zk", b"short"), Verdict::Keep);
-        assert_eq!(v1.judge(b"\x01\x01", &value(1, b"")), Verdict::Keep);
+        assert_eq!(v1.decide(b"zk", &value(1000, b"")), TtlDecision::Remove);
+        assert_eq!(v1.decide(b"zk", &value(1001, b"")), TtlDecision::Keep);
+        assert_eq!(v1.decide(b"zk", &value(0, b"")), TtlDecision::Keep);
+        assert_eq!(v1.decide(b"zk", b"short"), TtlDecision::Keep);
+        assert_eq!(v1.decide(b"\x01\x01", &value(1, b"")), TtlDecision::Keep);
         let v2 = TtlFilter::new(RawFormat::V2, now.clone());
-        assert_eq!(v2.judge(b"zrk", &value(1000, &[1])), Verdict::Bury);
-        assert_eq!(v2.judge(b"zrk", &value(1000, &[0])), Verdict::Keep);
-        assert_eq!(v2.judge(b"zxk", &value(1000, &[1])), Verdict::Keep);
-        assert_eq!(v2.judge(b"zrk", &[1]), Verdict::Keep);
-        assert_eq!(v2.judge(b"zrk", b""), Verdict::Keep);
+        assert_eq!(v2.decide(b"zrk", &value(1000, &[1])), TtlDecision::MarkDeleted);
+        assert_eq!(v2.decide(b"zrk", &value(1000, &[0])), TtlDecision::Keep);
+        assert_eq!(v2.decide(b"zxk", &value(1000, &[1])), TtlDecision::Keep);
+        assert_eq!(v2.decide(b"zrk", &[1]), TtlDecision::Keep);
+        assert_eq!(v2.decide(b"zrk", b""), TtlDecision::Keep);
         assert!(!TtlFilter::new(RawFormat::V1, now.clone()).is_needed());
         now.store(0, Ordering::Relaxed);
-        assert_eq!(v1.judge(b"zk", &value(1000, b"")), Verdict::Keep);
+        assert_eq!(v1.decide(b"zk", &value(1000, b"")), TtlDecision::Keep);
     }
 }

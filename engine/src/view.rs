@@ -30,8 +30,7 @@ impl RegionView {
     }
 
     /// Changes the read tier.
-    //RENAME at with_tier
-    pub fn at(mut self, tier: Tier) -> RegionView {
+    pub fn with_tier(mut self, tier: Tier) -> RegionView {
         self.tier = tier;
         self
     }

@@ -28,8 +28,7 @@ pub enum PdEvent {
     /// A new stream is open. PD may have lost its leader information, so the store must report every region it leads.
     Connected,
     /// An operator step for a region, or the rejection of a heartbeat if the header has an error.
-    //RENAME Order Operator
-    Order(RegionHeartbeatResponse),
+    Operator(RegionHeartbeatResponse),
 }
 
 type Handler = Rc<dyn Fn(PdEvent)>;
@@ -136,7 +135,7 @@ async fn serve(inner: &Inner, route: &Route) -> Result<Infallible, Status> {
     let receive = async {
         loop {
             match responses.next().await {
-                Ok(Some(operator)) => inner.heartbeats.emit(PdEvent::Order(operator)),
+                Ok(Some(operator)) => inner.heartbeats.emit(PdEvent::Operator(operator)),
                 Ok(None) => return Status::unavailable("PD closed the stream"),
                 Err(status) => return status,
             }

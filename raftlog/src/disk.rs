@@ -53,8 +53,7 @@ pub trait DiskFile {
 
 /// A [`Disk`] backed by the executor's files.
 #[derive(Clone, Debug)]
-//RENAME Files LogFiles
-pub struct Files {
+pub struct LogFiles {
     dir: PathBuf,
     sync: LogSync,
     no_sync: bool,
@@ -62,8 +61,7 @@ pub struct Files {
 
 /// A segment file of [`LogFiles`].
 #[derive(Debug)]
-//RENAME Segment SegmentFile
-pub struct Segment {
+pub struct SegmentFile {
     file: LogFile,
     no_sync: bool,
 }
@@ -85,19 +83,19 @@ impl SyncProbe {
     }
 }
 
-impl Files {
+impl LogFiles {
     /// Uses the directory `dir`, and creates it if it is missing. `no_sync` injects a bug: writes are not synced.
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub async fn new(dir: &Path, sync: LogSync, no_sync: bool) -> io::Result<Files> {
+    pub async fn new(dir: &Path, sync: LogSync, no_sync: bool) -> io::Result<LogFiles> {
         executor::fs::create_dir_all(dir).await?;
         let sync = if no_sync { LogSync::Fdatasync } else { sync };
-        Ok(Files { dir: dir.to_owned(), sync, no_sync })
+        Ok(LogFiles { dir: dir.to_owned(), sync, no_sync })
     }
 
-    fn segment(&self, file: LogFile) -> Segment {
-        Segment { file, no_sync: self.no_sync }
+    fn segment(&self, file: LogFile) -> SegmentFile {
+        SegmentFile { file, no_sync: self.no_sync }
     }
 
     /// Times a few durable 4 KiB writes with each sync method, using a scratch file in `dir`.
@@ -111,15 +109,14 @@ impl Files {
             executor::fs::remove_file(&path).await?;
         }
         let len = PROBE_WRITES * PROBE_BYTES as u64;
-        let fdatasync = time(&LogFile::create(&path, len, LogSync::Fdatasync).await?).await?;
-        let dsync = time(&LogFile::open(&path, LogSync::Dsync).await?).await?;
+        let fdatasync = mean_write_latency(&LogFile::create(&path, len, LogSync::Fdatasync).await?).await?;
+        let dsync = mean_write_latency(&LogFile::open(&path, LogSync::Dsync).await?).await?;
         executor::fs::remove_file(&path).await?;
         Ok(SyncProbe { fdatasync, dsync })
     }
 }
 
-//RENAME time mean_write_latency
-async fn time(file: &LogFile) -> io::Result<Duration> {
+async fn mean_write_latency(file: &LogFile) -> io::Result<Duration> {
     let mut buffer = AlignedBuf::zeroed(PROBE_BYTES);
     let start = executor::now();
     for write in 0..PROBE_WRITES {
@@ -128,18 +125,18 @@ async fn time(file: &LogFile) -> io::Result<Duration> {
     Ok(executor::now().since(start) / PROBE_WRITES as u32)
 }
 
-impl Disk for Files {
-    type File = Segment;
+impl Disk for LogFiles {
+    type File = SegmentFile;
 
     async fn list(&self) -> io::Result<Vec<String>> {
         executor::fs::read_dir(&self.dir).await
     }
 
-    async fn create(&self, name: &str, len: u64, haste: Haste) -> io::Result<Segment> {
+    async fn create(&self, name: &str, len: u64, haste: Haste) -> io::Result<SegmentFile> {
         LogFile::create_with(&self.dir.join(name), len, self.sync, haste).await.map(|file| self.segment(file))
     }
 
-    async fn open(&self, name: &str) -> io::Result<Segment> {
+    async fn open(&self, name: &str) -> io::Result<SegmentFile> {
         LogFile::open(&self.dir.join(name), self.sync).await.map(|file| self.segment(file))
     }
 
@@ -152,7 +149,7 @@ impl Disk for Files {
     }
 }
 
-impl DiskFile for Segment {
+impl DiskFile for SegmentFile {
     fn len_bytes(&self) -> u64 {
         self.file.len_bytes()
     }

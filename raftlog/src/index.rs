@@ -31,8 +31,7 @@ pub(crate) struct PeerLog {
 }
 
 impl PeerLog {
-    //RENAME damaged is_corrupt
-    pub(crate) fn damaged(&self) -> bool {
+    pub(crate) fn is_corrupt(&self) -> bool {
         self.corrupt_segment.is_some()
     }
 
@@ -171,7 +170,7 @@ impl Index {
                     log.set_truncated(*to, at.segment, usage);
                 }
             }
-            Record::Damaged { region, peer, damaged: is_corrupt } => {
+            Record::CorruptionMark { region, peer, is_corrupt } => {
                 if let Some((log, usage)) = self.peer(*region, *peer) {
                     let location = is_corrupt.then_some(at.segment);
                     PeerLog::relocate(&mut log.corrupt_segment, location, usage);
@@ -319,7 +318,7 @@ impl Index {
             records.push(Record::Truncated { region, peer, at });
         }
         if log.corrupt_segment == segment {
-            records.push(Record::Damaged { region, peer, damaged: true });
+            records.push(Record::CorruptionMark { region, peer, is_corrupt: true });
         }
         records
     }

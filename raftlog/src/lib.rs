@@ -31,12 +31,12 @@ use std::time::Duration;
 use base::{Instant, PeerId, RegionId, ShardId};
 use executor::LogSync;
 
-pub use disk::{Disk, DiskFile, Files, SyncProbe};
-pub use open::{Damage, EngineState, OpenError, Recovered, RecoveredPeer, RecoveryStats};
-pub use purge::Maintained;
+pub use disk::{Disk, DiskFile, LogFiles, SyncProbe};
+pub use open::{EngineState, LogCorruption, OpenError, Recovered, RecoveredPeer, RecoveryStats};
+pub use purge::PurgeStats;
 pub use read::ReadError;
 pub use record::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, Record, Scope};
-pub use write::Durable;
+pub use write::CommitStats;
 
 use index::Index;
 use write::{State, WriteLock};
@@ -70,11 +70,9 @@ pub struct LogConfig {
     /// Number of index runs (48 bytes each) above which [`RaftLog::flushed`] drops those of flushed entries.
     pub index_runs_max: u64,
     /// Injected bug for tests: skips all syncs.
-    //RENAME planted_no_sync injected_no_sync
-    pub planted_no_sync: bool,
+    pub injected_no_sync: bool,
     /// Injected bug for tests: a purge does not rewrite hard states.
-    //RENAME planted_forget_states injected_lost_hard_states
-    pub planted_forget_states: bool,
+    pub injected_lost_hard_states: bool,
 }
 
 impl LogConfig {
@@ -96,8 +94,8 @@ impl Default for LogConfig {
             spare_segments: 2,
             seal_after: Duration::from_millis(10),
             index_runs_max: 1 << 18,
-            planted_no_sync: false,
-            planted_forget_states: false,
+            injected_no_sync: false,
+            injected_lost_hard_states: false,
         }
     }
 }
@@ -113,8 +111,7 @@ pub enum LogError {
     DiskFull(String),
     /// Recovery found corruption, and [`RaftLog::accept_corruption`] has not been called.
     #[error("the Raft log is corrupt and rejects new records")]
-    //RENAME Damaged Corrupt
-    Damaged,
+    Corrupt,
     /// The record is longer than [`RECORD_BYTES_MAX`].
     #[error("a record of {0} bytes is too large for the Raft log")]
     TooLarge(usize),
@@ -150,12 +147,11 @@ pub struct PeerSummary {
     /// The last entry; `truncated` if there is none.
     pub last: Position,
     /// Whether the peer may have lost durable records.
-    //RENAME damaged is_corrupt
-    pub damaged: bool,
+    pub is_corrupt: bool,
 }
 
 /// A shard's Raft log. It is used from one core. Calls may overlap, but commits are serialized.
-pub struct RaftLog<D: Disk = Files> {
+pub struct RaftLog<D: Disk = LogFiles> {
     disk: D,
     config: LogConfig,
     shard: ShardId,
@@ -244,7 +240,7 @@ impl<D: Disk> RaftLog<D> {
             hard_state: log.hard_state,
             truncated: log.truncated,
             last: log.last(),
-            damaged: log.damaged(),
+            is_corrupt: log.is_corrupt(),
         })
     }
 

@@ -16,7 +16,7 @@ use super::record::{self, HardState, Lifecycle, LogEffect, LogEntry, Position, R
 use super::recover::{self, LinkedBlocks, ScannedBlock};
 use super::runs::BlockAddr;
 use super::write::{Reserve, Segment, State, Tail, WriteLock};
-use super::{Disk, DiskFile, Files, Index, LogConfig, LogError, RaftLog};
+use super::{Disk, DiskFile, Index, LogConfig, LogError, LogFiles, RaftLog};
 
 /// The engine's durable state. Recovery uses it to detect lost records and to skip applied entries.
 #[derive(Clone, Debug, Default)]
@@ -39,8 +39,7 @@ pub struct Recovered {
     /// The new incarnation of the log.
     pub incarnation: u64,
     /// Set if durable records are missing. The log then writes nothing until [`RaftLog::accept_corruption`] is called.
-    //RENAME damage corruption
-    pub damage: Option<Damage>,
+    pub corruption: Option<LogCorruption>,
     /// Recovery statistics.
     pub stats: RecoveryStats,
 }
@@ -59,17 +58,14 @@ pub struct RecoveredPeer {
     /// The entries to replay.
     pub entries: Vec<LogEntry>,
     /// The peer may have lost durable records. It keeps its term, and must neither vote nor campaign.
-    //RENAME damaged is_corrupt
-    pub damaged: bool,
+    pub is_corrupt: bool,
 }
 
 /// Describes a loss of durable records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-//RENAME Damage LogCorruption
-pub struct Damage {
+pub struct LogCorruption {
     /// Human-readable evidence of the loss.
-    //RENAME what evidence
-    pub what: Vec<String>,
+    pub evidence: Vec<String>,
     /// The peers that may have lost records. A lost block's contents are unknown, so these are all peers of the shard.
     pub peers: Vec<(RegionId, PeerId)>,
 }
@@ -84,8 +80,7 @@ pub struct RecoveryStats {
     /// Total size of these blocks.
     pub bytes: u64,
     /// Intact blocks in live segments that are not part of the log, such as those after a torn write.
-    //RENAME blocks_cut blocks_discarded
-    pub blocks_cut: u64,
+    pub blocks_discarded: u64,
 }
 
 /// An error from opening a log.
@@ -120,7 +115,7 @@ pub enum OpenError {
     Log(#[from] LogError),
 }
 
-impl RaftLog<Files> {
+impl RaftLog<LogFiles> {
     /// Opens the log of `shard` in `dir`, and creates the directory if it is missing.
     ///
     /// # Errors
@@ -130,12 +125,12 @@ impl RaftLog<Files> {
         shard: ShardId,
         config: LogConfig,
         engine: &EngineState,
-    ) -> Result<(RaftLog<Files>, Recovered), OpenError> {
+    ) -> Result<(RaftLog<LogFiles>, Recovered), OpenError> {
         let sync = match config.sync {
             Some(sync) => sync,
-            None => Files::probe(dir).await?.choice(),
+            None => LogFiles::probe(dir).await?.choice(),
         };
-        let files = Files::new(dir, sync, config.planted_no_sync).await?;
+        let files = LogFiles::new(dir, sync, config.injected_no_sync).await?;
         RaftLog::open_on(files, shard, config, engine).await
     }
 }
@@ -175,8 +170,8 @@ impl<D: Disk> RaftLog<D> {
             is_purging: Cell::new(false),
             is_low_on_space: Cell::new(false),
         };
-        if recovered.damage.is_some() {
-            log.state.borrow_mut().error = Some(LogError::Damaged);
+        if recovered.corruption.is_some() {
+            log.state.borrow_mut().error = Some(LogError::Corrupt);
         } else {
             log.start_incarnation(&linked).await?;
         }
@@ -224,24 +219,23 @@ impl<D: Disk> RaftLog<D> {
     ///
     /// # Errors
     /// As [`commit`](Self::commit). The log then stays corrupt, and reopening it reports the same corruption.
-    //RENAME accept_damage accept_corruption
-    pub async fn accept_damage(&self, corruption: &Damage) -> Result<(), LogError> {
+    pub async fn accept_corruption(&self, corruption: &LogCorruption) -> Result<(), LogError> {
         {
             let mut state = self.state.borrow_mut();
-            if state.error != Some(LogError::Damaged) {
+            if state.error != Some(LogError::Corrupt) {
                 return state.check();
             }
             state.error = None;
             // Nothing is appended after the gap. New segments replace the old ones once they hold all live records.
             state.tail = Tail::default();
             for &(region, peer) in &corruption.peers {
-                state.append(Record::Damaged { region, peer, damaged: true }, false)?;
+                state.append(Record::CorruptionMark { region, peer, is_corrupt: true }, false)?;
             }
         }
         let result = self.rewrite_all().await;
         if result.is_err() {
             let mut state = self.state.borrow_mut();
-            state.error.get_or_insert(LogError::Damaged);
+            state.error.get_or_insert(LogError::Corrupt);
         }
         result
     }
@@ -377,7 +371,7 @@ impl<'a> Replay<'a> {
     fn apply(&mut self, framed: record::Framed, at: BlockAddr) {
         let record::Framed { record, rewritten, len } = framed;
         match &record {
-            Record::HardState { region, peer, .. } | Record::Damaged { region, peer, .. } => {
+            Record::HardState { region, peer, .. } | Record::CorruptionMark { region, peer, .. } => {
                 self.admit_peer(*region, *peer);
             }
             Record::Entries { region, peer, first_index, entries } => {
@@ -453,7 +447,7 @@ impl<'a> Replay<'a> {
         let applied = engine.peers.iter();
         let applied = applied.map(|(&region, &(peer, index))| (region, peer, index));
         self.index.flushed(applied, engine.last_event);
-        let mut evidence: Vec<String> = linked.damage.iter().cloned().collect();
+        let mut evidence: Vec<String> = linked.corruption.iter().cloned().collect();
         let regions: Vec<RegionId> = self.index.peers.keys().copied().collect();
         for &region in &regions {
             if self.index.cut_at_gap(region) {
@@ -461,7 +455,7 @@ impl<'a> Replay<'a> {
             }
         }
         self.check_against_engine(&mut evidence);
-        self.stats.blocks_cut = linked.discarded;
+        self.stats.blocks_discarded = linked.discarded;
         let mut peers: BTreeMap<RegionId, RecoveredPeer> =
             regions.into_iter().map(|region| (region, self.recovered_peer(region))).collect();
         let corruption = (!evidence.is_empty()).then(|| {
@@ -471,8 +465,8 @@ impl<'a> Replay<'a> {
                     peers.entry(region).or_insert_with(lost);
                 }
             }
-            peers.values_mut().for_each(|peer| peer.damaged = true);
-            Damage { what: evidence, peers: peers.iter().map(|(&region, peer)| (region, peer.peer)).collect() }
+            peers.values_mut().for_each(|peer| peer.is_corrupt = true);
+            LogCorruption { evidence, peers: peers.iter().map(|(&region, peer)| (region, peer.peer)).collect() }
         });
         let lifecycle: Vec<Lifecycle> = std::mem::take(&mut self.lifecycle).into_values().collect();
         Recovered {
@@ -480,7 +474,7 @@ impl<'a> Replay<'a> {
             lifecycle,
             last_event: self.index.last_event.max(linked.last_event).max(engine.last_event),
             incarnation: 0,
-            damage: corruption,
+            corruption,
             stats: self.stats,
         }
     }
@@ -501,7 +495,7 @@ impl<'a> Replay<'a> {
             let log = self.index.peers.get(&region);
             match log.filter(|log| log.peer >= peer) {
                 // This loss has already been accepted.
-                Some(log) if log.damaged() => {}
+                Some(log) if log.is_corrupt() => {}
                 Some(log) if log.peer == peer && log.last().index < applied => evidence.push(format!(
                     "the engine applied entry {applied} of {region:?}, but its log ends at {}",
                     log.last().index
@@ -535,7 +529,7 @@ impl<'a> Replay<'a> {
             truncated: log.truncated,
             first_index,
             entries: kept.into_values().collect(),
-            damaged: log.damaged(),
+            is_corrupt: log.is_corrupt(),
         }
     }
 }

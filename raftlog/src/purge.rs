@@ -22,13 +22,11 @@ const REGIONS_PER_QUERY: usize = 512;
 
 /// The result of [`RaftLog::purge`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-//RENAME Maintained PurgeStats
-pub struct Maintained {
+pub struct PurgeStats {
     /// Segments that were freed.
     pub segments_freed: u64,
     /// Segments whose live records were rewritten.
-    //RENAME segments_copied segments_rewritten
-    pub segments_copied: u64,
+    pub segments_rewritten: u64,
     /// The log is about twice its replay cap or the disk is full, but most of the log is live, so only a flush helps.
     pub flush_needed: bool,
     /// There is no disk space for the spare segments.
@@ -37,8 +35,7 @@ pub struct Maintained {
 
 impl<D: Disk> RaftLog<D> {
     /// Returns whether [`purge`](Self::purge) has work to do. Cheap enough to poll.
-    //RENAME wants_maintenance needs_purge
-    pub fn wants_maintenance(&self) -> bool {
+    pub fn needs_purge(&self) -> bool {
         let state = self.state.borrow();
         state.check().is_ok()
             && (state.has_obsolete_segments()
@@ -55,14 +52,12 @@ impl<D: Disk> RaftLog<D> {
     }
 
     /// While the store is low on disk space, the log frees segments early and keeps no files beyond the spares.
-    //RENAME set_short_of_space set_low_on_space
-    pub fn set_short_of_space(&self, is_low: bool) {
+    pub fn set_low_on_space(&self, is_low: bool) {
         self.is_low_on_space.set(is_low);
     }
 
     /// Returns whether the log is approaching three times its replay cap. Writers must then wait for a purge.
-    //RENAME is_overgrown is_oversized
-    pub fn is_overgrown(&self) -> bool {
+    pub fn is_oversized(&self) -> bool {
         self.used_bytes() > self.config.replay_cap_bytes / 2 * 5
     }
 
@@ -71,9 +66,8 @@ impl<D: Disk> RaftLog<D> {
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
-    //RENAME maintain purge
-    pub async fn maintain(&self) -> Result<Maintained, LogError> {
-        let mut stats = Maintained::default();
+    pub async fn purge(&self) -> Result<PurgeStats, LogError> {
+        let mut stats = PurgeStats::default();
         if self.is_purging.replace(true) {
             return Ok(stats);
         }
@@ -100,7 +94,7 @@ impl<D: Disk> RaftLog<D> {
     }
 
     /// Rewrites the live records of the oldest segment and frees it. Returns false if that would gain too little.
-    async fn free_oldest(&self, stats: &mut Maintained) -> Result<bool, LogError> {
+    async fn free_oldest(&self, stats: &mut PurgeStats) -> Result<bool, LogError> {
         if self.live_bytes() > self.used_bytes() / 2 {
             stats.flush_needed = true;
             return Ok(false);
@@ -113,7 +107,7 @@ impl<D: Disk> RaftLog<D> {
             return Ok(false);
         }
         self.rewrite_segment(oldest).await?;
-        stats.segments_copied += 1;
+        stats.segments_rewritten += 1;
         stats.segments_freed += self.free_segments().await?;
         Ok(true)
     }
@@ -198,7 +192,7 @@ impl<D: Disk> RaftLog<D> {
             let run = {
                 let mut state = self.state.borrow_mut();
                 for record in state.index.small_records_in(region, segment) {
-                    if self.config.planted_forget_states && matches!(record, Record::HardState { .. }) {
+                    if self.config.injected_lost_hard_states && matches!(record, Record::HardState { .. }) {
                         state.index.drop_hard_state_record(region);
                         continue;
                     }
@@ -249,7 +243,7 @@ impl<D: Disk> RaftLog<D> {
         error
     }
 
-    async fn keep_spares(&self, stats: &mut Maintained) -> Result<(), LogError> {
+    async fn keep_spares(&self, stats: &mut PurgeStats) -> Result<(), LogError> {
         stats.disk_full = false;
         loop {
             let (excess, missing) = {

@@ -37,8 +37,7 @@ pub enum ReadError {
     Io(#[from] std::io::Error),
     /// A durable block is corrupt, so the peer has lost records.
     #[error("entry {index} of {region:?} is corrupt on disk")]
-    //RENAME Damaged Corrupt
-    Damaged {
+    Corrupt {
         /// The region.
         region: RegionId,
         /// The entry.
@@ -69,7 +68,7 @@ impl<D: Disk> RaftLog<D> {
             let Some(found) = found else {
                 // The segment may have been recycled during the read. Retry if the entry has moved.
                 if self.locate(region, low, at)? == run {
-                    return Err(ReadError::Damaged { region, index: at });
+                    return Err(ReadError::Corrupt { region, index: at });
                 }
                 continue;
             };

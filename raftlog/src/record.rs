@@ -71,15 +71,13 @@ pub enum Record {
         at: Position,
     },
     /// Marks a peer that may have lost durable records, or clears the mark at an operator's request.
-    //RENAME Damaged CorruptionMark
-    Damaged {
+    CorruptionMark {
         /// The region.
         region: RegionId,
         /// The region's peer on this shard.
         peer: PeerId,
         /// Whether the mark is set or cleared.
-        //RENAME damaged is_corrupt
-        damaged: bool,
+        is_corrupt: bool,
     },
     /// A peer lifecycle event.
     Lifecycle(Lifecycle),
@@ -119,8 +117,7 @@ pub struct Scope {
     /// Entries up to this index were applied before the event.
     pub applied: u64,
     /// Number of the peer's migration between shards, or 0 if it has never migrated.
-    //RENAME move_number migration_number
-    pub move_number: u64,
+    pub migration_number: u64,
 }
 
 /// The effect of a lifecycle record on a peer's Raft log.
@@ -172,9 +169,9 @@ kinds! {
     /// A region was split, which starts the logs of the new regions.
     Split = 2,
     /// A peer migrated to this shard.
-    Home = 3,
+    MigratedIn = 3,
     /// A peer migrated to another shard.
-    MovedAway = 4,
+    MigratedOut = 4,
     /// A peer was removed, or its region was merged into another.
     Destroyed = 5,
     /// A Raft snapshot is about to be applied.
@@ -222,7 +219,7 @@ pub(crate) fn encode(record: &Record, rewritten: bool) -> Encoded<'_> {
             varints(&mut body, &[region.0, peer.0, at.index, at.term]);
             TRUNCATED
         }
-        Record::Damaged { region, peer, damaged: is_corrupt } => {
+        Record::CorruptionMark { region, peer, is_corrupt } => {
             varints(&mut body, &[region.0, peer.0, u64::from(*is_corrupt)]);
             CORRUPTION_MARK
         }
@@ -296,7 +293,7 @@ fn encode_lifecycle(lifecycle: &Lifecycle, out: &mut Vec<u8>) {
     encode_varint(*event, out);
     out.push(*kind as u8);
     varints(out, &[region.0, peer.0]);
-    varints(out, &[scope.conf_ver, scope.version, scope.applied, scope.move_number]);
+    varints(out, &[scope.conf_ver, scope.version, scope.applied, scope.migration_number]);
     bytes(out, &scope.start);
     bytes(out, &scope.end);
     encode_varint(effects.len() as u64, out);
@@ -362,10 +359,10 @@ fn decode_body(kind: u8, reader: &mut Reader<'_>) -> Result<Record, DecodeError>
         HARD_STATE => Record::HardState { region, peer, state: reader.hard_state()? },
         ENTRIES => Record::Entries { region, peer, first_index: reader.counter()?, entries: reader.entries()? },
         TRUNCATED => Record::Truncated { region, peer, at: reader.position()? },
-        CORRUPTION_MARK => Record::Damaged {
+        CORRUPTION_MARK => Record::CorruptionMark {
             region,
             peer,
-            damaged: match reader.int()? {
+            is_corrupt: match reader.int()? {
                 0 => false,
                 1 => true,
                 _ => return Err(DecodeError::Malformed),
@@ -383,7 +380,7 @@ fn decode_lifecycle(reader: &mut Reader<'_>) -> Result<Lifecycle, DecodeError> {
         conf_ver: reader.int()?,
         version: reader.int()?,
         applied: reader.counter()?,
-        move_number: reader.counter()?,
+        migration_number: reader.counter()?,
         start: reader.bytes()?,
         end: reader.bytes()?,
     };
@@ -494,7 +491,7 @@ mod tests {
         round_trip(Record::HardState { region, peer, state: hard_state });
         round_trip(Record::Truncated { region, peer, at });
         for is_corrupt in [true, false] {
-            round_trip(Record::Damaged { region, peer, damaged: is_corrupt });
+            round_trip(Record::CorruptionMark { region, peer, is_corrupt });
         }
         for entries in [entries.clone(), Vec::new()] {
             round_trip(Record::Entries { region, peer, first_index: 7, entries });
@@ -511,7 +508,7 @@ mod tests {
                     start: Bytes::from_static(b"a"),
                     end: Bytes::new(),
                     applied: 3,
-                    move_number: 4,
+                    migration_number: 4,
                 },
                 effects: vec![
                     LogEffect::End { region, peer },

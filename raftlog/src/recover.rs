@@ -26,8 +26,7 @@ pub(crate) struct LinkedBlocks {
     /// Intact blocks that are not in the chain: from a torn write, or discarded by an earlier recovery.
     pub(crate) discarded: u64,
     /// The evidence, if a durable block is missing.
-    //RENAME damage corruption
-    pub(crate) damage: Option<String>,
+    pub(crate) corruption: Option<String>,
     /// The oldest live segment.
     pub(crate) oldest: u64,
     /// The highest values in any block, in the chain or not.
@@ -100,7 +99,7 @@ fn detect_corruption(linked: &mut LinkedBlocks, by_sequence: &BTreeMap<u64, Vec<
         .find(|block| end.is_none() || block.header.durable > sequence || block.header.incarnation > incarnation);
     let Some(proof) = proof else { return };
     let Header { segment, unit, sequence: proof_sequence, durable, .. } = proof.header;
-    linked.damage = Some(match end {
+    linked.corruption = Some(match end {
         Some(end) => format!(
             "block {} is missing after segment {} unit {}, but block {proof_sequence} in segment {segment} unit {unit} \
              was written when all blocks up to {durable} were durable",
@@ -150,7 +149,7 @@ mod tests {
         blocks.reverse();
         let linked = link(&blocks);
         assert_eq!(sequences(&linked.chain), (1..=10).collect::<Vec<_>>());
-        assert_eq!((linked.discarded, linked.damage), (0, None));
+        assert_eq!((linked.discarded, linked.corruption), (0, None));
         assert_eq!(link(&[]).chain.len(), 0);
     }
 
@@ -161,7 +160,7 @@ mod tests {
             blocks.retain(|block| block.header.sequence != lost);
             let linked = link(&blocks);
             assert_eq!(sequences(&linked.chain), (1..lost).collect::<Vec<_>>());
-            assert_eq!(linked.damage.is_some(), lost < 10, "{lost}");
+            assert_eq!(linked.corruption.is_some(), lost < 10, "{lost}");
             assert_eq!(sequences(&linked.salvage), (lost + 1..=10).collect::<Vec<_>>());
         }
     }
@@ -175,7 +174,7 @@ mod tests {
         blocks.remove(7);
         let linked = link(&blocks);
         assert_eq!(sequences(&linked.chain), (1..=7).collect::<Vec<_>>());
-        assert_eq!((linked.discarded, linked.damage), (2, None));
+        assert_eq!((linked.discarded, linked.corruption), (2, None));
     }
 
     /// A recovery ended the log after block 6. The discarded blocks stay on disk with their `durable` fields.
@@ -191,7 +190,7 @@ mod tests {
         blocks[6] = opened;
         let linked = link(&blocks);
         assert_eq!(sequences(&linked.chain), (1..=7).collect::<Vec<_>>());
-        assert_eq!((linked.discarded, linked.damage), (3, None));
+        assert_eq!((linked.discarded, linked.corruption), (3, None));
         // A block of the old incarnation does not link, even with the new block's CRC.
         blocks[7].header.previous = 2007;
         assert_eq!(link(&blocks).chain.len(), 7);
@@ -200,10 +199,10 @@ mod tests {
         third.header.incarnation = 2;
         blocks.push(third);
         let linked = link(&blocks);
-        assert_eq!((linked.chain.len(), linked.damage), (7, None));
+        assert_eq!((linked.chain.len(), linked.corruption), (7, None));
         blocks[10].header.durable = 8;
         let linked = link(&blocks);
-        assert!(linked.damage.is_some());
+        assert!(linked.corruption.is_some());
         assert_eq!(sequences(&linked.salvage), [9]);
     }
 
@@ -213,7 +212,7 @@ mod tests {
         blocks[9].header.incarnation = 2;
         blocks[9].header.durable = 0;
         blocks.remove(8);
-        assert!(link(&blocks).damage.is_some());
+        assert!(link(&blocks).corruption.is_some());
     }
 
     #[test]
@@ -223,10 +222,10 @@ mod tests {
         blocks.remove(1);
         let linked = link(&blocks);
         assert_eq!(sequences(&linked.chain), (5..=10).collect::<Vec<_>>());
-        assert_eq!(linked.damage, None);
+        assert_eq!(linked.corruption, None);
         blocks.retain(|block| block.header.sequence != 5);
         let linked = link(&blocks);
-        assert!(linked.damage.is_some() && linked.chain.is_empty());
+        assert!(linked.corruption.is_some() && linked.chain.is_empty());
         assert_eq!(sequences(&linked.salvage), (6..=10).collect::<Vec<_>>());
     }
 

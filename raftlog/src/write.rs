@@ -17,8 +17,7 @@ use super::{Disk, DiskFile, Index, LogConfig, LogError, RECORD_BYTES_MAX, RaftLo
 
 /// The result of a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-//RENAME Durable CommitStats
-pub struct Durable {
+pub struct CommitStats {
     /// Every block up to this sequence is durable.
     pub sequence: u64,
     /// Bytes that this commit wrote; 0 if another commit had already written its records.
@@ -141,7 +140,7 @@ impl<F> State<F> {
         match record {
             Record::HardState { region, peer, .. }
             | Record::Truncated { region, peer, .. }
-            | Record::Damaged { region, peer, .. } => stale(*region, *peer),
+            | Record::CorruptionMark { region, peer, .. } => stale(*region, *peer),
             Record::Entries { region, peer, first_index, .. } => {
                 stale(*region, *peer)?;
                 self.check_follows(*region, *peer, *first_index)
@@ -369,7 +368,7 @@ impl<D: Disk> RaftLog<D> {
     ///
     /// # Errors
     /// [`LogError::Failed`], which is permanent, [`LogError::DiskFull`] or [`LogError::Corrupt`].
-    pub async fn commit(&self) -> Result<Durable, LogError> {
+    pub async fn commit(&self) -> Result<CommitStats, LogError> {
         self.write_pending(None, Reserve::Keep).await
     }
 
@@ -378,7 +377,7 @@ impl<D: Disk> RaftLog<D> {
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
-    pub async fn seal(&self) -> Result<Durable, LogError> {
+    pub async fn seal(&self) -> Result<CommitStats, LogError> {
         if self.next_seal().is_none() {
             return self.commit().await;
         }
@@ -386,7 +385,7 @@ impl<D: Disk> RaftLog<D> {
     }
 
     /// Writes the pending blocks. If there are none and `flags` is set, writes an empty block.
-    pub(crate) async fn write_pending(&self, flags: Option<Flags>, reserve: Reserve) -> Result<Durable, LogError> {
+    pub(crate) async fn write_pending(&self, flags: Option<Flags>, reserve: Reserve) -> Result<CommitStats, LogError> {
         let _guard = self.write_lock.lock().await;
         {
             let mut state = self.state.borrow_mut();
@@ -394,7 +393,7 @@ impl<D: Disk> RaftLog<D> {
             state.close();
             if state.closed.is_empty() {
                 let Some(flags) = flags else {
-                    return Ok(Durable { sequence: state.durable, ..Durable::default() });
+                    return Ok(CommitStats { sequence: state.durable, ..CommitStats::default() });
                 };
                 let at = state.allocate_block(1);
                 state.push_closed(at, Vec::new(), 0, flags);
@@ -421,7 +420,7 @@ impl<D: Disk> RaftLog<D> {
         state.durable = sequence;
         state.sealed = empty;
         state.last_write = self.disk.now();
-        Ok(Durable { sequence, bytes, writes })
+        Ok(CommitStats { sequence, bytes, writes })
     }
 
     async fn execute_writes(&self, writes: Vec<Write<D::File>>) -> io::Result<(u64, u64)> {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use pd_client::PdOptions;
 use raftlog::LogConfig;
-use shard::spread::SpreadConfig;
+use shard::spread::BalanceConfig;
 use shard::{ApiMode, ShardConfig, SnapshotConfig};
 
 use crate::DiskConfig;
@@ -14,8 +14,7 @@ use crate::DiskConfig;
 pub(crate) const ANNOUNCED_VERSION: &str = "8.1.0";
 
 /// The default capacity of a core's mailbox, in messages.
-//RENAME MAILBOX_LETTERS DEFAULT_MAILBOX_CAPACITY
-pub const MAILBOX_LETTERS: usize = 4096;
+pub const DEFAULT_MAILBOX_CAPACITY: usize = 4096;
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
@@ -31,8 +30,7 @@ pub struct NodeConfig {
     /// Options of the PD client.
     pub pd_options: PdOptions,
     /// Whether the node only joins an existing cluster and never bootstraps one.
-    //RENAME joins join_only
-    pub joins: bool,
+    pub join_only: bool,
     /// The data directory.
     pub data_dir: PathBuf,
     /// Disk capacity and reserved space.
@@ -41,8 +39,7 @@ pub struct NodeConfig {
     pub cores: usize,
     /// The capacity of a core's mailbox. When it is full, Raft messages are dropped, requests are rejected, and other
     /// messages wait at their sender.
-    //RENAME mailbox_letters mailbox_capacity
-    pub mailbox_letters: usize,
+    pub mailbox_capacity: usize,
     /// The API version, which determines how raw keys and values are encoded.
     pub api: ApiMode,
     /// `metapb.Store.labels`.
@@ -64,16 +61,14 @@ pub struct NodeConfig {
     /// The memory budget, for `/metrics`.
     pub memory_budget: MemoryBudget,
     /// Settings of load balancing between cores.
-    //RENAME spread balance
-    pub spread: SpreadConfig,
+    pub balance: BalanceConfig,
     /// The seed for election timeouts and other random choices. 0 picks a random seed.
     pub seed: u64,
 }
 
 impl NodeConfig {
     /// Returns the settings for outgoing connections.
-    //RENAME channels channel_config
-    pub(crate) fn channels(&self) -> net::ChannelConfig {
+    pub(crate) fn channel_config(&self) -> net::ChannelConfig {
         net::ChannelConfig { tls: self.server.tls.clone(), ..Default::default() }
     }
 }

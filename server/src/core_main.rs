@@ -9,7 +9,7 @@ use executor::{Class, MailReceiver};
 use futures_util::future::LocalBoxFuture;
 use proto::rpc::LocalFuture;
 use shard::directory::Tombstones;
-use shard::{Control, CoreHost, CoreOutlet, DiskUsage, Lines, Opened, ShardConfig, core_of, reply};
+use shard::{Control, CoreHost, CoreOutlet, DiskUsage, Opened, RaftClient, ShardConfig, core_of, reply};
 
 use crate::coordinator::{self, Coordinator};
 use crate::node::{CoreStart, FromCore, ToCore};
@@ -38,11 +38,11 @@ async fn serve_core(node: &Arc<Node>, core: CoreId, start: CoreStart, coordinato
     if let Err(error) = run_shards(node, core, start, coordinator).await {
         let reason = error.to_string();
         // Core 0 may have exited already.
-        let _ = node.up.send(FromCore::Failed).await;
+        let _ = node.to_coordinator.send(FromCore::Failed).await;
         node.fail(reason);
     }
     // This is a duplicate unless the core returned before draining. Core 0 may have exited already.
-    let _ = node.up.send(FromCore::Drained(core)).await;
+    let _ = node.to_coordinator.send(FromCore::Drained(core)).await;
 }
 
 async fn run_shards(
@@ -51,8 +51,8 @@ async fn run_shards(
     start: CoreStart,
     coordinator: Option<Rc<Coordinator>>,
 ) -> Result<(), NodeError> {
-    let CoreStart { begin: mut commands, mail: mailbox } = start;
-    let Some(ToCore::Begin { shared, shards, ident }) = receive(&mut commands).await else {
+    let CoreStart { mut commands, mailbox } = start;
+    let Some(ToCore::Open { shared, shards, ident }) = receive(&mut commands).await else {
         return Ok(());
     };
     let host: Rc<CoreHost> = CoreHost::new(core, shared);
@@ -64,21 +64,21 @@ async fn run_shards(
         },
         on_leader: {
             let node = node.clone();
-            Rc::new(move |region, peer, term| node.source.leads(region, peer, term))
+            Rc::new(move |region, peer, term| node.source.on_leader(region, peer, term))
         },
-        lines: lines(&host, node.config.channels(), &node.config.shard),
+        raft_client: raft_client(&host, node.config.channel_config(), &node.config.shard),
     });
-    let local_shards = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mail.len()) == core);
+    let local_shards = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mailboxes.len()) == core);
     let mut opened: Vec<Opened> = Vec::new();
     for shard in local_shards {
         opened.push(open_shard(node, &ident, shard, outlet.clone()).await?);
     }
     let claims = opened.iter().flat_map(|opened| opened.claims.iter().cloned()).collect();
     let mut tombstones = Tombstones::new();
-    opened.iter().for_each(|opened| shard::directory::bury(&mut tombstones, &opened.buried));
-    let corrupt = opened.iter().filter(|opened| opened.damage.is_some()).map(|opened| opened.shard.id).collect();
+    opened.iter().for_each(|opened| shard::directory::merge_tombstones(&mut tombstones, &opened.tombstones));
+    let corrupt = opened.iter().filter(|opened| opened.corruption.is_some()).map(|opened| opened.shard.id).collect();
     let lost = opened.iter().flat_map(|opened| opened.lost.iter().copied()).collect();
-    if node.up.send(FromCore::Opened { claims, buried: tombstones, damaged: corrupt, lost }).await.is_err() {
+    if node.to_coordinator.send(FromCore::Opened { claims, tombstones, corrupt, lost }).await.is_err() {
         return Err(NodeError::Stopped);
     }
     let Some(ToCore::Serve { erase, routes }) = receive(&mut commands).await else {
@@ -92,20 +92,20 @@ async fn run_shards(
         host.add_shard(opened.start(&to_erase).await?);
     }
     let ticker = executor::spawn_local(Class::Raft, tick(node.clone(), host.clone()));
-    let dispatcher = dispatch::read(node, &host, coordinator.as_ref(), mailbox);
+    let dispatcher = dispatch::start(node, &host, coordinator.as_ref(), mailbox);
     if let Some(coordinator) = &coordinator {
         coordinator.attach(host.clone());
     }
-    if node.up.send(FromCore::Started).await.is_err() {
+    if node.to_coordinator.send(FromCore::Started).await.is_err() {
         return Err(NodeError::Stopped);
     }
     executor::shutdown_signal().await;
     // After a failure, elections on the other nodes are faster than leader transfers.
     if node.failure().is_none() {
-        shutdown::hand_over(&host).await;
+        shutdown::evict_leaders(&host).await;
     }
     // Core 0 may have exited already.
-    let _ = node.up.send(FromCore::HandedOver(core)).await;
+    let _ = node.to_coordinator.send(FromCore::LeadersEvicted(core)).await;
     shutdown::drain(node, core, &dispatcher, &mut commands).await;
     ticker.cancel();
     dispatcher.max_ts_sync.cancel();
@@ -123,8 +123,7 @@ async fn run_shards(
 }
 
 /// Creates the core's Raft client, which resolves store addresses through the coordinator.
-//RENAME lines raft_client
-fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig) -> Lines {
+fn raft_client(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig) -> RaftClient {
     let (resolve_host, unreachable_host) = (Rc::downgrade(host), Rc::downgrade(host));
     let resolve = move |store, lookup| -> LocalFuture<Option<String>> {
         let host = resolve_host.upgrade();
@@ -139,7 +138,7 @@ fn lines(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig
             shard.unreachable(region, peer);
         }
     };
-    Lines::new(host.node.cluster, Rc::new(resolve), Rc::new(on_unreachable), channels, config)
+    RaftClient::new(host.node.cluster, Rc::new(resolve), Rc::new(on_unreachable), channels, config)
 }
 
 /// Returns the next message from the coordinator, or `None` if shutdown is requested first.
@@ -152,8 +151,7 @@ async fn receive(commands: &mut MailReceiver<ToCore>) -> Option<ToCore> {
 }
 
 /// The maximum number of leader transfers that a shard starts per tick while the disk is full.
-//RENAME LEADERS_TO_ROOM DISK_FULL_TRANSFERS_PER_TICK
-const LEADERS_TO_ROOM: usize = 16;
+const DISK_FULL_TRANSFERS_PER_TICK: usize = 16;
 
 /// Ticks the shards, bounds their entry caches, and transfers leaders away while the disk is full. If Raft needs no
 /// ticks, the interval is one second. That suffices for age-based flushes and TTL expiry, and lets an idle core sleep.
@@ -170,14 +168,14 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
         let before = std::mem::take(&mut unflushed);
         for shard in shards {
             shard.watch_log(tick);
-            shard.bound_entry_cache();
+            shard.trim_entry_cache();
             shard.tick();
             unflushed += shard.metrics.log_unflushed_bytes.get();
             if is_full {
-                shard.hand_leaders_to_room(LEADERS_TO_ROOM);
+                shard.evict_leaders_for_space(DISK_FULL_TRANSFERS_PER_TICK);
             }
         }
-        host.node.disk.note_unflushed(before, unflushed);
+        host.node.disk.update_unflushed(before, unflushed);
     }
 }
 
@@ -217,7 +215,7 @@ async fn open_shard(
         seed,
     )
     .await?;
-    if let Some(damage) = &opened.damage {
+    if let Some(damage) = &opened.corruption {
         tracing::error!(
             shard = shard.0,
             ?damage,

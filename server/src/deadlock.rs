@@ -27,14 +27,11 @@ use shard::{Control, Reply, reply};
 use crate::coordinator::Coordinator;
 
 /// The longest lock wait: `pessimistic-txn.wait-for-lock-timeout` plus a margin for message delays.
-//RENAME WAIT_LASTS WAIT_TTL
-const WAIT_LASTS: Duration = Duration::from_millis(1500);
+const WAIT_TTL: Duration = Duration::from_millis(1500);
 /// How long the detector leader is cached.
-//RENAME PLACE_LASTS LEADER_TTL
-const PLACE_LASTS: Duration = Duration::from_secs(1);
+const LEADER_TTL: Duration = Duration::from_secs(1);
 /// The pause after a broken stream or a failed leader lookup.
-//RENAME PAUSE RETRY_PAUSE
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of queued requests. Beyond it, the oldest are dropped and their deadlocks end by timeout.
 const QUEUE_MAX: usize = 10_000;
 /// The maximum number of waits in a listing. Keys have up to 8 KiB, so a response takes at most 32 MiB.
@@ -42,55 +39,46 @@ const LISTED_MAX: usize = 4096;
 
 /// The node that holds the wait-for graph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Place DetectorLeader
-enum Place {
-    //RENAME Here Local
-    Here,
-    //RENAME At Remote
-    At(StoreId),
+enum DetectorLeader {
+    Local,
+    Remote(StoreId),
 }
 
 /// A local request that waits for a lock.
-//RENAME Waiting Waiter
-struct Waiting {
+struct Waiter {
     wait: Wait,
     since: Instant,
     /// The leader to which the wait was reported.
-    //RENAME told reported_to
-    told: Option<Place>,
+    reported_to: Option<DetectorLeader>,
     /// Receives the deadlock cycle, at most once. `None` if the wait needs no detection.
-    //RENAME refused on_deadlock
-    refused: Option<Reply<Vec<Wait>>>,
+    on_deadlock: Option<Reply<Vec<Wait>>>,
 }
 
 /// This node's detector state, on core 0.
 pub(crate) struct Detector {
     /// Local waiters, by transaction and wait id.
-    //RENAME own waiters
-    own: RefCell<BTreeMap<(TimeStamp, u64), Waiting>>,
+    waiters: RefCell<BTreeMap<(TimeStamp, u64), Waiter>>,
     /// The waits of all nodes, while this node is the detector leader.
     graph: RefCell<WaitGraph>,
-    //RENAME place leader
-    place: Cell<Option<(Place, Instant)>>,
+    leader: Cell<Option<(DetectorLeader, Instant)>>,
     /// Whether a leader lookup is in progress.
     is_searching: Cell<bool>,
     queue: RefCell<VecDeque<DeadlockRequest>>,
     wake: Notify,
     /// The store to which a stream is open.
-    //RENAME line stream_to
-    line: Cell<Option<StoreId>>,
+    stream_to: Cell<Option<StoreId>>,
 }
 
 impl Default for Detector {
     fn default() -> Detector {
         Detector {
-            own: RefCell::default(),
-            graph: RefCell::new(WaitGraph::new(WAIT_LASTS)),
-            place: Cell::new(None),
+            waiters: RefCell::default(),
+            graph: RefCell::new(WaitGraph::new(WAIT_TTL)),
+            leader: Cell::new(None),
             is_searching: Cell::new(false),
             queue: RefCell::default(),
             wake: Notify::new(),
-            line: Cell::new(None),
+            stream_to: Cell::new(None),
         }
     }
 }
@@ -99,43 +87,39 @@ impl Detector {
     /// Returns up to [`LISTED_MAX`] local waits, each with its duration so far.
     pub(crate) fn list(&self) -> Vec<(Wait, Duration)> {
         let now = executor::now();
-        let waiters = self.own.borrow();
+        let waiters = self.waiters.borrow();
         waiters.values().take(LISTED_MAX).map(|waiter| (waiter.wait.clone(), now.since(waiter.since))).collect()
     }
 
     /// Returns whether any waiter needs deadlock detection.
     fn has_listeners(&self) -> bool {
-        self.own.borrow().values().any(|waiter| waiter.refused.is_some())
+        self.waiters.borrow().values().any(|waiter| waiter.on_deadlock.is_some())
     }
 
     /// Adds a wait to the local graph. Returns the cycle that it would close, starting with the wait itself.
-    //RENAME note find_cycle
-    fn note(&self, wait: &Wait) -> Option<Vec<Wait>> {
+    fn find_cycle(&self, wait: &Wait) -> Option<Vec<Wait>> {
         let cycle = self.graph.borrow_mut().wait(executor::now(), wait.clone())?;
         Some(std::iter::once(wait.clone()).chain(cycle).collect())
     }
 
     /// Returns all waiters with the same transaction, holder and key as `wait`. A client may send a request twice.
-    //RENAME same duplicates
-    fn same(&self, wait: &Wait) -> Vec<(TimeStamp, u64)> {
-        let waiters = self.own.borrow();
+    fn duplicates(&self, wait: &Wait) -> Vec<(TimeStamp, u64)> {
+        let waiters = self.waiters.borrow();
         let of_txn = waiters.range((wait.txn, 0)..=(wait.txn, u64::MAX));
         let duplicates = of_txn.filter(|(_, waiter)| waiter.wait.holder == wait.holder && waiter.wait.key == wait.key);
         duplicates.map(|(id, _)| *id).collect()
     }
 
-    //RENAME refuse report_deadlock
-    fn refuse(&self, wait: &Wait, cycle: &[Wait]) {
-        for id in self.same(wait) {
-            let on_deadlock = self.own.borrow_mut().get_mut(&id).and_then(|waiter| waiter.refused.take());
+    fn report_deadlock(&self, wait: &Wait, cycle: &[Wait]) {
+        for id in self.duplicates(wait) {
+            let on_deadlock = self.waiters.borrow_mut().get_mut(&id).and_then(|waiter| waiter.on_deadlock.take());
             if let Some(reply) = on_deadlock {
                 reply.send(cycle.to_vec());
             }
         }
     }
 
-    //RENAME tell enqueue
-    fn tell(&self, tp: Tp, wait: &Wait) {
+    fn enqueue(&self, tp: Tp, wait: &Wait) {
         let mut queue = self.queue.borrow_mut();
         if queue.len() >= QUEUE_MAX {
             queue.pop_front();
@@ -145,89 +129,82 @@ impl Detector {
     }
 
     /// Passes a deadlock that the leader found to the waiters.
-    //RENAME take_answer handle_response
-    fn take_answer(&self, response: &DeadlockResponse) {
+    fn handle_response(&self, response: &DeadlockResponse) {
         if let Some(entry) = &response.entry {
             let cycle: Vec<Wait> = response.wait_chain.iter().map(wait_of).collect();
-            self.refuse(&wait_of(entry), &cycle);
+            self.report_deadlock(&wait_of(entry), &cycle);
         }
     }
 
     /// Forgets the leader and marks all waits as unreported.
-    //RENAME forget_told reset
-    fn forget_told(&self) {
+    fn reset(&self) {
         self.queue.borrow_mut().clear();
-        self.own.borrow_mut().values_mut().for_each(|waiter| waiter.told = None);
-        self.place.set(None);
+        self.waiters.borrow_mut().values_mut().for_each(|waiter| waiter.reported_to = None);
+        self.leader.set(None);
     }
 
-    //RENAME known_place cached_leader
-    fn known_place(&self) -> Option<Place> {
-        let (leader, since) = self.place.get()?;
-        (executor::now().since(since) <= PLACE_LASTS).then_some(leader)
+    fn cached_leader(&self) -> Option<DetectorLeader> {
+        let (leader, since) = self.leader.get()?;
+        (executor::now().since(since) <= LEADER_TTL).then_some(leader)
     }
 }
 
 impl Coordinator {
     /// Registers a local lock wait under a unique `id`. If the wait closes a cycle, `on_deadlock` receives the cycle.
-    //RENAME begin_wait add_wait
-    pub(crate) fn begin_wait(self: &Rc<Self>, id: u64, wait: Wait, on_deadlock: Option<Reply<Vec<Wait>>>) {
+    pub(crate) fn add_wait(self: &Rc<Self>, id: u64, wait: Wait, on_deadlock: Option<Reply<Vec<Wait>>>) {
         let (id, needs_detection) = ((wait.txn, id), on_deadlock.is_some());
-        let waiter = Waiting { wait, since: executor::now(), told: None, refused: on_deadlock };
-        self.detector.own.borrow_mut().insert(id, waiter);
+        let waiter = Waiter { wait, since: executor::now(), reported_to: None, on_deadlock };
+        self.detector.waiters.borrow_mut().insert(id, waiter);
         if !needs_detection {
             return;
         }
-        match self.detector.known_place() {
-            Some(leader) => self.submit(leader, id),
-            None => self.look_for_place(),
+        match self.detector.cached_leader() {
+            Some(leader) => self.submit_wait(leader, id),
+            None => self.refresh_detector_leader(),
         }
     }
 
     /// Removes a finished wait.
-    //RENAME end_wait remove_wait
-    pub(crate) fn end_wait(&self, txn: TimeStamp, id: u64) {
+    pub(crate) fn remove_wait(&self, txn: TimeStamp, id: u64) {
         let detector = &self.detector;
-        let Some(Waiting { wait, told: reported_to, .. }) = detector.own.borrow_mut().remove(&(txn, id)) else {
+        let Some(Waiter { wait, reported_to, .. }) = detector.waiters.borrow_mut().remove(&(txn, id)) else {
             return;
         };
-        if !detector.same(&wait).is_empty() {
+        if !detector.duplicates(&wait).is_empty() {
             return;
         }
         match reported_to {
-            Some(Place::Here) => detector.graph.borrow_mut().end_wait(wait.txn, wait.holder, &wait.key),
-            Some(Place::At(_)) => detector.tell(Tp::CleanUpWaitFor, &wait),
+            Some(DetectorLeader::Local) => detector.graph.borrow_mut().end_wait(wait.txn, wait.holder, &wait.key),
+            Some(DetectorLeader::Remote(_)) => detector.enqueue(Tp::CleanUpWaitFor, &wait),
             None => {}
         }
     }
 
-    //RENAME submit submit_wait
-    fn submit(self: &Rc<Self>, leader: Place, id: (TimeStamp, u64)) {
+    fn submit_wait(self: &Rc<Self>, leader: DetectorLeader, id: (TimeStamp, u64)) {
         let detector = &self.detector;
         let wait = {
-            let mut waiters = detector.own.borrow_mut();
-            let Some(waiter) = waiters.get_mut(&id).filter(|waiter| waiter.refused.is_some()) else { return };
-            if waiter.told.replace(leader) == Some(leader) {
+            let mut waiters = detector.waiters.borrow_mut();
+            let Some(waiter) = waiters.get_mut(&id).filter(|waiter| waiter.on_deadlock.is_some()) else { return };
+            if waiter.reported_to.replace(leader) == Some(leader) {
                 return;
             }
             waiter.wait.clone()
         };
         match leader {
-            Place::Here => {
-                if let Some(cycle) = detector.note(&wait) {
-                    detector.refuse(&wait, &cycle);
+            DetectorLeader::Local => {
+                if let Some(cycle) = detector.find_cycle(&wait) {
+                    detector.report_deadlock(&wait, &cycle);
                 }
             }
-            Place::At(store) => {
-                detector.tell(Tp::Detect, &wait);
-                self.keep_line(store);
+            DetectorLeader::Remote(store) => {
+                detector.enqueue(Tp::Detect, &wait);
+                self.ensure_detect_stream(store);
             }
         }
     }
 
     /// Looks up the detector leader and reports all waits to it. Retries until it is found or no waiter is left.
-    //RENAME look_for_place refresh_detector_leader
-    fn look_for_place(self: &Rc<Self>) {
+    fn refresh_detector_leader(self: &Rc<Self>) {
         if self.detector.is_searching.replace(true) {
             return;
         }
@@ -235,18 +212,18 @@ impl Coordinator {
         executor::spawn_local(Class::Foreground, async move {
             let detector = &coordinator.detector;
             while detector.has_listeners() {
-                let Some(leader) = coordinator.find_place().await else {
-                    executor::sleep(PAUSE).await;
+                let Some(leader) = coordinator.find_detector_leader().await else {
+                    executor::sleep(RETRY_PAUSE).await;
                     continue;
                 };
-                detector.place.set(Some((leader, executor::now())));
-                let ids: Vec<_> = detector.own.borrow().keys().copied().collect();
-                ids.into_iter().for_each(|id| coordinator.submit(leader, id));
-                if let Place::At(store) = leader
+                detector.leader.set(Some((leader, executor::now())));
+                let ids: Vec<_> = detector.waiters.borrow().keys().copied().collect();
+                ids.into_iter().for_each(|id| coordinator.submit_wait(leader, id));
+                if let DetectorLeader::Remote(store) = leader
                     && !detector.queue.borrow().is_empty()
                 {
                     // Requests may have been queued while the previous stream was closing.
-                    coordinator.keep_line(store);
+                    coordinator.ensure_detect_stream(store);
                 }
                 break;
             }
@@ -255,63 +232,59 @@ impl Coordinator {
     }
 
     /// Returns the leader of the first region according to its local peer, or else according to PD.
-    //RENAME find_place find_detector_leader
-    async fn find_place(&self) -> Option<Place> {
+    async fn find_detector_leader(&self) -> Option<DetectorLeader> {
         let host = self.host().ok()?;
-        let waiter = self.directory.borrow().within(RegionId(0), b"", &[0]).first().copied();
+        let waiter = self.region_map.borrow().overlapping(RegionId(0), b"", &[0]).first().copied();
         if let Some((region, shard)) = waiter {
             let (reply, response) = reply();
-            host.control(host.core_of(shard), Control::WhoIs { shard, region, reply });
+            host.control(host.core_of(shard), Control::GetPeerView { shard, region, reply });
             if let Some(peer) = response.wait().await.flatten().and_then(|view| view.leader) {
-                return Some(self.place_of(peer.store_id.into()));
+                return Some(self.detector_leader_at(peer.store_id.into()));
             }
         }
         let (_, peer) = self.pd().ok()?.region(Bytes::new()).await.ok()??;
         // Only the local peer can confirm that this node is the leader.
-        peer.map(|peer| self.place_of(peer.store_id.into())).filter(|leader| *leader != Place::Here)
+        peer.map(|peer| self.detector_leader_at(peer.store_id.into())).filter(|leader| *leader != DetectorLeader::Local)
     }
 
     /// Returns whether this node believes that it leads the first region.
     pub(crate) async fn leads_first_region(&self) -> bool {
-        self.find_place().await == Some(Place::Here)
+        self.find_detector_leader().await == Some(DetectorLeader::Local)
     }
 
-    //RENAME place_of detector_leader_at
-    fn place_of(&self, store: StoreId) -> Place {
+    fn detector_leader_at(&self, store: StoreId) -> DetectorLeader {
         match self.host() {
-            Ok(host) if host.node.store == store => Place::Here,
-            _ => Place::At(store),
+            Ok(host) if host.node.store == store => DetectorLeader::Local,
+            _ => DetectorLeader::Remote(store),
         }
     }
 
     /// Opens a stream to `store` unless a stream is already open.
-    //RENAME keep_line ensure_detect_stream
-    fn keep_line(self: &Rc<Self>, store: StoreId) {
-        if self.detector.line.get().is_some() {
+    fn ensure_detect_stream(self: &Rc<Self>, store: StoreId) {
+        if self.detector.stream_to.get().is_some() {
             return;
         }
-        self.detector.line.set(Some(store));
+        self.detector.stream_to.set(Some(store));
         let coordinator = self.clone();
         executor::spawn_local(Class::Foreground, async move {
-            if let Err(status) = coordinator.run_line(store).await {
+            if let Err(status) = coordinator.run_detect_stream(store).await {
                 tracing::debug!(%store, %status, "the stream to the deadlock detector failed");
             }
-            coordinator.detector.forget_told();
-            executor::sleep(PAUSE).await;
-            coordinator.detector.line.set(None);
-            coordinator.look_for_place();
+            coordinator.detector.reset();
+            executor::sleep(RETRY_PAUSE).await;
+            coordinator.detector.stream_to.set(None);
+            coordinator.refresh_detector_leader();
         });
     }
 
-    //RENAME run_line run_detect_stream
-    async fn run_line(&self, store: StoreId) -> Result<(), Status> {
+    async fn run_detect_stream(&self, store: StoreId) -> Result<(), Status> {
         let unknown = || Status::unavailable("the store's address is unknown");
         let shard = self.host().ok().and_then(|host| host.shards().first().cloned()).ok_or_else(unknown)?;
         let channel = shard.outlet.channel(store).await.ok_or_else(unknown)?;
         let (requests, mut responses) = DeadlockClient::new(channel).detect(CallContext::default()).await?;
         loop {
             // The leader has changed.
-            if self.detector.place.get().is_some_and(|(leader, _)| leader != Place::At(store)) {
+            if self.detector.leader.get().is_some_and(|(leader, _)| leader != DetectorLeader::Remote(store)) {
                 return Ok(());
             }
             let next = self.detector.queue.borrow_mut().pop_front();
@@ -321,7 +294,7 @@ impl Coordinator {
             }
             futures_util::select_biased! {
                 response = responses.next().fuse() => match response? {
-                    Some(response) => self.detector.take_answer(&response),
+                    Some(response) => self.detector.handle_response(&response),
                     None => return Ok(()),
                 },
                 () = self.detector.wake.notified().fuse() => {}
@@ -335,30 +308,29 @@ impl Coordinator {
         request: DeadlockRequest,
         reply: Reply<Result<Option<DeadlockResponse>, Status>>,
     ) {
-        match self.detector.known_place() {
-            Some(Place::Here) => reply.send(Ok(self.detect_here(&request))),
+        match self.detector.cached_leader() {
+            Some(DetectorLeader::Local) => reply.send(Ok(self.detect_locally(&request))),
             _ => {
                 let coordinator = self.clone();
                 executor::spawn_local(Class::Foreground, async move {
-                    let leader = coordinator.find_place().await;
-                    if leader != Some(Place::Here) {
+                    let leader = coordinator.find_detector_leader().await;
+                    if leader != Some(DetectorLeader::Local) {
                         let reason = "this store does not lead the first region";
                         return reply.send(Err(Status::new(Code::FailedPrecondition, reason)));
                     }
-                    coordinator.detector.place.set(Some((Place::Here, executor::now())));
-                    reply.send(Ok(coordinator.detect_here(&request)));
+                    coordinator.detector.leader.set(Some((DetectorLeader::Local, executor::now())));
+                    reply.send(Ok(coordinator.detect_locally(&request)));
                 });
             }
         }
     }
 
-    //RENAME detect_here detect_locally
-    fn detect_here(&self, request: &DeadlockRequest) -> Option<DeadlockResponse> {
+    fn detect_locally(&self, request: &DeadlockRequest) -> Option<DeadlockResponse> {
         let entry = request.entry.as_ref()?;
         let wait = wait_of(entry);
         match request.tp() {
             Tp::Detect => {
-                let cycle = self.detector.note(&wait)?;
+                let cycle = self.detector.find_cycle(&wait)?;
                 let deadlock_key = cycle.last().map(|wait| wait.key.clone()).unwrap_or_default();
                 Some(DeadlockResponse {
                     entry: Some(entry.clone()),

@@ -15,8 +15,7 @@ use crate::coordinator::Coordinator;
 use crate::{Node, NodeConfig};
 
 /// The polling interval. Even a fast disk takes longer than this to fill half of the default reserved space.
-//RENAME LOOK_EVERY POLL_INTERVAL
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The space needed to open one shard. RocksDB preallocates 4 MiB for a manifest.
 const START_BYTES: u64 = 8 << 20;
 /// The default reserved space, unless it exceeds a twentieth of the disk.
@@ -42,8 +41,7 @@ pub(crate) struct Space {
 
 impl DiskConfig {
     /// Limits `disk` to the configured capacity, of which the store occupies `used` bytes.
-    //RENAME share limit
-    fn share(&self, disk: Space, used: u64) -> Space {
+    fn limit(&self, disk: Space, used: u64) -> Space {
         if self.capacity_bytes == 0 {
             return disk;
         }
@@ -65,8 +63,7 @@ fn reserve_file(config: &NodeConfig) -> PathBuf {
 }
 
 /// Returns the space of the data directory's file system, or `None` if the query fails.
-//RENAME look query_space
-async fn look(config: &NodeConfig) -> Option<Space> {
+async fn query_space(config: &NodeConfig) -> Option<Space> {
     match executor::fs::disk_space(&config.data_dir).await {
         Ok((capacity, available)) => Some(Space { capacity, available }),
         Err(error) => {
@@ -77,16 +74,14 @@ async fn look(config: &NodeConfig) -> Option<Space> {
 }
 
 /// Deletes the reserve file if the disk is too full to open the shards.
-//RENAME make_room_to_start free_space_for_startup
-pub(crate) async fn make_room_to_start(config: &NodeConfig) {
-    let Some(disk) = look(config).await else { return };
+pub(crate) async fn free_space_for_startup(config: &NodeConfig) {
+    let Some(disk) = query_space(config).await else { return };
     if disk.available < reserve(config, disk.capacity) / 8 {
-        give_up_reserve(config).await;
+        remove_reserve_file(config).await;
     }
 }
 
-//RENAME give_up_reserve remove_reserve_file
-async fn give_up_reserve(config: &NodeConfig) {
+async fn remove_reserve_file(config: &NodeConfig) {
     match executor::fs::remove_file(reserve_file(config)).await {
         Ok(()) => tracing::warn!("deleted the reserve file because the disk is full"),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -95,8 +90,7 @@ async fn give_up_reserve(config: &NodeConfig) {
 }
 
 /// Creates the reserve file unless it exists. Returns false if the caller should retry.
-//RENAME take_reserve create_reserve_file
-async fn take_reserve(config: &NodeConfig, bytes: u64) -> bool {
+async fn create_reserve_file(config: &NodeConfig, bytes: u64) -> bool {
     match executor::fs::allocate(reserve_file(config), bytes).await {
         Ok(()) => true,
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => true,
@@ -110,7 +104,7 @@ async fn take_reserve(config: &NodeConfig, bytes: u64) -> bool {
 /// Returns the store's capacity and free space, as reported to PD.
 pub(crate) async fn space(node: &Node, coordinator: &Coordinator) -> Space {
     let used = coordinator.host().map_or(0, |host| host.node.storage.file_bytes());
-    look(&node.config).await.map_or(Space::default(), |disk| node.config.disk.share(disk, used))
+    query_space(&node.config).await.map_or(Space::default(), |disk| node.config.disk.limit(disk, used))
 }
 
 /// Polls the disk, and publishes changes of its usage level to all cores and to PD.
@@ -139,15 +133,15 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
                 coordinator.wake_store_heartbeat.notify();
             }
             if usage == DiskUsage::Exhausted && before != usage {
-                give_up_reserve(config).await;
+                remove_reserve_file(config).await;
                 has_reserve = false;
             }
             // Create the file only if it fits on top of the reserved space.
             if !has_reserve && usage == DiskUsage::Normal && space.available > reserve.saturating_add(reserve / 4) {
-                let bytes = (reserve / 8).max(START_BYTES * host.node.mail.len() as u64);
-                has_reserve = take_reserve(config, bytes).await;
+                let bytes = (reserve / 8).max(START_BYTES * host.node.mailboxes.len() as u64);
+                has_reserve = create_reserve_file(config, bytes).await;
             }
         }
-        executor::sleep(LOOK_EVERY).await;
+        executor::sleep(POLL_INTERVAL).await;
     }
 }

@@ -8,18 +8,16 @@ use executor::{Class, MailReceiver, Task};
 use proto::deadlock::DeadlockService;
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
-use shard::{Control, CoreHost, CoreMail, compare, destroy_range, moves, note_vote, orders, snapshots};
+use shard::{Control, CoreHost, CoreMessage, compare, destroy_range, moves, orders, record_vote, snapshots};
 
 use crate::coordinator::Coordinator;
 use crate::{Node, status};
 
 /// The maximum number of region reports per message. The reporting task yields after each message.
-//RENAME REPORTS_PER_LETTER REPORTS_PER_MESSAGE
-const REPORTS_PER_LETTER: usize = 256;
+const REPORTS_PER_MESSAGE: usize = 256;
 
 /// A core's mailbox reader, and the gRPC server for the connections that it receives.
-//RENAME Mailroom Dispatcher
-pub(crate) struct Mailroom {
+pub(crate) struct Dispatcher {
     pub(crate) reader: Task<()>,
     /// Keeps `max_ts` synced.
     pub(crate) max_ts_sync: Task<()>,
@@ -28,42 +26,41 @@ pub(crate) struct Mailroom {
 }
 
 /// Starts the dispatcher of `host`'s core. `coordinator` is set only on core 0.
-//RENAME read start
-pub(crate) fn read(
+pub(crate) fn start(
     node: &Arc<Node>,
     host: &Rc<CoreHost>,
     coordinator: Option<&Rc<Coordinator>>,
-    mailbox: MailReceiver<CoreMail>,
-) -> Mailroom {
+    mailbox: MailReceiver<CoreMessage>,
+) -> Dispatcher {
     let service = TikvService::new(host.clone(), &node.config.shard);
     let max_ts_sync = executor::spawn_local(Class::Foreground, service.clone().keep_max_ts_synced());
     let health = net::Health::new();
     let deadlock = DeadlockService::new(Rc::new(DeadlockHandle(host.clone())));
-    let tikv = Forwarding::new(service.clone(), node.config.channels());
+    let tikv = Forwarding::new(service.clone(), node.config.channel_config());
     let router = net::Router::new().add(Rc::new(tikv)).add(Rc::new(deadlock)).add(health.service());
     let metrics = Rc::new(net::NetMetrics::default());
     let server = Rc::new(net::Server::new(Rc::new(router), None, node.config.server.clone(), metrics.clone()));
     let (handler_host, coordinator) = (host.clone(), coordinator.cloned());
     let handler_server = server.clone();
-    let handler = move |message: CoreMail| match message {
-        CoreMail::Connection(connection) => {
+    let handler = move |message: CoreMessage| match message {
+        CoreMessage::Connection(connection) => {
             let server = handler_server.clone();
             executor::spawn_local(Class::Foreground, async move { server.serve_placed(connection).await });
         }
-        CoreMail::Requests { from, requests } => service::serve_remote(&service, from, requests),
-        CoreMail::Control(control) => match *control {
-            control @ Control::MoveActivate { region, .. } => {
+        CoreMessage::Requests { from, requests } => service::serve_remote(&service, from, requests),
+        CoreMessage::Control(control) => match *control {
+            control @ Control::MigrationActivate { region, .. } => {
                 handler_host.invalidate_timestamps(region);
                 moves::handle(&handler_host, control);
             }
-            control @ (Control::Move { .. }
-            | Control::MovePrepare { .. }
-            | Control::MoveCancel { .. }
-            | Control::MoveData { .. }
-            | Control::MoveFlush { .. }
-            | Control::MoveInstall { .. }) => moves::handle(&handler_host, control),
-            Control::Report => report(&handler_host),
-            Control::Order(operator) => orders::begin(&handler_host, operator),
+            control @ (Control::Migrate { .. }
+            | Control::MigrationPrepare { .. }
+            | Control::MigrationCancel { .. }
+            | Control::MigrationData { .. }
+            | Control::MigrationFlush { .. }
+            | Control::MigrationInstall { .. }) => moves::handle(&handler_host, control),
+            Control::Report => report_regions(&handler_host),
+            Control::Operator(operator) => orders::spawn(&handler_host, operator),
             // Raft messages are routed to the region's core, or to core 0 if the region is unknown.
             Control::Raft(message) => match (handler_host.local(RegionId(message.region_id)), &coordinator) {
                 (Err(_), Some(coordinator)) if handler_host.route(RegionId(message.region_id)) == CoreId(0) => {
@@ -71,24 +68,25 @@ pub(crate) fn read(
                 }
                 _ => handler_host.deliver(message),
             },
-            control @ (Control::SnapshotTable { .. }
-            | Control::SnapshotInstall { .. }
-            | Control::SnapshotDrop { .. }) => snapshots::handle(&handler_host, control),
-            Control::VoidMerge { shard, region, target } => {
+            control
+            @ (Control::SnapshotSst { .. } | Control::SnapshotInstall { .. } | Control::SnapshotDrop { .. }) => {
+                snapshots::handle(&handler_host, control)
+            }
+            Control::RollbackMerge { shard, region, target } => {
                 if let Some(shard) = handler_host.shard(shard) {
-                    shard.void_merge(region, target);
+                    shard.rollback_merge(region, target);
                 }
             }
-            Control::SourceEnded { shard, region, source, peer } => {
+            Control::MergeSourceDestroyed { shard, region, source, peer } => {
                 if let Some(shard) = handler_host.shard(shard) {
-                    shard.source_ended(region, source, peer);
+                    shard.merge_source_destroyed(region, source, peer);
                 }
             }
-            Control::NoteVote { vote, reply } => note_vote(&handler_host, vote, reply),
-            Control::WhoIs { shard, region, reply } => {
+            Control::RecordVote { vote, reply } => record_vote(&handler_host, vote, reply),
+            Control::GetPeerView { shard, region, reply } => {
                 reply.send(handler_host.shard(shard).and_then(|shard| shard.peer_of(region)));
             }
-            Control::End { shard, region, peer, reply } => {
+            Control::DestroyPeer { shard, region, peer, reply } => {
                 let shard = handler_host.shard(shard);
                 executor::spawn_local(Class::Background, async move {
                     if let Some(shard) = shard
@@ -99,9 +97,11 @@ pub(crate) fn read(
                     reply.send(());
                 });
             }
-            Control::DestroyRange { start, end, reply } => destroy_range::begin(&handler_host, start, end, reply),
-            Control::TxnStatus(statuses) => service.note_fates(&statuses),
-            Control::SafeTs { start, end, reply } => reply.send(service.least_safe_ts(&start, &end)),
+            Control::DestroyRange { start, end, reply } => {
+                destroy_range::start_destroy_range(&handler_host, start, end, reply)
+            }
+            Control::TxnStatus(statuses) => service.record_txn_statuses(&statuses),
+            Control::SafeTs { start, end, reply } => reply.send(service.min_safe_ts(&start, &end)),
             Control::Resolve { fresh, reply } => {
                 let service = service.clone();
                 executor::spawn_local(Class::Background, async move { reply.send(service.resolve(fresh).await) });
@@ -111,10 +111,10 @@ pub(crate) fn read(
                 handler_host.shards().iter().for_each(|shard| shard.raise_safe_point(safe_point.clone()));
             }
             Control::ComputeHash { region, safe_point, reply } => {
-                compare::begin(&handler_host, region, safe_point, reply);
+                compare::start(&handler_host, region, safe_point, reply);
             }
-            Control::TakeWork { reply } => {
-                reply.send(handler_host.shards().iter().flat_map(|shard| shard.take_work()).collect());
+            Control::TakeLoad { reply } => {
+                reply.send(handler_host.shards().iter().flat_map(|shard| shard.take_load()).collect());
             }
             Control::Describe { reply } => {
                 let core = handler_host.core;
@@ -123,8 +123,8 @@ pub(crate) fn read(
             Control::Metrics { reply } => {
                 let mut text = status::metrics_text(&handler_host, &metrics, &service);
                 if let Some(coordinator) = &coordinator {
-                    coordinator.pd_events.metrics_text(&mut text);
-                    coordinator.balancing.metrics_text(&mut text);
+                    coordinator.pd_metrics.metrics_text(&mut text);
+                    coordinator.balancer.metrics_text(&mut text);
                 }
                 reply.send(text);
             }
@@ -134,22 +134,21 @@ pub(crate) fn read(
                 }
             }
         },
-        CoreMail::Replies(_) => {}
+        CoreMessage::Replies(_) => {}
     };
-    let reader = executor::spawn_local(Class::Foreground, host.clone().read_mail(mailbox, handler));
-    Mailroom { max_ts_sync, reader, server, health }
+    let reader = executor::spawn_local(Class::Foreground, host.clone().run_mailbox(mailbox, handler));
+    Dispatcher { max_ts_sync, reader, server, health }
 }
 
 /// Sends the reports of this core's leaders to the coordinator, in batches because there may be thousands.
-//RENAME report report_regions
-fn report(host: &Rc<CoreHost>) {
+fn report_regions(host: &Rc<CoreHost>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         for shard in host.shards() {
             host.control(CoreId(0), Control::Sizes(shard.follower_sizes()));
             let mut from = RegionId(0);
             loop {
-                let (reports, next) = shard.reports(from, REPORTS_PER_LETTER);
+                let (reports, next) = shard.reports(from, REPORTS_PER_MESSAGE);
                 if !reports.is_empty() {
                     host.control(CoreId(0), Control::Heartbeats(reports));
                 }

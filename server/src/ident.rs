@@ -141,11 +141,11 @@ impl NodeIdent {
 /// file. If the disk is too full for that, the start is not reported to PD.
 pub(crate) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let config = &node.config;
-    let cores = u32::try_from(node.mail.len()).unwrap_or(1);
+    let cores = u32::try_from(node.mailboxes.len()).unwrap_or(1);
     let ident = match NodeIdent::load(&config.data_dir).await? {
         Some(ident) => {
             ident.check(pd.cluster_id(), config.api)?;
-            refuse_other_folders(&ident, config, pd).await?;
+            check_data_dir(&ident, config, pd).await?;
             ident
         }
         None => NodeIdent {
@@ -176,8 +176,7 @@ pub(crate) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, O
 
 /// Rejects a data directory that lacks the shards of a registered store, or that predates the store's last start. Its
 /// peers would have lost votes and log entries.
-//RENAME refuse_other_folders check_data_dir
-async fn refuse_other_folders(ident: &NodeIdent, config: &NodeConfig, pd: &PdClient) -> Result<(), NodeError> {
+async fn check_data_dir(ident: &NodeIdent, config: &NodeConfig, pd: &PdClient) -> Result<(), NodeError> {
     let registered = match pd.store(ident.store_id).await {
         Ok(registered) => registered,
         // The store was never registered.
@@ -198,28 +197,26 @@ async fn refuse_other_folders(ident: &NodeIdent, config: &NodeConfig, pd: &PdCli
 mod tests {
     use super::*;
 
-    //RENAME known registered
-    fn known(start_timestamp: u64) -> metapb::Store {
+    fn registered(start_timestamp: u64) -> metapb::Store {
         metapb::Store { start_timestamp: start_timestamp as i64, ..Default::default() }
     }
 
-    //RENAME folder ident
-    fn folder(start_timestamp: u64) -> NodeIdent {
+    fn ident(start_timestamp: u64) -> NodeIdent {
         let api = api_name(ApiMode::V1).into();
         NodeIdent { format: 1, cluster_id: 7, store_id: 1, api, shards: 2, starts: 3, start_timestamp }
     }
 
     #[test]
     fn old_copy_is_stale_but_a_restart_is_not() {
-        let copy = folder(100);
+        let copy = ident(100);
         // Includes a restart within the same second, and one after the clock was set back.
         for now in [100, 50, 500] {
             let started = copy.started(1, now);
             assert_eq!((started.shards, started.starts), (2, 4));
             assert!(started.start_timestamp > copy.start_timestamp && started.start_timestamp >= now);
-            assert!(copy.is_stale(&known(started.start_timestamp)), "the copy lacks the start at {now}");
+            assert!(copy.is_stale(&registered(started.start_timestamp)), "the copy lacks the start at {now}");
             // PD knows this start, or the previous one if the node crashed before registering.
-            assert!(!started.is_stale(&known(started.start_timestamp)) && !started.is_stale(&known(100)));
+            assert!(!started.is_stale(&registered(started.start_timestamp)) && !started.is_stale(&registered(100)));
         }
     }
 
@@ -227,7 +224,7 @@ mod tests {
     fn file_without_a_start_timestamp_is_accepted() {
         let text = r#"{"format":1,"cluster_id":7,"store_id":1,"api":"V1","shards":2,"starts":3}"#;
         let older: NodeIdent = serde_json::from_str(text).expect("an older version's file parses");
-        assert_eq!(older, folder(0));
-        assert!(!older.is_stale(&known(100)));
+        assert_eq!(older, ident(0));
+        assert!(!older.is_stale(&registered(100)));
     }
 }

@@ -34,11 +34,11 @@ mod pd;
 mod shutdown;
 mod status;
 
-pub use config::{MAILBOX_LETTERS, MemoryBudget, NodeConfig};
+pub use config::{DEFAULT_MAILBOX_CAPACITY, MemoryBudget, NodeConfig};
 pub use core_main::run_core;
 pub use disk_monitor::DiskConfig;
 pub use error::NodeError;
 pub use ident::{IdentError, NodeIdent};
-pub use log_repair::examine_node;
+pub use log_repair::check_node_logs;
 pub use node::{EngineSource, Node, NodeReady, shard_dir};
 pub use status::StatusReport;

@@ -9,7 +9,7 @@ use executor::Class;
 use futures_util::future::LocalBoxFuture;
 use proto::metapb;
 use raftlog::LogConfig;
-use shard::{Acceptance, DamageReport, OpenError, examine};
+use shard::{Acceptance, CorruptionReport, OpenError, inspect_corruption};
 
 use crate::{EngineSource, NodeError, NodeIdent, shard_dir};
 
@@ -18,13 +18,12 @@ use crate::{EngineSource, NodeError, NodeIdent, shard_dir};
 ///
 /// # Errors
 /// Returns [`NodeError`] if a shard cannot be opened, the directory is in use, or no node has ever used it.
-//RENAME examine_node check_node_logs
-pub fn examine_node<'a>(
+pub fn check_node_logs<'a>(
     data_dir: &'a Path,
     source: Arc<dyn EngineSource>,
     log: &'a LogConfig,
     accept: Option<&'a [metapb::Region]>,
-) -> LocalBoxFuture<'a, Result<Vec<(ShardId, DamageReport)>, NodeError>> {
+) -> LocalBoxFuture<'a, Result<Vec<(ShardId, CorruptionReport)>, NodeError>> {
     Box::pin(async move {
         let io = |what: &str| {
             let what = format!("{what} {}", data_dir.display());
@@ -42,7 +41,7 @@ pub fn examine_node<'a>(
         let check = async |shard: ShardId, engine: &Engine, accept: Option<&Acceptance>| {
             let dir = shard_dir(data_dir, shard);
             let (log_dir, snap_dir) = (dir.join("log"), dir.join("snap"));
-            examine(shard, ident.store_id.into(), engine, &log_dir, &snap_dir, log.clone(), accept).await
+            inspect_corruption(shard, ident.store_id.into(), engine, &log_dir, &snap_dir, log.clone(), accept).await
         };
         let mut reports = Vec::new();
         for (shard, engine) in &engines {

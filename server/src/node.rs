@@ -16,7 +16,7 @@ use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::Engine;
 use executor::{MailReceiver, MailSender};
 use shard::directory::{Claim, Tombstones};
-use shard::{CoreMail, NodeShared};
+use shard::{CoreMessage, NodeShared};
 
 use crate::{NodeConfig, NodeIdent};
 
@@ -30,8 +30,7 @@ pub trait EngineSource: Send + Sync + 'static {
     /// Receives the wall-clock time periodically, for TTL expiry.
     fn tick(&self, _unix_seconds: u64) {}
     /// Called when a peer becomes leader. Tests use it to check that a term has only one leader.
-    //RENAME leads on_leader
-    fn leads(&self, _region: RegionId, _peer: PeerId, _term: u64) {}
+    fn on_leader(&self, _region: RegionId, _peer: PeerId, _term: u64) {}
 }
 
 /// The description of a node that is ready to serve.
@@ -53,8 +52,7 @@ pub struct NodeReady {
 
 /// A start-up or shutdown command from the coordinator to a core.
 pub(crate) enum ToCore {
-    //RENAME Begin Open
-    Begin { shared: Arc<NodeShared>, shards: u32, ident: NodeIdent },
+    Open { shared: Arc<NodeShared>, shards: u32, ident: NodeIdent },
     Serve { erase: Vec<(ShardId, RegionId)>, routes: Vec<(RegionId, Option<ShardId>)> },
     Close,
 }
@@ -63,29 +61,24 @@ pub(crate) enum ToCore {
 pub(crate) enum FromCore {
     Opened {
         claims: Vec<Claim>,
-        //RENAME buried tombstones
-        buried: Tombstones,
+        tombstones: Tombstones,
         /// Shards whose logs are corrupt and accept no records.
-        //RENAME damaged corrupt
-        damaged: Vec<ShardId>,
+        corrupt: Vec<ShardId>,
         /// Peers that are known only from those logs.
         lost: Vec<(RegionId, PeerId)>,
     },
     Started,
     Failed,
     /// The core has transferred every leader that another node can take, or has timed out.
-    //RENAME HandedOver LeadersEvicted
-    HandedOver(CoreId),
+    LeadersEvicted(CoreId),
     /// The core has no RPCs in flight, or has exited.
     Drained(CoreId),
 }
 
 /// The receivers that a core takes when it starts.
 pub(crate) struct CoreStart {
-    //RENAME begin commands
-    pub(crate) begin: MailReceiver<ToCore>,
-    //RENAME mail mailbox
-    pub(crate) mail: MailReceiver<CoreMail>,
+    pub(crate) commands: MailReceiver<ToCore>,
+    pub(crate) mailbox: MailReceiver<CoreMessage>,
 }
 
 /// The state that all cores of a node share.
@@ -93,16 +86,12 @@ pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) source: Arc<dyn EngineSource>,
     pub(crate) io: executor::Io,
-    //RENAME mail mailboxes
-    pub(crate) mail: Vec<MailSender<CoreMail>>,
-    //RENAME begin to_cores
-    pub(crate) begin: Vec<MailSender<ToCore>>,
-    //RENAME up to_coordinator
-    pub(crate) up: MailSender<FromCore>,
+    pub(crate) mailboxes: Vec<MailSender<CoreMessage>>,
+    pub(crate) to_cores: Vec<MailSender<ToCore>>,
+    pub(crate) to_coordinator: MailSender<FromCore>,
     starts: Mutex<Vec<Option<CoreStart>>>,
     pub(crate) from_cores: Mutex<Option<MailReceiver<FromCore>>>,
-    //RENAME ready on_ready
-    pub(crate) ready: Box<dyn Fn(NodeReady) + Send + Sync>,
+    pub(crate) on_ready: Box<dyn Fn(NodeReady) + Send + Sync>,
     failure: Mutex<Option<String>>,
     pub(crate) connections: Vec<net::ConnectionCounter>,
 }
@@ -117,24 +106,24 @@ impl Node {
     ) -> Arc<Node> {
         let cores = config.cores.max(1);
         let (mailboxes, mailbox_receivers): (Vec<_>, Vec<_>) =
-            (0..cores).map(|_| executor::mailbox(config.mailbox_letters)).unzip();
+            (0..cores).map(|_| executor::mailbox(config.mailbox_capacity)).unzip();
         let (to_cores, command_receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| executor::mailbox(4)).unzip();
         let (to_coordinator, from_cores) = executor::mailbox(cores * 4);
         let starts = mailbox_receivers
             .into_iter()
             .zip(command_receivers)
-            .map(|(mailbox, commands)| Some(CoreStart { begin: commands, mail: mailbox }))
+            .map(|(mailbox, commands)| Some(CoreStart { commands, mailbox }))
             .collect();
         Arc::new(Node {
             config,
             source,
             io,
-            mail: mailboxes,
-            begin: to_cores,
-            up: to_coordinator,
+            mailboxes,
+            to_cores,
+            to_coordinator,
             starts: Mutex::new(starts),
             from_cores: Mutex::new(Some(from_cores)),
-            ready: Box::new(on_ready),
+            on_ready: Box::new(on_ready),
             failure: Mutex::new(None),
             connections: (0..cores).map(|_| net::ConnectionCounter::new()).collect(),
         })

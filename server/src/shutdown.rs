@@ -7,18 +7,15 @@ use base::CoreId;
 use executor::MailReceiver;
 use shard::CoreHost;
 
-use crate::dispatch::Mailroom;
+use crate::dispatch::Dispatcher;
 use crate::node::{FromCore, Node, ToCore};
 
 /// The time limit for leader eviction. A transfer takes a few round trips. Regions that are still led by this node
 /// afterwards hold an election once it is gone.
-//RENAME LIMIT EVICT_LIMIT
-pub(crate) const LIMIT: Duration = Duration::from_secs(3);
-//RENAME ROUND POLL_INTERVAL
-const ROUND: Duration = Duration::from_millis(20);
+pub(crate) const EVICT_LIMIT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the node stays up without leaders, so that it can redirect clients to the new ones.
-//RENAME LAST_WORDS REDIRECT_PERIOD
-const LAST_WORDS: Duration = Duration::from_millis(100);
+const REDIRECT_PERIOD: Duration = Duration::from_millis(100);
 /// The maximum number of transfers that a shard starts per round. Each makes another node campaign.
 const LEADERS_PER_ROUND: usize = 64;
 
@@ -30,17 +27,16 @@ pub(crate) const DRAIN_GRACE: Duration = Duration::from_secs(1);
 
 /// Transfers all leaders of this core to responsive, up-to-date followers. Returns immediately if no leader can be
 /// transferred, as in a single-node cluster.
-//RENAME hand_over evict_leaders
-pub(crate) async fn hand_over(host: &CoreHost) {
-    let deadline = executor::now() + LIMIT;
+pub(crate) async fn evict_leaders(host: &CoreHost) {
+    let deadline = executor::now() + EVICT_LIMIT;
     let mut initial = None;
     let mut quiet_since = None;
     loop {
-        let left: usize = host.shards().iter().map(|shard| shard.hand_leaders_over(LEADERS_PER_ROUND)).sum();
+        let left: usize = host.shards().iter().map(|shard| shard.evict_leaders(LEADERS_PER_ROUND)).sum();
         let (initial, now) = (*initial.get_or_insert(left), executor::now());
         // Transfers to this node may still be in flight. Those leaders are evicted too.
         quiet_since = (left == 0).then(|| quiet_since.unwrap_or(now));
-        let is_done = initial == 0 || quiet_since.is_some_and(|since| now.since(since) >= LAST_WORDS);
+        let is_done = initial == 0 || quiet_since.is_some_and(|since| now.since(since) >= REDIRECT_PERIOD);
         if is_done || now >= deadline {
             if initial > 0 {
                 let handed_over = initial.saturating_sub(left);
@@ -48,27 +44,26 @@ pub(crate) async fn hand_over(host: &CoreHost) {
             }
             return;
         }
-        executor::sleep(ROUND).await;
+        executor::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Finishes the RPCs on this core's connections, then waits for the other cores, whose RPCs may need this core's
 /// shards.
-pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Mailroom, commands: &mut MailReceiver<ToCore>) {
+pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Dispatcher, commands: &mut MailReceiver<ToCore>) {
     dispatcher.health.stop();
     let left = dispatcher.server.stop(DRAIN_LIMIT).await;
     if left > 0 {
         tracing::warn!(core = core.0, connections = left, "closed connections whose RPCs outlasted the shutdown limit");
     }
     // If core 0 has exited, no `Close` command will arrive.
-    if node.up.send(FromCore::Drained(core)).await.is_ok() {
+    if node.to_coordinator.send(FromCore::Drained(core)).await.is_ok() {
         let _ = executor::timeout(DRAIN_LIMIT + 2 * DRAIN_GRACE, commands.recv()).await;
     }
 }
 
 /// Waits until every core has evicted its leaders or exited. Adds the drained cores to `drained`.
-//RENAME all_handed_over wait_all_evicted
-pub(crate) async fn all_handed_over(
+pub(crate) async fn wait_all_evicted(
     from_cores: &mut MailReceiver<FromCore>,
     drained: &mut BTreeSet<CoreId>,
     cores: usize,
@@ -76,7 +71,7 @@ pub(crate) async fn all_handed_over(
     let mut evicted = BTreeSet::new();
     while evicted.len() < cores {
         match from_cores.recv().await {
-            Some(FromCore::HandedOver(core)) => drop(evicted.insert(core)),
+            Some(FromCore::LeadersEvicted(core)) => drop(evicted.insert(core)),
             Some(FromCore::Drained(core)) => {
                 evicted.insert(core);
                 drained.insert(core);
@@ -88,8 +83,11 @@ pub(crate) async fn all_handed_over(
 }
 
 /// Waits until every core has reported that it has no RPCs in flight.
-//RENAME all_drained wait_all_drained
-pub(crate) async fn all_drained(from_cores: &mut MailReceiver<FromCore>, drained: &mut BTreeSet<CoreId>, cores: usize) {
+pub(crate) async fn wait_all_drained(
+    from_cores: &mut MailReceiver<FromCore>,
+    drained: &mut BTreeSet<CoreId>,
+    cores: usize,
+) {
     while drained.len() < cores {
         match from_cores.recv().await {
             Some(FromCore::Drained(core)) => drop(drained.insert(core)),

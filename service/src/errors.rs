@@ -12,7 +12,7 @@ pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
             out.store_not_match =
                 Some(errorpb::StoreNotMatch { request_store_id: request.0, actual_store_id: actual.0 });
         }
-        RegionError::RegionNotFound(region) | RegionError::Moving(region) => {
+        RegionError::RegionNotFound(region) | RegionError::InTransition(region) => {
             out.message = format!("region {region} is not found");
             out.region_not_found = Some(errorpb::RegionNotFound { region_id: region.0 });
         }
@@ -68,7 +68,8 @@ pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
         RegionError::MaxTimestampNotSynced(_) => {
             out.max_timestamp_not_synced = Some(errorpb::MaxTimestampNotSynced {});
         }
-        RegionError::Damaged(_) | RegionError::Diverged(_) | RegionError::InvalidMaxTs(_) | RegionError::Closing => {}
+        RegionError::LogCorrupt(_) | RegionError::Diverged(_) | RegionError::InvalidMaxTs(_) | RegionError::Closing => {
+        }
     }
     out
 }
@@ -101,7 +102,7 @@ mod tests {
         let not_found =
             errorpb::Error { region_not_found: Some(errorpb::RegionNotFound { region_id: 7 }), ..Default::default() };
         check(RegionError::RegionNotFound(REGION), "region 7 is not found", not_found.clone());
-        check(RegionError::Moving(REGION), "region 7 is not found", not_found);
+        check(RegionError::InTransition(REGION), "region 7 is not found", not_found);
 
         let error = RegionError::StoreNotMatch { request: StoreId(4), actual: StoreId(1) };
         let store_not_match = Some(errorpb::StoreNotMatch { request_store_id: 4, actual_store_id: 1 });
@@ -184,7 +185,7 @@ mod tests {
     fn errors_without_a_field_have_only_a_message() {
         check(RegionError::Closing, "TiKV is Closing", errorpb::Error::default());
         check(RegionError::InvalidMaxTs(99), "invalid max_ts update", errorpb::Error::default());
-        check(RegionError::Damaged(REGION), "region 7", errorpb::Error::default());
+        check(RegionError::LogCorrupt(REGION), "region 7", errorpb::Error::default());
         check(RegionError::Diverged(REGION), "region 7", errorpb::Error::default());
     }
 }

@@ -9,7 +9,7 @@ use proto::kvrpcpb::Context;
 
 use crate::request::Request;
 use crate::response::Outcome;
-use shard::Latched;
+use shard::LatchGuard;
 
 impl Request {
     /// Waits for the latches of `keys`.
@@ -20,7 +20,7 @@ impl Request {
         &mut self,
         context: &Context,
         keys: impl IntoIterator<Item = &'k [u8]>,
-    ) -> Outcome<Latched> {
+    ) -> Outcome<LatchGuard> {
         let latches = self.service.host.latches.clone();
         let mut acquire = pin!(latches.lock(keys).fuse());
         loop {
@@ -35,9 +35,9 @@ impl Request {
     /// Checks that this peer serves the region of `context`, then waits until the region's status changes.
     async fn region_changed(&mut self, context: &Context) -> Outcome<()> {
         let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
-        let status = shard.standing(region);
+        let status = shard.region_status(region);
         self.leader_snapshot(context).await?;
-        shard.stands_otherwise(region, status).await;
+        shard.wait_for_status_change(region, status).await;
         Ok(())
     }
 }

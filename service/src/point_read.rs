@@ -95,7 +95,7 @@ impl Request {
             Ok(found) if !self.service.response_quota.has_space(bytes(&found)) => needed = bytes(&found),
             other => return Ok(other?),
         }
-        let (work, view) = (Arc::new(work), view.at(Tier::Disk));
+        let (work, view) = (Arc::new(work), view.with_tier(Tier::Disk));
         loop {
             if needed > 0 {
                 self.wait_for_quota().await?;

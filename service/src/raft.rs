@@ -7,14 +7,14 @@ use proto::raft_serverpb::{Done, RaftMessage};
 use proto::rpc::{CallContext, Code, Inbound, Outbound, RawInbound, RawOutbound, Status};
 use proto::tikvpb::BatchRaftMessage;
 
-use shard::{CLUSTER, CoreHost, RECIPIENT, SMALL_BATCH_BYTES, snapshots};
+use shard::{CLUSTER_ID_KEY, CoreHost, SMALL_BATCH_BYTES, TO_STORE_ID_KEY, snapshots};
 
 /// Messages to receive before yielding to other tasks.
 const MESSAGES_PER_PASS: usize = 256;
 
 /// Returns whether the caller is a store of another cluster. This happens when an address is reused.
 pub(super) fn is_from_other_cluster(cluster: ClusterId, cx: &CallContext) -> bool {
-    let Some(remote_cluster) = cx.metadata.get_str(CLUSTER).filter(|id| *id != cluster.to_string()) else {
+    let Some(remote_cluster) = cx.metadata.get_str(CLUSTER_ID_KEY).filter(|id| *id != cluster.to_string()) else {
         return false;
     };
     tracing::warn!(peer = ?cx.peer, local_cluster = %cluster, remote_cluster, "rejected a store of another cluster");
@@ -23,7 +23,7 @@ pub(super) fn is_from_other_cluster(cluster: ClusterId, cx: &CallContext) -> boo
 
 /// Returns whether the caller names a recipient other than `store`. Older nodes name none.
 pub(super) fn is_misaddressed(store: StoreId, cx: &CallContext) -> bool {
-    cx.metadata.get_str(RECIPIENT).is_some_and(|recipient| recipient != store.to_string())
+    cx.metadata.get_str(TO_STORE_ID_KEY).is_some_and(|recipient| recipient != store.to_string())
 }
 
 /// The error for a misaddressed call. It closes the stream, and the sender then resolves the address with PD again.

@@ -17,7 +17,7 @@ use crate::metrics::count;
 use crate::response::{CommandError, ErrorResponse, Outcome, response_too_large};
 use crate::tracker::Tracker;
 use engine::{RegionView, Tier};
-use shard::{Answered, ApiMode, RegionError, RegionRead, Row, Shard, check_store};
+use shard::{ApiMode, RegionError, RegionRead, RemoteResponse, Row, Shard, check_store};
 
 /// How long a request waits for its region to finish merging. Most merges take milliseconds. A rejected client would
 /// back off for longer or give up, as client-rust does after ten errors.
@@ -49,7 +49,7 @@ impl Request {
         tag: u32,
         body: Bytes,
         handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<R> + 'static,
-    ) -> LocalFuture<Answered>
+    ) -> LocalFuture<RemoteResponse>
     where
         M: prost::Message + Default + 'static,
         R: ErrorResponse + 'static,
@@ -64,7 +64,7 @@ impl Request {
         tag: u32,
         body: Bytes,
         handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<R>,
-    ) -> Answered
+    ) -> RemoteResponse
     where
         M: prost::Message + Default,
         R: ErrorResponse,
@@ -72,7 +72,7 @@ impl Request {
         let bytes = body.len();
         let message = match M::decode(body) {
             Ok(message) => message,
-            Err(error) => return Answered::Malformed(error.to_string()),
+            Err(error) => return RemoteResponse::Malformed(error.to_string()),
         };
         self.tracker.started = executor::now();
         let service = self.service.clone();
@@ -88,20 +88,22 @@ impl Request {
                 }
                 response
             }
-            Err(CommandError::Region(RegionError::Moving(region))) => return Answered::Moving(region),
+            Err(CommandError::Region(RegionError::InTransition(region))) => {
+                return RemoteResponse::InTransition(region);
+            }
             Err(CommandError::Region(RegionError::Merging(region))) if now.since(self.tracker.arrived) < MERGE_WAIT => {
-                return Answered::Moving(region);
+                return RemoteResponse::InTransition(region);
             }
             // The region migrated to another core after it was routed. Nothing was proposed.
             Err(CommandError::Region(RegionError::RegionNotFound(region)))
                 if self.service.host.route(region) != self.service.host.core =>
             {
-                return Answered::Moving(region);
+                return RemoteResponse::InTransition(region);
             }
             Err(CommandError::Region(RegionError::Undetermined)) => {
                 count(&self.service.metrics.undetermined);
                 self.service.metrics.observe(tag, 1, &self.tracker, now);
-                return Answered::Undetermined;
+                return RemoteResponse::Undetermined;
             }
             Err(CommandError::Region(error)) => {
                 count(&self.service.metrics.region_errors);
@@ -116,7 +118,7 @@ impl Request {
             Err(CommandError::Key(error)) => R::key(*error),
         };
         self.service.metrics.observe(tag, 1, &self.tracker, now);
-        Answered::Bytes(self.service.response_quota.track(response.encode_to_vec()))
+        RemoteResponse::Bytes(self.service.response_quota.track(response.encode_to_vec()))
     }
 
     /// Returns the earlier of the RPC's deadline and the command's.
@@ -139,7 +141,7 @@ impl Request {
     /// Returns the response to a failed read. If this replica is corrupt and others exist, the client is redirected.
     fn read_failure<R: ErrorResponse>(&self, error: String) -> R {
         let is_replicated =
-            |region: &RegionId| self.service.host.local(*region).is_ok_and(|shard| shard.begin_repair(*region));
+            |region: &RegionId| self.service.host.local(*region).is_ok_and(|shard| shard.start_repair(*region));
         match self.region.get().filter(|_| error.contains("Corruption")).filter(is_replicated) {
             Some(region) => {
                 let not_leader = region_error(RegionError::NotLeader { region, leader: None });
@@ -172,7 +174,7 @@ impl Request {
         ts: TimeStamp,
     ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         let shard = self.shard(context)?;
-        shard.lease(RegionId(context.region_id)).await?;
+        shard.wait_for_lease(RegionId(context.region_id)).await?;
         let read = shard.read(context, ts)?;
         self.tracker.snapshot = executor::now();
         Ok((shard, read))

@@ -23,7 +23,7 @@ use crate::request::Request;
 use crate::response::encode_region_error;
 use crate::tracker::Tracker;
 use crate::{TikvService, batch, errors, txn, undetermined};
-use shard::{Answered, RegionError, RemoteRequest};
+use shard::{RegionError, RemoteRequest, RemoteResponse};
 
 /// How long a request is retried while its region migrates or the target mailbox is full.
 const REROUTE_LIMIT: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ impl TikvService {
         body: Bytes,
         arrived: Instant,
         deadline: Option<Instant>,
-    ) -> LocalFuture<Answered> {
+    ) -> LocalFuture<RemoteResponse> {
         let tracker = Tracker { arrived, started: arrived, ..Default::default() };
         txn::execute(Request::new(self.clone(), deadline, tracker), tag, body)
     }
@@ -60,27 +60,30 @@ impl TikvService {
                 count(&self.metrics.hops);
                 let (sender, receiver) = oneshot::channel();
                 // The send fails if the client has disconnected.
-                match self.host.ask(core, (tag, body.clone()), arrived, deadline, |result| drop(sender.send(result))) {
+                match self
+                    .host
+                    .forward(core, (tag, body.clone()), arrived, deadline, |result| drop(sender.send(result)))
+                {
                     // A core that has stopped may have executed the request.
-                    Ok(()) => receiver.await.unwrap_or(Answered::Undetermined),
+                    Ok(()) => receiver.await.unwrap_or(RemoteResponse::Undetermined),
                     Err(_full) => {
                         is_full = true;
-                        Answered::Moving(region)
+                        RemoteResponse::InTransition(region)
                     }
                 }
             };
             match result {
-                Answered::Bytes(response) => return Ok(response),
-                Answered::Undetermined => return undetermined::response(tag),
-                Answered::Malformed(reason) => return Err(Status::internal(format!("request: {reason}"))),
-                Answered::Moving(_) => {}
+                RemoteResponse::Bytes(response) => return Ok(response),
+                RemoteResponse::Undetermined => return undetermined::response(tag),
+                RemoteResponse::Malformed(reason) => return Err(Status::internal(format!("request: {reason}"))),
+                RemoteResponse::InTransition(_) => {}
             }
             let now = executor::now();
             let is_expired = deadline.is_some_and(|deadline| now + backoff >= deadline);
             if is_expired || now.since(arrived) >= REROUTE_LIMIT {
                 let error = if is_expired {
                     RegionError::DeadlineExceeded
-                } else if self.host.node.mail[usize::from(core.0)].is_closed() {
+                } else if self.host.node.mailboxes[usize::from(core.0)].is_closed() {
                     RegionError::RegionNotFound(region)
                 } else if is_full {
                     RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 50 }
@@ -116,7 +119,7 @@ pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<Remot
             match service.put_group(&puts, |request| &request.body, arrived).await {
                 Some(response) => {
                     for request in &puts.requests {
-                        service.host.reply(from, request.token, Answered::Bytes(response.clone()));
+                        service.host.reply(from, request.token, RemoteResponse::Bytes(response.clone()));
                     }
                 }
                 None => serve_each(&service, from, puts.requests),
@@ -128,7 +131,7 @@ pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<Remot
         let responses = service.get_group(&gets, |request| &request.body, gets.requests[0].arrived);
         for (request, response) in gets.requests.into_iter().zip(responses) {
             match response {
-                Some(response) => service.host.reply(from, request.token, Answered::Bytes(response)),
+                Some(response) => service.host.reply(from, request.token, RemoteResponse::Bytes(response)),
                 None => singles.push(request),
             }
         }

@@ -59,7 +59,7 @@ impl Request {
                 Err(error) => return Err(error.into()),
             }
         }
-        let view = view.at(Tier::Disk);
+        let view = view.with_tier(Tier::Disk);
         // Short scans are often repeated, so they fill the block cache. A long scan would evict useful blocks.
         let (mut fills_cache, mut slices) = (read.fills_cache, SLICES_ON_CORE);
         loop {

@@ -6,7 +6,7 @@ use proto::kvrpcpb as kv;
 
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
-use shard::{SplitError, cuts_inside, split_at};
+use shard::{SplitError, split_at, split_keys_inside};
 
 impl Request {
     pub(crate) async fn split_region(&mut self, message: kv::SplitRegionRequest) -> Outcome<kv::SplitRegionResponse> {
@@ -18,7 +18,7 @@ impl Request {
         let key = |key: &Bytes| if encoded { base::codec::memcomparable(key) } else { key.to_vec() };
         let bounds =
             shard.safe_bounds(self.service.host.node.api, &read.region, requested.iter().map(key).collect()).await;
-        let keys = cuts_inside(&read.region, bounds.map_err(CommandError::Request)?);
+        let keys = split_keys_inside(&read.region, bounds.map_err(CommandError::Request)?);
         if keys.is_empty() {
             return Err(CommandError::Request("no split key is inside the region".into()));
         }

@@ -65,8 +65,7 @@ impl TikvService {
     }
 
     /// Adds broadcast transaction statuses to this core's cache.
-    //RENAME note_fates record_txn_statuses
-    pub fn note_fates(&self, statuses: &[kvrpcpb::TxnStatus]) {
+    pub fn record_txn_statuses(&self, statuses: &[kvrpcpb::TxnStatus]) {
         let mut cache = self.txn_statuses.borrow_mut();
         // Copy on write: reads in progress keep the old cache.
         let cache = Arc::make_mut(cache.get_or_insert_default());
@@ -111,7 +110,7 @@ impl TikvService {
 
     /// Sends a request to every core and collects the responses.
     async fn broadcast<T: Send + 'static>(&self, message: impl Fn(Reply<T>) -> Control) -> Result<Vec<T>, String> {
-        self.host.ask_all(message).await.ok_or_else(|| "TiKV is Closing".into())
+        self.host.request_all(message).await.ok_or_else(|| "TiKV is Closing".into())
     }
 
     /// Rejects a request that carries another cluster's id.

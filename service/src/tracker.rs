@@ -5,7 +5,7 @@ use std::time::Duration;
 use base::Instant;
 use proto::kvrpcpb;
 
-use shard::Done;
+use shard::WriteResponse;
 
 /// The timings and work of one request, for execution details, histograms and the slow log.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,7 +29,7 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    pub(crate) fn record_write(&mut self, done: &Done) {
+    pub(crate) fn record_write(&mut self, done: &WriteResponse) {
         self.write = Some((done.proposed, done.persisted, done.applied));
     }
 

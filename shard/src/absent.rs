@@ -24,7 +24,7 @@ use raftstore::eraftpb::{Message, MessageType};
 use super::host::CoreHost;
 use super::mail::Reply;
 use super::shard::{Input, Shard};
-use super::turn::{ShardFailure, Turn, log_failed};
+use super::turn::{RaftLoop, ShardFailure, log_failed};
 use raftlog::{HardState, RaftLog, Record};
 
 /// Maximum number of tracked regions. Uninitialized peers of further regions do not vote.
@@ -32,8 +32,7 @@ const REGIONS_MAX: usize = 10_000;
 
 /// A vote cast on behalf of an uninitialized peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME AbsentVote UninitializedVote
-pub struct AbsentVote {
+pub struct UninitializedVote {
     /// The region.
     pub region: RegionId,
     /// The voter.
@@ -46,44 +45,39 @@ pub struct AbsentVote {
 
 /// The regions that send messages to uninitialized peers on this node.
 #[derive(Debug, Default)]
-//RENAME AbsentPeers UninitializedPeers
-pub struct AbsentPeers {
-    //RENAME asking regions
-    asking: BTreeMap<RegionId, Asking>,
+pub struct UninitializedPeers {
+    regions: BTreeMap<RegionId, UninitializedPeer>,
 }
 
 #[derive(Clone, Copy, Debug)]
-//RENAME Asking UninitializedPeer
-struct Asking {
+struct UninitializedPeer {
     /// When this node last saw a leader's message for the region, or first learned of the region.
     leaderless_since: Instant,
     /// The last term in which the peer voted. Messages of earlier terms get no response.
-    //RENAME voted voted_term
-    voted: u64,
+    voted_term: u64,
 }
 
-impl AbsentPeers {
+impl UninitializedPeers {
     /// Returns the response to `request`, if an uninitialized peer may send one, and the vote that it grants. All
     /// shards must persist the vote before the response is sent. `timeout` is the election timeout. `awaits_split`
     /// returns whether a local region may still create the peer by a split; that peer then votes itself.
-    //RENAME answer respond
-    pub fn answer(
+    pub fn respond(
         &mut self,
         request: &RaftMessage,
         store: StoreId,
         timeout: Duration,
         awaits_split: impl FnOnce() -> bool,
-    ) -> Option<(RaftMessage, Option<AbsentVote>)> {
+    ) -> Option<(RaftMessage, Option<UninitializedVote>)> {
         let (from, to) = (request.from_peer?, request.to_peer?);
         if to.store_id != store.0 || request.is_tombstone {
             return None;
         }
         let message = Message::decode(request.message.clone()).ok()?;
         let (region, now) = (RegionId(request.region_id), executor::now());
-        let mut untracked = Asking { leaderless_since: now, voted: 0 };
-        let is_tracked = self.asking.len() < REGIONS_MAX || self.asking.contains_key(&region);
-        let state = if is_tracked { self.asking.entry(region).or_insert(untracked) } else { &mut untracked };
-        if message.term < state.voted {
+        let mut untracked = UninitializedPeer { leaderless_since: now, voted_term: 0 };
+        let is_tracked = self.regions.len() < REGIONS_MAX || self.regions.contains_key(&region);
+        let state = if is_tracked { self.regions.entry(region).or_insert(untracked) } else { &mut untracked };
+        if message.term < state.voted_term {
             return None;
         }
         let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
@@ -105,8 +99,13 @@ impl AbsentPeers {
             }
             MessageType::MsgRequestPreVote => MessageType::MsgRequestPreVoteResponse,
             MessageType::MsgRequestVote => {
-                state.voted = message.term;
-                vote = Some(AbsentVote { region, peer: PeerId(to.id), term: message.term, candidate: PeerId(from.id) });
+                state.voted_term = message.term;
+                vote = Some(UninitializedVote {
+                    region,
+                    peer: PeerId(to.id),
+                    term: message.term,
+                    candidate: PeerId(from.id),
+                });
                 MessageType::MsgRequestVoteResponse
             }
             _ => return None,
@@ -125,18 +124,17 @@ impl AbsentPeers {
 
     /// Stops tracking `region`, whose peer has been created.
     pub fn forget(&mut self, region: RegionId) {
-        self.asking.remove(&region);
+        self.regions.remove(&region);
     }
 }
 
 /// Persists `vote` on every shard of this core, and replies whether all of them accepted it.
-//RENAME note_vote record_vote
-pub fn note_vote(host: &CoreHost, vote: AbsentVote, reply: Reply<bool>) {
+pub fn record_vote(host: &CoreHost, vote: UninitializedVote, reply: Reply<bool>) {
     let shards: Vec<Rc<Shard>> = host.shards();
     executor::spawn_local(Class::Raft, async move {
         for shard in shards {
             let (sender, receiver) = oneshot::channel();
-            shard.push(Input::NoteVote { vote, reply: sender });
+            shard.push(Input::RecordVote { vote, reply: sender });
             if receiver.await != Ok(true) {
                 return reply.send(false);
             }
@@ -150,17 +148,17 @@ impl Shard {
     /// Replies `false` if the peer exists, was destroyed, or has voted for another candidate in that term.
     pub(crate) fn step_vote(
         &self,
-        vote: &AbsentVote,
+        vote: &UninitializedVote,
         reply: oneshot::Sender<bool>,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let AbsentVote { region, peer, term, candidate } = *vote;
+        let UninitializedVote { region, peer, term, candidate } = *vote;
         let is_destroyed = self.tombstones.borrow().get(&region).is_some_and(|last| last.peer >= peer);
         let is_ingesting = turn.ingesting.as_ref().is_some_and(|ingesting| ingesting.region() == region);
         let exists = is_ingesting || self.peers.borrow().contains_key(&region);
         let logged = log.peer(region).filter(|logged| logged.peer >= peer);
-        let is_other = logged.is_some_and(|logged| logged.peer > peer || logged.damaged);
+        let is_other = logged.is_some_and(|logged| logged.peer > peer || logged.is_corrupt);
         let before = logged.and_then(|logged| logged.hard_state).unwrap_or_default();
         let has_voted = before.term > term || (before.term == term && ![0, candidate.0].contains(&before.vote));
         if is_destroyed || exists || is_other || has_voted {
@@ -204,8 +202,12 @@ mod tests {
         }
     }
 
-    fn respond(peers: &mut AbsentPeers, kind: MessageType, timeout: Duration) -> Option<(Message, Option<AbsentVote>)> {
-        let (response, vote) = peers.answer(&request(kind), StoreId(2), timeout, || false)?;
+    fn respond(
+        peers: &mut UninitializedPeers,
+        kind: MessageType,
+        timeout: Duration,
+    ) -> Option<(Message, Option<UninitializedVote>)> {
+        let (response, vote) = peers.respond(&request(kind), StoreId(2), timeout, || false)?;
         assert_eq!(
             (response.from_peer.map(|peer| peer.id), response.to_peer.map(|peer| peer.id)),
             (Some(21), Some(11))
@@ -215,20 +217,20 @@ mod tests {
 
     #[test]
     fn an_uninitialized_peer_rejects_appends_and_confirms_no_reads() {
-        let mut peers = AbsentPeers::default();
+        let mut peers = UninitializedPeers::default();
         let (append, _) = respond(&mut peers, MessageType::MsgAppend, TIMEOUT).expect("a response");
         assert!(append.reject);
         assert_eq!((append.msg_type(), append.index, append.reject_hint), (MessageType::MsgAppendResponse, 40, 0));
         let (heartbeat, _) = respond(&mut peers, MessageType::MsgHeartbeat, TIMEOUT).expect("a response");
         assert!(heartbeat.context.is_empty(), "the response must not confirm a read");
         assert_eq!(respond(&mut peers, MessageType::MsgTimeoutNow, TIMEOUT), None);
-        let misrouted = peers.answer(&request(MessageType::MsgAppend), StoreId(3), TIMEOUT, || false);
+        let misrouted = peers.respond(&request(MessageType::MsgAppend), StoreId(3), TIMEOUT, || false);
         assert_eq!(misrouted, None, "the message is for another store");
     }
 
     #[test]
     fn an_uninitialized_peer_votes_after_an_election_timeout_without_a_leader() {
-        let mut peers = AbsentPeers::default();
+        let mut peers = UninitializedPeers::default();
         for kind in [MessageType::MsgRequestPreVote, MessageType::MsgRequestVote] {
             assert_eq!(respond(&mut peers, kind, TIMEOUT), None);
         }
@@ -236,8 +238,11 @@ mod tests {
         assert_eq!((pre.msg_type(), pre.reject, vote), (MessageType::MsgRequestPreVoteResponse, false, None));
         let (real, vote) = respond(&mut peers, MessageType::MsgRequestVote, Duration::ZERO).expect("a response");
         assert_eq!((real.msg_type(), real.reject, real.term), (MessageType::MsgRequestVoteResponse, false, 8));
-        assert_eq!(vote, Some(AbsentVote { region: RegionId(1), peer: PeerId(21), term: 8, candidate: PeerId(11) }));
-        let soon = peers.answer(&request(MessageType::MsgRequestVote), StoreId(2), Duration::ZERO, || true);
+        assert_eq!(
+            vote,
+            Some(UninitializedVote { region: RegionId(1), peer: PeerId(21), term: 8, candidate: PeerId(11) })
+        );
+        let soon = peers.respond(&request(MessageType::MsgRequestVote), StoreId(2), Duration::ZERO, || true);
         assert_eq!(soon, None, "a split will create the peer, which then votes itself");
     }
 }

@@ -10,12 +10,12 @@ use raftstore::epoch::{CommandKind, check_epoch};
 use raftstore::eraftpb::{ConfChangeV2, Entry};
 use raftstore::flashback;
 
-use super::chain::Effects;
+use super::chain::HashingBatch;
 use super::error::RegionError;
-use super::flashback::refusal;
-use super::membership::changes_of;
+use super::flashback::flashback_error;
+use super::membership::peer_changes;
 use super::meta::PeerMeta;
-use super::stats::Written;
+use super::stats::WriteStats;
 use engine::{EncodedBatch, data_range};
 
 /// The outcome of applying an entry.
@@ -44,8 +44,7 @@ pub(crate) enum Outcome {
         expiry: u64,
     },
     /// A conf change.
-    //RENAME Members ConfChange
-    Members {
+    ConfChange {
         /// The change to pass to Raft.
         change: ConfChangeV2,
         /// The region with its new peers.
@@ -62,14 +61,12 @@ pub(crate) struct Applied {
     /// The part of `bytes` in the lock and write CFs.
     pub(crate) txn_bytes: u64,
     /// Hash of the written data, for the apply hash.
-    //RENAME sum write_hash
-    sum: u64,
+    write_hash: u64,
 }
 
 impl Applied {
-    //RENAME nothing without_writes
-    fn nothing(outcome: Outcome) -> Applied {
-        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, sum: 0 }
+    fn without_writes(outcome: Outcome) -> Applied {
+        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, write_hash: 0 }
     }
 }
 
@@ -85,14 +82,14 @@ pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut Encode
     meta.applied_index = entry.index;
     meta.applied_term = entry.term;
     let applied = match command {
-        Command::Empty => Applied::nothing(Outcome::Done),
+        Command::Empty => Applied::without_writes(Outcome::Done),
         Command::Write(write) => match check_changes(meta, &write.header, &write.ops) {
-            Err(error) => Applied::nothing(Outcome::Refused(error)),
+            Err(error) => Applied::without_writes(Outcome::Refused(error)),
             Ok(()) => write_ops(&write.ops, batch, meta),
         },
         Command::Admin(admin) => apply_admin(meta, *admin),
     };
-    meta.chain.link(entry.index, &applied.outcome, applied.sum);
+    meta.apply_hash.add_entry(entry.index, &applied.outcome, applied.write_hash);
     applied
 }
 
@@ -126,7 +123,7 @@ pub(crate) fn check_header(meta: &PeerMeta, header: &Header, kind: CommandKind) 
         return Err(epoch_not_match(meta, vec![(*meta.region).clone()]));
     }
     if !flashback::takes(&meta.region, kind, header.flags) {
-        return Err(refusal(&meta.region));
+        return Err(flashback_error(&meta.region));
     }
     Ok(())
 }
@@ -161,40 +158,39 @@ pub(crate) fn check_changes(
 }
 
 fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &mut PeerMeta) -> Applied {
-    let (mut applied, mut written) = (Applied::nothing(Outcome::Done), Written::default());
-    let mut batch = Effects::new(batch);
+    let (mut applied, mut written) = (Applied::without_writes(Outcome::Done), WriteStats::default());
+    let mut batch = HashingBatch::new(batch);
     for op in ops {
         match op {
             WriteOp::Put { cf, key, value } => {
-                batch.put_data(family(*cf), key, value);
+                batch.put_data(to_cf(*cf), key, value);
                 let bytes = (key.len() + value.len()) as u64;
                 applied.bytes += bytes;
                 applied.txn_bytes += if *cf == CfName::Default { 0 } else { bytes };
                 applied.keys += 1;
-                written.put(family(*cf), key, bytes);
+                written.put(to_cf(*cf), key, bytes);
             }
             WriteOp::Delete { cf, key } => {
-                batch.delete_data(family(*cf), key);
-                written.delete(family(*cf));
+                batch.delete_data(to_cf(*cf), key);
+                written.delete(to_cf(*cf));
                 applied.keys += 1;
             }
             WriteOp::DeleteRange { notify_only: true, .. } => {}
             WriteOp::DeleteRange { cf, start, end, .. } => {
                 let end = if end.is_empty() { &meta.region.end_key[..] } else { end };
                 let (start, end) = data_range(start, end);
-                batch.delete_range(family(*cf), &start, &end);
+                batch.delete_range(to_cf(*cf), &start, &end);
                 if start < end {
                     written.delete_range(start, end);
                 }
             }
         }
     }
-    meta.note_written(written);
-    Applied { sum: batch.sum, ..applied }
+    meta.record_writes(written);
+    Applied { write_hash: batch.hash, ..applied }
 }
 
-//RENAME family to_cf
-fn family(name: CfName) -> Cf {
+fn to_cf(name: CfName) -> Cf {
     match name {
         CfName::Default => Cf::Default,
         CfName::Lock => Cf::Lock,
@@ -205,36 +201,36 @@ fn family(name: CfName) -> Cf {
 fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
     let kind = CommandKind::Admin(admin.request.cmd_type());
     if let Err(error) = check_header(meta, &admin.header, kind) {
-        return Applied::nothing(Outcome::Refused(error));
+        return Applied::without_writes(Outcome::Refused(error));
     }
     if let Some(outcome) = merge_step(meta, &admin.request) {
-        return Applied::nothing(outcome);
+        return Applied::without_writes(outcome);
     }
     if let Some(prepare) = admin.request.prepare_flashback {
-        return Applied::nothing(Outcome::Flashback(flashback::prepare(&meta.region, prepare.start_ts)));
+        return Applied::without_writes(Outcome::Flashback(flashback::prepare(&meta.region, prepare.start_ts)));
     }
     if admin.request.finish_flashback.is_some() {
-        return Applied::nothing(Outcome::Flashback(flashback::finish(&meta.region)));
+        return Applied::without_writes(Outcome::Flashback(flashback::finish(&meta.region)));
     }
     if admin.request.cmd_type() == proto::raft_cmdpb::AdminCmdType::ComputeHash {
         let request = admin.request.compute_hash.unwrap_or_default();
         let safe_point = request.context.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
         let expiry =
             request.context.get(8..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
-        return Applied::nothing(Outcome::Hash { safe_point, expiry });
+        return Applied::without_writes(Outcome::Hash { safe_point, expiry });
     }
-    if let (Some(changes), Some(change)) = (changes_of(&admin.request), admin.conf_change) {
+    if let (Some(changes), Some(change)) = (peer_changes(&admin.request), admin.conf_change) {
         let next = raftstore::membership::change_peers(&meta.region, &changes);
-        return Applied::nothing(match next {
-            Ok(region) => Outcome::Members { change, region },
+        return Applied::without_writes(match next {
+            Ok(region) => Outcome::ConfChange { change, region },
             Err(_) => Outcome::Refused(RegionError::StaleCommand),
         });
     }
     let split = admin.request.splits.as_ref().map(|splits| raftstore::split::split_region(&meta.region, splits));
     match split {
-        Some(Ok(regions)) => Applied::nothing(Outcome::Split(regions)),
+        Some(Ok(regions)) => Applied::without_writes(Outcome::Split(regions)),
         // Every replica returns the same error.
-        _ => Applied::nothing(Outcome::Refused(RegionError::StaleCommand)),
+        _ => Applied::without_writes(Outcome::Refused(RegionError::StaleCommand)),
     }
 }
 
@@ -286,7 +282,7 @@ pub(crate) fn apply_split(
             meta.approximate_bytes = bytes;
             meta.approximate_keys = keys;
             meta.put_all(batch);
-        } else if let Some(mut child) = PeerMeta::first(region, store) {
+        } else if let Some(mut child) = PeerMeta::initial(region, store) {
             child.approximate_bytes = bytes;
             child.approximate_keys = keys;
             child.stats = meta.stats.clone();

@@ -27,46 +27,40 @@ use super::peer::{PeerState, Phase};
 use super::shard::{Shard, add};
 
 /// Lifetime of an unreleased permit. The last phase of a migration takes seconds on a slow disk.
-//RENAME LEAVE_LASTS PERMIT_TTL
-const LEAVE_LASTS: Duration = Duration::from_secs(30);
-//RENAME ANSWER_WAIT RESPONSE_TIMEOUT
-const ANSWER_WAIT: Duration = Duration::from_millis(100);
+const PERMIT_TTL: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A message between a follower and its leader. Encoded as a tag byte and the request id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Word PermitMessage
-enum Word {
-    //RENAME Ask Request
-    Ask(u64),
-    //RENAME Answer Response
-    Answer {
+enum PermitMessage {
+    Request(u64),
+    Response {
         id: u64,
         granted: bool,
     },
     /// The migration has finished or was cancelled.
-    //RENAME Back Release
-    Back,
+    Release,
 }
 
-impl Word {
+impl PermitMessage {
     fn encode(self) -> Bytes {
         let (kind, id) = match self {
-            Word::Ask(id) => (b'a', id),
-            Word::Answer { id, granted: true } => (b'y', id),
-            Word::Answer { id, granted: false } => (b'n', id),
-            Word::Back => (b'b', 0),
+            PermitMessage::Request(id) => (b'a', id),
+            PermitMessage::Response { id, granted: true } => (b'y', id),
+            PermitMessage::Response { id, granted: false } => (b'n', id),
+            PermitMessage::Release => (b'b', 0),
         };
         [&[kind][..], &id.to_be_bytes()].concat().into()
     }
 
-    fn decode(bytes: &[u8]) -> Option<Word> {
+    fn decode(bytes: &[u8]) -> Option<PermitMessage> {
         let (kind, id) = bytes.split_first()?;
         let id = u64::from_be_bytes(id.try_into().ok()?);
         match kind {
-            b'a' => Some(Word::Ask(id)),
-            b'y' => Some(Word::Answer { id, granted: true }),
-            b'n' => Some(Word::Answer { id, granted: false }),
-            b'b' => Some(Word::Back),
+            b'a' => Some(PermitMessage::Request(id)),
+            b'y' => Some(PermitMessage::Response { id, granted: true }),
+            b'n' => Some(PermitMessage::Response { id, granted: false }),
+            b'b' => Some(PermitMessage::Release),
             _ => None,
         }
     }
@@ -74,20 +68,16 @@ impl Word {
 
 /// A peer's permit state: the permits that it has granted as leader, and its own pending request.
 #[derive(Default)]
-//RENAME Away MigrationPermits
-pub(crate) struct Away {
+pub(crate) struct MigrationPermits {
     granted: BTreeMap<u64, Instant>,
-    //RENAME asked pending
-    asked: Option<(u64, oneshot::Sender<bool>)>,
+    pending: Option<(u64, oneshot::Sender<bool>)>,
     /// The leader has yet to be sent a release.
-    //RENAME is_back needs_release
-    is_back: bool,
+    needs_release: bool,
 }
 
-impl Away {
+impl MigrationPermits {
     /// Returns whether `peer` holds an unexpired permit.
-    //RENAME is is_granted
-    pub(crate) fn is(&self, peer: u64, now: Instant) -> bool {
+    pub(crate) fn is_granted(&self, peer: u64, now: Instant) -> bool {
         self.granted.get(&peer).is_some_and(|until| now < *until)
     }
 }
@@ -96,9 +86,9 @@ impl PeerState {
     /// Returns whether this leader keeps a quorum while `peer_id` migrates. With two voters neither can be spared, so
     /// one may migrate if both are available, and writes wait meanwhile.
     fn can_spare(&self, peer_id: u64, now: Instant) -> bool {
-        let is_available = |id: u64| !self.away.is(id, now);
+        let is_available = |id: u64| !self.permits.is_granted(id, now);
         let has_two_voters = raftstore::conf_state(&self.meta.region).voters.len() == 2;
-        self.leads()
+        self.is_leader()
             && keeps_quorum(self, &self.meta.region, |id| is_available(id) && (has_two_voters || id != peer_id))
     }
 
@@ -107,8 +97,7 @@ impl PeerState {
         self.can_spare(self.meta.peer.id, executor::now())
     }
 
-    //RENAME word permit_message
-    fn word(&self, to: metapb::Peer, payload: Word) -> (StoreId, raft_serverpb::RaftMessage) {
+    fn permit_message(&self, to: metapb::Peer, payload: PermitMessage) -> (StoreId, raft_serverpb::RaftMessage) {
         let region = &self.meta.region;
         let message = raft_serverpb::RaftMessage {
             region_id: region.id,
@@ -127,8 +116,7 @@ impl Shard {
     ///
     /// # Errors
     /// [`RegionError::NotLeader`] if no leader is known, or this peer is the leader.
-    //RENAME ask_for_leave request_permit
-    pub(crate) async fn ask_for_leave(&self, region: RegionId) -> Result<bool, RegionError> {
+    pub(crate) async fn request_permit(&self, region: RegionId) -> Result<bool, RegionError> {
         let receiver = {
             let mut peers = self.peers.borrow_mut();
             let peer = peers.get_mut(&region).ok_or(RegionError::RegionNotFound(region))?;
@@ -136,58 +124,57 @@ impl Shard {
             let leader = leader.ok_or(RegionError::NotLeader { region, leader: None })?;
             let id = executor::with_rng(base::Prng::next_u64);
             let (sender, receiver) = oneshot::channel();
-            peer.away.asked = Some((id, sender));
-            let (to, message) = peer.word(leader, Word::Ask(id));
+            peer.permits.pending = Some((id, sender));
+            let (to, message) = peer.permit_message(leader, PermitMessage::Request(id));
             self.outlet.send_raft(to, message);
             receiver
         };
-        Ok(matches!(executor::timeout(ANSWER_WAIT, receiver).await, Ok(Ok(true))))
+        Ok(matches!(executor::timeout(RESPONSE_TIMEOUT, receiver).await, Ok(Ok(true))))
     }
 
     /// Releases the peer's permit after its migration has finished or was cancelled.
-    //RENAME come_back release_permit
-    pub(crate) fn come_back(&self, peer: &mut PeerState) {
-        peer.away.is_back = true;
-        self.tell_back(peer);
+    pub(crate) fn release_permit(&self, peer: &mut PeerState) {
+        peer.permits.needs_release = true;
+        self.send_permit_release(peer);
     }
 
     /// Sends a pending release, if a leader is known.
-    //RENAME tell_back send_permit_release
-    pub(crate) fn tell_back(&self, peer: &mut PeerState) {
-        if let Some(leader) = peer.leader_peer().filter(|_| peer.away.is_back) {
-            peer.away.is_back = false;
+    pub(crate) fn send_permit_release(&self, peer: &mut PeerState) {
+        if let Some(leader) = peer.leader_peer().filter(|_| peer.permits.needs_release) {
+            peer.permits.needs_release = false;
             if leader.id != peer.meta.peer.id {
-                let (to, message) = peer.word(leader, Word::Back);
+                let (to, message) = peer.permit_message(leader, PermitMessage::Release);
                 self.outlet.send_raft(to, message);
             }
         }
     }
 
     /// Handles a permit message from another peer.
-    //RENAME step_away step_permit
-    pub(crate) fn step_away(&self, peer: &mut PeerState, from: metapb::Peer, payload: &[u8]) {
+    pub(crate) fn step_permit(&self, peer: &mut PeerState, from: metapb::Peer, payload: &[u8]) {
         let is_peer = peer.meta.region.peers.iter().any(|other| other.id == from.id);
-        let Some(payload) = Word::decode(payload).filter(|_| is_peer && peer.phase == Phase::Serving) else { return };
+        let Some(payload) = PermitMessage::decode(payload).filter(|_| is_peer && peer.phase == Phase::Serving) else {
+            return;
+        };
         let now = executor::now();
         match payload {
-            Word::Ask(id) => {
+            PermitMessage::Request(id) => {
                 let granted = peer.can_spare(from.id, now);
                 if granted {
-                    peer.away.granted.retain(|_, until| now < *until);
-                    peer.away.granted.insert(from.id, now + LEAVE_LASTS);
+                    peer.permits.granted.retain(|_, until| now < *until);
+                    peer.permits.granted.insert(from.id, now + PERMIT_TTL);
                 }
                 let total = if granted { &self.metrics.leave_granted_total } else { &self.metrics.leave_refused_total };
                 add(total, 1);
                 tracing::debug!(region = peer.meta.region.id, peer = %PeerId(from.id), granted, "migration permit requested");
-                let (to, message) = peer.word(from, Word::Answer { id, granted });
+                let (to, message) = peer.permit_message(from, PermitMessage::Response { id, granted });
                 self.outlet.send_raft(to, message);
             }
-            Word::Answer { id, granted } => {
-                if let Some((_, sender)) = peer.away.asked.take_if(|(pending_id, _)| *pending_id == id) {
+            PermitMessage::Response { id, granted } => {
+                if let Some((_, sender)) = peer.permits.pending.take_if(|(pending_id, _)| *pending_id == id) {
                     let _ = sender.send(granted);
                 }
             }
-            Word::Back => drop(peer.away.granted.remove(&from.id)),
+            PermitMessage::Release => drop(peer.permits.granted.remove(&from.id)),
         }
     }
 }
@@ -198,12 +185,12 @@ mod tests {
 
     #[test]
     fn permit_messages_round_trip() {
-        let responses = [true, false].map(|granted| Word::Answer { id: 7, granted });
-        for message in [Word::Ask(u64::MAX), Word::Back].into_iter().chain(responses) {
-            assert_eq!(Word::decode(&message.encode()), Some(message));
+        let responses = [true, false].map(|granted| PermitMessage::Response { id: 7, granted });
+        for message in [PermitMessage::Request(u64::MAX), PermitMessage::Release].into_iter().chain(responses) {
+            assert_eq!(PermitMessage::decode(&message.encode()), Some(message));
         }
         for malformed in [&b""[..], b"a", b"z12345678", b"a123456789"] {
-            assert_eq!(Word::decode(malformed), None);
+            assert_eq!(PermitMessage::decode(malformed), None);
         }
     }
 }

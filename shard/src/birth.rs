@@ -13,30 +13,27 @@ use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard};
 
 /// Delay before each retry. After the last one, Raft's election timeout takes over.
-//RENAME WAITS_MS RETRY_DELAYS_MS
-const WAITS_MS: [u64; 5] = [10, 20, 40, 80, 160];
+const RETRY_DELAYS_MS: [u64; 5] = [10, 20, 40, 80, 160];
 
 impl Shard {
     /// Retries the first campaign of `child` until it has a leader or an election has started.
-    //RENAME campaign_again retry_campaign
-    pub(crate) fn campaign_again(self: &Rc<Self>, child: &PeerState) {
+    pub(crate) fn retry_campaign(self: &Rc<Self>, child: &PeerState) {
         let (region, term, shard) = (RegionId(child.meta.region.id), child.raft.term(), Rc::downgrade(self));
         executor::spawn_local(Class::Foreground, async move {
-            for delay in WAITS_MS {
+            for delay in RETRY_DELAYS_MS {
                 executor::sleep(Duration::from_millis(delay)).await;
                 let Some(shard) = shard.upgrade() else { return };
                 // A pre-vote keeps the term, so a higher term means that an election has started.
-                if !shard.peers.borrow().get(&region).is_some_and(|peer| is_waiting(peer, term)) {
+                if !shard.peers.borrow().get(&region).is_some_and(|peer| awaits_election(peer, term)) {
                     return;
                 }
-                shard.push(Input::Lead(region));
+                shard.push(Input::ForceCampaign(region));
             }
             tracing::debug!(%region, "new region has no leader after its initial campaigns");
         });
     }
 }
 
-//RENAME is_waiting awaits_election
-fn is_waiting(peer: &PeerState, term: u64) -> bool {
+fn awaits_election(peer: &PeerState, term: u64) -> bool {
     peer.phase == Phase::Serving && peer.leader.is_none() && peer.raft.term() == term
 }

@@ -32,22 +32,19 @@ use super::apply::Outcome;
 use super::error::RegionError;
 use super::meta::{INITIAL_INDEX, PeerMeta};
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::{Shard, add};
 use super::stats::StatsRecord;
 use engine::EncodedBatch;
 
 /// Entries between two checkpoints. Checkpoints let peers with different applied indexes compare their hashes.
-//RENAME MARK_EVERY CHECKPOINT_INTERVAL
-const MARK_EVERY: u64 = 64;
+const CHECKPOINT_INTERVAL: u64 = 64;
 /// Checkpoints that a peer keeps. A report about an older one cannot be verified.
-//RENAME MARKS CHECKPOINT_COUNT
-const MARKS: usize = 16;
+const CHECKPOINT_COUNT: usize = 16;
 
 /// The apply hash as stored in records and sent in messages.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-//RENAME ChainRecord ApplyHashRecord
-pub struct ChainRecord {
+pub struct ApplyHashRecord {
     /// Identifies where the hash started. Only hashes with the same origin are comparable.
     #[prost(fixed64, tag = "1")]
     pub origin: u64,
@@ -61,8 +58,7 @@ pub struct ChainRecord {
 pub(crate) struct ApplyExtra {
     /// The hash at the applied index, if known.
     #[prost(message, optional, tag = "1000")]
-    //RENAME chain apply_hash
-    pub(crate) chain: Option<ChainRecord>,
+    pub(crate) apply_hash: Option<ApplyHashRecord>,
     /// Size and garbage statistics at the applied index. Absent in data written by release 0.1.0.
     #[prost(message, optional, tag = "1001")]
     pub(crate) stats: Option<StatsRecord>,
@@ -70,8 +66,7 @@ pub(crate) struct ApplyExtra {
 
 /// A peer's apply hash, sent in `RaftMessage.extra_ctx` of heartbeats and heartbeat responses.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-//RENAME Claim HashReport
-pub(crate) struct Claim {
+pub(crate) struct HashReport {
     #[prost(fixed64, tag = "1")]
     origin: u64,
     /// The sender's applied index.
@@ -81,56 +76,49 @@ pub(crate) struct Claim {
     hash: u64,
     /// The index of the sender's last checkpoint; 0 if it has none.
     #[prost(uint64, tag = "4")]
-    //RENAME mark checkpoint
-    mark: u64,
+    checkpoint: u64,
     #[prost(fixed64, tag = "5")]
-    //RENAME mark_hash checkpoint_hash
-    mark_hash: u64,
+    checkpoint_hash: u64,
     /// Set by a leader: the index up to which a majority of voters is known to have its hash.
     #[prost(uint64, tag = "6")]
-    //RENAME backed confirmed_index
-    backed: u64,
+    confirmed_index: u64,
 }
 
 /// The running hash up to a peer's applied index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Chain ApplyHash
-pub(crate) struct Chain {
+pub(crate) struct ApplyHash {
     /// Identifies where the hash started; 0 if the hash is unknown.
     origin: u64,
     hash: u64,
 }
 
-impl Chain {
-    pub(crate) const UNKNOWN: Chain = Chain { origin: 0, hash: 0 };
+impl ApplyHash {
+    pub(crate) const UNKNOWN: ApplyHash = ApplyHash { origin: 0, hash: 0 };
 
     /// Returns the hash of a region that has applied no entry.
-    //RENAME born initial
-    pub(crate) fn born(region: RegionId) -> Chain {
-        Chain { origin: 1, hash: hash::fold(0, region.0) }
+    pub(crate) fn initial(region: RegionId) -> ApplyHash {
+        ApplyHash { origin: 1, hash: hash::fold(0, region.0) }
     }
 
     /// Returns the new hash that a leader of `term` starts after entry `index`.
-    //RENAME begun started_at
-    fn begun(index: u64, term: u64) -> Chain {
+    fn started_at(index: u64, term: u64) -> ApplyHash {
         // The term makes the origin unique to this leader.
         let origin = hash::fold(index, term).max(2);
-        Chain { origin, hash: origin }
+        ApplyHash { origin, hash: origin }
     }
 
     /// Decodes a record. Without one, the hash is known only for a region in its initial state.
-    //RENAME of_record from_record
-    pub(crate) fn of_record(record: Option<ChainRecord>, region: RegionId, applied: u64) -> Chain {
+    pub(crate) fn from_record(record: Option<ApplyHashRecord>, region: RegionId, applied: u64) -> ApplyHash {
         match record {
-            Some(ChainRecord { origin, hash }) => Chain { origin, hash },
-            None if applied == INITIAL_INDEX => Chain::born(region),
-            None => Chain::UNKNOWN,
+            Some(ApplyHashRecord { origin, hash }) => ApplyHash { origin, hash },
+            None if applied == INITIAL_INDEX => ApplyHash::initial(region),
+            None => ApplyHash::UNKNOWN,
         }
     }
 
-    pub(crate) fn record(self) -> Option<ChainRecord> {
-        let Chain { origin, hash } = self;
-        self.is_known().then_some(ChainRecord { origin, hash })
+    pub(crate) fn record(self) -> Option<ApplyHashRecord> {
+        let ApplyHash { origin, hash } = self;
+        self.is_known().then_some(ApplyHashRecord { origin, hash })
     }
 
     fn is_known(self) -> bool {
@@ -138,14 +126,13 @@ impl Chain {
     }
 
     /// Adds an entry, given its outcome and the hash of its writes.
-    //RENAME link add_entry
-    pub(crate) fn link(&mut self, index: u64, outcome: &Outcome, effects: u64) {
+    pub(crate) fn add_entry(&mut self, index: u64, outcome: &Outcome, effects: u64) {
         let digest = match outcome {
             Outcome::Done => effects,
             Outcome::Refused(_) => 1,
             Outcome::Hash { .. } => 4,
             Outcome::Split(regions) => regions.iter().fold(2, fold_region),
-            Outcome::Members { region, .. } => fold_region(3, region),
+            Outcome::ConfChange { region, .. } => fold_region(3, region),
             Outcome::Merging { region, .. } => fold_region(4, region),
             Outcome::Flashback(region) => fold_region(hash::fold(6, region.flashback_start_ts), region),
         };
@@ -153,8 +140,7 @@ impl Chain {
     }
 
     /// Adds the CommitMerge entry that produced `region`.
-    //RENAME link_merge add_merge
-    pub(crate) fn link_merge(&mut self, index: u64, region: &metapb::Region) {
+    pub(crate) fn add_merge(&mut self, index: u64, region: &metapb::Region) {
         self.add(index, fold_region(5, region));
     }
 
@@ -165,7 +151,7 @@ impl Chain {
     }
 }
 
-impl std::fmt::Display for Chain {
+impl std::fmt::Display for ApplyHash {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.is_known() { write!(out, "{:016x}", self.hash) } else { out.write_str("unknown") }
     }
@@ -182,78 +168,68 @@ fn fold_region(sum: u64, region: &metapb::Region) -> u64 {
 }
 
 /// A write batch that hashes every change added to it.
-//RENAME Effects HashingBatch
-pub(crate) struct Effects<'a> {
+pub(crate) struct HashingBatch<'a> {
     batch: &'a mut EncodedBatch,
-    //RENAME sum hash
-    pub(crate) sum: u64,
+    pub(crate) hash: u64,
 }
 
-impl<'a> Effects<'a> {
+impl<'a> HashingBatch<'a> {
     pub(crate) fn new(batch: &'a mut EncodedBatch) -> Self {
-        Effects { batch, sum: 0 }
+        HashingBatch { batch, hash: 0 }
     }
 
-    //RENAME note hash_op
-    fn note(&mut self, kind: u64, cf: Cf, key: &[u8], other: &[u8]) {
-        let sum = hash::fold(self.sum, (kind << 8) | cf.index() as u64);
-        self.sum = hash::fold_bytes(hash::fold_bytes(sum, key), other);
+    fn hash_op(&mut self, kind: u64, cf: Cf, key: &[u8], other: &[u8]) {
+        let sum = hash::fold(self.hash, (kind << 8) | cf.index() as u64);
+        self.hash = hash::fold_bytes(hash::fold_bytes(sum, key), other);
     }
 
     pub(crate) fn put_data(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
-        self.note(1, cf, key, value);
+        self.hash_op(1, cf, key, value);
         self.batch.put_data(cf, key, value);
     }
 
     pub(crate) fn delete_data(&mut self, cf: Cf, key: &[u8]) {
-        self.note(2, cf, key, &[]);
+        self.hash_op(2, cf, key, &[]);
         self.batch.delete_data(cf, key);
     }
 
     /// Takes engine keys, with the `z` prefix.
     pub(crate) fn delete_range(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
-        self.note(3, cf, start, end);
+        self.hash_op(3, cf, start, end);
         self.batch.delete_range(cf, start, end);
     }
 }
 
 /// A peer's recent hash checkpoints, and a leader's checkpoint that it has yet to reach.
 #[derive(Clone, Debug, Default)]
-//RENAME Marks HashCheckpoints
-pub(crate) struct Marks {
+pub(crate) struct HashCheckpoints {
     /// Ring buffer of (index, hash); see [`ring_slot`].
-    //RENAME marks ring
-    marks: [(u64, u64); MARKS],
+    ring: [(u64, u64); CHECKPOINT_COUNT],
     /// A checkpoint of the leader above this peer's applied index.
-    //RENAME ahead pending
-    ahead: Option<(u64, u64)>,
+    pending: Option<(u64, u64)>,
     /// A mismatch with the leader was found and logged.
-    //RENAME is_told has_mismatch
-    is_told: bool,
+    has_mismatch: bool,
 }
 
-//RENAME place ring_slot
-fn place(index: u64) -> usize {
-    (index / MARK_EVERY) as usize % MARKS
+fn ring_slot(index: u64) -> usize {
+    (index / CHECKPOINT_INTERVAL) as usize % CHECKPOINT_COUNT
 }
 
-impl Marks {
+impl HashCheckpoints {
     /// Records a checkpoint if one is due. Call after each applied entry.
-    //RENAME note record
-    pub(crate) fn note(&mut self, meta: &PeerMeta) {
+    pub(crate) fn record(&mut self, meta: &PeerMeta) {
         let index = meta.applied_index;
-        if index.is_multiple_of(MARK_EVERY) {
-            self.marks[place(index)] = (index, meta.chain.hash);
+        if index.is_multiple_of(CHECKPOINT_INTERVAL) {
+            self.ring[ring_slot(index)] = (index, meta.apply_hash.hash);
         }
     }
 
-    //RENAME forget_claims clear_reports
-    fn forget_claims(&mut self) {
-        (self.ahead, self.is_told) = (None, false);
+    fn clear_reports(&mut self) {
+        (self.pending, self.has_mismatch) = (None, false);
     }
 
     fn at(&self, index: u64) -> Option<u64> {
-        let (stored, hash) = self.marks[place(index)];
+        let (stored, hash) = self.ring[ring_slot(index)];
         (stored == index && index > 0).then_some(hash)
     }
 }
@@ -268,29 +244,27 @@ struct Divergence {
 
 /// Each follower's last reported hash, compared with the leader's.
 #[derive(Clone, Debug, Default)]
-//RENAME Opinions PeerHashes
-pub(crate) struct Opinions(BTreeMap<u64, Opinion>);
+pub(crate) struct PeerHashes(BTreeMap<u64, PeerHash>);
 
 #[derive(Clone, Copy, Debug)]
-//RENAME Opinion PeerHash
-struct Opinion {
+struct PeerHash {
     index: u64,
     hash: u64,
     agrees: bool,
 }
 
-impl Opinions {
+impl PeerHashes {
     /// Records the report of peer `from`.
-    //RENAME take record
-    fn take(&mut self, meta: &PeerMeta, checkpoints: &Marks, from: u64, report: &Claim) {
-        if report.origin == 0 || report.origin != meta.chain.origin {
+    fn record(&mut self, meta: &PeerMeta, checkpoints: &HashCheckpoints, from: u64, report: &HashReport) {
+        if report.origin == 0 || report.origin != meta.apply_hash.origin {
             return;
         }
-        let own_at = |index| if index == meta.applied_index { Some(meta.chain.hash) } else { checkpoints.at(index) };
-        let points = [(report.mark, report.mark_hash), (report.index, report.hash)];
-        let compared: Vec<Opinion> = points
+        let own_at =
+            |index| if index == meta.applied_index { Some(meta.apply_hash.hash) } else { checkpoints.at(index) };
+        let points = [(report.checkpoint, report.checkpoint_hash), (report.index, report.hash)];
+        let compared: Vec<PeerHash> = points
             .into_iter()
-            .filter_map(|(index, hash)| own_at(index).map(|own| Opinion { index, hash, agrees: own == hash }))
+            .filter_map(|(index, hash)| own_at(index).map(|own| PeerHash { index, hash, agrees: own == hash }))
             .collect();
         let differs = compared.iter().find(|peer_hash| !peer_hash.agrees);
         if let Some(peer_hash) = differs.or(compared.last()) {
@@ -299,24 +273,22 @@ impl Opinions {
     }
 
     /// Returns the index up to which a majority has the hash of `leader`; `u64::MAX` with one or two voters.
-    //RENAME backed confirmed_index
-    fn backed(&self, region: &metapb::Region, leader: u64) -> u64 {
+    fn confirmed_index(&self, region: &metapb::Region, leader: u64) -> u64 {
         let voters = voters(region).count();
         if voters <= 2 {
             return u64::MAX;
         }
-        let others = voters_but(region, leader).filter_map(|id| self.0.get(&id)).filter(|peer_hash| peer_hash.agrees);
+        let others = other_voters(region, leader).filter_map(|id| self.0.get(&id)).filter(|peer_hash| peer_hash.agrees);
         let mut reached: Vec<u64> = others.map(|peer_hash| peer_hash.index).collect();
         reached.sort_unstable_by(|a, b| b.cmp(a));
         reached.get(voters / 2 - 1).copied().unwrap_or(0)
     }
 
     /// Returns an index at which a majority shares a hash that differs from that of `leader`.
-    //RENAME against outvoted_at
-    fn against(&self, region: &metapb::Region, leader: u64) -> Option<u64> {
+    fn outvoted_at(&self, region: &metapb::Region, leader: u64) -> Option<u64> {
         let mut others: BTreeMap<(u64, u64), usize> = BTreeMap::new();
         for peer_hash in
-            voters_but(region, leader).filter_map(|id| self.0.get(&id)).filter(|peer_hash| !peer_hash.agrees)
+            other_voters(region, leader).filter_map(|id| self.0.get(&id)).filter(|peer_hash| !peer_hash.agrees)
         {
             *others.entry((peer_hash.index, peer_hash.hash)).or_default() += 1;
         }
@@ -329,18 +301,16 @@ fn voters(region: &metapb::Region) -> impl Iterator<Item = u64> {
     region.peers.iter().filter(|peer| peer.role() != metapb::PeerRole::Learner).map(|peer| peer.id)
 }
 
-//RENAME voters_but other_voters
-fn voters_but(region: &metapb::Region, leader: u64) -> impl Iterator<Item = u64> {
+fn other_voters(region: &metapb::Region, leader: u64) -> impl Iterator<Item = u64> {
     voters(region).filter(move |id| *id != leader)
 }
 
 /// Compares a leader's report with the local hash. Adopts the leader's hash if the origins differ.
-//RENAME look check_report
-fn look(meta: &mut PeerMeta, checkpoints: &mut Marks, report: &Claim) -> Result<(), Divergence> {
-    if report.origin != meta.chain.origin {
+fn check_report(meta: &mut PeerMeta, checkpoints: &mut HashCheckpoints, report: &HashReport) -> Result<(), Divergence> {
+    if report.origin != meta.apply_hash.origin {
         if report.origin != 0 && report.index == meta.applied_index {
-            meta.chain = Chain { origin: report.origin, hash: report.hash };
-            *checkpoints = Marks::default();
+            meta.apply_hash = ApplyHash { origin: report.origin, hash: report.hash };
+            *checkpoints = HashCheckpoints::default();
         }
         return Ok(());
     }
@@ -349,81 +319,72 @@ fn look(meta: &mut PeerMeta, checkpoints: &mut Marks, report: &Claim) -> Result<
     }
     let compare = |index, own, other| if own == other { Ok(()) } else { Err(Divergence { index, own, other }) };
     if report.index == meta.applied_index {
-        compare(report.index, meta.chain.hash, report.hash)?;
+        compare(report.index, meta.apply_hash.hash, report.hash)?;
     }
-    for (index, other) in
-        [(report.index, report.hash), (report.mark, report.mark_hash)].into_iter().chain(checkpoints.ahead)
+    for (index, other) in [(report.index, report.hash), (report.checkpoint, report.checkpoint_hash)]
+        .into_iter()
+        .chain(checkpoints.pending)
     {
         if let Some(own) = checkpoints.at(index) {
             compare(index, own, other)?;
         }
     }
-    if checkpoints.ahead.is_none_or(|(index, _)| index <= meta.applied_index) {
-        checkpoints.ahead = (report.mark > meta.applied_index).then_some((report.mark, report.mark_hash));
+    if checkpoints.pending.is_none_or(|(index, _)| index <= meta.applied_index) {
+        checkpoints.pending =
+            (report.checkpoint > meta.applied_index).then_some((report.checkpoint, report.checkpoint_hash));
     }
     Ok(())
 }
 
 impl PeerState {
     /// Discards all hash reports, after a change of leader or term.
-    //RENAME forget_claims clear_hash_reports
-    pub(crate) fn forget_claims(&mut self) {
-        self.opinions = Opinions::default();
-        self.marks.forget_claims();
+    pub(crate) fn clear_hash_reports(&mut self) {
+        self.peer_hashes = PeerHashes::default();
+        self.hash_checkpoints.clear_reports();
     }
 
     /// Returns whether this peer's hash differs from its leader's, with no majority for either yet.
-    //RENAME is_doubted has_hash_mismatch
-    pub(crate) fn is_doubted(&self) -> bool {
-        self.marks.is_told
+    pub(crate) fn has_hash_mismatch(&self) -> bool {
+        self.hash_checkpoints.has_mismatch
     }
 
     /// Starts a new apply hash if this peer is the leader and has none.
-    //RENAME begin_chain start_apply_hash
-    pub(crate) fn begin_chain(&mut self) {
-        if !self.meta.chain.is_known() && self.leads() {
-            self.meta.chain = Chain::begun(self.meta.applied_index, self.term);
-            self.marks = Marks::default();
+    pub(crate) fn start_apply_hash(&mut self) {
+        if !self.meta.apply_hash.is_known() && self.is_leader() {
+            self.meta.apply_hash = ApplyHash::started_at(self.meta.applied_index, self.term);
+            self.hash_checkpoints = HashCheckpoints::default();
         }
     }
 
     /// Encodes this peer's hash report. Empty if the hash is unknown.
-    //RENAME claim hash_report
-    pub(crate) fn claim(&self) -> Bytes {
-        let Chain { origin, hash } = self.meta.chain;
+    pub(crate) fn hash_report(&self) -> Bytes {
+        let ApplyHash { origin, hash } = self.meta.apply_hash;
         if origin == 0 {
             return Bytes::new();
         }
         let index = self.meta.applied_index;
-        let checkpoint = index - index % MARK_EVERY;
-        let checkpoint_hash = self.marks.at(checkpoint);
+        let checkpoint = index - index % CHECKPOINT_INTERVAL;
+        let checkpoint_hash = self.hash_checkpoints.at(checkpoint);
         let checkpoint = checkpoint_hash.map_or(0, |_| checkpoint);
-        let confirmed_index = if self.leads() { self.opinions.backed(&self.meta.region, self.meta.peer.id) } else { 0 };
-        Claim {
-            origin,
-            index,
-            hash,
-            mark: checkpoint,
-            mark_hash: checkpoint_hash.unwrap_or(0),
-            backed: confirmed_index,
-        }
-        .encode_to_vec()
-        .into()
+        let confirmed_index =
+            if self.is_leader() { self.peer_hashes.confirmed_index(&self.meta.region, self.meta.peer.id) } else { 0 };
+        HashReport { origin, index, hash, checkpoint, checkpoint_hash: checkpoint_hash.unwrap_or(0), confirmed_index }
+            .encode_to_vec()
+            .into()
     }
 }
 
 /// Decodes the hash at `index` from a snapshot message (see [`snapshot_hash_report`]).
-//RENAME claimed_at reported_hash_at
-pub(crate) fn claimed_at(report: &Bytes, index: u64) -> Option<ChainRecord> {
-    let report = Claim::decode(report.clone()).ok()?;
-    (report.origin != 0 && report.index == index).then_some(ChainRecord { origin: report.origin, hash: report.hash })
+pub(crate) fn reported_hash_at(report: &Bytes, index: u64) -> Option<ApplyHashRecord> {
+    let report = HashReport::decode(report.clone()).ok()?;
+    (report.origin != 0 && report.index == index)
+        .then_some(ApplyHashRecord { origin: report.origin, hash: report.hash })
 }
 
 /// Encodes the hash report for a snapshot of `meta`'s region.
-//RENAME snapshot_claim snapshot_hash_report
-pub(crate) fn snapshot_claim(meta: &PeerMeta) -> Bytes {
-    let Some(ChainRecord { origin, hash }) = meta.chain.record() else { return Bytes::new() };
-    Claim { origin, index: meta.applied_index, hash, ..Claim::default() }.encode_to_vec().into()
+pub(crate) fn snapshot_hash_report(meta: &PeerMeta) -> Bytes {
+    let Some(ApplyHashRecord { origin, hash }) = meta.apply_hash.record() else { return Bytes::new() };
+    HashReport { origin, index: meta.applied_index, hash, ..HashReport::default() }.encode_to_vec().into()
 }
 
 impl Shard {
@@ -432,13 +393,15 @@ impl Shard {
     ///
     /// # Panics
     /// On a mismatch, if [`ShardConfig::halts_on_divergence`](super::ShardConfig) is set.
-    //RENAME agrees check_leader_hash
-    pub(crate) fn agrees(&self, peer: &mut PeerState, leader: u64, report: &Bytes) -> bool {
+    pub(crate) fn check_leader_hash(&self, peer: &mut PeerState, leader: u64, report: &Bytes) -> bool {
         // Other implementations may use this field for other data.
-        let Ok(report) = Claim::decode(report.clone()) else { return true };
-        let Err(Divergence { index, own, other }) = look(&mut peer.meta, &mut peer.marks, &report) else { return true };
+        let Ok(report) = HashReport::decode(report.clone()) else { return true };
+        let Err(Divergence { index, own, other }) = check_report(&mut peer.meta, &mut peer.hash_checkpoints, &report)
+        else {
+            return true;
+        };
         let (region, id) = (peer.meta.region_id(), peer.meta.peer_id());
-        if !std::mem::replace(&mut peer.marks.is_told, true) {
+        if !std::mem::replace(&mut peer.hash_checkpoints.has_mismatch, true) {
             tracing::error!(
                 %region, peer = id.0, leader, index,
                 own = format!("{own:016x}"), other = format!("{other:016x}"),
@@ -446,32 +409,30 @@ impl Shard {
             );
         }
         assert!(!self.config.halts_on_divergence, "region {region}: peer {id} differs from peer {leader} at {index}");
-        if report.backed < index {
+        if report.confirmed_index < index {
             return true;
         }
-        self.close_diverged(peer);
+        self.stop_diverged(peer);
         false
     }
 
     /// Records a follower's report. Returns `false` if a majority shares a hash that differs from this leader's. The
     /// leader then transfers its leadership and stops serving.
-    //RENAME is_backed check_follower_hash
-    pub(crate) fn is_backed(&self, peer: &mut PeerState, from: u64, report: &Bytes) -> bool {
-        let Ok(report) = Claim::decode(report.clone()) else { return true };
-        if !peer.leads() {
+    pub(crate) fn check_follower_hash(&self, peer: &mut PeerState, from: u64, report: &Bytes) -> bool {
+        let Ok(report) = HashReport::decode(report.clone()) else { return true };
+        if !peer.is_leader() {
             return true;
         }
-        peer.opinions.take(&peer.meta, &peer.marks, from, &report);
+        peer.peer_hashes.record(&peer.meta, &peer.hash_checkpoints, from, &report);
         let (region, id) = (peer.meta.region_id(), peer.meta.peer_id());
-        let Some(index) = peer.opinions.against(&peer.meta.region, id.0) else { return true };
+        let Some(index) = peer.peer_hashes.outvoted_at(&peer.meta.region, id.0) else { return true };
         tracing::error!(%region, peer = id.0, index, "leader's apply hash differs from the majority's");
-        self.give_up(peer, executor::now());
-        self.close_diverged(peer);
+        self.resign(peer, executor::now());
+        self.stop_diverged(peer);
         false
     }
 
-    //RENAME close_diverged stop_diverged
-    fn close_diverged(&self, peer: &mut PeerState) {
+    fn stop_diverged(&self, peer: &mut PeerState) {
         tracing::error!(region = %peer.meta.region_id(), peer = peer.meta.peer_id().0, "stopped a diverged replica");
         add(&self.metrics.divergence_total, 1);
         peer.phase = Phase::Diverged;
@@ -481,8 +442,8 @@ impl Shard {
 
     /// Injects a divergence bug, if enabled for this peer's role: every 40th entry gets one more byte in a value.
     pub(crate) fn maybe_tampered(&self, peer: &PeerState, entry: Entry) -> Entry {
-        let fault = if peer.leads() { PlantedFault::LeadOtherwise } else { PlantedFault::ApplyOtherwise };
-        let is_injected = self.config.is_planted(fault);
+        let fault = if peer.is_leader() { InjectedBug::LeadOtherwise } else { InjectedBug::ApplyOtherwise };
+        let is_injected = self.config.is_injected(fault);
         if is_injected && entry.index.is_multiple_of(40) { tampered(entry) } else { entry }
     }
 }
@@ -502,24 +463,24 @@ mod tests {
     fn meta() -> PeerMeta {
         let peer = metapb::Peer { id: 2, store_id: 1, ..Default::default() };
         let region = metapb::Region { id: 7, peers: vec![peer], ..Default::default() };
-        PeerMeta::first(region, base::StoreId(1)).expect("the region has a peer on this store")
+        PeerMeta::initial(region, base::StoreId(1)).expect("the region has a peer on this store")
     }
 
     struct Replica {
         meta: PeerMeta,
-        marks: Marks,
+        marks: HashCheckpoints,
     }
 
     impl Replica {
         fn new() -> Replica {
-            Replica { meta: meta(), marks: Marks::default() }
+            Replica { meta: meta(), marks: HashCheckpoints::default() }
         }
 
         fn apply(&mut self, effects: u64) {
             self.meta.applied_index += 1;
             let index = self.meta.applied_index;
-            self.meta.chain.link(index, &Outcome::Done, effects);
-            self.marks.note(&self.meta);
+            self.meta.apply_hash.add_entry(index, &Outcome::Done, effects);
+            self.marks.record(&self.meta);
         }
 
         fn apply_to(&mut self, index: u64) {
@@ -528,23 +489,22 @@ mod tests {
             }
         }
 
-        fn claim(&self) -> Claim {
+        fn claim(&self) -> HashReport {
             let index = self.meta.applied_index;
-            let checkpoint = index - index % MARK_EVERY;
-            let Chain { origin, hash } = self.meta.chain;
-            Claim {
+            let checkpoint = index - index % CHECKPOINT_INTERVAL;
+            let ApplyHash { origin, hash } = self.meta.apply_hash;
+            HashReport {
                 origin,
                 index,
                 hash,
-                mark: checkpoint,
-                mark_hash: self.marks.at(checkpoint).unwrap_or(0),
-                backed: 0,
+                checkpoint,
+                checkpoint_hash: self.marks.at(checkpoint).unwrap_or(0),
+                confirmed_index: 0,
             }
         }
 
-        //RENAME hear check
-        fn hear(&mut self, report: &Claim) -> Result<(), Divergence> {
-            look(&mut self.meta, &mut self.marks, report)
+        fn check(&mut self, report: &HashReport) -> Result<(), Divergence> {
+            check_report(&mut self.meta, &mut self.marks, report)
         }
     }
 
@@ -554,7 +514,7 @@ mod tests {
         leader.apply_to(500);
         for at in [6, 64, 65, 130, 447, 448, 500, 501, 600, 2000] {
             follower.apply_to(at);
-            assert_eq!(follower.hear(&leader.claim()), Ok(()), "at {at}");
+            assert_eq!(follower.check(&leader.claim()), Ok(()), "at {at}");
         }
     }
 
@@ -566,18 +526,18 @@ mod tests {
             follower.apply_to(99);
             follower.apply(12345);
             follower.apply_to(follower_index);
-            let found = follower.hear(&leader.claim()).expect_err("entry 100 differs");
+            let found = follower.check(&leader.claim()).expect_err("entry 100 differs");
             assert_eq!(found.index, if leader_index == follower_index { 300 } else { 256 });
         }
         // If the leader is always ahead, the follower checks its checkpoint on reaching that index.
         let (mut leader, mut follower) = (Replica::new(), Replica::new());
         leader.apply_to(200);
         follower.apply_to(99);
-        assert_eq!(follower.hear(&leader.claim()), Ok(()));
+        assert_eq!(follower.check(&leader.claim()), Ok(()));
         follower.apply(12345);
         follower.apply_to(195);
         leader.apply_to(400);
-        assert_eq!(follower.hear(&leader.claim()).expect_err("entry 100 differs").index, 192);
+        assert_eq!(follower.check(&leader.claim()).expect_err("entry 100 differs").index, 192);
     }
 
     #[test]
@@ -586,11 +546,11 @@ mod tests {
         wrong.apply(12345);
         wrong.apply_to(128);
         follower.apply_to(127);
-        assert_eq!(follower.hear(&wrong.claim()), Ok(()), "the follower has not reached the checkpoint");
-        follower.marks.forget_claims();
+        assert_eq!(follower.check(&wrong.claim()), Ok(()), "the follower has not reached the checkpoint");
+        follower.marks.clear_reports();
         right.apply_to(200);
         follower.apply_to(200);
-        assert_eq!(follower.hear(&right.claim()), Ok(()));
+        assert_eq!(follower.check(&right.claim()), Ok(()));
     }
 
     #[test]
@@ -617,34 +577,34 @@ mod tests {
         ];
         for (voters, diverged, is_confirmed, is_outvoted) in cases {
             let leader = replica(diverged.contains(&1));
-            let mut hashes = Opinions::default();
+            let mut hashes = PeerHashes::default();
             for id in 2..=voters {
-                hashes.take(&leader.meta, &leader.marks, id, &replica(diverged.contains(&id)).claim());
+                hashes.record(&leader.meta, &leader.marks, id, &replica(diverged.contains(&id)).claim());
             }
             let region = region(voters);
-            let found = (hashes.backed(&region, 1) >= 300, hashes.against(&region, 1).is_some());
+            let found = (hashes.confirmed_index(&region, 1) >= 300, hashes.outvoted_at(&region, 1).is_some());
             assert_eq!(found, (is_confirmed, is_outvoted), "{diverged:?} of {voters}");
         }
     }
 
     #[test]
     fn a_follower_with_another_origin_adopts_the_leaders_hash() {
-        for apply_hash in [Chain::UNKNOWN, Replica::new().meta.chain] {
+        for apply_hash in [ApplyHash::UNKNOWN, Replica::new().meta.apply_hash] {
             let (mut leader, mut follower) = (Replica::new(), Replica::new());
             leader.apply_to(100);
-            leader.meta.chain = Chain::begun(100, 8);
-            follower.meta.chain = apply_hash;
+            leader.meta.apply_hash = ApplyHash::started_at(100, 8);
+            follower.meta.apply_hash = apply_hash;
             follower.apply_to(99);
-            assert_eq!(follower.hear(&leader.claim()), Ok(()));
-            assert_ne!(follower.meta.chain, leader.meta.chain, "the applied indexes differ");
+            assert_eq!(follower.check(&leader.claim()), Ok(()));
+            assert_ne!(follower.meta.apply_hash, leader.meta.apply_hash, "the applied indexes differ");
             follower.apply_to(leader.meta.applied_index);
-            assert_eq!(follower.hear(&leader.claim()), Ok(()));
-            assert_eq!(follower.meta.chain, leader.meta.chain);
+            assert_eq!(follower.check(&leader.claim()), Ok(()));
+            assert_eq!(follower.meta.apply_hash, leader.meta.apply_hash);
             leader.apply(5);
             follower.apply(6);
-            assert!(follower.hear(&leader.claim()).is_err(), "adopted hashes are compared");
-            let unknown = Claim { origin: 0, ..leader.claim() };
-            assert_eq!(follower.hear(&unknown), Ok(()), "an unknown hash is ignored");
+            assert!(follower.check(&leader.claim()).is_err(), "adopted hashes are compared");
+            let unknown = HashReport { origin: 0, ..leader.claim() };
+            assert_eq!(follower.check(&unknown), Ok(()), "an unknown hash is ignored");
         }
     }
 
@@ -654,15 +614,15 @@ mod tests {
         let split = |region: &metapb::Region| Outcome::Split(vec![region.clone()]);
         let mut hashes = std::collections::BTreeSet::new();
         let mut assert_unique = |outcome: &Outcome, effects| {
-            let mut apply_hash = Chain::born(RegionId(7));
-            apply_hash.link(6, outcome, effects);
+            let mut apply_hash = ApplyHash::initial(RegionId(7));
+            apply_hash.add_entry(6, outcome, effects);
             assert!(hashes.insert(apply_hash.hash), "{outcome:?}");
         };
         assert_unique(&Outcome::Done, 0);
         assert_unique(&Outcome::Done, 1 << 40);
         assert_unique(&Outcome::Refused(RegionError::StaleCommand), 0);
         assert_unique(&split(&region), 0);
-        assert_unique(&Outcome::Members { change: Default::default(), region: region.clone() }, 0);
+        assert_unique(&Outcome::ConfChange { change: Default::default(), region: region.clone() }, 0);
         assert_unique(&Outcome::Flashback(raftstore::flashback::prepare(&region, 90)), 0);
         assert_unique(&Outcome::Flashback(region.clone()), 0);
         region.end_key = "m".into();
@@ -674,10 +634,10 @@ mod tests {
     #[test]
     fn a_missing_hash_is_unknown_except_in_the_initial_state() {
         let region = RegionId(7);
-        assert_eq!(Chain::of_record(None, region, INITIAL_INDEX), Chain::born(region));
-        assert_eq!(Chain::of_record(None, region, 20), Chain::UNKNOWN);
-        let apply_hash = Chain::begun(20, 6);
-        assert_eq!(Chain::of_record(apply_hash.record(), region, 20), apply_hash);
-        assert_eq!(Chain::UNKNOWN.record(), None);
+        assert_eq!(ApplyHash::from_record(None, region, INITIAL_INDEX), ApplyHash::initial(region));
+        assert_eq!(ApplyHash::from_record(None, region, 20), ApplyHash::UNKNOWN);
+        let apply_hash = ApplyHash::started_at(20, 6);
+        assert_eq!(ApplyHash::from_record(apply_hash.record(), region, 20), apply_hash);
+        assert_eq!(ApplyHash::UNKNOWN.record(), None);
     }
 }

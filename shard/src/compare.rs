@@ -25,13 +25,12 @@ use super::error::RegionError;
 use super::host::CoreHost;
 use super::mail::Reply;
 use super::peer::PeerState;
-use super::proposal::Body;
+use super::proposal::Proposal;
 use super::shard::{Shard, header};
 use engine::{EngineSnapshot, RegionView, Tier, TtlFilter, data_range};
 
 /// Bytes of keys and values hashed per blocking-pool job.
-//RENAME TRIP_BYTES SLICE_BYTES
-const TRIP_BYTES: u64 = 1 << 20;
+const SLICE_BYTES: u64 = 1 << 20;
 /// Write records scanned for garbage before the range that they cover is hashed.
 const SWEEP_RECORDS: u64 = 4096;
 
@@ -60,12 +59,12 @@ impl Shard {
     /// # Errors
     /// The same as for a write.
     pub async fn compute_hash(&self, region: RegionId, safe_point: u64) -> Result<u64, RegionError> {
-        let safe_point = safe_point.max(self.engine.garbage().safe_points().map_or(0, |points| points.highest()));
+        let safe_point = safe_point.max(self.engine.gc_context().safe_points().map_or(0, |points| points.highest()));
         let expiry = executor::unix_time().seconds() + EXPIRY_MARGIN;
         let data = {
             let peers = self.peers.borrow();
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-            if !peer.leads() || !peer.readable {
+            if !peer.is_leader() || !peer.readable {
                 return Err(RegionError::NotLeader { region, leader: peer.leader_peer() });
             }
             self.check_writable(peer)?;
@@ -78,16 +77,15 @@ impl Shard {
             };
             command::encode_admin(&header(peer), admin)
         };
-        let done = self.propose(region, Body::Admin(data)).await.map_err(|_| RegionError::Undetermined)??;
+        let done = self.propose(region, Proposal::Admin(data)).await.map_err(|_| RegionError::Undetermined)??;
         Ok(done.index)
     }
 
     /// Starts hashing for the `ComputeHash` entry at `index`, which must be the last entry written to the engine.
-    //RENAME begin_hash start_hash
-    pub(crate) fn begin_hash(self: &Rc<Self>, peer: &mut PeerState, index: u64, safe_point: u64, expiry: u64) {
+    pub(crate) fn start_hash(self: &Rc<Self>, peer: &mut PeerState, index: u64, safe_point: u64, expiry: u64) {
         peer.hashing = Some(index);
         // The compaction filter ignores snapshots, so pause it: later entries may turn hashed versions into garbage.
-        let hold = self.engine.garbage().hold();
+        let hold = self.engine.gc_context().pause_filters();
         let (shard, snapshot) = (self.clone(), self.engine.snapshot());
         let (region, id, meta) = (peer.meta.region_id(), peer.meta.peer_id(), peer.meta.region.clone());
         let raw =
@@ -113,10 +111,10 @@ async fn hash_all(
     safe_point: u64,
     raw: RawFilter,
 ) -> Result<RegionHash, String> {
-    let mut hasher = Hashing::new(snapshot, region, safe_point, raw);
+    let mut hasher = RegionHasher::new(snapshot, region, safe_point, raw);
     loop {
         let work = move || {
-            let is_done = hasher.go_on();
+            let is_done = hasher.step();
             (hasher, is_done)
         };
         let is_done;
@@ -155,43 +153,38 @@ impl RawFilter {
 }
 
 /// Hashes a region incrementally: finds the garbage up to some key, then hashes all CFs up to that key.
-//RENAME Hashing RegionHasher
-struct Hashing {
+struct RegionHasher {
     view: RegionView,
     sweep: Sweep,
     raw: RawFilter,
     garbage: BTreeSet<(Cf, Bytes)>,
     /// Engine keys. Everything before `hashed_to` is hashed, and the garbage before `swept_to` is known.
-    //RENAME at hashed_to
-    at: Vec<u8>,
-    //RENAME until swept_to
-    until: Vec<u8>,
+    hashed_to: Vec<u8>,
+    swept_to: Vec<u8>,
     end: Vec<u8>,
     /// The index of the CF being hashed, and the key at which to resume.
-    //RENAME family cf_index
-    family: usize,
-    //RENAME from resume_key
-    from: Vec<u8>,
+    cf_index: usize,
+    resume_key: Vec<u8>,
     /// One hash per CF, so that the result does not depend on the slice boundaries.
     sums: [u64; Cf::DATA.len()],
     keys: u64,
     bytes: u64,
 }
 
-impl Hashing {
-    fn new(snapshot: EngineSnapshot, region: &metapb::Region, safe_point: u64, raw: RawFilter) -> Hashing {
+impl RegionHasher {
+    fn new(snapshot: EngineSnapshot, region: &metapb::Region, safe_point: u64, raw: RawFilter) -> RegionHasher {
         let (start, end) = (region.start_key.clone(), region.end_key.clone());
         let (lower, upper) = data_range(&start, &end);
-        Hashing {
+        RegionHasher {
             sweep: Sweep::new(TimeStamp(safe_point), &start, &end),
             view: RegionView::new(snapshot, Tier::Disk, start, end).fill_cache(false),
             raw,
             garbage: BTreeSet::new(),
-            at: lower.clone(),
-            until: lower.clone(),
+            hashed_to: lower.clone(),
+            swept_to: lower.clone(),
             end: upper,
-            family: Cf::DATA.len(),
-            from: lower,
+            cf_index: Cf::DATA.len(),
+            resume_key: lower,
             sums: [0; Cf::DATA.len()],
             keys: 0,
             bytes: 0,
@@ -199,62 +192,59 @@ impl Hashing {
     }
 
     /// Processes one slice. Returns `true` when the region is hashed. Blocks on I/O.
-    //RENAME go_on step
-    fn go_on(&mut self) -> Result<bool, String> {
-        if self.family == Cf::DATA.len() {
-            return self.sweep_on();
+    fn step(&mut self) -> Result<bool, String> {
+        if self.cf_index == Cf::DATA.len() {
+            return self.sweep_next();
         }
-        let cf = Cf::DATA[self.family];
-        let mut iter = self.view.snapshot().iter(cf, &self.from, &self.until, Tier::Disk, false);
-        let limit = self.bytes + TRIP_BYTES;
-        let mut entry = iter.seek(&self.from).map_err(|error| error.to_string())?;
+        let cf = Cf::DATA[self.cf_index];
+        let mut iter = self.view.snapshot().iter(cf, &self.resume_key, &self.swept_to, Tier::Disk, false);
+        let limit = self.bytes + SLICE_BYTES;
+        let mut entry = iter.seek(&self.resume_key).map_err(|error| error.to_string())?;
         while let Some((key, value)) = entry {
             if self.bytes >= limit {
-                self.from = key.to_vec();
+                self.resume_key = key.to_vec();
                 return Ok(false);
             }
             let is_garbage = keys::origin_key(key).is_some_and(|key| {
                 !self.garbage.is_empty() && self.garbage.contains(&(cf, Bytes::copy_from_slice(key)))
             });
             if !(is_garbage || (cf == Cf::Default && self.raw.skips(key, value))) {
-                let sum = &mut self.sums[self.family];
+                let sum = &mut self.sums[self.cf_index];
                 *sum = hash::fold_bytes(hash::fold_bytes(*sum, key), value);
                 self.bytes += (key.len() + value.len()) as u64;
                 self.keys += 1;
             }
             entry = iter.next().map_err(|error| error.to_string())?;
         }
-        self.family += 1;
-        self.from.clone_from(&self.at);
+        self.cf_index += 1;
+        self.resume_key.clone_from(&self.hashed_to);
         Ok(false)
     }
 
     /// Finds the garbage in the next range, once all CFs are hashed up to `swept_to`.
-    //RENAME sweep_on sweep_next
-    fn sweep_on(&mut self) -> Result<bool, String> {
-        if self.until == self.end {
+    fn sweep_next(&mut self) -> Result<bool, String> {
+        if self.swept_to == self.end {
             return Ok(true);
         }
-        self.at.clone_from(&self.until);
+        self.hashed_to.clone_from(&self.swept_to);
         let step = self.sweep.step(&self.view, SWEEP_RECORDS).map_err(|error| error.to_string())?;
         let frontier = self.sweep.frontier().map(keys::data_key);
         let until = frontier.filter(|_| step == Step::More).unwrap_or_else(|| self.end.clone());
-        self.until = until.max(std::mem::take(&mut self.until));
-        let at = keys::origin_key(&self.at).unwrap_or_default();
+        self.swept_to = until.max(std::mem::take(&mut self.swept_to));
+        let at = keys::origin_key(&self.hashed_to).unwrap_or_default();
         self.garbage.retain(|(_, key)| key.as_ref() >= at);
         self.garbage.extend(self.sweep.drain().into_iter().filter_map(|change| match change {
             Modify::Delete { cf, key } => Some((cf, key)),
             Modify::Put { .. } | Modify::DeleteRange { .. } => None,
         }));
-        self.family = 0;
-        self.from.clone_from(&self.at);
+        self.cf_index = 0;
+        self.resume_key.clone_from(&self.hashed_to);
         Ok(false)
     }
 }
 
 /// Handles the status port's request for a consistency check, on the region's core.
-//RENAME begin start
-pub fn begin(host: &Rc<CoreHost>, region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>>) {
+pub fn start(host: &Rc<CoreHost>, region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         let result = match host.local(region) {

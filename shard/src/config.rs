@@ -5,9 +5,9 @@ use std::time::Duration;
 use base::TokenBucket;
 
 use super::gc::GcConfig;
-use super::lines::LineFaults;
+use super::lines::MessageFaults;
 use super::pessimistic::PessimisticConfig;
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 
 /// The configuration of a shard.
 #[derive(Clone, Debug)]
@@ -39,8 +39,7 @@ pub struct ShardConfig {
     /// Age of the oldest unflushed write that triggers a flush, so that an idle shard can purge its log.
     pub flush_age: Duration,
     /// Minimum region size for a pre-copy. A smaller region is frozen while it is copied, for tens of milliseconds.
-    //RENAME copy_ahead_bytes precopy_bytes
-    pub copy_ahead_bytes: u64,
+    pub precopy_bytes: u64,
     /// Maximum size of a Raft entry, in bytes (`raftstore.raft-entry-max-size`).
     pub entry_max_bytes: u64,
     /// Size at which raw batches are split into several entries, and of the write batches that a core writes itself. A
@@ -57,8 +56,7 @@ pub struct ShardConfig {
     /// Bytes of responses that a core buffers until their sockets accept them.
     pub response_bytes: u64,
     /// How long a throttled writer waits before it gets `ServerIsBusy`.
-    //RENAME busy_wait busy_timeout
-    pub busy_wait: Duration,
+    pub busy_timeout: Duration,
     /// Raw keys end in an 8-byte timestamp (API V2), which split keys must omit.
     pub versioned_raw_keys: bool,
     /// How long a log write may take before the shard's leaders step down (`basalt.log-stall`). A healthy disk takes
@@ -74,27 +72,22 @@ pub struct ShardConfig {
     pub maintenance: MaintenanceConfig,
     /// Interval at which leaders advance the resolved timestamp (`resolved-ts.advance-ts-interval`); zero disables it.
     /// The default is TiKV's, which TiDB's timeouts assume.
-    //RENAME resolve_every advance_ts_interval
-    pub resolve_every: Duration,
+    pub advance_ts_interval: Duration,
     /// Where pessimistic locks are kept.
     pub pessimistic: PessimisticConfig,
     /// This shard's part of the node's row cache, in bytes (`basalt.row-cache`); 0 disables it.
-    //RENAME row_bytes row_cache_bytes
-    pub row_bytes: u64,
+    pub row_cache_bytes: u64,
     /// Whether to carry out PD's merge operators.
     pub merges: bool,
     /// How long a peer goes without a leader before it asks PD whether it was removed, and the interval between such
     /// requests. Each peer of a region without a quorum sends one request per interval.
-    //RENAME leader_missing leader_missing_timeout
-    pub leader_missing: Duration,
+    pub leader_missing_timeout: Duration,
     /// For tests: panic on any apply hash mismatch.
     pub halts_on_divergence: bool,
     /// For tests: faults to inject into outgoing Raft messages.
-    //RENAME line_faults message_faults
-    pub line_faults: Option<LineFaults>,
+    pub message_faults: Option<MessageFaults>,
     /// For tests: a bug to inject, which the test must detect.
-    //RENAME planted injected_bug
-    pub planted: Option<PlantedFault>,
+    pub injected_bug: Option<InjectedBug>,
 }
 
 /// Compaction checks, the scrub and flow control. Rates and sizes are per node; a [`ShardConfig`] holds a shard's part.
@@ -164,9 +157,8 @@ impl ShardConfig {
     }
 
     /// Returns whether `bug` is injected.
-    //RENAME is_planted is_injected
-    pub fn is_planted(&self, bug: PlantedFault) -> bool {
-        self.planted == Some(bug)
+    pub fn is_injected(&self, bug: InjectedBug) -> bool {
+        self.injected_bug == Some(bug)
     }
 }
 
@@ -184,7 +176,7 @@ impl Default for ShardConfig {
             flush_at_bytes: 128 << 20,
             flush_bytes_min: 16 << 20,
             flush_age: Duration::from_secs(600),
-            copy_ahead_bytes: 2 << 20,
+            precopy_bytes: 2 << 20,
             entry_max_bytes: 8 << 20,
             entry_cut_bytes: 256 << 10,
             inbox_max_bytes: 64 << 20,
@@ -192,21 +184,21 @@ impl Default for ShardConfig {
             raft_queue_bytes: 256 << 20,
             request_bytes: 256 << 20,
             response_bytes: 256 << 20,
-            busy_wait: Duration::from_secs(1),
+            busy_timeout: Duration::from_secs(1),
             versioned_raw_keys: false,
             log_stall: Duration::from_millis(500),
             tick: Duration::from_millis(100),
             raft: raftstore::RaftConfig::default(),
             gc: GcConfig::default(),
             maintenance: MaintenanceConfig::default(),
-            resolve_every: Duration::from_secs(20),
+            advance_ts_interval: Duration::from_secs(20),
             pessimistic: PessimisticConfig::default(),
-            row_bytes: 8 << 20,
+            row_cache_bytes: 8 << 20,
             merges: true,
-            leader_missing: Duration::from_secs(300),
+            leader_missing_timeout: Duration::from_secs(300),
             halts_on_divergence: false,
-            line_faults: None,
-            planted: None,
+            message_faults: None,
+            injected_bug: None,
         }
     }
 }

@@ -29,24 +29,23 @@ impl Shard {
         let work = move || engine.erase(&Cf::DATA, &lower, &upper);
         executor::blocking(Class::Background, work).await.map_err(|error| error.to_string())?;
         for peer in self.peers.borrow_mut().values_mut() {
-            peer.held.forget_range(start, end);
+            peer.pessimistic_locks.remove_range(start, end);
             let region = &peer.meta.region;
             if base::keys::overlaps(&region.start_key, &region.end_key, start, end) {
-                peer.erasures += 1;
+                peer.range_deletions += 1;
                 peer.meta.stats.measured_bytes = None;
                 if peer.phase == Phase::Serving {
                     drop(self.measure(peer));
                 }
             }
         }
-        self.tell_bystanders();
+        self.notify_watchers();
         Ok(())
     }
 }
 
 /// Deletes the range from all shards of this core. Runs on every core.
-//RENAME begin start_destroy_range
-pub fn begin(host: &Rc<CoreHost>, start: Bytes, end: Bytes, reply: Reply<Result<(), String>>) {
+pub fn start_destroy_range(host: &Rc<CoreHost>, start: Bytes, end: Bytes, reply: Reply<Result<(), String>>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         let mut result = Ok(());

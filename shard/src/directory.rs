@@ -21,8 +21,7 @@ pub struct Placement {
     /// The shard that holds the region's peer.
     pub shard: ShardId,
     /// Counts the region's migrations on this node. A copy with a lower number is stale.
-    //RENAME move_number migration_number
-    pub move_number: u64,
+    pub migration_number: u64,
     /// The `RegionEpoch.version` of the range.
     pub version: u64,
     /// First key, inclusive.
@@ -35,8 +34,7 @@ pub struct Placement {
 
 /// A reserved migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-//RENAME MoveTicket MigrationTicket
-pub struct MoveTicket {
+pub struct MigrationTicket {
     /// The region to migrate.
     pub region: RegionId,
     /// The shard that it leaves.
@@ -44,31 +42,25 @@ pub struct MoveTicket {
     /// The shard that receives it.
     pub target: ShardId,
     /// The migration number of the copy at the target.
-    //RENAME move_number migration_number
-    pub move_number: u64,
+    pub migration_number: u64,
 }
 
 /// Maximum number of concurrent incoming snapshots, as in TiKV (`server.concurrent-recv-snap-limit`). Each buffers one
 /// SST's entries, so this also bounds their memory. A refused sender retries.
-//RENAME FILLING_MAX INCOMING_SNAPSHOTS_MAX
-const FILLING_MAX: usize = 32;
+const INCOMING_SNAPSHOTS_MAX: usize = 32;
 
 /// Why an incoming snapshot is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-//RENAME Occupied SnapshotRefusal
-pub enum Occupied {
+pub enum SnapshotRefusal {
     /// The region's peer is migrating.
     #[error("the region is migrating to another shard")]
-    //RENAME Moving Migrating
-    Moving,
+    Migrating,
     /// Another region on this node overlaps the range.
     #[error("the range overlaps another region")]
-    //RENAME Others OverlapsRegion
-    Others,
+    OverlapsRegion,
     /// Another incoming snapshot overlaps the range.
     #[error("the range overlaps an incoming snapshot of region {0}")]
-    //RENAME Snapshot OverlapsSnapshot
-    Snapshot(RegionId),
+    OverlapsSnapshot(RegionId),
     /// The node has reached its limit of incoming snapshots.
     #[error("too many snapshots are being received")]
     TooMany,
@@ -101,8 +93,7 @@ pub struct Tombstone {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Merged {
     /// The region's version when the local peer started to apply its log.
-    //RENAME began_version initial_version
-    pub began_version: u64,
+    pub initial_version: u64,
     /// The merge target, as it was before the merge.
     pub target: metapb::Region,
 }
@@ -120,8 +111,7 @@ impl Tombstone {
 pub type Tombstones = BTreeMap<RegionId, Tombstone>;
 
 /// Adds one shard's tombstones to `all`, keeping the latest of each region.
-//RENAME bury merge_tombstones
-pub fn bury(all: &mut Tombstones, more: &Tombstones) {
+pub fn merge_tombstones(all: &mut Tombstones, more: &Tombstones) {
     for (&region, tombstone) in more {
         let last = all.entry(region).or_insert_with(|| tombstone.clone());
         let is_later = tombstone.peer > last.peer;
@@ -133,8 +123,7 @@ pub fn bury(all: &mut Tombstones, more: &Tombstones) {
 
 /// The reservation for a region's incoming snapshots.
 #[derive(Debug)]
-//RENAME Filling IncomingSnapshot
-struct Filling {
+struct IncomingSnapshot {
     start: Bytes,
     end: Bytes,
     shard: ShardId,
@@ -146,34 +135,29 @@ struct Filling {
 
 /// The node's region map. See the module documentation.
 #[derive(Debug)]
-//RENAME Directory RegionMap
-pub struct Directory {
+pub struct RegionMap {
     regions: BTreeMap<RegionId, Placement>,
-    //RENAME moving migrations
-    moving: BTreeMap<RegionId, MoveTicket>,
-    //RENAME filling snapshots
-    filling: BTreeMap<RegionId, Filling>,
+    migrations: BTreeMap<RegionId, MigrationTicket>,
+    snapshots: BTreeMap<RegionId, IncomingSnapshot>,
     /// Regions whose peer was destroyed at the target before their migration finished.
-    //RENAME ended destroyed
-    ended: BTreeSet<RegionId>,
+    destroyed: BTreeSet<RegionId>,
     shards: BTreeSet<ShardId>,
 }
 
-impl Directory {
+impl RegionMap {
     /// Builds the map from the claims of all shards. Among copies of a region, the highest migration number wins. A
     /// peer with a tombstone on any shard loses, because a migration left that copy behind. Only `shards` take part in
     /// migrations. Also returns the copies that must be erased before their shards serve.
-    //RENAME settle from_claims
-    pub fn settle(
+    pub fn from_claims(
         shards: impl IntoIterator<Item = ShardId>,
         claims: Vec<Claim>,
         tombstones: &Tombstones,
-    ) -> (Directory, Vec<(ShardId, RegionId)>) {
-        let mut map = Directory {
+    ) -> (RegionMap, Vec<(ShardId, RegionId)>) {
+        let mut map = RegionMap {
             regions: BTreeMap::new(),
-            moving: BTreeMap::new(),
-            filling: BTreeMap::new(),
-            ended: BTreeSet::new(),
+            migrations: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
+            destroyed: BTreeSet::new(),
             shards: shards.into_iter().collect(),
         };
         let mut erase = Vec::new();
@@ -183,7 +167,7 @@ impl Directory {
                 continue;
             }
             match map.regions.get(&claim.region) {
-                Some(current) if current.move_number >= claim.placement.move_number => {
+                Some(current) if current.migration_number >= claim.placement.migration_number => {
                     erase.push((claim.placement.shard, claim.region));
                 }
                 other => {
@@ -213,9 +197,10 @@ impl Directory {
     /// Records a new region or a region's new range. Ignores an older version or migration number. A migrating region
     /// stays at its source until the migration commits.
     pub fn update(&mut self, region: RegionId, placement: Placement) {
-        self.ended.remove(&region);
+        self.destroyed.remove(&region);
         match self.regions.get_mut(&region) {
-            Some(current) if current.version > placement.version || current.move_number > placement.move_number => {}
+            Some(current)
+                if current.version > placement.version || current.migration_number > placement.migration_number => {}
             Some(current) => *current = placement,
             None => {
                 self.regions.insert(region, placement);
@@ -225,25 +210,23 @@ impl Directory {
 
     /// Removes a region whose peer was destroyed. A migrating region is removed when its migration is released.
     pub fn remove(&mut self, region: RegionId) {
-        if self.moving.contains_key(&region) {
-            self.ended.insert(region);
+        if self.migrations.contains_key(&region) {
+            self.destroyed.insert(region);
         } else {
             self.regions.remove(&region);
         }
     }
 
     /// Records a region's size, for balancing.
-    //RENAME note set_size
-    pub fn note(&mut self, region: RegionId, bytes: u64) {
+    pub fn set_size(&mut self, region: RegionId, bytes: u64) {
         if let Some(current) = self.regions.get_mut(&region) {
             current.bytes = bytes;
         }
     }
 
     /// Returns whether `region` is migrating.
-    //RENAME is_moving is_migrating
-    pub fn is_moving(&self, region: RegionId) -> bool {
-        self.moving.contains_key(&region)
+    pub fn is_migrating(&self, region: RegionId) -> bool {
+        self.migrations.contains_key(&region)
     }
 
     /// Returns whether a region other than `region` overlaps `[start, end)`.
@@ -254,8 +237,7 @@ impl Directory {
     }
 
     /// Returns the regions other than `region` that overlap `[start, end)`, with their shards.
-    //RENAME within overlapping
-    pub fn within(&self, region: RegionId, start: &[u8], end: &[u8]) -> Vec<(RegionId, ShardId)> {
+    pub fn overlapping(&self, region: RegionId, start: &[u8], end: &[u8]) -> Vec<(RegionId, ShardId)> {
         let others = self.regions.iter().filter(|(id, _)| **id != region);
         let overlapping = others.filter(|(_, current)| base::keys::overlaps(&current.start, &current.end, start, end));
         overlapping.map(|(id, current)| (*id, current.shard)).collect()
@@ -263,10 +245,9 @@ impl Directory {
 
     /// Returns whether a local region may still create `target` by a split: it overlaps `target` and its version is not
     /// higher. Ignores `region` and the regions in `merged`, which were merged away on other nodes.
-    //RENAME may_bear may_split_into
-    pub fn may_bear(&self, region: RegionId, target: &metapb::Region, merged: &BTreeSet<RegionId>) -> bool {
+    pub fn may_split_into(&self, region: RegionId, target: &metapb::Region, merged: &BTreeSet<RegionId>) -> bool {
         let version = target.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
-        self.within(region, &target.start_key, &target.end_key).iter().any(|(id, _)| {
+        self.overlapping(region, &target.start_key, &target.end_key).iter().any(|(id, _)| {
             id.0 != target.id
                 && !merged.contains(id)
                 && self.regions.get(id).is_some_and(|placement| placement.version <= version)
@@ -275,7 +256,7 @@ impl Directory {
 
     /// Returns the shard with the fewest regions, among those that take part in migrations.
     pub fn emptiest(&self) -> Option<ShardId> {
-        let counts = self.loads();
+        let counts = self.region_counts();
         let eligible = counts.iter().filter(|(shard, _)| self.shards.contains(shard));
         eligible.min_by_key(|(shard, count)| (**count, **shard)).map(|(shard, _)| *shard)
     }
@@ -286,105 +267,99 @@ impl Directory {
     ///
     /// # Errors
     /// See [`SnapshotRefusal`].
-    //RENAME begin_snapshot reserve_snapshot
-    pub fn begin_snapshot(&mut self, region: &metapb::Region, term: u64) -> Result<ShardId, Occupied> {
+    pub fn reserve_snapshot(&mut self, region: &metapb::Region, term: u64) -> Result<ShardId, SnapshotRefusal> {
         let id = RegionId(region.id);
-        if self.is_moving(id) {
-            return Err(Occupied::Moving);
+        if self.is_migrating(id) {
+            return Err(SnapshotRefusal::Migrating);
         }
         if self.overlaps(id, &region.start_key, &region.end_key) {
-            return Err(Occupied::Others);
+            return Err(SnapshotRefusal::OverlapsRegion);
         }
-        let is_taken = |(other, current): (&RegionId, &Filling)| {
+        let is_taken = |(other, current): (&RegionId, &IncomingSnapshot)| {
             *other != id && base::keys::overlaps(&current.start, &current.end, &region.start_key, &region.end_key)
         };
-        if let Some((other, _)) = self.filling.iter().find(|taken| is_taken(*taken)) {
-            return Err(Occupied::Snapshot(*other));
+        if let Some((other, _)) = self.snapshots.iter().find(|taken| is_taken(*taken)) {
+            return Err(SnapshotRefusal::OverlapsSnapshot(*other));
         }
-        if let Some(current) = self.filling.get_mut(&id) {
+        if let Some(current) = self.snapshots.get_mut(&id) {
             if current.term >= term || current.start != region.start_key || current.end != region.end_key {
-                return Err(Occupied::Snapshot(id));
+                return Err(SnapshotRefusal::OverlapsSnapshot(id));
             }
             (current.term, current.count) = (term, current.count + 1);
             return Ok(current.shard);
         }
-        if self.filling.len() >= FILLING_MAX {
-            return Err(Occupied::TooMany);
+        if self.snapshots.len() >= INCOMING_SNAPSHOTS_MAX {
+            return Err(SnapshotRefusal::TooMany);
         }
         let current = self.placement(id).map(|current| current.shard);
-        let shard = current.or_else(|| self.emptiest()).ok_or(Occupied::NoShard)?;
+        let shard = current.or_else(|| self.emptiest()).ok_or(SnapshotRefusal::NoShard)?;
         let (start, end) = (region.start_key.clone(), region.end_key.clone());
-        self.filling.insert(id, Filling { start, end, shard, term, count: 1 });
+        self.snapshots.insert(id, IncomingSnapshot { start, end, shard, term, count: 1 });
         Ok(shard)
     }
 
     /// Releases the reservation of a snapshot that was installed or aborted.
-    //RENAME end_snapshot release_snapshot
-    pub fn end_snapshot(&mut self, region: RegionId) {
-        if let Some(current) = self.filling.get_mut(&region) {
+    pub fn release_snapshot(&mut self, region: RegionId) {
+        if let Some(current) = self.snapshots.get_mut(&region) {
             current.count -= 1;
             if current.count == 0 {
-                self.filling.remove(&region);
+                self.snapshots.remove(&region);
             }
         }
     }
 
     /// Returns the number of regions with an incoming snapshot.
-    //RENAME snapshots_under_way snapshots_in_progress
-    pub fn snapshots_under_way(&self) -> usize {
-        self.filling.len()
+    pub fn snapshots_in_progress(&self) -> usize {
+        self.snapshots.len()
     }
 
     /// Returns whether a migration or a snapshot of `region` is in progress.
-    //RENAME is_bound is_reserved
-    fn is_bound(&self, region: RegionId) -> bool {
-        self.moving.contains_key(&region) || self.filling.contains_key(&region)
+    fn is_reserved(&self, region: RegionId) -> bool {
+        self.migrations.contains_key(&region) || self.snapshots.contains_key(&region)
     }
 
     /// Reserves a migration to `target`. Returns `None` if `region` is unknown, already there, or already reserved.
-    pub fn reserve(&mut self, region: RegionId, target: ShardId) -> Option<MoveTicket> {
+    pub fn reserve(&mut self, region: RegionId, target: ShardId) -> Option<MigrationTicket> {
         let current = self.regions.get(&region)?;
-        if current.shard == target || self.is_bound(region) || !self.shards.contains(&target) {
+        if current.shard == target || self.is_reserved(region) || !self.shards.contains(&target) {
             return None;
         }
-        let ticket = MoveTicket { region, source: current.shard, target, move_number: current.move_number + 1 };
-        self.moving.insert(region, ticket.clone());
+        let ticket =
+            MigrationTicket { region, source: current.shard, target, migration_number: current.migration_number + 1 };
+        self.migrations.insert(region, ticket.clone());
         Some(ticket)
     }
 
     /// Places the region at the target, which holds it durably. It cannot migrate again until the ticket is released.
-    //RENAME arrive commit
-    pub fn arrive(&mut self, ticket: &MoveTicket) {
-        if self.moving.get(&ticket.region) == Some(ticket)
+    pub fn commit(&mut self, ticket: &MigrationTicket) {
+        if self.migrations.get(&ticket.region) == Some(ticket)
             && let Some(current) = self.regions.get_mut(&ticket.region)
         {
             current.shard = ticket.target;
-            current.move_number = ticket.move_number;
+            current.migration_number = ticket.migration_number;
         }
     }
 
     /// Finishes a migration: the source has durably erased its copy, or the migration has failed.
-    pub fn release(&mut self, ticket: &MoveTicket) {
-        if self.moving.get(&ticket.region) == Some(ticket) {
-            self.moving.remove(&ticket.region);
-            if self.ended.remove(&ticket.region) {
+    pub fn release(&mut self, ticket: &MigrationTicket) {
+        if self.migrations.get(&ticket.region) == Some(ticket) {
+            self.migrations.remove(&ticket.region);
+            if self.destroyed.remove(&ticket.region) {
                 self.regions.remove(&ticket.region);
             }
         }
     }
 
     /// Returns the number of migrations in progress.
-    //RENAME moves_under_way migrations_in_progress
-    pub fn moves_under_way(&self) -> usize {
-        self.moving.len()
+    pub fn migrations_in_progress(&self) -> usize {
+        self.migrations.len()
     }
 
     /// Returns the number of regions on each shard. A migrating region counts at its target.
-    //RENAME loads region_counts
-    pub fn loads(&self) -> BTreeMap<ShardId, usize> {
+    pub fn region_counts(&self) -> BTreeMap<ShardId, usize> {
         let mut counts: BTreeMap<ShardId, usize> = self.shards.iter().map(|shard| (*shard, 0)).collect();
         for (region, placement) in &self.regions {
-            let shard = self.moving.get(region).map_or(placement.shard, |ticket| ticket.target);
+            let shard = self.migrations.get(region).map_or(placement.shard, |ticket| ticket.target);
             *counts.entry(shard).or_default() += 1;
         }
         counts
@@ -393,9 +368,11 @@ impl Directory {
     /// Reserves a migration from the shard with the most regions to the one with the fewest, if they differ by at least
     /// two. `cost` returns the load that a region would add to the target, or `None` to exclude it. Picks the region
     /// with the lowest cost, then the smallest.
-    //RENAME next_balancing_move next_balancing_migration
-    pub fn next_balancing_move(&mut self, cost: impl Fn(RegionId, ShardId) -> Option<u64>) -> Option<MoveTicket> {
-        let mut counts = self.loads();
+    pub fn next_balancing_migration(
+        &mut self,
+        cost: impl Fn(RegionId, ShardId) -> Option<u64>,
+    ) -> Option<MigrationTicket> {
+        let mut counts = self.region_counts();
         // Regions on an excluded shard stay there.
         counts.retain(|shard, _| self.shards.contains(shard));
         let (&emptiest, &low) = counts.iter().min_by_key(|(shard, count)| (**count, **shard))?;
@@ -404,7 +381,7 @@ impl Directory {
             return None;
         }
         let candidates =
-            self.regions.iter().filter(|(region, placement)| placement.shard == fullest && !self.is_bound(**region));
+            self.regions.iter().filter(|(region, placement)| placement.shard == fullest && !self.is_reserved(**region));
         let costs = candidates
             .filter_map(|(region, placement)| cost(*region, emptiest).map(|cost| (cost, placement.bytes, *region)));
         let (_, _, region) = costs.min()?;
@@ -417,14 +394,7 @@ mod tests {
     use super::*;
 
     fn placement(shard: u32, migration_number: u64) -> Placement {
-        Placement {
-            shard: ShardId(shard),
-            move_number: migration_number,
-            version: 1,
-            start: vec![],
-            end: vec![],
-            bytes: 0,
-        }
+        Placement { shard: ShardId(shard), migration_number, version: 1, start: vec![], end: vec![], bytes: 0 }
     }
 
     fn claim(region: u64, shard: u32, migration_number: u64) -> Claim {
@@ -434,7 +404,7 @@ mod tests {
     #[test]
     fn the_highest_migration_number_wins_in_any_order() {
         for claims in [[claim(1, 0, 1), claim(1, 1, 2)], [claim(1, 1, 2), claim(1, 0, 1)]] {
-            let (map, erase) = Directory::settle([ShardId(0), ShardId(1)], claims.to_vec(), &BTreeMap::new());
+            let (map, erase) = RegionMap::from_claims([ShardId(0), ShardId(1)], claims.to_vec(), &BTreeMap::new());
             assert_eq!(map.placement(RegionId(1)), Some(&placement(1, 2)));
             assert_eq!(erase, vec![(ShardId(0), RegionId(1))]);
         }
@@ -447,60 +417,60 @@ mod tests {
         let claims = || vec![claim(1, 0, 1), claim(2, 0, 0)];
         let tombstone = Tombstone::of(PeerId(101));
         let tombstones = BTreeMap::from([(RegionId(1), tombstone.clone()), (RegionId(2), tombstone)]);
-        let (map, erase) = Directory::settle(shards, claims(), &tombstones);
+        let (map, erase) = RegionMap::from_claims(shards, claims(), &tombstones);
         assert_eq!(map.routes().collect::<Vec<_>>(), [(RegionId(2), ShardId(0))], "a later peer of region 2");
         assert_eq!(erase, [(ShardId(0), RegionId(1))]);
     }
 
     #[test]
     fn a_migration_is_exclusive_and_changes_the_placement_on_commit() {
-        let (mut map, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
+        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
         let ticket = map.reserve(RegionId(1), ShardId(1)).expect("the region is not reserved");
         assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
         assert_eq!(map.placement(RegionId(1)).map(|p| p.shard), Some(ShardId(0)));
-        map.arrive(&ticket);
-        assert_eq!(map.placement(RegionId(1)).map(|p| (p.shard, p.move_number)), Some((ShardId(1), 1)));
+        map.commit(&ticket);
+        assert_eq!(map.placement(RegionId(1)).map(|p| (p.shard, p.migration_number)), Some((ShardId(1), 1)));
         assert_eq!(map.reserve(RegionId(1), ShardId(0)), None, "the source still has to erase its copy");
         map.release(&ticket);
-        assert_eq!(map.moves_under_way(), 0);
+        assert_eq!(map.migrations_in_progress(), 0);
     }
 
     #[test]
     fn a_region_does_not_migrate_while_it_receives_a_snapshot() {
-        let (mut map, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
+        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
         let region = |id: u64| metapb::Region { id, ..Default::default() };
-        assert_eq!(map.begin_snapshot(&region(2), 7), Err(Occupied::Others));
-        assert_eq!(map.begin_snapshot(&region(1), 7), Ok(ShardId(0)), "the shard of the existing peer");
-        assert_eq!(map.begin_snapshot(&region(1), 7), Err(Occupied::Snapshot(RegionId(1))));
-        assert_eq!(map.begin_snapshot(&region(1), 8), Ok(ShardId(0)), "a later leader may send too");
-        map.end_snapshot(RegionId(1));
+        assert_eq!(map.reserve_snapshot(&region(2), 7), Err(SnapshotRefusal::OverlapsRegion));
+        assert_eq!(map.reserve_snapshot(&region(1), 7), Ok(ShardId(0)), "the shard of the existing peer");
+        assert_eq!(map.reserve_snapshot(&region(1), 7), Err(SnapshotRefusal::OverlapsSnapshot(RegionId(1))));
+        assert_eq!(map.reserve_snapshot(&region(1), 8), Ok(ShardId(0)), "a later leader may send too");
+        map.release_snapshot(RegionId(1));
         assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
-        map.end_snapshot(RegionId(1));
+        map.release_snapshot(RegionId(1));
         assert!(map.reserve(RegionId(1), ShardId(1)).is_some());
-        assert_eq!(map.begin_snapshot(&region(1), 9), Err(Occupied::Moving));
+        assert_eq!(map.reserve_snapshot(&region(1), 9), Err(SnapshotRefusal::Migrating));
     }
 
     #[test]
     fn incoming_snapshots_are_limited() {
-        let (mut map, _) = Directory::settle([ShardId(0)], Vec::new(), &BTreeMap::new());
+        let (mut map, _) = RegionMap::from_claims([ShardId(0)], Vec::new(), &BTreeMap::new());
         let region = |id: u64| metapb::Region {
             id,
             start_key: id.to_be_bytes().to_vec().into(),
             end_key: (id + 1).to_be_bytes().to_vec().into(),
             ..Default::default()
         };
-        let limit = FILLING_MAX as u64;
-        assert!((0..limit).all(|id| map.begin_snapshot(&region(id), 7).is_ok()));
-        assert_eq!(map.begin_snapshot(&region(limit), 7), Err(Occupied::TooMany));
-        map.end_snapshot(RegionId(0));
-        assert_eq!(map.begin_snapshot(&region(limit), 7), Ok(ShardId(0)));
+        let limit = INCOMING_SNAPSHOTS_MAX as u64;
+        assert!((0..limit).all(|id| map.reserve_snapshot(&region(id), 7).is_ok()));
+        assert_eq!(map.reserve_snapshot(&region(limit), 7), Err(SnapshotRefusal::TooMany));
+        map.release_snapshot(RegionId(0));
+        assert_eq!(map.reserve_snapshot(&region(limit), 7), Ok(ShardId(0)));
     }
 
     #[test]
     fn a_region_destroyed_during_its_migration_is_removed_on_release() {
-        let (mut map, _) = Directory::settle([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
+        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
         let ticket = map.reserve(RegionId(1), ShardId(1)).expect("the region is not reserved");
-        map.arrive(&ticket);
+        map.commit(&ticket);
         map.remove(RegionId(1));
         map.release(&ticket);
         assert_eq!(map.placement(RegionId(1)), None);
@@ -509,15 +479,15 @@ mod tests {
     #[test]
     fn balancing_ends_when_no_shard_has_two_regions_more_than_another() {
         let claims = (1..=10).map(|region| claim(region, 0, 0)).collect();
-        let (mut map, _) = Directory::settle([ShardId(0), ShardId(1), ShardId(2)], claims, &BTreeMap::new());
+        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1), ShardId(2)], claims, &BTreeMap::new());
         let mut migrations = 0;
-        while let Some(ticket) = map.next_balancing_move(|_, _| Some(0)) {
-            map.arrive(&ticket);
+        while let Some(ticket) = map.next_balancing_migration(|_, _| Some(0)) {
+            map.commit(&ticket);
             map.release(&ticket);
             migrations += 1;
             assert!(migrations <= 10, "balancing must end");
         }
-        let counts: Vec<usize> = map.loads().into_values().collect();
+        let counts: Vec<usize> = map.region_counts().into_values().collect();
         assert_eq!(counts.iter().sum::<usize>(), 10);
         assert!(counts.iter().max().zip(counts.iter().min()).is_some_and(|(high, low)| high - low < 2));
     }
@@ -525,10 +495,10 @@ mod tests {
     #[test]
     fn an_excluded_shard_keeps_its_regions() {
         let claims = (1..=10).map(|region| claim(region, u32::from(region > 2), 0)).chain([claim(11, 2, 0)]).collect();
-        let (mut map, _) = Directory::settle([ShardId(0), ShardId(2)], claims, &BTreeMap::new());
+        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(2)], claims, &BTreeMap::new());
         assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
         assert_eq!(
-            map.next_balancing_move(|_, _| Some(0)),
+            map.next_balancing_migration(|_, _| Some(0)),
             None,
             "shards 0 and 2 are balanced, and shard 1 is excluded"
         );
@@ -537,8 +507,8 @@ mod tests {
 
     #[test]
     fn a_stale_update_changes_nothing() {
-        let (mut map, _) = Directory::settle([ShardId(0)], vec![claim(1, 0, 3)], &BTreeMap::new());
+        let (mut map, _) = RegionMap::from_claims([ShardId(0)], vec![claim(1, 0, 3)], &BTreeMap::new());
         map.update(RegionId(1), placement(0, 2));
-        assert_eq!(map.placement(RegionId(1)).map(|p| p.move_number), Some(3));
+        assert_eq!(map.placement(RegionId(1)).map(|p| p.migration_number), Some(3));
     }
 }

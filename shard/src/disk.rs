@@ -108,8 +108,7 @@ impl DiskGauge {
     }
 
     /// Replaces a core's contribution `before` to the unflushed bytes with `now`.
-    //RENAME note_unflushed update_unflushed
-    pub fn note_unflushed(&self, before: u64, now: u64) {
+    pub fn update_unflushed(&self, before: u64, now: u64) {
         // Wrapping arithmetic also handles a decrease.
         self.unflushed.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
     }
@@ -120,8 +119,7 @@ pub(crate) type FullStores = BTreeMap<StoreId, DiskUsage>;
 
 impl Shard {
     /// Records the disk usage that a Raft message reports for its sender's store.
-    //RENAME note_disk record_disk_usage
-    pub(crate) fn note_disk(&self, store: StoreId, wire: disk_usage::DiskUsage) {
+    pub(crate) fn record_disk_usage(&self, store: StoreId, wire: disk_usage::DiskUsage) {
         let mut full = self.full_stores.borrow_mut();
         match DiskUsage::from_wire(wire) {
             DiskUsage::Normal if full.is_empty() => {}
@@ -131,14 +129,12 @@ impl Shard {
     }
 
     /// Returns this store's disk usage for outgoing Raft messages.
-    //RENAME disk_for_letters wire_disk_usage
-    pub(crate) fn disk_for_letters(&self) -> i32 {
+    pub(crate) fn wire_disk_usage(&self) -> i32 {
         self.outlet.disk().to_wire() as i32
     }
 
     /// Returns whether the store of `peer` has not reported a full disk.
-    //RENAME has_room has_free_space
-    pub(crate) fn has_room(&self, peer: &metapb::Peer) -> bool {
+    pub(crate) fn has_free_space(&self, peer: &metapb::Peer) -> bool {
         !self.full_stores.borrow().contains_key(&StoreId(peer.store_id))
     }
 

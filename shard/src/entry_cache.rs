@@ -14,21 +14,19 @@ impl Shard {
     }
 
     /// Trims the largest caches if the total exceeds the limit. Called on each tick, outside the Raft loop.
-    //RENAME bound_entry_cache trim_entry_cache
-    pub fn bound_entry_cache(&self) {
+    pub fn trim_entry_cache(&self) {
         if self.entry_cache_bytes() <= self.config.entry_cache_bytes {
             return;
         }
         let mut peers = self.peers.borrow_mut();
         let sizes: Vec<usize> = peers.values().map(|peer| peer.raft.load().cached_bytes).collect();
-        let limit = share(&sizes, self.config.entry_cache_bytes);
+        let limit = per_cache_limit(&sizes, self.config.entry_cache_bytes);
         peers.values_mut().for_each(|peer| peer.raft.trim(limit));
     }
 }
 
 /// Returns a per-cache limit that keeps the sum of `sizes` within `total`.
-//RENAME share per_cache_limit
-fn share(sizes: &[usize], total: usize) -> usize {
+fn per_cache_limit(sizes: &[usize], total: usize) -> usize {
     let used = |limit: usize| sizes.iter().map(|size| limit.min(*size)).sum::<usize>();
     let mut limit = sizes.iter().copied().max().unwrap_or(0);
     while used(limit) > total {
@@ -39,13 +37,13 @@ fn share(sizes: &[usize], total: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::share;
+    use super::per_cache_limit;
 
     #[test]
     fn the_largest_caches_are_trimmed() {
-        assert_eq!(share(&[], 10), 0);
-        assert_eq!(share(&[3, 7], 10), 7, "nothing to trim");
-        assert_eq!(share(&[2, 2, 40], 10), 5, "small caches are kept");
-        assert_eq!(share(&[1; 100], 10), 0, "too many caches to keep any");
+        assert_eq!(per_cache_limit(&[], 10), 0);
+        assert_eq!(per_cache_limit(&[3, 7], 10), 7, "nothing to trim");
+        assert_eq!(per_cache_limit(&[2, 2, 40], 10), 5, "small caches are kept");
+        assert_eq!(per_cache_limit(&[1; 100], 10), 0, "too many caches to keep any");
     }
 }

@@ -110,12 +110,10 @@ pub enum RegionError {
     /// The region is migrating to another shard or changing its leader. The node routes the request again after a short
     /// wait; clients never see this error.
     #[error("region {0} is migrating or changing its leader")]
-    //RENAME Moving InTransition
-    Moving(RegionId),
+    InTransition(RegionId),
     /// The peer's Raft log is corrupt. The peer neither votes nor serves.
     #[error("Raft log of region {0} is corrupt")]
-    //RENAME Damaged LogCorrupt
-    Damaged(RegionId),
+    LogCorrupt(RegionId),
     /// The peer's data differs from the majority's. The peer neither votes nor serves.
     #[error("replica of region {0} differs from the others")]
     Diverged(RegionId),

@@ -25,14 +25,13 @@ use raftstore::command;
 
 use super::error::RegionError;
 use super::meta::PeerMeta;
-use super::peer::{Done, PeerState};
-use super::proposal::Body;
+use super::peer::{PeerState, WriteResponse};
+use super::proposal::Proposal;
 use super::shard::{Shard, header};
 use engine::EncodedBatch;
 
 /// Returns the error for a command that [`raftstore::flashback::takes`] rejects.
-//RENAME refusal flashback_error
-pub(crate) fn refusal(region: &metapb::Region) -> RegionError {
+pub(crate) fn flashback_error(region: &metapb::Region) -> RegionError {
     let (id, start_ts) = (RegionId(region.id), region.flashback_start_ts);
     match region.is_in_flashback {
         true => RegionError::FlashbackInProgress { region: id, start_ts },
@@ -51,7 +50,7 @@ impl PeerState {
     pub(crate) fn check_flashback(&self, ts: TimeStamp) -> Result<(), RegionError> {
         let region = &self.meta.region;
         if region.is_in_flashback && ts.0 >= region.flashback_start_ts {
-            return Err(refusal(region));
+            return Err(flashback_error(region));
         }
         Ok(())
     }
@@ -69,16 +68,16 @@ impl Shard {
     /// The same as for a write; [`RegionError::StaleCommand`] if the flashback has already finished.
     pub async fn prepare_flashback(&self, context: &Context, start_ts: TimeStamp) -> Result<(), RegionError> {
         let region = RegionId(context.region_id);
-        self.flashing_back(&self.peers.borrow(), context)?;
+        self.flashback_peer(&self.peers.borrow(), context)?;
         // Persist the in-memory pessimistic locks, so that the flashback rolls them back too.
-        self.store_locks(region).await?;
+        self.persist_locks(region).await?;
         let data = {
             let peers = self.peers.borrow();
-            let peer = self.flashing_back(&peers, context)?;
+            let peer = self.flashback_peer(&peers, context)?;
             if peer.is_in_flashback(start_ts) {
                 return Ok(());
             }
-            if peer.flashed_back >= start_ts.0 {
+            if peer.last_flashback_ts >= start_ts.0 {
                 // A delayed request whose client has moved on. No FinishFlashback would follow it.
                 return Err(RegionError::StaleCommand);
             }
@@ -89,7 +88,7 @@ impl Shard {
             };
             command::encode_admin(&header(peer), request)
         };
-        self.propose(region, Body::Admin(data)).await.map_err(|_| RegionError::Undetermined)?.map(drop)
+        self.propose(region, Proposal::Admin(data)).await.map_err(|_| RegionError::Undetermined)?.map(drop)
     }
 
     /// Finishes flashback `start_ts` on a region led by this shard, if it is running.
@@ -99,7 +98,7 @@ impl Shard {
     pub async fn finish_flashback(&self, context: &Context, start_ts: TimeStamp) -> Result<(), RegionError> {
         let data = {
             let peers = self.peers.borrow();
-            let peer = self.flashing_back(&peers, context)?;
+            let peer = self.flashback_peer(&peers, context)?;
             if !peer.is_in_flashback(start_ts) {
                 return Ok(());
             }
@@ -110,7 +109,7 @@ impl Shard {
             };
             command::encode_admin(&header(peer), request)
         };
-        let receiver = self.propose(RegionId(context.region_id), Body::Admin(data));
+        let receiver = self.propose(RegionId(context.region_id), Proposal::Admin(data));
         receiver.await.map_err(|_| RegionError::Undetermined)?.map(drop)
     }
 
@@ -124,30 +123,29 @@ impl Shard {
         start_ts: TimeStamp,
         changes: Vec<Modify>,
         deadline: Option<Instant>,
-    ) -> Result<Done, RegionError> {
+    ) -> Result<WriteResponse, RegionError> {
         let region = RegionId(context.region_id);
-        let entries = self.cut(region, changes, false)?;
-        self.wait_for_room(deadline).await?;
-        let mut done = Done::default();
+        let entries = self.split_into_entries(region, changes, false)?;
+        self.wait_for_capacity(deadline).await?;
+        let mut done = WriteResponse::default();
         for ops in &entries {
             let data = {
                 let peers = self.peers.borrow();
-                let peer = self.flashing_back(&peers, context)?;
+                let peer = self.flashback_peer(&peers, context)?;
                 if !peer.is_in_flashback(start_ts) {
-                    return Err(refusal(&peer.meta.region));
+                    return Err(flashback_error(&peer.meta.region));
                 }
                 self.check_disk(peer, context)?;
                 command::EncodedWrite::new(&command::Header { flags: command::FLASHBACK, ..header(peer) }, ops)
             };
-            let receiver = self.propose(region, Body::Write { data, is_sound: false });
+            let receiver = self.propose(region, Proposal::Write { data, is_sound: false });
             done = receiver.await.map_err(|_| RegionError::Undetermined)??;
         }
         Ok(done)
     }
 
     /// Returns the peer for a flashback request, after all write checks but the one for a running flashback.
-    //RENAME flashing_back flashback_peer
-    fn flashing_back<'a>(
+    fn flashback_peer<'a>(
         &self,
         peers: &'a BTreeMap<RegionId, PeerState>,
         context: &Context,

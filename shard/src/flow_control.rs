@@ -16,8 +16,7 @@ use super::error::RegionError;
 use super::shard::{Shard, add};
 use engine::EngineStats;
 
-//RENAME POLL POLL_INTERVAL
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pressure is in thousandths. At the maximum, writes are refused.
 const PRESSURE_MAX: u64 = 1000;
 /// A shard's write rate at the lowest and at the highest pressure, in bytes per second.
@@ -56,8 +55,7 @@ impl StorageGauge {
     }
 
     /// Acquires a permit. Manual compactions are limited because they occupy blocking-pool threads that flushes need.
-    //RENAME begin_compaction try_start_compaction
-    pub(crate) fn begin_compaction(&self) -> Option<CompactionPermit<'_>> {
+    pub(crate) fn try_start_compaction(&self) -> Option<CompactionPermit<'_>> {
         let running = self.compactions.fetch_add(1, Ordering::Relaxed);
         Some(CompactionPermit(&self.compactions)).filter(|_| running < (executor::cores() / 4).max(1))
     }
@@ -71,8 +69,7 @@ pub(crate) struct FlowControl {
     pressure: Cell<u64>,
     /// The earliest start of the next throttled write.
     next_write: Cell<Instant>,
-    //RENAME flush_began flush_started
-    pub(crate) flush_began: Cell<Option<Instant>>,
+    pub(crate) flush_started: Cell<Option<Instant>>,
 }
 
 impl FlowControl {
@@ -142,7 +139,7 @@ impl Shard {
             }
             futures_util::select_biased! {
                 () = self.flow.wake.notified().fuse() => {}
-                () = executor::sleep(POLL).fuse() => {}
+                () = executor::sleep(POLL_INTERVAL).fuse() => {}
             }
         }
     }
@@ -163,7 +160,7 @@ impl Shard {
         add(&self.metrics.throttled_writes_total, 1);
         let now = executor::now();
         let start = self.flow.next_write.get().max(now);
-        if pressure == PRESSURE_MAX || start.since(now) > self.config.busy_wait {
+        if pressure == PRESSURE_MAX || start.since(now) > self.config.busy_timeout {
             return Err(RegionError::ServerIsBusy { reason: "compactions are behind".into(), backoff_ms: 500 });
         }
         if deadline.is_some_and(|deadline| start >= deadline) {
@@ -176,7 +173,7 @@ impl Shard {
 
     /// Returns whether writes must wait for the running flush. Reaching the replay cap would block the Raft loop.
     pub(crate) fn is_flush_behind(&self) -> bool {
-        self.flow.flush_began.get().is_some_and(|started| {
+        self.flow.flush_started.get().is_some_and(|started| {
             let bytes = self.metrics.log_unflushed_bytes.get() + self.inbox_bytes.get() as u64;
             bytes >= self.config.replay_cap_bytes / 8 * 7 && executor::now().since(started) >= SLOW_FLUSH
         })

@@ -9,33 +9,28 @@ use futures_channel::oneshot;
 
 use super::disk::DiskUsage;
 use super::lifecycle::EventReply;
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::records::ApplyingRecord;
 use super::shard::{Input, Shard, add};
-use super::turn::{ShardFailure, Turn, log_failed};
+use super::turn::{RaftLoop, ShardFailure, log_failed};
 use engine::EngineError;
 use raftlog::{LogError, RaftLog};
 
 /// Minimum interval of log maintenance, which a log on a full disk would otherwise request continuously.
-//RENAME LOG_REST LOG_MAINTENANCE_INTERVAL
-pub(super) const LOG_REST: Duration = Duration::from_millis(50);
+pub(super) const LOG_MAINTENANCE_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before retrying an engine operation that ran out of disk space. Equals the disk's poll interval.
-//RENAME ROOM_PAUSE NO_SPACE_RETRY_DELAY
-const ROOM_PAUSE: Duration = Duration::from_millis(500);
+const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Divides the flush thresholds while disk space is low: unflushed data needs space for SSTs and pins log files.
-//RENAME SOONER LOW_SPACE_FLUSH_DIVISOR
-const SOONER: u32 = 8;
+const LOW_SPACE_FLUSH_DIVISOR: u32 = 8;
 
 /// How long after a space shortage the log keeps deleting its free segments.
-//RENAME SHORTAGE_LASTS LOW_SPACE_PERIOD
-const SHORTAGE_LASTS: Duration = Duration::from_secs(60);
+const LOW_SPACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A region, its local peer, and that peer's applied index.
 pub(crate) type FlushMark = (RegionId, base::PeerId, u64);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-//RENAME FlushFor FlushReason
-enum FlushFor {
+enum FlushReason {
     /// The log is large or old, or an action waits for a flush. The log may then purge the flushed entries.
     Log,
     /// The flush only keeps the memtables small. If any region has other peers, the log keeps its entries: a follower
@@ -46,8 +41,7 @@ enum FlushFor {
 /// An action that runs once a flush has persisted everything applied before the action was queued.
 pub(crate) enum AfterFlush {
     /// Replies to a flush request.
-    //RENAME Answer Reply
-    Answer(oneshot::Sender<()>),
+    Reply(oneshot::Sender<()>),
     /// Destroys a stopped peer.
     Destroy { region: RegionId, reply: EventReply },
     /// Installs a snapshot that has SSTs or replaces a stopped peer. `keeps_log`: that peer's log is not corrupt.
@@ -62,17 +56,17 @@ impl AfterFlush {
     /// Returns whether this action installs a snapshot that overlaps `region`.
     pub(crate) fn overlaps(&self, region: &proto::metapb::Region) -> bool {
         let (AfterFlush::Ingest { record, .. } | AfterFlush::Ingested { record, .. }) = self else { return false };
-        let incoming = record.home.as_ref().and_then(|peer_record| peer_record.region.as_ref());
+        let incoming = record.peer.as_ref().and_then(|peer_record| peer_record.region.as_ref());
         incoming.is_some_and(|incoming| {
             base::keys::overlaps(&incoming.start_key, &incoming.end_key, &region.start_key, &region.end_key)
         })
     }
 }
 
-impl Turn {
+impl RaftLoop {
     /// Returns whether a flush, ingest or SST removal is running. Overlap would obscure which writes a flush covers.
     pub(super) fn is_engine_busy(&self) -> bool {
-        self.flushing || self.holds_events()
+        self.flushing || self.defers_events()
     }
 
     fn may_flush(&self) -> bool {
@@ -82,7 +76,7 @@ impl Turn {
 
 impl Shard {
     /// Runs between turns: starts a flush if one is due, and lets the log recycle its unused segments.
-    pub(crate) async fn maintain(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) -> Result<(), ShardFailure> {
+    pub(crate) async fn maintain(self: &Rc<Self>, turn: &mut RaftLoop, log: &Rc<RaftLog>) -> Result<(), ShardFailure> {
         self.metrics.log_bytes.set(log.size_bytes());
         self.metrics.log_unflushed_bytes.set(log.unflushed_bytes());
         self.metrics.inbox_bytes.set(self.inbox_bytes.get() as u64);
@@ -91,16 +85,16 @@ impl Shard {
         }
         // Unflushed bytes count twice, so the flush that frees the segments also ends the shortage. Keep it in effect.
         if self.outlet.disk() > DiskUsage::Normal {
-            turn.short_of_space_until = executor::now() + SHORTAGE_LASTS;
+            turn.short_of_space_until = executor::now() + LOW_SPACE_PERIOD;
         }
-        log.set_short_of_space(
+        log.set_low_on_space(
             turn.short_of_space_until > Instant::default() && executor::now() < turn.short_of_space_until,
         );
         self.maintain_log(turn, log);
-        if log.is_overgrown()
+        if log.is_oversized()
             && let Some(maintenance) = turn.log_maintenance.take()
         {
-            self.on_log(maintenance).await;
+            self.monitor_log_io(maintenance).await;
         }
         // The cap is a hard limit and the last resort after flow control. An exhausted disk may never allow a flush, so
         // `check_disk` refuses writes instead.
@@ -112,46 +106,46 @@ impl Shard {
                 self.step(input, turn, log).await?;
             }
             if !turn.after_flush.is_empty() && turn.may_flush() {
-                self.start_flush(FlushFor::Log, turn, log);
+                self.start_flush(FlushReason::Log, turn, log);
             }
         }
         Ok(())
     }
 
     /// Purges the log and preallocates segments in a separate task, because that takes as long as hundreds of writes.
-    fn maintain_log(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) {
+    fn maintain_log(self: &Rc<Self>, turn: &mut RaftLoop, log: &Rc<RaftLog>) {
         let now = executor::now();
         let is_idle = turn.log_maintenance.as_ref().is_none_or(Task::is_done);
-        if !is_idle || now.since(turn.log_maintained) < LOG_REST || !log.wants_maintenance() {
+        if !is_idle || now.since(turn.log_maintained) < LOG_MAINTENANCE_INTERVAL || !log.needs_purge() {
             return;
         }
         turn.log_maintained = now;
         let (shard, log) = (self.clone(), log.clone());
         turn.log_maintenance = Some(executor::spawn_local(Class::Raft, async move {
-            if let Err(error) = free_log(&log).await {
+            if let Err(error) = purge_log(&log).await {
                 shard.push(Input::LogFailed(error.to_string()));
             }
         }));
     }
 
-    fn flush_due(&self, turn: &Turn, log: &RaftLog) -> Option<FlushFor> {
-        let divisor = if self.outlet.disk() > DiskUsage::Normal { SOONER } else { 1 };
+    fn flush_due(&self, turn: &RaftLoop, log: &RaftLog) -> Option<FlushReason> {
+        let divisor = if self.outlet.disk() > DiskUsage::Normal { LOW_SPACE_FLUSH_DIVISOR } else { 1 };
         let age = self.config.flush_age / divisor;
         let is_old = turn.oldest_unflushed.is_some_and(|oldest| executor::now().since(oldest) > age);
         let is_over_limit = log.unflushed_bytes() >= self.config.flush_at_bytes / u64::from(divisor);
         if is_over_limit || is_old || !turn.after_flush.is_empty() || turn.next_flush.is_some() {
-            return Some(FlushFor::Log);
+            return Some(FlushReason::Log);
         }
         let bytes = self.engine.memtable_bytes();
         let is_large = bytes >= self.config.early_flush_bytes(turn.file_bytes);
         // A transaction seeks each key in every SST that may hold it, so more SSTs cost more than early flushes save.
         let is_transactional = turn.txn_bytes >= bytes / 4;
-        (is_large && !is_transactional).then_some(FlushFor::Memtables)
+        (is_large && !is_transactional).then_some(FlushReason::Memtables)
     }
 
     /// Waits for the completion of the engine's running operation, and takes it from the inbox out of order.
     async fn wait_for_engine(&self) -> Option<Input> {
-        let is_completion = |input: &Input| matches!(input, Input::Flushed(_) | Input::FilesTaken(_));
+        let is_completion = |input: &Input| matches!(input, Input::Flushed(_) | Input::SstOpFinished(_));
         loop {
             {
                 let mut inbox = self.inbox.borrow_mut();
@@ -163,12 +157,12 @@ impl Shard {
         }
     }
 
-    fn start_flush(self: &Rc<Self>, reason: FlushFor, turn: &mut Turn, log: &Rc<RaftLog>) {
+    fn start_flush(self: &Rc<Self>, reason: FlushReason, turn: &mut RaftLoop, log: &Rc<RaftLog>) {
         turn.flushing = true;
-        self.flow.flush_began.set(Some(executor::now()));
+        self.flow.flush_started.set(Some(executor::now()));
         turn.txn_bytes = 0;
         turn.after_running_flush = std::mem::take(&mut turn.after_flush);
-        if reason == FlushFor::Log {
+        if reason == FlushReason::Log {
             turn.oldest_unflushed = None;
         }
         add(&self.metrics.flushes_total, 1);
@@ -176,10 +170,10 @@ impl Shard {
         let (shard, engine, last_event) = (self.clone(), self.engine.clone(), self.last_event.get());
         let log = log.clone();
         executor::spawn_local(Class::Background, async move {
-            let skip = reason == FlushFor::Log && shard.config.is_planted(PlantedFault::FlushUnfinished);
+            let skip = reason == FlushReason::Log && shard.config.is_injected(InjectedBug::FlushUnfinished);
             let work = move || if skip { Ok(0) } else { engine.flush().map(|()| engine.disk_bytes()) };
             let result = executor::blocking(Class::Background, work).await;
-            if result.is_ok() && (reason == FlushFor::Log || !shard.needs_ticks()) {
+            if result.is_ok() && (reason == FlushReason::Log || !shard.needs_ticks()) {
                 // Notify the log directly: the Raft loop may be blocked until the log can free space.
                 log.flushed(applied, last_event);
             }
@@ -190,17 +184,17 @@ impl Shard {
     pub(crate) async fn step_flushed(
         self: &Rc<Self>,
         result: Result<u64, EngineError>,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         turn.flushing = false;
-        self.flow.flush_began.set(None);
+        self.flow.flush_started.set(None);
         if let Err(EngineError::NoSpace(error)) = &result {
             if turn.next_flush.is_none() {
                 tracing::warn!(shard = self.id.0, %error, "failed to flush: the disk is full; retrying");
             }
             add(&self.metrics.flushes_refused_total, 1);
-            turn.next_flush = Some(executor::now() + ROOM_PAUSE);
+            turn.next_flush = Some(executor::now() + NO_SPACE_RETRY_DELAY);
             turn.after_flush.splice(..0, turn.after_running_flush.drain(..));
             return Ok(());
         }
@@ -209,18 +203,18 @@ impl Shard {
         // The log has segments to free.
         turn.log_maintained = Instant::default();
         // Send replies first, so that they do not wait for an ingest.
-        turn.after_running_flush.sort_by_key(|next| !matches!(next, AfterFlush::Answer(_)));
+        turn.after_running_flush.sort_by_key(|next| !matches!(next, AfterFlush::Reply(_)));
         turn.flushed.extend(turn.after_running_flush.drain(..));
         self.after_flushes(turn, log).await
     }
 
     /// Runs the actions whose flush has finished, until one of them starts an ingest.
-    pub(super) async fn after_flushes(self: &Rc<Self>, turn: &mut Turn, log: &RaftLog) -> Result<(), ShardFailure> {
-        while !turn.holds_events()
+    pub(super) async fn after_flushes(self: &Rc<Self>, turn: &mut RaftLoop, log: &RaftLog) -> Result<(), ShardFailure> {
+        while !turn.defers_events()
             && let Some(next) = turn.flushed.pop_front()
         {
             match next {
-                AfterFlush::Answer(reply) => drop(reply.send(())),
+                AfterFlush::Reply(reply) => drop(reply.send(())),
                 AfterFlush::Destroy { region, reply } => self.destroy_flushed(region, reply, log).await?,
                 AfterFlush::Ingest { record, reply, keeps_log } => {
                     self.ingest_flushed(record, reply, keeps_log, turn, log).await?;
@@ -240,7 +234,7 @@ impl Shard {
 
     /// Runs the final flush and seals the log. The next start redoes an unfinished ingest, and replays the log if the
     /// disk had no space for the flush.
-    pub(crate) async fn finish(&self, turn: &Turn, log: &RaftLog) -> Result<(), ShardFailure> {
+    pub(crate) async fn finish(&self, turn: &RaftLoop, log: &RaftLog) -> Result<(), ShardFailure> {
         let last_event = turn.ingesting.as_ref().map_or(self.last_event.get(), |ingesting| ingesting.event - 1);
         let applied = self.flush_marks();
         let engine = self.engine.clone();
@@ -253,7 +247,7 @@ impl Shard {
                 log.flushed(applied, last_event);
             }
         }
-        free_log(log).await.map_err(log_failed)?;
+        purge_log(log).await.map_err(log_failed)?;
         match log.seal().await {
             Err(LogError::DiskFull(_)) => Ok(()),
             sealed => sealed.map_err(log_failed).map(drop),
@@ -266,17 +260,15 @@ pub(super) fn engine_failed(error: EngineError) -> ShardFailure {
 }
 
 /// Purges the log, as far as the disk has space for the records that this writes.
-//RENAME free_log purge_log
-pub(super) async fn free_log(log: &RaftLog) -> Result<(), LogError> {
-    match log.maintain().await {
+pub(super) async fn purge_log(log: &RaftLog) -> Result<(), LogError> {
+    match log.purge().await {
         Err(LogError::DiskFull(_)) => Ok(()),
         maintained => maintained.map(drop),
     }
 }
 
 /// Runs `work` on the blocking pool, and retries while the disk is full.
-//RENAME with_room retry_on_no_space
-pub(super) async fn with_room(
+pub(super) async fn retry_on_no_space(
     work: impl Fn() -> Result<(), EngineError> + Clone + Send + 'static,
 ) -> Result<(), EngineError> {
     let mut has_warned = false;
@@ -286,7 +278,7 @@ pub(super) async fn with_room(
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(%error, "the engine is waiting for free disk space");
                 }
-                executor::sleep(ROOM_PAUSE).await;
+                executor::sleep(NO_SPACE_RETRY_DELAY).await;
             }
             done => return done,
         }

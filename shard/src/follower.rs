@@ -16,9 +16,9 @@ use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
 use super::error::RegionError;
-use super::mail::Resolved;
+use super::mail::ResolvedTimestamps;
 use super::peer::{PeerState, check_store};
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::{RegionRead, Shard};
 
 impl PeerState {
@@ -31,8 +31,7 @@ impl PeerState {
     }
 
     /// Sets the resolved timestamp after a split. The parent's holds for every resulting region.
-    //RENAME inherit inherit_resolved_ts
-    pub(super) fn inherit(&mut self, resolved_ts: Option<TimeStamp>) {
+    pub(super) fn inherit_resolved_ts(&mut self, resolved_ts: Option<TimeStamp>) {
         self.resolved_ts = resolved_ts.map(|ts| (self.meta.version(), ts));
     }
 
@@ -52,46 +51,44 @@ impl Shard {
     /// # Errors
     /// Any error of the read checks; [`RegionError::NotLeader`] if no leader is known or responds within a second;
     /// [`RegionError::DataIsNotReady`] for a stale read.
-    //RENAME read_at_any_peer replica_read
-    pub async fn read_at_any_peer(&self, context: &kvrpcpb::Context) -> Result<RegionRead, RegionError> {
+    pub async fn replica_read(&self, context: &kvrpcpb::Context) -> Result<RegionRead, RegionError> {
         check_store(self.store, context)?;
         let region = RegionId(context.region_id);
         let is_leader = {
             let peers = self.peers.borrow();
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-            peer.check_here(self.store, context)?;
-            if context.stale_read && !peer.leads() {
-                peer.check_age(context)?;
+            peer.check_peer(self.store, context)?;
+            if context.stale_read && !peer.is_leader() {
+                peer.check_term_and_epoch(context)?;
                 return Err(RegionError::DataIsNotReady { region, peer: peer.meta.peer_id() });
             }
-            peer.leads()
+            peer.is_leader()
         };
         if self.closing.get() {
             return Err(RegionError::Closing);
         }
         if is_leader {
-            self.lease(region).await?;
+            self.wait_for_lease(region).await?;
             return self.read(context, TimeStamp::MAX);
         }
-        let skips_read_index = self.config.is_planted(PlantedFault::ReplicaReadUnasked);
+        let skips_read_index = self.config.is_injected(InjectedBug::ReplicaReadUnasked);
         let index = if skips_read_index { 0 } else { self.read_index(region).await? };
         let peers = self.peers.borrow();
         let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-        self.read_of(peer, context, index, TimeStamp::MAX)
+        self.start_replica_read(peer, context, index, TimeStamp::MAX)
     }
 
     /// Returns the leader that a read on this peer must contact, or `None` if this peer is the leader.
     ///
     /// # Errors
     /// Any error of the replica read checks; [`RegionError::NotLeader`] if no leader is known.
-    //RENAME leader_beside remote_leader
-    pub fn leader_beside(&self, context: &kvrpcpb::Context) -> Result<Option<metapb::Peer>, RegionError> {
+    pub fn remote_leader(&self, context: &kvrpcpb::Context) -> Result<Option<metapb::Peer>, RegionError> {
         check_store(self.store, context)?;
         let region = RegionId(context.region_id);
         let peers = self.peers.borrow();
         let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-        peer.check_here(self.store, context)?;
-        if peer.leads() {
+        peer.check_peer(self.store, context)?;
+        if peer.is_leader() {
             return Ok(None);
         }
         peer.leader_peer().map(Some).ok_or(RegionError::NotLeader { region, leader: None })
@@ -108,10 +105,10 @@ impl Shard {
         ts: TimeStamp,
     ) -> Result<RegionRead, RegionError> {
         let region = RegionId(context.region_id);
-        self.applied(region, index).await?;
+        self.wait_applied(region, index).await?;
         let peers = self.peers.borrow();
         let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-        self.read_of(peer, context, index, ts)
+        self.start_replica_read(peer, context, index, ts)
     }
 
     /// Returns a request context for the local peer of `region`, and the region's version.
@@ -128,8 +125,7 @@ impl Shard {
     }
 
     /// Returns the region's version if the local peer agrees with `leader` on the leader, term and epoch.
-    //RENAME version_under version_if_following
-    pub fn version_under(&self, leader: &kvrpcpb::LeaderInfo) -> Option<u64> {
+    pub fn version_if_following(&self, leader: &kvrpcpb::LeaderInfo) -> Option<u64> {
         let peers = self.peers.borrow();
         let peer = peers.get(&RegionId(leader.region_id))?;
         let raft = (peer.raft.leader(), peer.raft.term());
@@ -144,8 +140,7 @@ impl Shard {
     }
 
     /// Returns the lowest safe timestamp of the peers that overlap the encoded range `[start, end)`. Scans all peers.
-    //RENAME least_safe_ts min_safe_ts
-    pub fn least_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+    pub fn min_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
         let is_inside = |peer: &&PeerState| {
             base::keys::overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key, start, end)
         };
@@ -153,8 +148,7 @@ impl Shard {
     }
 
     /// Returns the known resolved timestamps of this shard's regions.
-    //RENAME resolved resolved_timestamps
-    pub fn resolved(&self) -> Resolved {
+    pub fn resolved_timestamps(&self) -> ResolvedTimestamps {
         let peers = self.peers.borrow();
         peers.iter().filter_map(|(id, peer)| Some(((*id, peer.meta.version()), peer.resolved_ts()?))).collect()
     }
@@ -189,7 +183,7 @@ impl Shard {
         index: u64,
         ts: TimeStamp,
     ) -> Result<(), RegionError> {
-        self.applied(region, index).await?;
+        self.wait_applied(region, index).await?;
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region)
             && peer.meta.version() == version
             && self.readable_index(peer) >= index
@@ -203,36 +197,35 @@ impl Shard {
     /// Returns the applied index that an engine snapshot reflects, for callers outside the Raft loop. `peer.meta` is
     /// ahead of it while a batch waits for the engine or is written on the blocking pool.
     pub(crate) fn readable_index(&self, peer: &PeerState) -> u64 {
-        let is_early = self.config.is_planted(PlantedFault::ReadBeforeWritten);
+        let is_early = self.config.is_injected(InjectedBug::ReadBeforeWritten);
         if is_early { peer.meta.applied_index } else { peer.raft.applied() }
     }
 
     /// Runs the read checks and takes the engine snapshot.
-    //RENAME read_of start_replica_read
-    fn read_of(
+    fn start_replica_read(
         &self,
         peer: &PeerState,
         context: &kvrpcpb::Context,
         index: u64,
         ts: TimeStamp,
     ) -> Result<RegionRead, RegionError> {
-        peer.check_here(self.store, context)?;
+        peer.check_peer(self.store, context)?;
         // Check the epoch only after the wait: the client may know of a split that this peer has just applied.
-        peer.check_age(context)?;
+        peer.check_term_and_epoch(context)?;
         peer.check_flashback(ts)?;
-        if peer.is_doubted() {
+        if peer.has_hash_mismatch() {
             return Err(RegionError::Diverged(peer.meta.region_id()));
         }
         if self.readable_index(peer) < index {
             // The peer was replaced after it requested the read index.
             return Err(RegionError::StaleCommand);
         }
-        peer.work.begin();
+        peer.load.count_operation();
         Ok(RegionRead {
             shard: self.id,
             region: peer.meta.region.clone(),
             snapshot: self.snapshot(),
-            garbage: self.engine.garbage(),
+            garbage: self.engine.gc_context(),
             applied_index: self.readable_index(peer),
             term: peer.term,
             fills_cache: !context.not_fill_cache,
@@ -241,8 +234,7 @@ impl Shard {
 
     /// Returns the first id for the proposals and reads of this run of the shard. The start time in nanoseconds is
     /// hashed to 62 bits, so each id used by an earlier run or another shard collides with a probability of 2^-60.
-    //RENAME first_name first_request_id
-    pub(crate) fn first_name(&self) -> u64 {
+    pub(crate) fn first_request_id(&self) -> u64 {
         let started = [executor::unix_time().0, executor::now().0, u64::from(self.id.0), self.last_event.get()];
         started.into_iter().fold(self.seed, hash::fold) >> 2
     }

@@ -37,8 +37,8 @@ use mvcc::{Cf, GarbageForecast, Horizon, Modify, ReadError};
 use proto::metapb;
 
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
-use super::records::HomeRecord;
+use super::planted::InjectedBug;
+use super::records::PeerRecord;
 use super::shard::{Input, Shard, add};
 use engine::{EngineError, RegionView, SafePoints, Tier, WriteError};
 
@@ -51,19 +51,15 @@ const GARBAGE_FRACTION: u64 = 10;
 /// A region up to this size is swept for any garbage.
 const SMALL_REGION_BYTES: u64 = 1 << 20;
 /// Delay before a failed sweep is retried.
-//RENAME RETRY_PAUSE RETRY_DELAY
-const RETRY_PAUSE: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Deletions per batch. A batch occupies the core for a few hundred microseconds.
-//RENAME BATCH_REMOVALS BATCH_DELETES
-const BATCH_REMOVALS: usize = 256;
+const BATCH_DELETES: usize = 256;
 /// Bytes of deletions after which the worker requests a flush. Nothing else bounds the memtables of an idle shard.
 const FLUSH_AFTER_BYTES: u64 = 8 << 20;
 /// Interval of the checks for due regions and for keys from the compaction filter.
-//RENAME LOOK_EVERY POLL_INTERVAL
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A region is collected first once reads have skipped this many of its entries.
-//RENAME HOT_AFTER HOT_SKIPPED_ENTRIES
-const HOT_AFTER: u64 = 10_000;
+const HOT_SKIPPED_ENTRIES: u64 = 10_000;
 
 /// GC settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,11 +67,9 @@ pub struct GcConfig {
     /// How long old versions are kept (`basalt.gc-life-time`). Without TiDB, the node that leads the first region
     /// advances the safe point to this age; zero leaves that to clients. Older transactions may be refused, and not
     /// every client holds the safe point back, so the default is a day rather than TiDB's ten minutes.
-    //RENAME life life_time
-    pub life: Duration,
+    pub life_time: Duration,
     /// Interval at which the safe point is fetched from PD (`basalt.gc-poll-interval`). The default is TiKV's.
-    //RENAME poll poll_interval
-    pub poll: Duration,
+    pub poll_interval: Duration,
     /// Node-wide rate limit for GC reads and deletions (`basalt.gc-io-max-bytes-per-sec`); 0 is unlimited. The default
     /// is a third of that for snapshots, because GC runs continuously.
     pub bytes_per_second: u64,
@@ -83,7 +77,11 @@ pub struct GcConfig {
 
 impl Default for GcConfig {
     fn default() -> Self {
-        GcConfig { life: Duration::from_secs(86_400), poll: Duration::from_secs(10), bytes_per_second: 32 << 20 }
+        GcConfig {
+            life_time: Duration::from_secs(86_400),
+            poll_interval: Duration::from_secs(10),
+            bytes_per_second: 32 << 20,
+        }
     }
 }
 
@@ -96,8 +94,7 @@ impl GcConfig {
 
 /// The state of a shard's GC worker.
 #[derive(Default)]
-//RENAME Collector GcWorker
-pub(crate) struct Collector {
+pub(crate) struct GcWorker {
     wake: executor::Notify,
     /// Regions whose reads have skipped many entries.
     hot: RefCell<BTreeSet<RegionId>>,
@@ -107,24 +104,21 @@ pub(crate) struct Collector {
 
 /// A peer's in-memory GC state. Its garbage forecast is stored with the apply state.
 #[derive(Debug, Default)]
-//RENAME PeerGarbage PeerGcState
-pub(crate) struct PeerGarbage {
+pub(crate) struct PeerGcState {
     /// Entries that reads have skipped since the last sweep started.
-    //RENAME stepped_over skipped
-    stepped_over: Cell<u64>,
+    skipped: Cell<u64>,
     retry_at: Instant,
 }
 
 /// A sweep of transactional or raw data.
-//RENAME Plan GcSweep
-trait Plan: Send + 'static {
+trait GcSweep: Send + 'static {
     fn step(&mut self, view: &RegionView) -> Result<Step, ReadError>;
     fn drain(&mut self) -> Vec<Modify>;
     fn stats(&self) -> SweepStats;
     fn horizon(&self) -> Horizon;
 }
 
-impl Plan for Sweep {
+impl GcSweep for Sweep {
     fn step(&mut self, view: &RegionView) -> Result<Step, ReadError> {
         Sweep::step(self, view, SLICE_RECORDS)
     }
@@ -139,7 +133,7 @@ impl Plan for Sweep {
     }
 }
 
-impl Plan for RawSweep {
+impl GcSweep for RawSweep {
     fn step(&mut self, view: &RegionView) -> Result<Step, ReadError> {
         RawSweep::step(self, view, SLICE_RECORDS, SLICE_BYTES)
     }
@@ -158,98 +152,95 @@ impl Plan for RawSweep {
 /// Returns a region's estimated bytes of garbage, if a sweep is due.
 fn due_bytes(peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
     let meta = &peer.meta;
-    let safe_point = safe_points.of_range(&meta.region.start_key, &meta.region.end_key);
-    if safe_point == 0 || !is_open(peer) || executor::now() < peer.garbage.retry_at {
+    let safe_point = safe_points.for_range(&meta.region.start_key, &meta.region.end_key);
+    if safe_point == 0 || !is_collectable(peer) || executor::now() < peer.garbage.retry_at {
         return None;
     }
     let Some(forecast) = &meta.stats.garbage else { return Some(0) };
     let bytes = forecast.bytes_at(safe_point);
     let is_due = bytes >= meta.approximate_bytes / GARBAGE_FRACTION
         || meta.approximate_bytes <= SMALL_REGION_BYTES
-        || peer.garbage.stepped_over.get() >= HOT_AFTER.max(meta.stats.write_records);
+        || peer.garbage.skipped.get() >= HOT_SKIPPED_ENTRIES.max(meta.stats.write_records);
     (bytes > 0 && is_due).then_some(bytes)
 }
 
 /// The peer is gone, or its range is being erased, ingested or migrated. GC must not write to it.
-//RENAME Away PeerUnavailable
-struct Away;
+struct PeerUnavailable;
 
 impl Shard {
     /// Raises the safe points, and wakes the GC worker if one has advanced.
     pub fn raise_safe_point(&self, safe_points: impl Into<SafePoints>) {
-        if self.engine.garbage().raise(safe_points) {
-            self.collector.wake.notify();
+        if self.engine.gc_context().set_safe_points(safe_points) {
+            self.gc_worker.wake.notify();
         }
     }
 
     /// Returns the timestamps that GC has invalidated in `region`.
     pub(crate) fn gc_horizon(&self, region: &metapb::Region) -> Horizon {
-        self.engine.garbage().horizons().of(&region.start_key, &region.end_key)
+        self.engine.gc_context().horizons().max_in_range(&region.start_key, &region.end_key)
     }
 
     /// Adopts the GC horizon of data copied from another shard or store. Uses the safe point if the sender gave none.
-    pub(crate) async fn adopt_gc_horizon(&self, record: &HomeRecord) -> Result<(), EngineError> {
+    pub(crate) async fn adopt_gc_horizon(&self, record: &PeerRecord) -> Result<(), EngineError> {
         let region = record.region.clone().unwrap_or_default();
-        let safe_point = self.engine.garbage().safe_points().map_or(0, |points| points.highest());
+        let safe_point = self.engine.gc_context().safe_points().map_or(0, |points| points.highest());
         let horizon = record.gc_horizon.map_or(Horizon { read_ts: safe_point, write_ts: safe_point }, Horizon::from);
         if horizon == Horizon::default() {
             return Ok(());
         }
-        let garbage = self.engine.garbage();
+        let garbage = self.engine.gc_context();
         let raise = move || garbage.horizons().raise(&[(region.start_key, region.end_key, horizon)]);
         executor::blocking(Class::Background, raise).await
     }
 
     /// Returns the GC safe point; 0 if none is known.
     pub fn safe_point(&self) -> u64 {
-        self.engine.garbage().safe_point()
+        self.engine.gc_context().safe_point()
     }
 
     /// Records that a read of `region` scanned `scanned` entries for `found` results.
-    //RENAME note_stepped record_scan
-    pub fn note_stepped(&self, region: RegionId, scanned: u64, found: u64) {
+    pub fn record_scan(&self, region: RegionId, scanned: u64, found: u64) {
         let skipped = scanned.saturating_sub(found);
         if skipped == 0 {
             return;
         }
         let peers = self.peers.borrow();
         let Some(peer) = peers.get(&region) else { return };
-        add(&peer.garbage.stepped_over, skipped);
-        let is_due = || self.engine.garbage().safe_points().is_some_and(|points| due_bytes(peer, &points).is_some());
-        if peer.garbage.stepped_over.get() >= HOT_AFTER && is_due() {
-            self.collector.hot.borrow_mut().insert(region);
+        add(&peer.garbage.skipped, skipped);
+        let is_due = || self.engine.gc_context().safe_points().is_some_and(|points| due_bytes(peer, &points).is_some());
+        if peer.garbage.skipped.get() >= HOT_SKIPPED_ENTRIES && is_due() {
+            self.gc_worker.hot.borrow_mut().insert(region);
         }
     }
 
     /// Wakes the GC worker, so that it exits if the shard has finished.
-    //RENAME end_collector wake_gc_worker
-    pub(crate) fn end_collector(&self) {
-        self.collector.wake.notify();
+    pub(crate) fn wake_gc_worker(&self) {
+        self.gc_worker.wake.notify();
     }
 
     /// Runs the GC worker until the shard closes.
     pub(crate) async fn collect_garbage(self: Rc<Self>) {
         let bandwidth = self.outlet.gc_io();
         let mut due = VecDeque::new();
-        let (garbage, mut round) = (self.engine.garbage(), Arc::default());
+        let (garbage, mut round) = (self.engine.gc_context(), Arc::default());
         while self.is_running() {
             let Some(safe_points) = garbage.safe_points() else {
-                self.collector.wake.notified().await;
+                self.gc_worker.wake.notified().await;
                 continue;
             };
-            let hot = || self.collector.hot.borrow_mut().pop_first();
+            let hot = || self.gc_worker.hot.borrow_mut().pop_first();
             let result = if garbage.horizons().is_incomplete() {
                 let (garbage, highest) = (garbage.clone(), safe_points.highest());
                 let complete = move || garbage.horizons().complete(highest).map_err(|error| error.to_string());
                 executor::blocking(Class::Background, complete).await
-            } else if let Some(keys) = Some(garbage.take_keys()).filter(|keys| !keys.is_empty()) {
+            } else if let Some(keys) = Some(garbage.take_deferred_keys()).filter(|keys| !keys.is_empty()) {
                 self.collect_keys(keys, &safe_points, &bandwidth).await
             } else if let Some(region) = hot().or_else(|| due.pop_front()) {
                 self.collect_region(region, &safe_points, &bandwidth).await
             } else {
                 // A replica that is catching up always has new garbage, so pause between rounds.
                 if std::mem::replace(&mut round, safe_points.clone()) == safe_points {
-                    self.rest().await;
+                    self.wait_for_gc_work().await;
                 }
                 round = garbage.safe_points().unwrap_or(safe_points);
                 due = self.due_regions(&round);
@@ -257,16 +248,15 @@ impl Shard {
             };
             if let Err(error) = result {
                 tracing::warn!(shard = self.id.0, %error, "failed to collect garbage; retrying later");
-                self.rest().await;
+                self.wait_for_gc_work().await;
             }
         }
     }
 
-    //RENAME rest wait_for_gc_work
-    async fn rest(&self) {
+    async fn wait_for_gc_work(&self) {
         futures_util::select_biased! {
-            () = self.collector.wake.notified().fuse() => {}
-            () = executor::sleep(LOOK_EVERY).fuse() => {}
+            () = self.gc_worker.wake.notified().fuse() => {}
+            () = executor::sleep(POLL_INTERVAL).fuse() => {}
         }
     }
 
@@ -274,7 +264,7 @@ impl Shard {
     fn due_regions(&self, safe_points: &SafePoints) -> VecDeque<RegionId> {
         let peers = self.peers.borrow();
         let rank = |(region, peer): (&RegionId, &PeerState)| {
-            Some((peer.garbage.stepped_over.get(), due_bytes(peer, safe_points)?, *region))
+            Some((peer.garbage.skipped.get(), due_bytes(peer, safe_points)?, *region))
         };
         let mut due: Vec<(u64, u64, RegionId)> = peers.iter().filter_map(rank).collect();
         due.sort_unstable_by(|a, b| b.cmp(a));
@@ -292,12 +282,12 @@ impl Shard {
             let Some(peer) = peers.get_mut(&region).filter(|peer| due_bytes(peer, safe_points).is_some()) else {
                 return Ok(());
             };
-            peer.garbage.stepped_over.set(0);
+            peer.garbage.skipped.set(0);
             (peer.meta.stats.garbage, peer.meta.stats.is_sweeping) = (Some(GarbageForecast::default()), true);
             (peer.meta.peer_id(), peer.meta.region.clone(), peer.meta.row_bytes())
         };
         let (start, end) = (&range.start_key, &range.end_key);
-        let safe_point = safe_points.of_range(start, end);
+        let safe_point = safe_points.for_range(start, end);
         let swept = async {
             let sweep = Sweep::new(self.sweep_point(safe_point), start, end).with_long_value_bytes(row_bytes);
             let Some(sweep) = self.sweep(region, peer, sweep, bandwidth).await? else { return Ok(None) };
@@ -325,7 +315,7 @@ impl Shard {
                 _ => stats.garbage = None,
             }
             if swept.is_err() {
-                state.garbage.retry_at = executor::now() + RETRY_PAUSE;
+                state.garbage.retry_at = executor::now() + RETRY_DELAY;
             }
         }
         swept.map(drop)
@@ -349,7 +339,7 @@ impl Shard {
             let next = regions.partition_point(|(start, ..)| *start <= encoded);
             // The key's region may have left. `delete_garbage` checks that this one contains the key.
             let Some((_, region, peer)) = next.checked_sub(1).and_then(|at| regions.get(at)) else { continue };
-            let sweep = Sweep::new(self.sweep_point(safe_points.of_key(&encoded)), &encoded, &key::after(&encoded));
+            let sweep = Sweep::new(self.sweep_point(safe_points.for_key(&encoded)), &encoded, &key::after(&encoded));
             self.sweep(*region, *peer, sweep, bandwidth).await?;
         }
         Ok(())
@@ -357,14 +347,14 @@ impl Shard {
 
     /// Returns the safe point, or with the injected bug a timestamp that spares only each key's newest version.
     fn sweep_point(&self, safe_point: u64) -> TimeStamp {
-        match self.config.is_planted(PlantedFault::GcDropsLive) {
+        match self.config.is_injected(InjectedBug::GcDropsLive) {
             true => TimeStamp::MAX,
             false => TimeStamp(safe_point),
         }
     }
 
     /// Runs a sweep to its end. Each slice reads a new engine snapshot. Returns `None` if the peer became unavailable.
-    async fn sweep<P: Plan>(
+    async fn sweep<P: GcSweep>(
         self: &Rc<Self>,
         region: RegionId,
         peer: PeerId,
@@ -373,9 +363,9 @@ impl Shard {
     ) -> Result<Option<P>, String> {
         loop {
             let Some((view, range)) = self.view_to_sweep(region, peer) else { return Ok(None) };
-            let (before, garbage) = (sweep.stats(), self.engine.garbage());
+            let (before, garbage) = (sweep.stats(), self.engine.gc_context());
             // The injected bug deletes live versions without raising the horizon.
-            let raises_horizon = !self.config.is_planted(PlantedFault::GcDropsLive);
+            let raises_horizon = !self.config.is_injected(InjectedBug::GcDropsLive);
             let work = move || {
                 let step = sweep.step(&view).map_err(|error| error.to_string()).and_then(|step| {
                     if raises_horizon && sweep.horizon() != Horizon::default() {
@@ -397,15 +387,15 @@ impl Shard {
             if !wait.is_zero() {
                 executor::sleep(wait).await;
             }
-            if self.remove(region, peer, deletes).await?.is_err() {
+            if self.delete_garbage(region, peer, deletes).await?.is_err() {
                 return Ok(None);
             }
             add(&self.metrics.gc_deleted_total, after.garbage - before.garbage);
             if let Some(state) = self.peers.borrow_mut().get_mut(&region) {
-                state.meta.note_deleted(after.garbage - before.garbage);
+                state.meta.record_deletes(after.garbage - before.garbage);
             }
-            if add_up(&self.collector.unflushed, bytes) >= FLUSH_AFTER_BYTES && !self.closing.get() {
-                self.collector.unflushed.set(0);
+            if add_and_get(&self.gc_worker.unflushed, bytes) >= FLUSH_AFTER_BYTES && !self.closing.get() {
+                self.gc_worker.unflushed.set(0);
                 // This fails only if the shard is closing, which flushes too.
                 drop(self.flush().await);
             }
@@ -417,26 +407,29 @@ impl Shard {
 
     fn view_to_sweep(&self, region: RegionId, peer: PeerId) -> Option<(RegionView, Arc<metapb::Region>)> {
         let peers = self.peers.borrow();
-        let state = self.open_peer(&peers, region, peer)?;
+        let state = self.collectable_peer(&peers, region, peer)?;
         let meta = &state.meta.region;
         let view = RegionView::new(self.engine.snapshot(), Tier::Disk, meta.start_key.clone(), meta.end_key.clone());
         Some((view.fill_cache(false), meta.clone()))
     }
 
-    //RENAME open_peer collectable_peer
-    fn open_peer<'a>(
+    fn collectable_peer<'a>(
         &self,
         peers: &'a std::collections::BTreeMap<RegionId, PeerState>,
         region: RegionId,
         peer: PeerId,
     ) -> Option<&'a PeerState> {
         let is_closing = self.closing.get() || self.finished.get();
-        peers.get(&region).filter(|state| !is_closing && state.meta.peer_id() == peer && is_open(state))
+        peers.get(&region).filter(|state| !is_closing && state.meta.peer_id() == peer && is_collectable(state))
     }
 
     /// Writes `deletes` in order, skipping keys that are outside the region when their batch is written.
-    //RENAME remove delete_garbage
-    async fn remove(&self, region: RegionId, peer: PeerId, deletes: Vec<Modify>) -> Result<Result<(), Away>, String> {
+    async fn delete_garbage(
+        &self,
+        region: RegionId,
+        peer: PeerId,
+        deletes: Vec<Modify>,
+    ) -> Result<Result<(), PeerUnavailable>, String> {
         let mut rest = deletes.as_slice();
         while !rest.is_empty() {
             let (chunk, others) = rest.split_at(batch_len(rest));
@@ -446,7 +439,9 @@ impl Shard {
                 // No await may separate the check from the write.
                 let refused = {
                     let peers = self.peers.borrow();
-                    let Some(state) = self.open_peer(&peers, region, peer) else { return Ok(Err(Away)) };
+                    let Some(state) = self.collectable_peer(&peers, region, peer) else {
+                        return Ok(Err(PeerUnavailable));
+                    };
                     let meta = &state.meta.region;
                     let mut batch = self.engine.batch();
                     for change in chunk {
@@ -476,22 +471,20 @@ impl Shard {
 }
 
 /// Returns whether GC may delete a peer's data: the peer is serving, and is neither being removed nor merging.
-//RENAME is_open is_collectable
-fn is_open(peer: &PeerState) -> bool {
-    peer.phase == Phase::Serving && !peer.leaving && !peer.is_merging()
+fn is_collectable(peer: &PeerState) -> bool {
+    peer.phase == Phase::Serving && !peer.pending_remove && !peer.is_merging()
 }
 
 /// Returns the length of the next batch. A value and its write record stay in the same batch.
 fn batch_len(deletes: &[Modify]) -> usize {
     let splits_a_pair = |at: usize| deletes.get(at - 1).is_some_and(|last| last.cf() == Cf::Default);
-    match deletes.len().min(BATCH_REMOVALS) {
+    match deletes.len().min(BATCH_DELETES) {
         at if at < deletes.len() && splits_a_pair(at) => at + 1,
         at => at,
     }
 }
 
-//RENAME add_up add_and_get
-fn add_up(cell: &Cell<u64>, by: u64) -> u64 {
+fn add_and_get(cell: &Cell<u64>, by: u64) -> u64 {
     add(cell, by);
     cell.get()
 }

@@ -18,15 +18,14 @@ use super::disk::{DiskGauge, DiskUsage};
 use super::error::RegionError;
 use super::flow_control::StorageGauge;
 use super::latches::Latches;
-use super::lines::Lines;
-use super::mail::{Answered, Control, CoreMail, PeerView, RegionReport, RemoteRequest, Reply, Route, reply};
+use super::lines::RaftClient;
+use super::mail::{Control, CoreMessage, PeerView, RegionReport, RemoteRequest, RemoteResponse, Reply, Route, reply};
 use super::outbox::Outbox;
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::{Outlet, Shard};
 
 /// Maximum messages that a core handles before it yields to other tasks.
-//RENAME LETTERS_PER_PASS MESSAGES_PER_PASS
-const LETTERS_PER_PASS: usize = 256;
+const MESSAGES_PER_PASS: usize = 256;
 
 /// State shared by all cores of a node.
 pub struct NodeShared {
@@ -35,8 +34,7 @@ pub struct NodeShared {
     /// The node's store id.
     pub store: StoreId,
     /// The sender for each core's mailbox, indexed by core.
-    //RENAME mail mailboxes
-    pub mail: Vec<MailSender<CoreMail>>,
+    pub mailboxes: Vec<MailSender<CoreMessage>>,
     /// The encoding of raw keys and values.
     pub api: ApiMode,
     /// The disk usage level.
@@ -71,8 +69,7 @@ pub enum ApiMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overloaded;
 
-//RENAME OnAnswer OnResponse
-type OnAnswer = Box<dyn FnOnce(Answered)>;
+type OnResponse = Box<dyn FnOnce(RemoteResponse)>;
 
 /// One core's shards, routes and mailbox.
 pub struct CoreHost {
@@ -85,10 +82,8 @@ pub struct CoreHost {
     shards: RefCell<BTreeMap<ShardId, Rc<Shard>>>,
     routes: RefCell<BTreeMap<RegionId, ShardId>>,
     /// Callbacks of the requests forwarded to other cores, by token.
-    //RENAME waiting pending
-    waiting: RefCell<Slab<OnAnswer>>,
-    //RENAME next_name next_id
-    next_name: Cell<u64>,
+    pending: RefCell<Slab<OnResponse>>,
+    next_id: Cell<u64>,
     /// The latches that serialize this core's transactional writes per key.
     pub latches: Rc<Latches>,
     /// Counts the calls of [`invalidate_timestamps`](Self::invalidate_timestamps).
@@ -104,12 +99,12 @@ impl CoreHost {
     pub fn new(core: CoreId, node: Arc<NodeShared>) -> Rc<CoreHost> {
         Rc::new(CoreHost {
             core,
-            outboxes: node.mail.iter().map(|mailbox| Outbox::new(core, mailbox.clone())).collect(),
+            outboxes: node.mailboxes.iter().map(|mailbox| Outbox::new(core, mailbox.clone())).collect(),
             node,
             shards: RefCell::default(),
             routes: RefCell::default(),
-            waiting: RefCell::default(),
-            next_name: Cell::new(0),
+            pending: RefCell::default(),
+            next_id: Cell::new(0),
             latches: Rc::default(),
             ts_generation: Cell::new(0),
             invalidated_in: RefCell::default(),
@@ -136,23 +131,21 @@ impl CoreHost {
         if generation == self.ts_generation() {
             return true;
         }
-        let is_per_core = |shard: Rc<Shard>| shard.config.is_planted(PlantedFault::MaxTsInvalidatedPerCore);
+        let is_per_core = |shard: Rc<Shard>| shard.config.is_injected(InjectedBug::MaxTsInvalidatedPerCore);
         !self.local(region).is_ok_and(is_per_core)
             && self.invalidated_in.borrow().get(&region).is_some_and(|invalidated| generation >= *invalidated)
     }
 
     /// Returns a file name component that is unique on this node since its start.
-    //RENAME next_name unique_name
-    pub(crate) fn next_name(&self) -> String {
-        self.next_name.set(self.next_name.get() + 1);
-        format!("{}-{}", self.core, self.next_name.get())
+    pub(crate) fn unique_name(&self) -> String {
+        self.next_id.set(self.next_id.get() + 1);
+        format!("{}-{}", self.core, self.next_id.get())
     }
 
     /// Returns a number that is unique on this node since its start.
-    //RENAME next_number unique_id
-    pub fn next_number(&self) -> u64 {
-        self.next_name.set(self.next_name.get() + 1);
-        u64::from(self.core.0) << 48 | self.next_name.get()
+    pub fn unique_id(&self) -> u64 {
+        self.next_id.set(self.next_id.get() + 1);
+        u64::from(self.core.0) << 48 | self.next_id.get()
     }
 
     /// Routes a Raft message to its peer, or to core 0 if its region is unknown. Drops it if that core is overloaded.
@@ -164,7 +157,7 @@ impl CoreHost {
                 // Core 0 sends to itself, because its mailbox handler responds for uninitialized peers.
                 let core = self.route(region);
                 if core != self.core || core == CoreId(0) {
-                    self.hint(core, Control::Raft(message));
+                    self.control_lossy(core, Control::Raft(message));
                 }
             }
         }
@@ -172,7 +165,7 @@ impl CoreHost {
 
     /// Returns the core that hosts `shard`.
     pub fn core_of(&self, shard: ShardId) -> CoreId {
-        core_of(shard, self.node.mail.len())
+        core_of(shard, self.node.mailboxes.len())
     }
 
     /// Adds a shard that was started on this core.
@@ -201,7 +194,7 @@ impl CoreHost {
     /// [`RegionError::RegionNotFound`] if there is no route, [`RegionError::InTransition`] if another core hosts it.
     pub fn local(&self, region: RegionId) -> Result<Rc<Shard>, RegionError> {
         let shard = *self.routes.borrow().get(&region).ok_or(RegionError::RegionNotFound(region))?;
-        self.shards.borrow().get(&shard).cloned().ok_or(RegionError::Moving(region))
+        self.shards.borrow().get(&shard).cloned().ok_or(RegionError::InTransition(region))
     }
 
     /// Returns all routes, for the status page.
@@ -228,48 +221,45 @@ impl CoreHost {
     ///
     /// # Errors
     /// [`Overloaded`] if the other core's mailbox is full or closed. Nothing was sent.
-    //RENAME ask forward
-    pub fn ask(
+    pub fn forward(
         &self,
         core: CoreId,
         (tag, body): (u32, Bytes),
         arrived: Instant,
         deadline: Option<Instant>,
-        on_response: impl FnOnce(Answered) + 'static,
+        on_response: impl FnOnce(RemoteResponse) + 'static,
     ) -> Result<(), Overloaded> {
         let outbox = Some(self.outbox(core)).filter(|outbox| outbox.is_open()).ok_or(Overloaded)?;
-        let token = self.waiting.borrow_mut().insert(Box::new(on_response)) as u64;
+        let token = self.pending.borrow_mut().insert(Box::new(on_response)) as u64;
         outbox.request(RemoteRequest { token, tag, deadline, arrived, body });
         Ok(())
     }
 
     /// Responds to a request forwarded by another core. Call it only once per request, because tokens are reused.
-    pub fn reply(&self, to: CoreId, token: u64, response: Answered) {
+    pub fn reply(&self, to: CoreId, token: u64, response: RemoteResponse) {
         self.outbox(to).reply(token, response);
     }
 
-    //RENAME take_replies dispatch_replies
-    fn take_replies(&self, replies: Vec<(u64, Answered)>) {
+    fn dispatch_replies(&self, replies: Vec<(u64, RemoteResponse)>) {
         for (token, response) in replies {
-            let on_response = self.waiting.borrow_mut().remove(token as usize);
+            let on_response = self.pending.borrow_mut().remove(token as usize);
             on_response(response);
         }
     }
 
     /// Sends a control message. Messages to one core arrive in order, even if its mailbox is full.
     pub fn control(&self, core: CoreId, control: Control) {
-        self.outbox(core).send(CoreMail::Control(Box::new(control)));
+        self.outbox(core).send(CoreMessage::Control(Box::new(control)));
     }
 
     /// Sends a request to every core and returns their responses, or `None` if a core is closing.
-    //RENAME ask_all request_all
-    pub async fn ask_all<T: Send + 'static>(&self, request: impl Fn(Reply<T>) -> Control) -> Option<Vec<T>> {
+    pub async fn request_all<T: Send + 'static>(&self, request: impl Fn(Reply<T>) -> Control) -> Option<Vec<T>> {
         let send = |core| {
             let (reply, receiver) = reply();
             self.control(CoreId(core), request(reply));
             receiver
         };
-        let receivers: Vec<_> = (0..self.node.mail.len()).map(|core| send(core as u16)).collect();
+        let receivers: Vec<_> = (0..self.node.mailboxes.len()).map(|core| send(core as u16)).collect();
         let mut responses = Vec::with_capacity(receivers.len());
         for receiver in receivers {
             responses.push(receiver.wait().await?);
@@ -278,9 +268,8 @@ impl CoreHost {
     }
 
     /// Like [`control`](Self::control), but drops the message if too many are queued. For network traffic.
-    //RENAME hint control_lossy
-    pub fn hint(&self, core: CoreId, control: Control) {
-        self.outbox(core).offer(CoreMail::Control(Box::new(control)));
+    pub fn control_lossy(&self, core: CoreId, control: Control) {
+        self.outbox(core).send_lossy(CoreMessage::Control(Box::new(control)));
     }
 
     fn outbox(&self, core: CoreId) -> &Rc<Outbox> {
@@ -288,19 +277,18 @@ impl CoreHost {
     }
 
     /// Reads the mailbox until it closes. Handles replies and route updates, and passes other messages to `handler`.
-    //RENAME read_mail run_mailbox
-    pub async fn read_mail(self: Rc<Self>, mut mailbox: MailReceiver<CoreMail>, handler: impl Fn(CoreMail)) {
+    pub async fn run_mailbox(self: Rc<Self>, mut mailbox: MailReceiver<CoreMessage>, handler: impl Fn(CoreMessage)) {
         let mut messages = Vec::new();
         loop {
-            if mailbox.recv_many(&mut messages, LETTERS_PER_PASS).await == 0 {
+            if mailbox.recv_many(&mut messages, MESSAGES_PER_PASS).await == 0 {
                 return;
             }
             for message in messages.drain(..) {
                 match message {
-                    CoreMail::Replies(replies) => self.take_replies(replies),
-                    CoreMail::Control(control) => match *control {
+                    CoreMessage::Replies(replies) => self.dispatch_replies(replies),
+                    CoreMessage::Control(control) => match *control {
                         Control::Routes(updates) => self.update_routes(&updates),
-                        other => handler(CoreMail::Control(Box::new(other))),
+                        other => handler(CoreMessage::Control(Box::new(other))),
                     },
                     other => handler(other),
                 }
@@ -323,8 +311,7 @@ pub struct CoreOutlet {
     /// Called when a peer becomes leader, with its term.
     pub on_leader: Rc<dyn Fn(RegionId, PeerId, u64)>,
     /// The connections to other stores.
-    //RENAME lines raft_client
-    pub lines: Lines,
+    pub raft_client: RaftClient,
 }
 
 impl Outlet for CoreOutlet {
@@ -338,7 +325,7 @@ impl Outlet for CoreOutlet {
         let Some(host) = self.host.upgrade() else { return };
         let routes: Vec<Route> = regions.iter().map(|region| (RegionId(region.id), Some(shard))).collect();
         host.update_routes(&routes);
-        host.control(CoreId(0), Control::SplitDone { shard, leads: is_leader, regions, bytes });
+        host.control(CoreId(0), Control::SplitDone { shard, is_leader, regions, bytes });
     }
 
     fn split_due(&self, shard: ShardId, region: metapb::Region, keys: Vec<Vec<u8>>) {
@@ -355,24 +342,24 @@ impl Outlet for CoreOutlet {
         (self.on_failure)(shard, reason);
     }
 
-    fn leads(&self, region: RegionId, peer: PeerId, term: u64) {
+    fn became_leader(&self, region: RegionId, peer: PeerId, term: u64) {
         (self.on_leader)(region, peer, term);
     }
 
     fn send_raft(&self, to: StoreId, message: raft_serverpb::RaftMessage) {
-        self.lines.send(to, message);
+        self.raft_client.send(to, message);
     }
 
     fn channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {
-        self.lines.channel(store)
+        self.raft_client.channel(store)
     }
 
     fn snapshot_channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {
-        self.lines.snapshot_channel(store)
+        self.raft_client.snapshot_channel(store)
     }
 
     fn prefetch_address(&self, store: StoreId) {
-        self.lines.prefetch_address(store);
+        self.raft_client.prefetch_address(store);
     }
 
     fn stalled(&self, is_stalled: bool) {
@@ -409,40 +396,40 @@ impl Outlet for CoreOutlet {
 
     fn leaderless(&self, shard: ShardId, peer: PeerView) {
         if let Some(host) = self.host.upgrade() {
-            host.control(CoreId(0), Control::Leaderless { shard, peer: Box::new(peer) });
+            host.control(CoreId(0), Control::LeaderMissing { shard, peer: Box::new(peer) });
         }
     }
 
-    fn bring_together(&self, source: RegionId, target: RegionId, version: u64) {
+    fn colocate(&self, source: RegionId, target: RegionId, version: u64) {
         if let Some(host) = self.host.upgrade() {
-            host.control(CoreId(0), Control::BringTogether { source, target, version });
+            host.control(CoreId(0), Control::Colocate { source, target, version });
         }
     }
 
-    fn left_behind(&self, shard: ShardId, region: RegionId, peer: PeerId, target: metapb::Region) {
+    fn merged_remotely(&self, shard: ShardId, region: RegionId, peer: PeerId, target: metapb::Region) {
         if let Some(host) = self.host.upgrade() {
             let target = Box::new(target);
-            host.control(CoreId(0), Control::LeftBehind { shard, region, peer, target });
+            host.control(CoreId(0), Control::MergedRemotely { shard, region, peer, target });
         }
     }
 
-    fn begins_to_lead(&self, region: RegionId) {
+    fn leader_ready(&self, region: RegionId) {
         if let Some(host) = self.host.upgrade() {
             host.invalidate_timestamps(region);
         }
     }
 
-    fn reranged(&self, shard: ShardId, region: metapb::Region, bytes: u64) {
+    fn range_changed(&self, shard: ShardId, region: metapb::Region, bytes: u64) {
         if let Some(host) = self.host.upgrade() {
             host.invalidate_timestamps(RegionId(region.id));
-            host.control(CoreId(0), Control::Reranged { shard, region, bytes });
+            host.control(CoreId(0), Control::RangeChanged { shard, region, bytes });
         }
     }
 
-    fn ended(&self, _shard: ShardId, region: RegionId, tombstone: Tombstone) {
+    fn peer_destroyed(&self, _shard: ShardId, region: RegionId, tombstone: Tombstone) {
         if let Some(host) = self.host.upgrade() {
             host.update_routes(&[(region, None)]);
-            host.control(CoreId(0), Control::Ended { region, tombstone });
+            host.control(CoreId(0), Control::PeerDestroyed { region, tombstone });
         }
     }
 }

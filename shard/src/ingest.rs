@@ -13,18 +13,18 @@ use raftstore::LogPosition;
 
 use super::disk::DiskUsage;
 use super::error::RegionError;
-use super::flush::{AfterFlush, engine_failed, with_room};
+use super::flush::{AfterFlush, engine_failed, retry_on_no_space};
 use super::lifecycle::{
-    EventReply, busy, first_state, home_meta, home_state, lifecycle, promised, put_event, range_of, region_of,
-    start_effect_with,
+    EventReply, busy, hard_state_from_record, initial_hard_state, lifecycle_record, logged_hard_state,
+    meta_from_record, put_event, range_of, region_of, start_effect_with,
 };
 use super::meta::{PeerMeta, erase_range};
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
-use super::records::{ApplyingRecord, HomeRecord};
+use super::planted::InjectedBug;
+use super::records::{ApplyingRecord, PeerRecord};
 use super::shard::{Input, Shard, add};
 use super::snapshots::remove_files;
-use super::turn::{ShardFailure, TAIL_BYTES_MAX, Turn, log_failed};
+use super::turn::{RaftLoop, ShardFailure, TAIL_BYTES_MAX, log_failed};
 use engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, data_range};
 use raftlog::{LifecycleKind, LogEntry, RaftLog};
 
@@ -35,14 +35,12 @@ const INGEST_PAUSE: Duration = Duration::from_millis(3);
 pub(crate) struct Ingesting {
     record: Box<ApplyingRecord>,
     reply: EventReply,
-    //RENAME home peer_record
-    home: HomeRecord,
+    peer_record: PeerRecord,
     meta: PeerMeta,
     /// The log entries that the peer keeps after the snapshot's index.
     tail: Vec<LogEntry>,
     /// The repair generation at the start of the range's erasure.
-    //RENAME rewritten repair_generation
-    rewritten: u64,
+    repair_generation: u64,
     /// The number of its lifecycle event. The engine contains neither this event nor a later one.
     pub(crate) event: u64,
 }
@@ -60,22 +58,22 @@ impl Shard {
         &self,
         record: Box<ApplyingRecord>,
         reply: EventReply,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let Some(meta) = record.home.as_ref().and_then(|peer_record| home_meta(peer_record, self.store)) else {
+        let Some(meta) = record.peer.as_ref().and_then(|peer_record| meta_from_record(peer_record, self.store)) else {
             drop(reply.send(Err(RegionError::StaleCommand)));
             return Ok(());
         };
         let is_new = !self.peers.borrow().contains_key(&meta.region_id());
-        let is_corrupt = |peer: &PeerState| peer.phase == Phase::Damaged;
+        let is_corrupt = |peer: &PeerState| peer.phase == Phase::Corrupt;
         let keeps_log = !self.peers.borrow().get(&meta.region_id()).is_some_and(is_corrupt);
         let accepted = if turn.waiting_for_flush().any(|next| next.overlaps(&meta.region)) {
             Err(busy("a snapshot is being installed in the range"))
         } else if !record.files.is_empty() && self.outlet.disk() == DiskUsage::Exhausted {
             // The ingest would wait for disk space and block other events meanwhile.
             Err(RegionError::DiskFull { stores: vec![self.store] })
-        } else if self.may_begin(&meta) || self.may_replace(&meta) {
+        } else if self.may_create(&meta) || self.may_replace(&meta) {
             self.stop_peer(meta.region_id())
         } else {
             Err(RegionError::StaleCommand)
@@ -94,7 +92,7 @@ impl Shard {
     fn may_replace(&self, meta: &PeerMeta) -> bool {
         let peers = self.peers.borrow();
         let region = &meta.region;
-        !self.awaits_other(meta.region_id(), &region.start_key, &region.end_key)
+        !self.is_reserved_by_other(meta.region_id(), &region.start_key, &region.end_key)
             && peers.get(&meta.region_id()).is_some_and(|current| {
                 // A snapshot at the same index may replace corrupt data.
                 current.meta.peer_id() == meta.peer_id()
@@ -110,35 +108,33 @@ impl Shard {
 
     /// Returns the peer that `record` creates. It inherits the migration number of the peer that it replaces, because
     /// the sender does not know this node's migrations.
-    //RENAME arriving incoming_peer
-    fn arriving(&self, record: &mut ApplyingRecord) -> (HomeRecord, PeerMeta) {
-        let peer_record = record.home.as_mut().expect("step_ingest validated the record");
+    fn incoming_peer(&self, record: &mut ApplyingRecord) -> (PeerRecord, PeerMeta) {
+        let peer_record = record.peer.as_mut().expect("step_ingest validated the record");
         if let Some(replaced) = self.peers.borrow().get(&region_of(peer_record)) {
-            peer_record.move_number = replaced.meta.move_number;
+            peer_record.migration_number = replaced.meta.migration_number;
         }
-        let meta = home_meta(peer_record, self.store).expect("step_ingest validated the record");
+        let meta = meta_from_record(peer_record, self.store).expect("step_ingest validated the record");
         (peer_record.clone(), meta)
     }
 
     /// Returns the ranges to erase: that of the replaced peer, if any, and that of `meta`.
-    //RENAME emptied ranges_to_erase
-    fn emptied(&self, meta: &PeerMeta) -> Vec<(Bytes, Bytes)> {
+    fn ranges_to_erase(&self, meta: &PeerMeta) -> Vec<(Bytes, Bytes)> {
         let peers = self.peers.borrow();
         peers.get(&meta.region_id()).map(|replaced| &replaced.meta).into_iter().chain([meta]).map(range_of).collect()
     }
 
     /// Inserts the new peer, with `tail` as its log, in place of any existing one.
-    //RENAME settle_in insert_ingested_peer
-    fn settle_in(
+    fn insert_ingested_peer(
         &self,
-        peer_record: &HomeRecord,
+        peer_record: &PeerRecord,
         meta: PeerMeta,
         tail: Vec<LogEntry>,
         repair_generation: u64,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         let region = meta.region_id();
-        let mut peer = self.sleeping_peer(meta, promised(log, region, home_state(peer_record)), tail, None)?;
+        let mut peer =
+            self.inactive_peer(meta, logged_hard_state(log, region, hard_state_from_record(peer_record)), tail, None)?;
         peer.repair.rewritten = repair_generation;
         self.peers.borrow_mut().insert(region, peer);
         add(&self.metrics.ingests_total, 1);
@@ -153,22 +149,22 @@ impl Shard {
         reply: EventReply,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let (peer_record, meta) = self.arriving(&mut record);
+        let (peer_record, meta) = self.incoming_peer(&mut record);
         let event = self.next_event();
-        let starts = vec![start_effect_with(&meta, home_state(&peer_record), &tail)];
-        let applying = lifecycle(event, LifecycleKind::Applying, &meta, starts, &*record);
-        if self.config.is_planted(PlantedFault::SnapshotHalfApplied) {
+        let starts = vec![start_effect_with(&meta, hard_state_from_record(&peer_record), &tail)];
+        let applying = lifecycle_record(event, LifecycleKind::Applying, &meta, starts, &*record);
+        if self.config.is_injected(InjectedBug::SnapshotHalfApplied) {
             record.pairs.pop();
         }
         let mut batch = self.engine.batch();
-        fill(&mut batch, &self.emptied(&meta), &record.pairs).map_err(ShardFailure::Engine)?;
+        write_snapshot_pairs(&mut batch, &self.ranges_to_erase(&meta), &record.pairs).map_err(ShardFailure::Engine)?;
         meta.put_all(&mut batch);
         put_event(&mut batch, event);
         let repair_generation = self.repairs.generation();
-        self.carry_out_event(applying, batch, log).await?;
+        self.commit_event(applying, batch, log).await?;
         let region = meta.region_id();
-        self.settle_in(&peer_record, meta, tail, repair_generation, log)?;
-        self.push(Input::Campaign(region));
+        self.insert_ingested_peer(&peer_record, meta, tail, repair_generation, log)?;
+        self.push(Input::Activate(region));
         let _ = reply.send(Ok(()));
         Ok(())
     }
@@ -179,13 +175,13 @@ impl Shard {
         mut record: Box<ApplyingRecord>,
         reply: EventReply,
         keeps_log: bool,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let (peer_record, meta) = self.arriving(&mut record);
+        let (peer_record, meta) = self.incoming_peer(&mut record);
         let region = meta.region_id();
         let from = LogPosition { index: peer_record.applied_index, term: peer_record.applied_term };
-        let tail = if keeps_log { self.tail_behind(region, from, log).await } else { Some(Vec::new()) };
+        let tail = if keeps_log { self.tail_after(region, from, log).await } else { Some(Vec::new()) };
         let Some(tail) = tail else {
             self.reopen(region, log).await?;
             // A later snapshot will leave a shorter tail.
@@ -196,39 +192,30 @@ impl Shard {
             return self.ingest_pairs(record, tail, reply, log).await;
         }
         let event = self.next_event();
-        let starts = vec![start_effect_with(&meta, home_state(&peer_record), &tail)];
-        log.append(lifecycle(event, LifecycleKind::Applying, &meta, starts, &*record)).map_err(log_failed)?;
+        let starts = vec![start_effect_with(&meta, hard_state_from_record(&peer_record), &tail)];
+        log.append(lifecycle_record(event, LifecycleKind::Applying, &meta, starts, &*record)).map_err(log_failed)?;
         self.commit(log).await?;
-        let ranges = self.emptied(&meta);
+        let ranges = self.ranges_to_erase(&meta);
         self.peers.borrow_mut().remove(&region);
         let (engine, dir, mut files) = (self.engine.clone(), self.snap_dir.clone(), record.files.clone());
-        if self.config.is_planted(PlantedFault::SnapshotHalfApplied) {
+        if self.config.is_injected(InjectedBug::SnapshotHalfApplied) {
             files.pop();
         }
-        self.takes_files.set(true);
+        self.is_ingesting.set(true);
         let (repair_generation, always_erases) = (self.repairs.generation(), self.repairs.has_corrupt_files());
-        turn.ingesting = Some(Box::new(Ingesting {
-            record,
-            reply,
-            home: peer_record,
-            meta,
-            tail,
-            rewritten: repair_generation,
-            event,
-        }));
+        turn.ingesting = Some(Box::new(Ingesting { record, reply, peer_record, meta, tail, repair_generation, event }));
         let shard = self.clone();
         executor::spawn_local(Class::Background, async move {
-            shard.push(Input::FilesTaken(ingest_files(&engine, &dir, &files, ranges, always_erases).await));
+            shard.push(Input::SstOpFinished(ingest_files(&engine, &dir, &files, ranges, always_erases).await));
         });
         Ok(())
     }
 
     /// Handles the end of an ingest or of a removal of corrupt SSTs, and resumes the work that was deferred.
-    //RENAME step_files_taken step_files_done
-    pub(crate) async fn step_files_taken(
+    pub(crate) async fn step_files_done(
         self: &Rc<Self>,
         result: Result<(), EngineError>,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         if let Some(numbers) = turn.dropping.take() {
@@ -240,7 +227,7 @@ impl Shard {
         // Apply the deferred entries first: the deferred events may replace their peers.
         turn.committed.splice(..0, turn.deferred.drain(..));
         self.apply(turn, log).await?;
-        for input in turn.held_back.drain(..).rev() {
+        for input in turn.deferred_events.drain(..).rev() {
             self.inbox.borrow_mut().push_front(input);
         }
         self.after_flushes(turn, log).await
@@ -250,17 +237,17 @@ impl Shard {
     async fn finish_ingest(
         self: &Rc<Self>,
         ingesting: Ingesting,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let Ingesting { record, reply, home: peer_record, meta, tail, rewritten: repair_generation, event } = ingesting;
-        self.takes_files.set(false);
+        let Ingesting { record, reply, peer_record, meta, tail, repair_generation, event } = ingesting;
+        self.is_ingesting.set(false);
         let mut batch = self.engine.batch();
         meta.put_all(&mut batch);
         put_event(&mut batch, event);
         self.write_engine(batch).await?;
-        self.settle_in(&peer_record, meta, tail, repair_generation, log)?;
-        if self.config.is_planted(PlantedFault::IngestWithoutFlush) {
+        self.insert_ingested_peer(&peer_record, meta, tail, repair_generation, log)?;
+        if self.config.is_injected(InjectedBug::IngestWithoutFlush) {
             self.ingest_done(record, reply, log).await?;
         } else {
             turn.after_flush.push(AfterFlush::Ingested { record, reply });
@@ -270,8 +257,7 @@ impl Shard {
 
     /// Returns the stopped peer's log entries after the snapshot position `from`, which it has acknowledged and must
     /// keep. They are empty if the log does not contain `from`. Returns `None` if they are too large or unreadable.
-    //RENAME tail_behind tail_after
-    async fn tail_behind(&self, region: RegionId, from: LogPosition, log: &RaftLog) -> Option<Vec<LogEntry>> {
+    async fn tail_after(&self, region: RegionId, from: LogPosition, log: &RaftLog) -> Option<Vec<LogEntry>> {
         let last = {
             let peers = self.peers.borrow();
             let current = peers.get(&region).filter(|current| current.raft.holds(from));
@@ -294,9 +280,9 @@ impl Shard {
         let low = meta.applied_index + 1;
         let entries = log.entries(region, low, last + 1, usize::MAX).await;
         let entries = entries.map_err(|error| ShardFailure::Log(error.to_string()))?;
-        let peer = self.sleeping_peer(meta, promised(log, region, first_state()), entries, None)?;
+        let peer = self.inactive_peer(meta, logged_hard_state(log, region, initial_hard_state()), entries, None)?;
         self.peers.borrow_mut().insert(region, peer);
-        self.push(Input::Campaign(region));
+        self.push(Input::Activate(region));
         Ok(())
     }
 
@@ -307,12 +293,12 @@ impl Shard {
         reply: EventReply,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        let meta = record.home.as_ref().and_then(|peer_record| home_meta(peer_record, self.store));
+        let meta = record.peer.as_ref().and_then(|peer_record| meta_from_record(peer_record, self.store));
         let meta = meta.expect("step_ingest validated the record");
         let event = self.next_event();
-        log.append(lifecycle(event, LifecycleKind::Applied, &meta, Vec::new(), &())).map_err(log_failed)?;
+        log.append(lifecycle_record(event, LifecycleKind::Applied, &meta, Vec::new(), &())).map_err(log_failed)?;
         self.commit(log).await?;
-        self.push(Input::Campaign(meta.region_id()));
+        self.push(Input::Activate(meta.region_id()));
         let (shard, files) = (self.clone(), record.files);
         executor::spawn_local(Class::Background, async move {
             remove_files(&shard, files).await;
@@ -326,8 +312,7 @@ impl Shard {
 ///
 /// # Errors
 /// If a pair is malformed.
-//RENAME fill write_snapshot_pairs
-pub(crate) fn fill(
+pub(crate) fn write_snapshot_pairs(
     batch: &mut EncodedBatch,
     ranges: &[(Bytes, Bytes)],
     pairs: &[raft_serverpb::KeyValue],
@@ -353,12 +338,12 @@ pub(crate) async fn ingest_files(
     always_erases: bool,
 ) -> Result<(), EngineError> {
     let erase_engine = engine.clone();
-    with_room(move || erase_for_ingest(&erase_engine, &ranges, always_erases)).await?;
+    retry_on_no_space(move || erase_for_ingest(&erase_engine, &ranges, always_erases)).await?;
     for name in files {
         let matches_cf = |cf: &Cf| Path::new(name).extension().is_some_and(|extension| extension == cf.name());
         let Some(cf) = Cf::DATA.into_iter().find(matches_cf) else { continue };
         let (engine, file) = (engine.clone(), [dir.join(name)]);
-        with_room(move || engine.ingest(cf, &file)).await?;
+        retry_on_no_space(move || engine.ingest(cf, &file)).await?;
         executor::sleep(INGEST_PAUSE).await;
     }
     Ok(())
@@ -375,7 +360,7 @@ fn erase_for_ingest(engine: &Engine, ranges: &[(Bytes, Bytes)], always_erases: b
     }
     drop(snapshot);
     if !batch.is_empty() {
-        engine.write(batch, WriteMode::Helper)?;
+        engine.write(batch, WriteMode::Blocking)?;
     }
     // Ingested SSTs are durable before the memtables. The ingest would also block writes to flush overlapping ones.
     engine.flush()

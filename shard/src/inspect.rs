@@ -20,8 +20,7 @@ pub struct StoredPeer {
     /// Index of the last entry whose effects are in the engine.
     pub applied_index: u64,
     /// The number of its last migration.
-    //RENAME move_number migration_number
-    pub move_number: u64,
+    pub migration_number: u64,
 }
 
 /// A CF index, an engine key and its value.
@@ -36,7 +35,7 @@ pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, 
     let stored = metas.map(|meta| StoredPeer {
         region: (*meta.region).clone(),
         applied_index: meta.applied_index,
-        move_number: meta.move_number,
+        migration_number: meta.migration_number,
     });
     Ok(stored.collect())
 }
@@ -63,8 +62,7 @@ pub fn stored_data(engine: &Engine, start: &[u8], end: &[u8]) -> Result<Vec<Stor
 ///
 /// # Errors
 /// The engine's error.
-//RENAME living_data live_data
-pub fn living_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
+pub fn live_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
     let bound = |key: &[u8]| Bytes::copy_from_slice(keys::origin_key(key).unwrap_or_default());
     let (lower, upper) = (bound(start), bound(end));
     let mut sweep = Sweep::new(TimeStamp(safe_point), &lower, &upper);

@@ -14,8 +14,7 @@ pub struct Latches {
 }
 
 /// A set of acquired latches, released on drop.
-//RENAME Latched LatchGuard
-pub struct Latched {
+pub struct LatchGuard {
     latches: Rc<Latches>,
     slots: Vec<u64>,
     waiting: Option<(u64, oneshot::Receiver<()>)>,
@@ -23,11 +22,11 @@ pub struct Latched {
 
 impl Latches {
     /// Acquires the latches of `keys`. All callers acquire them in the same order, which prevents deadlocks.
-    pub async fn lock<'a>(self: &Rc<Self>, keys: impl IntoIterator<Item = &'a [u8]>) -> Latched {
+    pub async fn lock<'a>(self: &Rc<Self>, keys: impl IntoIterator<Item = &'a [u8]>) -> LatchGuard {
         let mut slots: Vec<u64> = keys.into_iter().map(|key| base::hash::fold_bytes(0, key)).collect();
         slots.sort_unstable();
         slots.dedup();
-        let mut guard = Latched { latches: self.clone(), slots: Vec::with_capacity(slots.len()), waiting: None };
+        let mut guard = LatchGuard { latches: self.clone(), slots: Vec::with_capacity(slots.len()), waiting: None };
         for slot in slots {
             let grant = {
                 let mut held = self.held.borrow_mut();
@@ -55,7 +54,7 @@ impl Latches {
     }
 }
 
-impl Drop for Latched {
+impl Drop for LatchGuard {
     fn drop(&mut self) {
         // Dropped while waiting: the latch may have just been granted.
         if let Some((slot, mut grant)) = self.waiting.take()

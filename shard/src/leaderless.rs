@@ -9,27 +9,26 @@ use proto::metapb;
 
 use super::mail::PeerView;
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::Shard;
 
 impl Shard {
     /// Runs on each tick. Reports `peer` to the node if it has had no leader for too long.
-    //RENAME miss_leader check_leader_missing
-    pub(crate) fn miss_leader(&self, peer: &mut PeerState) {
+    pub(crate) fn check_leader_missing(&self, peer: &mut PeerState) {
         let now = executor::now();
         let may_be_destroyed = peer.phase == Phase::Serving || peer.is_broken();
         // A broken peer may have lost the entries that added other voters.
         let is_sole_voter = peer.raft.is_sole_voter() && !peer.is_broken();
-        if peer.leads() || is_sole_voter || !may_be_destroyed {
-            peer.led_at = now;
+        if peer.is_leader() || is_sole_voter || !may_be_destroyed {
+            peer.leader_seen_at = now;
         }
-        let is_missing = now.since(peer.led_at) > self.config.leader_missing;
-        if is_missing && !self.config.is_planted(PlantedFault::StalePeerStays) {
-            peer.led_at = now;
+        let is_missing = now.since(peer.leader_seen_at) > self.config.leader_missing_timeout;
+        if is_missing && !self.config.is_injected(InjectedBug::StalePeerStays) {
+            peer.leader_seen_at = now;
             self.outlet.leaderless(self.id, peer.view());
             if peer.is_broken() || peer.meta.peer.role() == metapb::PeerRole::Learner {
                 // PD does not know a region that was merged away.
-                self.ask_members(peer);
+                self.probe_peers(peer);
             }
         }
     }
@@ -40,7 +39,7 @@ impl PeerState {
     /// neither a source nor a leader.
     pub(crate) fn is_broken(&self) -> bool {
         let is_stranded = self.merging.is_stranded && !self.merging.parked.is_empty() && self.leader.is_none();
-        matches!(self.phase, Phase::Damaged | Phase::Diverged) || is_stranded
+        matches!(self.phase, Phase::Corrupt | Phase::Diverged) || is_stranded
     }
 
     /// Returns this peer's view of its region.
@@ -48,9 +47,9 @@ impl PeerState {
         PeerView {
             region: (*self.meta.region).clone(),
             peer: self.meta.peer_id(),
-            began_version: self.meta.began_version,
+            initial_version: self.meta.began_version,
             leader: self.leader_peer(),
-            merges_into: self.meta.merge.as_ref().and_then(|merge| merge.target.clone()),
+            merge_target: self.meta.merge.as_ref().and_then(|merge| merge.target.clone()),
             is_broken: self.is_broken(),
         }
     }
@@ -86,9 +85,9 @@ mod tests {
         let view = PeerView {
             region: region(1, 5, &[1, 2, 3]),
             peer: PeerId(3),
-            began_version: 1,
+            initial_version: 1,
             leader: None,
-            merges_into: None,
+            merge_target: None,
             is_broken: false,
         };
         assert!(view.is_removed_in(&region(1, 6, &[1, 2])));

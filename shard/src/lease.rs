@@ -26,13 +26,12 @@ use raftstore::Input as RaftInput;
 use super::config::ShardConfig;
 use super::error::RegionError;
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::{Input, Shard, add};
-use super::turn::Turn;
+use super::turn::RaftLoop;
 
 /// How long a read waits for its read index. Clients give up after a few such timeouts.
-//RENAME READ_INDEX_WAIT READ_INDEX_TIMEOUT
-const READ_INDEX_WAIT: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// Ticks after which a follower resends its request. Longer than a round trip, a heartbeat round and two turns.
 const RESEND_TICKS: u32 = 2;
 
@@ -40,26 +39,20 @@ const RESEND_TICKS: u32 = 2;
 #[derive(Default)]
 pub(crate) struct Lease {
     /// When the last confirmed ReadIndex request was sent.
-    //RENAME begun start
-    begun: Option<Clocks>,
+    start: Option<Clocks>,
     /// A leader transfer was started in this term. `MsgTimeoutNow` may arrive at any time, so no lease starts.
-    //RENAME handed_over transfer_started
-    handed_over: bool,
-    //RENAME asked pending
-    asked: Option<Question>,
+    transfer_started: bool,
+    pending: Option<ReadIndexRequest>,
     /// Reads that arrived after the pending request was sent.
-    //RENAME next queued
-    next: Vec<ReadReply>,
+    queued: Vec<ReadReply>,
     /// Reads that wait for an index to be applied.
-    //RENAME behind awaiting_apply
-    behind: Vec<(u64, ReadReply)>,
+    awaiting_apply: Vec<(u64, ReadReply)>,
 }
 
 /// Releases a waiting read, with the applied index that it must observe.
 pub(crate) type ReadReply = oneshot::Sender<Result<u64, RegionError>>;
 
-//RENAME Question ReadIndexRequest
-struct Question {
+struct ReadIndexRequest {
     id: u64,
     sent: Instant,
     sent_by_clocks: Clocks,
@@ -72,29 +65,27 @@ struct Question {
 
 impl Lease {
     pub(crate) fn holds(&self, config: &ShardConfig) -> bool {
-        let Some(start) = self.begun else { return false };
+        let Some(start) = self.start else { return false };
         let (now, limit) = (executor::clocks(), lease_duration(config));
-        if config.is_planted(PlantedFault::LeaseByOneClock) {
+        if config.is_injected(InjectedBug::LeaseByOneClock) {
             return now.monotonic_raw.since(start.monotonic_raw) < limit;
         }
         now.within(limit, start)
     }
 
     /// Ends the lease and fails all waiting reads.
-    //RENAME end fail_reads
-    pub(crate) fn end(&mut self, error: &RegionError) {
-        self.begun = None;
-        let pending = self.asked.take().into_iter().flat_map(|request| request.readers);
-        let awaiting_apply = self.behind.drain(..).map(|(_, reader)| reader);
-        for reader in pending.chain(self.next.drain(..)).chain(awaiting_apply) {
+    pub(crate) fn fail_reads(&mut self, error: &RegionError) {
+        self.start = None;
+        let pending = self.pending.take().into_iter().flat_map(|request| request.readers);
+        let awaiting_apply = self.awaiting_apply.drain(..).map(|(_, reader)| reader);
+        for reader in pending.chain(self.queued.drain(..)).chain(awaiting_apply) {
             let _ = reader.send(Err(error.clone()));
         }
     }
 
     /// Releases the reads that wait for an index up to `applied`.
-    //RENAME catch_up on_applied
-    fn catch_up(&mut self, applied: u64) {
-        let ready = self.behind.extract_if(.., |(index, _)| *index <= applied);
+    fn on_applied(&mut self, applied: u64) {
+        let ready = self.awaiting_apply.extract_if(.., |(index, _)| *index <= applied);
         for (_, reader) in ready {
             let _ = reader.send(Ok(applied));
         }
@@ -102,52 +93,47 @@ impl Lease {
 
     /// Ends the lease, for example after a conf change, which may change the quorum.
     pub(crate) fn revoke(&mut self) {
-        self.begun = None;
+        self.start = None;
     }
 
     /// Ends the lease for the rest of the term. The transferee does not wait for it to expire, and may campaign late.
     /// If the transfer fails, every read in this term needs a ReadIndex round.
-    //RENAME hand_over start_transfer
-    pub(crate) fn hand_over(&mut self) {
-        self.begun = None;
-        self.handed_over = true;
+    pub(crate) fn start_transfer(&mut self) {
+        self.start = None;
+        self.transfer_started = true;
     }
 
     /// Returns whether a leader transfer was started in this term. It may complete at any time.
-    //RENAME is_handed_over is_transfer_started
-    pub(crate) fn is_handed_over(&self) -> bool {
-        self.handed_over
+    pub(crate) fn is_transfer_started(&self) -> bool {
+        self.transfer_started
     }
 
     /// Resets the lease after a change of term or leader.
-    //RENAME begin_term reset
-    pub(crate) fn begin_term(&mut self, error: &RegionError) {
-        self.end(error);
-        self.handed_over = false;
+    pub(crate) fn reset(&mut self, error: &RegionError) {
+        self.fail_reads(error);
+        self.transfer_started = false;
     }
 }
 
 /// Returns the lease's length. One tick is subtracted, because a follower's first tick may come immediately.
 pub(crate) fn lease_duration(config: &ShardConfig) -> Duration {
-    if config.is_planted(PlantedFault::LeaseTooLong) {
+    if config.is_injected(InjectedBug::LeaseTooLong) {
         return config.tick * config.raft.election_ticks * 2;
     }
     config.tick * config.raft.election_ticks.saturating_sub(1) * 9 / 10
 }
 
 /// Returns the ticks for which a restarted peer neither votes nor campaigns. It may have confirmed a lease before.
-//RENAME quiet_ticks no_vote_ticks
-pub(crate) fn quiet_ticks(config: &ShardConfig) -> u32 {
-    if config.is_planted(PlantedFault::VoteAtOnce) { 0 } else { config.raft.election_ticks }
+pub(crate) fn no_vote_ticks(config: &ShardConfig) -> u32 {
+    if config.is_injected(InjectedBug::VoteAtOnce) { 0 } else { config.raft.election_ticks }
 }
 
 /// Returns how long a migrated peer does not vote, counted from its last leader contact. Longer than any lease.
 ///
 /// The migration does not restart this period. Any lease that the peer has confirmed started before that contact, and
 /// the time of the contact migrates with the peer, since all cores read the same clock.
-//RENAME quiet_time no_vote_period
-pub(crate) fn quiet_time(config: &ShardConfig) -> Duration {
-    config.tick * quiet_ticks(config).saturating_sub(1)
+pub(crate) fn no_vote_period(config: &ShardConfig) -> Duration {
+    config.tick * no_vote_ticks(config).saturating_sub(1)
 }
 
 impl PeerState {
@@ -163,15 +149,15 @@ impl Shard {
     ///
     /// # Errors
     /// [`RegionError::NotLeader`] if the peer loses its leadership or no quorum responds in time.
-    //RENAME lease wait_for_lease
-    pub async fn lease(&self, region: RegionId) -> Result<(), RegionError> {
+    pub async fn wait_for_lease(&self, region: RegionId) -> Result<(), RegionError> {
         if self.lacks_lease(region) { self.read_index(region).await.map(drop) } else { Ok(()) }
     }
 
     /// Returns whether [`wait_for_lease`](Self::wait_for_lease) would wait.
     pub fn lacks_lease(&self, region: RegionId) -> bool {
-        let lacks = self.peers.borrow().get(&region).is_some_and(|peer| peer.serves() && !peer.may_read(&self.config));
-        lacks && !self.config.is_planted(PlantedFault::LeaseUnchecked)
+        let lacks =
+            self.peers.borrow().get(&region).is_some_and(|peer| peer.can_serve() && !peer.may_read(&self.config));
+        lacks && !self.config.is_injected(InjectedBug::LeaseUnchecked)
     }
 
     /// Gets a read index from the leader and waits until the local peer has applied it.
@@ -184,7 +170,7 @@ impl Shard {
         }
         let (reply, receiver) = oneshot::channel();
         self.push(Input::Read { region, reply });
-        match executor::timeout(READ_INDEX_WAIT, receiver).await {
+        match executor::timeout(READ_INDEX_TIMEOUT, receiver).await {
             Ok(result) => result.map_err(|_| RegionError::Closing)?,
             Err(_) => Err(RegionError::NotLeader { region, leader: None }),
         }
@@ -194,8 +180,7 @@ impl Shard {
     ///
     /// # Errors
     /// [`RegionError::NotLeader`] if the leader changes or the wait times out.
-    //RENAME applied wait_applied
-    pub(crate) async fn applied(&self, region: RegionId, index: u64) -> Result<(), RegionError> {
+    pub(crate) async fn wait_applied(&self, region: RegionId, index: u64) -> Result<(), RegionError> {
         let (reply, receiver) = oneshot::channel();
         {
             let mut peers = self.peers.borrow_mut();
@@ -204,17 +189,17 @@ impl Shard {
                 return Ok(());
             }
             // Drop cancelled reads.
-            peer.lease.behind.retain(|(_, reader)| !reader.is_canceled());
-            peer.lease.behind.push((index, reply));
+            peer.lease.awaiting_apply.retain(|(_, reader)| !reader.is_canceled());
+            peer.lease.awaiting_apply.push((index, reply));
         }
-        match executor::timeout(READ_INDEX_WAIT, receiver).await {
+        match executor::timeout(READ_INDEX_TIMEOUT, receiver).await {
             Ok(result) => result.map_err(|_| RegionError::Closing)?.map(drop),
             Err(_) => Err(RegionError::NotLeader { region, leader: None }),
         }
     }
 
     /// Queues a read, and sends a ReadIndex request unless one is pending.
-    pub(crate) fn step_read(&self, region: RegionId, reply: ReadReply, turn: &mut Turn) {
+    pub(crate) fn step_read(&self, region: RegionId, reply: ReadReply, turn: &mut RaftLoop) {
         let mut peers = self.peers.borrow_mut();
         let is_ready = |peer: &PeerState| peer.leader.is_some() && peer.phase == Phase::Serving;
         let Some(peer) = peers.get_mut(&region).filter(|peer| is_ready(peer)) else {
@@ -223,22 +208,21 @@ impl Shard {
             let _ = reply.send(Err(error));
             return;
         };
-        peer.lease.next.push(reply);
-        self.ask_quorum(region, peer, turn);
+        peer.lease.queued.push(reply);
+        self.send_read_index(region, peer, turn);
     }
 
-    //RENAME ask_quorum send_read_index
-    fn ask_quorum(&self, region: RegionId, peer: &mut PeerState, turn: &mut Turn) {
+    fn send_read_index(&self, region: RegionId, peer: &mut PeerState, turn: &mut RaftLoop) {
         let now = executor::now();
         // A lost request gets no response, so replace it after the timeout.
-        let is_lost = |request: &Question| now.since(request.sent) > READ_INDEX_WAIT;
-        if peer.lease.next.is_empty() || peer.lease.asked.as_ref().is_some_and(|request| !is_lost(request)) {
+        let is_lost = |request: &ReadIndexRequest| now.since(request.sent) > READ_INDEX_TIMEOUT;
+        if peer.lease.queued.is_empty() || peer.lease.pending.as_ref().is_some_and(|request| !is_lost(request)) {
             return;
         }
         turn.next_proposal += 1;
-        let lost = peer.lease.asked.take().into_iter().flat_map(|request| request.readers);
-        let readers = lost.chain(std::mem::take(&mut peer.lease.next)).collect();
-        peer.lease.asked = Some(Question {
+        let lost = peer.lease.pending.take().into_iter().flat_map(|request| request.readers);
+        let readers = lost.chain(std::mem::take(&mut peer.lease.queued)).collect();
+        peer.lease.pending = Some(ReadIndexRequest {
             id: turn.next_proposal,
             sent: now,
             sent_by_clocks: executor::clocks(),
@@ -252,15 +236,14 @@ impl Shard {
     }
 
     /// Resends a follower's pending request under its id, which the leader deduplicates. Replaces a timed-out request.
-    //RENAME ask_again resend_read_index
-    pub(crate) fn ask_again(&self, region: RegionId, peer: &mut PeerState, turn: &mut Turn) {
-        if peer.lease.asked.is_none() && peer.lease.next.is_empty() {
+    pub(crate) fn resend_read_index(&self, region: RegionId, peer: &mut PeerState, turn: &mut RaftLoop) {
+        if peer.lease.pending.is_none() && peer.lease.queued.is_empty() {
             return;
         }
         let now = executor::now();
         let interval = RESEND_TICKS * self.config.tick;
-        let is_follower = !peer.leads();
-        if let Some(request) = peer.lease.asked.as_mut()
+        let is_follower = !peer.is_leader();
+        if let Some(request) = peer.lease.pending.as_mut()
             && is_follower
             && request.index.is_none()
             && now.since(request.resent) >= interval
@@ -268,12 +251,12 @@ impl Shard {
             request.resent = now;
             peer.raft.handle(RaftInput::ReadIndex { id: request.id });
         }
-        self.ask_quorum(region, peer, turn);
+        self.send_read_index(region, peer, turn);
     }
 
     /// Handles a confirmed read index.
-    pub(crate) fn read_ready(&self, region: RegionId, peer: &mut PeerState, id: u64, index: u64, turn: &mut Turn) {
-        if let Some(request) = peer.lease.asked.as_mut().filter(|request| request.id == id) {
+    pub(crate) fn read_ready(&self, region: RegionId, peer: &mut PeerState, id: u64, index: u64, turn: &mut RaftLoop) {
+        if let Some(request) = peer.lease.pending.as_mut().filter(|request| request.id == id) {
             request.index = Some(index);
             self.finish_reads(region, peer, turn);
         }
@@ -281,9 +264,9 @@ impl Shard {
 
     /// Fails the reads of request `id`, which Raft has rejected. Returns `false` if `id` is not the pending request.
     pub(crate) fn read_rejected(&self, peer: &mut PeerState, id: u64, error: &RegionError) -> bool {
-        let is_pending = peer.lease.asked.as_ref().is_some_and(|request| request.id == id);
+        let is_pending = peer.lease.pending.as_ref().is_some_and(|request| request.id == id);
         if is_pending {
-            let pending = peer.lease.asked.take().map_or_else(Vec::new, |request| request.readers);
+            let pending = peer.lease.pending.take().map_or_else(Vec::new, |request| request.readers);
             for reader in pending {
                 let _ = reader.send(Err(error.clone()));
             }
@@ -292,40 +275,39 @@ impl Shard {
     }
 
     /// Releases the reads whose read index is applied, and renews the lease on a leader.
-    pub(crate) fn finish_reads(&self, region: RegionId, peer: &mut PeerState, turn: &mut Turn) {
+    pub(crate) fn finish_reads(&self, region: RegionId, peer: &mut PeerState, turn: &mut RaftLoop) {
         let applied = peer.meta.applied_index;
-        peer.lease.catch_up(applied);
-        let is_ready = |request: &Question| request.index.is_some_and(|index| index <= applied);
-        if let Some(request) = peer.lease.asked.take_if(|request| is_ready(request)) {
-            if peer.leads() && !peer.lease.handed_over {
-                let counts_from_response = self.config.is_planted(PlantedFault::LeaseFromReceipt);
-                peer.lease.begun = Some(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });
+        peer.lease.on_applied(applied);
+        let is_ready = |request: &ReadIndexRequest| request.index.is_some_and(|index| index <= applied);
+        if let Some(request) = peer.lease.pending.take_if(|request| is_ready(request)) {
+            if peer.is_leader() && !peer.lease.transfer_started {
+                let counts_from_response = self.config.is_injected(InjectedBug::LeaseFromReceipt);
+                peer.lease.start = Some(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });
             }
             for reader in request.readers {
                 let _ = reader.send(Ok(applied));
             }
-            self.ask_quorum(region, peer, turn);
+            self.send_read_index(region, peer, turn);
         }
     }
 
     /// Transfers the leadership of `region` to peer `to`, if this shard leads it and `to` is active and up to date. The
     /// outcome shows only in later region reports.
-    //RENAME transfer transfer_leader
-    pub fn transfer(self: &Rc<Self>, region: RegionId, to: base::PeerId) {
-        self.push(Input::Transfer { region, to });
+    pub fn transfer_leader(self: &Rc<Self>, region: RegionId, to: base::PeerId) {
+        self.push(Input::TransferLeader { region, to });
     }
 
-    pub(crate) fn step_transfer(self: &Rc<Self>, region: RegionId, to: base::PeerId, turn: &mut Turn) {
+    pub(crate) fn step_transfer(self: &Rc<Self>, region: RegionId, to: base::PeerId, turn: &mut RaftLoop) {
         let can_transfer =
-            |peer: &PeerState| peer.leads() && peer.phase == Phase::Serving && peer.raft.can_take_over(to);
+            |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.raft.can_take_over(to);
         let may_start = self.peers.borrow().get(&region).is_some_and(can_transfer);
-        if !may_start || self.store_before_transfer(region, to) {
+        if !may_start || self.persist_locks_before_transfer(region, to) {
             return;
         }
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(&region) else { return };
-        if !self.config.is_planted(PlantedFault::TransferKeepsLease) {
-            peer.lease.hand_over();
+        if !self.config.is_injected(InjectedBug::TransferKeepsLease) {
+            peer.lease.start_transfer();
         }
         peer.raft.handle(RaftInput::TransferLeader { to });
         turn.dirty.insert(region);

@@ -59,7 +59,7 @@ mod turn;
 mod undecided;
 mod work;
 
-pub use absent::{AbsentPeers, AbsentVote, note_vote};
+pub use absent::{UninitializedPeers, UninitializedVote, record_vote};
 pub use compare::RegionHash;
 pub use config::{MaintenanceConfig, ShardConfig, SnapshotConfig};
 pub use disk::{DiskGauge, DiskUsage};
@@ -67,25 +67,25 @@ pub use error::RegionError;
 pub use flow_control::StorageGauge;
 pub use gc::GcConfig;
 pub use host::{ApiMode, CoreHost, CoreOutlet, NodeShared, Overloaded, SplitError, core_of, split_at};
-pub use inspect::{StoredPair, StoredPeer, living_data, stored_data, stored_peers};
-pub use latches::Latched;
+pub use inspect::{StoredPair, StoredPeer, live_data, stored_data, stored_peers};
+pub use latches::LatchGuard;
 pub use latches::Latches;
-pub use lines::{CLUSTER, RECIPIENT, SMALL_BATCH_BYTES};
-pub use lines::{LineFaults, Lines, Lookup};
+pub use lines::{CLUSTER_ID_KEY, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
+pub use lines::{Lookup, MessageFaults, RaftClient};
 pub use mail::{
-    Answer, Answered, Control, CoreMail, MoveError, PeerView, RegionDescription, RegionReport, RemoteRequest, Reply,
-    Resolved, Route, ShardDescription, reply,
+    Control, CoreMessage, MigrationError, PeerView, RegionDescription, RegionReport, RemoteRequest, RemoteResponse,
+    Reply, ReplyReceiver, ResolvedTimestamps, Route, ShardDescription, reply,
 };
 pub use peer::check_store;
-pub use peer::{Done, hex};
+pub use peer::{WriteResponse, hex};
 pub use pessimistic::PessimisticConfig;
-pub use planted::PlantedFault;
+pub use planted::InjectedBug;
 pub use proposal::Retry;
-pub use recovery::{Acceptance, DamageReport, DamagedRegion, OpenError, Opened, PeerSet, examine, open};
-pub use replication::answer_merged;
+pub use recovery::{Acceptance, CorruptRegion, CorruptionReport, OpenError, Opened, PeerSet, inspect_corruption, open};
+pub use replication::merged_response;
 pub use rows::{KeyKind, Row};
 pub use shard::{Outlet, RegionRead, Shard, ShardMetrics};
-pub use split::{Measured, cuts_inside};
-pub use standing::Standing;
+pub use split::{Measured, split_keys_inside};
+pub use standing::RegionStatus;
 pub use turn::ShardFailure;
-pub use work::RegionWork;
+pub use work::RegionLoad;

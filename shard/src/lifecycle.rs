@@ -28,41 +28,38 @@ use mvcc::Cf;
 use prost::Message as _;
 use raftstore::LogPosition;
 
-use super::ahead::Noted;
-use super::chain::Chain;
+use super::ahead::Delta;
+use super::chain::ApplyHash;
 use super::directory::Tombstone;
 use super::error::RegionError;
 use super::flush::AfterFlush;
-use super::lease::{quiet_ticks, quiet_time};
+use super::lease::{no_vote_period, no_vote_ticks};
 use super::meta::{INITIAL_INDEX, PeerMeta, erase_range};
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
-use super::records::{EndRecord, HomeRecord, SHARD_STATE_KEY, ShardState};
+use super::planted::InjectedBug;
+use super::records::{EndRecord, PeerRecord, SHARD_STATE_KEY, ShardState};
 use super::recovery::decode_entries;
 use super::shard::{Input, Shard, add};
-use super::turn::{ShardFailure, Turn, log_failed};
+use super::turn::{RaftLoop, ShardFailure, log_failed};
 use engine::EncodedBatch;
 use raftlog::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, RaftLog, Record, Scope};
 
 /// The state that a migrating peer takes to the target shard, besides its data.
 pub(crate) struct Departure {
-    //RENAME home record
-    pub(crate) home: Box<HomeRecord>,
+    pub(crate) record: Box<PeerRecord>,
     /// The unapplied log entries.
     pub(crate) tail: Vec<LogEntry>,
     /// The writes since the pre-copy, if there was one.
-    //RENAME noted delta
-    pub(crate) noted: Noted,
+    pub(crate) delta: Delta,
     /// The time of the last contact with a leader.
-    //RENAME led_at leader_seen_at
-    pub(crate) led_at: Instant,
+    pub(crate) leader_seen_at: Instant,
 }
 
 impl Departure {
     /// Captures the state of a frozen peer, without the log tail.
     pub(crate) fn of(peer: &mut PeerState) -> Departure {
-        let (peer_record, delta) = (Box::new(home_record(peer)), peer.noted.take());
-        Departure { home: peer_record, tail: Vec::new(), noted: delta, led_at: peer.led_at }
+        let (peer_record, delta) = (Box::new(build_peer_record(peer)), peer.delta.take());
+        Departure { record: peer_record, tail: Vec::new(), delta, leader_seen_at: peer.leader_seen_at }
     }
 }
 
@@ -77,14 +74,13 @@ impl Shard {
     }
 
     /// Persists the record of an event, then writes its effects.
-    //RENAME carry_out_event commit_event
-    pub(crate) async fn carry_out_event(
+    pub(crate) async fn commit_event(
         &self,
         record: Record,
         batch: EncodedBatch,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
-        if self.config.is_planted(PlantedFault::EngineBeforeRecord) {
+        if self.config.is_injected(InjectedBug::EngineBeforeRecord) {
             self.write_engine(batch).await?;
             log.append(record).map_err(log_failed)?;
             return self.commit(log).await;
@@ -96,12 +92,11 @@ impl Shard {
 
     /// Returns whether `meta`'s peer may be created: the shard has no peer of its region, no local or incoming region
     /// overlaps it, and no peer with the same or a higher id was destroyed.
-    //RENAME may_begin may_create
-    pub(crate) fn may_begin(&self, meta: &PeerMeta) -> bool {
+    pub(crate) fn may_create(&self, meta: &PeerMeta) -> bool {
         let destroyed = self.tombstones.borrow().get(&meta.region_id()).map(|tombstone| tombstone.peer);
         let region = &meta.region;
         destroyed.is_none_or(|destroyed| meta.peer_id() > destroyed)
-            && !self.awaits_other(meta.region_id(), &region.start_key, &region.end_key)
+            && !self.is_reserved_by_other(meta.region_id(), &region.start_key, &region.end_key)
             && !self.peers.borrow().values().any(|peer| {
                 let other = &peer.meta.region;
                 other.id == region.id
@@ -115,13 +110,13 @@ impl Shard {
         region: proto::metapb::Region,
         log: &RaftLog,
     ) -> Result<Result<(), RegionError>, ShardFailure> {
-        let Some(meta) = PeerMeta::first(region.clone(), self.store).filter(|meta| self.may_begin(meta)) else {
+        let Some(meta) = PeerMeta::initial(region.clone(), self.store).filter(|meta| self.may_create(meta)) else {
             return Ok(Err(RegionError::StaleCommand));
         };
         let id = meta.region_id();
         let event = self.next_event();
-        let starts = vec![start_effect(&meta, first_state())];
-        let record = HomeRecord {
+        let starts = vec![start_effect(&meta, initial_hard_state())];
+        let record = PeerRecord {
             region: Some(region),
             peer_id: meta.peer.id,
             term: INITIAL_INDEX,
@@ -129,51 +124,54 @@ impl Shard {
             applied_term: INITIAL_INDEX,
             ..Default::default()
         };
-        let record = lifecycle(event, LifecycleKind::Created, &meta, starts, &record);
+        let record = lifecycle_record(event, LifecycleKind::Created, &meta, starts, &record);
         let mut batch = self.engine.batch();
         erase_range(&mut batch, &meta.region.start_key, &meta.region.end_key);
         meta.put_all(&mut batch);
         put_event(&mut batch, event);
-        self.carry_out_event(record, batch, log).await?;
+        self.commit_event(record, batch, log).await?;
         let peer = self.fresh_peer(meta, log);
         self.peers.borrow_mut().insert(id, peer);
-        self.push(Input::Campaign(id));
+        self.push(Input::Activate(id));
         Ok(Ok(()))
     }
 
     /// Installs a migrated peer whose data is durable in this engine. The peer stays inactive until it is activated.
     pub(crate) async fn install(
         &self,
-        peer_record: HomeRecord,
+        peer_record: PeerRecord,
         tail: Vec<LogEntry>,
         leader_seen_at: Instant,
         log: &RaftLog,
     ) -> Result<Result<(), RegionError>, ShardFailure> {
-        let Some(meta) = home_meta(&peer_record, self.store).filter(|meta| self.may_begin(meta)) else {
+        let Some(meta) = meta_from_record(&peer_record, self.store).filter(|meta| self.may_create(meta)) else {
             return Ok(Err(RegionError::StaleCommand));
         };
         let region = meta.region_id();
         let event = self.next_event();
-        let starts = vec![start_effect_with(&meta, home_state(&peer_record), &tail)];
-        let record = lifecycle(event, LifecycleKind::Home, &meta, starts, &peer_record);
+        let starts = vec![start_effect_with(&meta, hard_state_from_record(&peer_record), &tail)];
+        let record = lifecycle_record(event, LifecycleKind::MigratedIn, &meta, starts, &peer_record);
         let mut batch = self.engine.batch();
         meta.put_all(&mut batch);
         put_event(&mut batch, event);
-        if self.config.is_planted(PlantedFault::MoveWithoutHome) {
+        if self.config.is_injected(InjectedBug::MoveWithoutHome) {
             self.write_engine(batch).await?;
         } else {
-            self.carry_out_event(record, batch, log).await?;
+            self.commit_event(record, batch, log).await?;
         }
-        let peer =
-            self.sleeping_peer(meta, promised(log, region, home_state(&peer_record)), tail, Some(leader_seen_at))?;
+        let peer = self.inactive_peer(
+            meta,
+            logged_hard_state(log, region, hard_state_from_record(&peer_record)),
+            tail,
+            Some(leader_seen_at),
+        )?;
         self.peers.borrow_mut().insert(region, peer);
         add(&self.metrics.moves_in_total, 1);
         Ok(Ok(()))
     }
 
     /// Builds an inactive peer with `tail` as its log. Without `leader_seen_at` it delays voting as after a restart.
-    //RENAME sleeping_peer inactive_peer
-    pub(crate) fn sleeping_peer(
+    pub(crate) fn inactive_peer(
         &self,
         meta: PeerMeta,
         state: HardState,
@@ -182,7 +180,7 @@ impl Shard {
     ) -> Result<PeerState, ShardFailure> {
         let mut init = raftstore::PeerInit::first((*meta.region).clone(), meta.peer);
         init.seed = self.seed;
-        init.quiet_ticks = if leader_seen_at.is_some() { 0 } else { quiet_ticks(&self.config) };
+        init.quiet_ticks = if leader_seen_at.is_some() { 0 } else { no_vote_ticks(&self.config) };
         init.hard_state.term = state.term;
         init.hard_state.vote = state.vote;
         init.hard_state.commit = meta.applied_index;
@@ -192,16 +190,19 @@ impl Shard {
         let raft = raftstore::Peer::new(init, &self.config.raft).map_err(|error| {
             ShardFailure::Log(format!("failed to restore the peer of region {}: {error}", meta.region.id))
         })?;
-        let mut peer = PeerState::new(meta, raft, Phase::Asleep);
+        let mut peer = PeerState::new(meta, raft, Phase::Inactive);
         if let Some(leader_seen_at) = leader_seen_at {
-            (peer.led_at, peer.quiet_until) = (leader_seen_at, leader_seen_at + quiet_time(&self.config));
+            (peer.leader_seen_at, peer.no_vote_until) = (leader_seen_at, leader_seen_at + no_vote_period(&self.config));
         }
         Ok(peer)
     }
 
     /// Removes a peer that has migrated to another shard. The migration task has already flushed this shard.
-    //RENAME end remove_migrated
-    pub(crate) async fn end(&self, region: RegionId, log: &RaftLog) -> Result<Result<(), RegionError>, ShardFailure> {
+    pub(crate) async fn remove_migrated(
+        &self,
+        region: RegionId,
+        log: &RaftLog,
+    ) -> Result<Result<(), RegionError>, ShardFailure> {
         let Some(meta) = self.peers.borrow().get(&region).map(|peer| peer.meta.clone()) else {
             return Ok(Err(RegionError::RegionNotFound(region)));
         };
@@ -210,9 +211,9 @@ impl Shard {
         meta.erase(&mut batch);
         put_event(&mut batch, event);
         if let Some(mut peer) = self.peers.borrow_mut().remove(&region) {
-            peer.fail_waiters(&RegionError::Moving(region));
+            peer.fail_waiters(&RegionError::InTransition(region));
         }
-        self.carry_out_event(end_event(event, LifecycleKind::MovedAway, &meta), batch, log).await?;
+        self.commit_event(removal_record(event, LifecycleKind::MigratedOut, &meta), batch, log).await?;
         Ok(Ok(()))
     }
 
@@ -222,7 +223,7 @@ impl Shard {
         region: RegionId,
         peer: PeerId,
         reply: EventReply,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         let local = self.peers.borrow().get(&region).map(|local| local.meta.peer_id());
@@ -232,7 +233,7 @@ impl Shard {
             Some(_) => self.stop_peer(region),
         };
         match stopped {
-            Ok(()) if self.config.is_planted(PlantedFault::EndWithoutFlush) => {
+            Ok(()) if self.config.is_injected(InjectedBug::EndWithoutFlush) => {
                 return self.destroy_flushed(region, reply, log).await;
             }
             Ok(()) => turn.after_flush.push(AfterFlush::Destroy { region, reply }),
@@ -245,7 +246,7 @@ impl Shard {
     /// `ServerIsBusy` if the peer is migrating, committing a merge or already stopped.
     pub(crate) fn stop_peer(&self, region: RegionId) -> Result<(), RegionError> {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
-            if !matches!(peer.phase, Phase::Serving | Phase::Damaged | Phase::Diverged) || peer.merging.absorbing {
+            if !matches!(peer.phase, Phase::Serving | Phase::Corrupt | Phase::Diverged) || peer.merging.committing {
                 return Err(busy("the peer is being migrated, merged, replaced or destroyed"));
             }
             peer.phase = Phase::Stopped;
@@ -265,12 +266,12 @@ impl Shard {
         let meta = meta.expect("a stopped peer exists until it is destroyed");
         let event = self.next_event();
         let mut batch = self.engine.batch();
-        meta.bury(&mut batch);
+        meta.destroy(&mut batch);
         put_event(&mut batch, event);
-        self.carry_out_event(end_event(event, LifecycleKind::Destroyed, &meta), batch, log).await?;
+        self.commit_event(removal_record(event, LifecycleKind::Destroyed, &meta), batch, log).await?;
         let tombstone = Tombstone::of(meta.peer_id());
         self.tombstones.borrow_mut().insert(region, tombstone.clone());
-        self.outlet.ended(self.id, region, tombstone);
+        self.outlet.peer_destroyed(self.id, region, tombstone);
         let _ = reply.send(Ok(()));
         Ok(())
     }
@@ -291,8 +292,7 @@ pub(crate) fn put_event(batch: &mut EncodedBatch, event: u64) {
 }
 
 /// Builds a lifecycle record for `meta`'s peer.
-//RENAME lifecycle lifecycle_record
-pub(crate) fn lifecycle(
+pub(crate) fn lifecycle_record(
     event: u64,
     kind: LifecycleKind,
     meta: &PeerMeta,
@@ -305,7 +305,7 @@ pub(crate) fn lifecycle(
         start: meta.region.start_key.clone(),
         end: meta.region.end_key.clone(),
         applied: meta.applied_index,
-        move_number: meta.move_number,
+        migration_number: meta.migration_number,
     };
     Record::Lifecycle(Lifecycle {
         event,
@@ -319,12 +319,11 @@ pub(crate) fn lifecycle(
 }
 
 /// Builds the record that removes a peer from this shard.
-//RENAME end_event removal_record
-pub(crate) fn end_event(event: u64, kind: LifecycleKind, meta: &PeerMeta) -> Record {
+pub(crate) fn removal_record(event: u64, kind: LifecycleKind, meta: &PeerMeta) -> Record {
     let (start, end) = range_of(meta);
-    let record = EndRecord { applied_index: meta.applied_index, start, end, move_number: meta.move_number };
+    let record = EndRecord { applied_index: meta.applied_index, start, end, migration_number: meta.migration_number };
     let ends = vec![LogEffect::End { region: meta.region_id(), peer: meta.peer_id() }];
-    lifecycle(event, kind, meta, ends, &record)
+    lifecycle_record(event, kind, meta, ends, &record)
 }
 
 /// Returns the effect that starts the log of `meta`'s peer after its applied index.
@@ -344,26 +343,23 @@ pub(crate) fn start_effect_with(meta: &PeerMeta, hard_state: HardState, tail: &[
 }
 
 /// Returns the hard state of a new region's peers.
-//RENAME first_state initial_hard_state
-pub(crate) fn first_state() -> HardState {
+pub(crate) fn initial_hard_state() -> HardState {
     HardState { term: INITIAL_INDEX, vote: 0, commit: INITIAL_INDEX }
 }
 
 /// Returns the hard state of a peer whose log was just started with `state`. The log never reverts a term or vote,
 /// including one cast while the peer was uninitialized.
-//RENAME promised logged_hard_state
-pub(crate) fn promised(log: &RaftLog, region: RegionId, state: HardState) -> HardState {
+pub(crate) fn logged_hard_state(log: &RaftLog, region: RegionId, state: HardState) -> HardState {
     log.peer(region).and_then(|peer| peer.hard_state).unwrap_or(state)
 }
 
 /// Builds the record that a migrating peer takes to the target shard.
-//RENAME home_record build_peer_record
-pub(crate) fn home_record(peer: &PeerState) -> HomeRecord {
+pub(crate) fn build_peer_record(peer: &PeerState) -> PeerRecord {
     let state = peer.raft.hard_state();
-    HomeRecord {
+    PeerRecord {
         region: Some((*peer.meta.region).clone()),
         peer_id: peer.meta.peer.id,
-        move_number: peer.meta.move_number + 1,
+        migration_number: peer.meta.migration_number + 1,
         term: state.term,
         vote: state.vote,
         applied_index: peer.meta.applied_index,
@@ -372,32 +368,30 @@ pub(crate) fn home_record(peer: &PeerState) -> HomeRecord {
         approximate_keys: peer.meta.approximate_keys,
         began_version: peer.meta.began_version,
         merge: peer.meta.merge.clone(),
-        chain: peer.meta.chain.record(),
+        apply_hash: peer.meta.apply_hash.record(),
         gc_horizon: None,
     }
 }
 
 /// Decodes the peer's metadata from `peer_record`. Returns `None` if the region has no peer with that id on `store`.
-//RENAME home_meta meta_from_record
-pub(crate) fn home_meta(peer_record: &HomeRecord, store: base::StoreId) -> Option<PeerMeta> {
+pub(crate) fn meta_from_record(peer_record: &PeerRecord, store: base::StoreId) -> Option<PeerMeta> {
     let mut meta =
-        PeerMeta::first(peer_record.region.clone()?, store).filter(|meta| meta.peer.id == peer_record.peer_id)?;
+        PeerMeta::initial(peer_record.region.clone()?, store).filter(|meta| meta.peer.id == peer_record.peer_id)?;
     meta.applied_index = peer_record.applied_index;
     meta.applied_term = peer_record.applied_term;
-    meta.move_number = peer_record.move_number;
+    meta.migration_number = peer_record.migration_number;
     meta.approximate_bytes = peer_record.approximate_bytes;
     meta.approximate_keys = peer_record.approximate_keys;
     meta.merge.clone_from(&peer_record.merge);
     if peer_record.began_version > 0 {
         meta.began_version = peer_record.began_version;
     }
-    meta.chain = Chain::of_record(peer_record.chain, meta.region_id(), peer_record.applied_index);
+    meta.apply_hash = ApplyHash::from_record(peer_record.apply_hash, meta.region_id(), peer_record.applied_index);
     Some(meta)
 }
 
 /// Returns the hard state in `peer_record`.
-//RENAME home_state hard_state_from_record
-pub(crate) fn home_state(peer_record: &HomeRecord) -> HardState {
+pub(crate) fn hard_state_from_record(peer_record: &PeerRecord) -> HardState {
     HardState {
         term: peer_record.term.max(peer_record.applied_term),
         vote: peer_record.vote,
@@ -406,6 +400,6 @@ pub(crate) fn home_state(peer_record: &HomeRecord) -> HardState {
 }
 
 /// Returns the region id in `peer_record`; 0 if it has no region.
-pub(crate) fn region_of(peer_record: &HomeRecord) -> RegionId {
+pub(crate) fn region_of(peer_record: &PeerRecord) -> RegionId {
     RegionId(peer_record.region.as_ref().map_or(0, |region| region.id))
 }

@@ -32,7 +32,7 @@ use proto::rpc::{CallContext, Code, LocalFuture, Metadata, Status};
 use proto::tikvpb;
 
 use super::config::ShardConfig;
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 pub(crate) use queue::is_append;
 use queue::{Queue, recipient};
 
@@ -45,32 +45,26 @@ pub const SMALL_BATCH_BYTES: usize = 4 * CONTROL_BATCH_BYTES;
 /// Bytes of control messages queued per store: several ticks' heartbeats for 10,000 regions.
 const CONTROL_QUEUE_BYTES: usize = 8 << 20;
 /// Initial and maximum reconnect backoff. It doubles after each failure.
-//RENAME PAUSES BACKOFF
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 
-//RENAME CONNECT_LIMIT CONNECT_TIMEOUT
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for pings and TCP acknowledgements. TCP's retransmission backoff would double an outage of several seconds.
-//RENAME SILENCE_MAX ACK_TIMEOUT
-const SILENCE_MAX: Duration = Duration::from_millis(1500);
+const ACK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Idle time before a ping. Unlike TCP, pings detect a proxy that acknowledges bytes without forwarding them.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// The slowest link on which data and snapshot connections do not time out: 512 kbit/s.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 
 /// The gRPC metadata key for the cluster id. Region ids, store ids and addresses may all recur in another cluster.
-//RENAME CLUSTER CLUSTER_ID_KEY
-pub const CLUSTER: &str = "basalt-cluster-id";
+pub const CLUSTER_ID_KEY: &str = "basalt-cluster-id";
 
 /// The gRPC metadata key for the recipient's store id. Another store of the cluster may have taken its address.
-//RENAME RECIPIENT TO_STORE_ID_KEY
-pub const RECIPIENT: &str = "basalt-to-store-id";
+pub const TO_STORE_ID_KEY: &str = "basalt-to-store-id";
 
 /// Resolves a store's address, `host:port`.
 pub(crate) type Resolve = Rc<dyn Fn(StoreId, Lookup) -> LocalFuture<Option<String>>>;
 /// Called for each peer whose messages were dropped.
-//RENAME OnLost OnUnreachable
-pub(crate) type OnLost = Rc<dyn Fn(RegionId, PeerId)>;
+pub(crate) type OnUnreachable = Rc<dyn Fn(RegionId, PeerId)>;
 
 /// How to resolve a store's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,8 +77,7 @@ pub enum Lookup {
 
 /// Faults injected into outgoing Raft messages. Each affects one message in N; 0 disables it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME LineFaults MessageFaults
-pub struct LineFaults {
+pub struct MessageFaults {
     /// The message is dropped silently.
     pub lose_one_in: u64,
     /// The message is sent twice.
@@ -97,19 +90,16 @@ pub struct LineFaults {
 
 /// Sends Raft messages to other stores. Cheap to clone. The default client drops all messages.
 #[derive(Clone, Default)]
-//RENAME Lines RaftClient
-pub struct Lines(Option<Rc<Inner>>);
+pub struct RaftClient(Option<Rc<Inner>>);
 
 struct Inner {
-    //RENAME lines stores
-    lines: RefCell<BTreeMap<StoreId, Rc<Line>>>,
+    stores: RefCell<BTreeMap<StoreId, Rc<RaftConnection>>>,
     /// Stores whose addresses were prefetched.
     prefetched: RefCell<BTreeSet<StoreId>>,
     resolve: Resolve,
-    //RENAME on_lost on_unreachable
-    on_lost: OnLost,
+    on_unreachable: OnUnreachable,
     channels: net::ChannelConfig,
-    faults: Option<LineFaults>,
+    faults: Option<MessageFaults>,
     /// An injected bug: control messages use the data connection.
     is_all_data: bool,
     /// Limit for the appends queued for one store.
@@ -127,8 +117,7 @@ enum Traffic {
 
 /// The connections to one store.
 #[derive(Default)]
-//RENAME Line RaftConnection
-struct Line {
+struct RaftConnection {
     control: Connection,
     data: Connection,
 }
@@ -145,7 +134,7 @@ struct Connection {
     channel: RefCell<Option<(String, net::Channel)>>,
 }
 
-impl Line {
+impl RaftConnection {
     fn connection(&self, traffic: Traffic) -> &Connection {
         match traffic {
             Traffic::Control => &self.control,
@@ -154,33 +143,33 @@ impl Line {
     }
 }
 
-impl Lines {
+impl RaftClient {
     /// Creates a client for the stores of `cluster`.
     pub fn new(
         cluster: ClusterId,
         resolve: Resolve,
-        on_unreachable: OnLost,
+        on_unreachable: OnUnreachable,
         channels: net::ChannelConfig,
         config: &ShardConfig,
-    ) -> Lines {
+    ) -> RaftClient {
         let mut metadata = Metadata::new();
-        metadata.push(CLUSTER, cluster.to_string());
+        metadata.push(CLUSTER_ID_KEY, cluster.to_string());
         let channels = net::ChannelConfig {
-            connect_timeout: CONNECT_LIMIT,
-            user_timeout: Some(SILENCE_MAX),
+            connect_timeout: CONNECT_TIMEOUT,
+            user_timeout: Some(ACK_TIMEOUT),
             keepalive_bytes_per_second: Some(BYTES_PER_SECOND_MIN),
             metadata,
             ..channels
         };
         let store_bytes_max = (config.raft_queue_bytes / 4).max(config.entry_max_bytes as usize + DATA_BATCH_BYTES);
-        Lines(Some(Rc::new(Inner {
-            lines: RefCell::default(),
+        RaftClient(Some(Rc::new(Inner {
+            stores: RefCell::default(),
             prefetched: RefCell::default(),
             resolve,
-            on_lost: on_unreachable,
+            on_unreachable,
             channels,
-            faults: config.line_faults,
-            is_all_data: config.is_planted(PlantedFault::HeartbeatsBehindData),
+            faults: config.message_faults,
+            is_all_data: config.is_injected(InjectedBug::HeartbeatsBehindData),
             store_bytes_max,
             total_bytes_max: config.raft_queue_bytes.max(store_bytes_max),
         })))
@@ -224,10 +213,10 @@ impl Lines {
 impl Inner {
     fn queue(self: &Rc<Self>, to: StoreId, message: RaftMessage) {
         let traffic = if self.is_all_data || is_append(&message) { Traffic::Data } else { Traffic::Control };
-        let connections = self.line(to);
+        let connections = self.connections(to);
         let connection = connections.connection(traffic);
         if self.is_full(connection, traffic) {
-            return self.lost([&message]);
+            return self.report_unreachable([&message]);
         }
         connection.queue.borrow_mut().push(message, executor::now());
         connection.wake.notify();
@@ -239,7 +228,7 @@ impl Inner {
     fn is_full(&self, connection: &Connection, traffic: Traffic) -> bool {
         let bytes = connection.queue.borrow().bytes();
         let total =
-            || self.lines.borrow().values().map(|connections| connections.data.queue.borrow().bytes()).sum::<usize>();
+            || self.stores.borrow().values().map(|connections| connections.data.queue.borrow().bytes()).sum::<usize>();
         match traffic {
             Traffic::Control => bytes > CONTROL_QUEUE_BYTES,
             Traffic::Data => {
@@ -248,7 +237,7 @@ impl Inner {
         }
     }
 
-    fn queue_faulty(self: &Rc<Self>, to: StoreId, message: RaftMessage, faults: LineFaults) {
+    fn queue_faulty(self: &Rc<Self>, to: StoreId, message: RaftMessage, faults: MessageFaults) {
         let happens = |one_in| one_in > 0 && executor::with_rng(|rng| rng.one_in(one_in));
         if happens(faults.lose_one_in) {
             return;
@@ -270,14 +259,13 @@ impl Inner {
         self.queue(to, message);
     }
 
-    //RENAME line connections
-    fn line(&self, to: StoreId) -> Rc<Line> {
-        self.lines.borrow_mut().entry(to).or_default().clone()
+    fn connections(&self, to: StoreId) -> Rc<RaftConnection> {
+        self.stores.borrow_mut().entry(to).or_default().clone()
     }
 
     /// Returns the channel for `traffic`. A disconnected one is replaced if the store's cached address has changed.
     async fn channel(&self, store: StoreId, traffic: Traffic) -> Option<net::Channel> {
-        let connections = self.line(store);
+        let connections = self.connections(store);
         let slot = &connections.connection(traffic).channel;
         if let Some((_, channel)) = &*slot.borrow()
             && channel.is_connected()
@@ -289,7 +277,7 @@ impl Inner {
             return Some(channel.clone());
         }
         let mut config = self.channel_config(store);
-        (config.keepalive_interval, config.keepalive_timeout) = (Some(PING_INTERVAL), SILENCE_MAX);
+        (config.keepalive_interval, config.keepalive_timeout) = (Some(PING_INTERVAL), ACK_TIMEOUT);
         if traffic == Traffic::Control {
             // Make no allowance for slow links: late heartbeats are useless.
             config.keepalive_bytes_per_second = None;
@@ -302,22 +290,21 @@ impl Inner {
 
     fn channel_config(&self, store: StoreId) -> net::ChannelConfig {
         let mut config = self.channels.clone();
-        config.metadata.push(RECIPIENT, store.to_string());
+        config.metadata.push(TO_STORE_ID_KEY, store.to_string());
         config
     }
 
-    //RENAME lost report_unreachable
-    fn lost<'a>(&self, messages: impl IntoIterator<Item = &'a RaftMessage>) {
+    fn report_unreachable<'a>(&self, messages: impl IntoIterator<Item = &'a RaftMessage>) {
         for (region, peer) in messages.into_iter().map(recipient).collect::<BTreeSet<_>>() {
-            (self.on_lost)(RegionId(region), PeerId(peer));
+            (self.on_unreachable)(RegionId(region), PeerId(peer));
         }
     }
 }
 
 /// Keeps a stream to `store` open while there are messages to send. Drops the queued messages when it breaks.
-async fn run(inner: Weak<Inner>, connections: Rc<Line>, store: StoreId, traffic: Traffic) {
+async fn run(inner: Weak<Inner>, connections: Rc<RaftConnection>, store: StoreId, traffic: Traffic) {
     let connection = connections.connection(traffic);
-    let mut backoff = PAUSES.0;
+    let mut backoff = BACKOFF.0;
     loop {
         if connection.queue.borrow().is_empty() {
             connection.wake.notified().await;
@@ -340,7 +327,7 @@ async fn run(inner: Weak<Inner>, connections: Rc<Line>, store: StoreId, traffic:
             tracing::debug!(%store, ?traffic, %status, "dropped Raft messages: the stream failed");
             if status.code == Code::FailedPrecondition {
                 // Another store has this address. Each retry costs a request to PD.
-                backoff = PAUSES.1;
+                backoff = BACKOFF.1;
             }
         }
         if traffic == Traffic::Control {
@@ -349,11 +336,11 @@ async fn run(inner: Weak<Inner>, connections: Rc<Line>, store: StoreId, traffic:
         }
         connection.channel.take();
         let messages = connection.queue.borrow_mut().clear();
-        owner.lost(&messages);
+        owner.report_unreachable(&messages);
         let resolve = owner.resolve.clone();
         drop(owner);
         executor::sleep(backoff).await;
-        backoff = (backoff * 2).min(PAUSES.1);
+        backoff = (backoff * 2).min(BACKOFF.1);
         // The store's address may have changed.
         resolve(store, Lookup::Fresh).await;
     }
@@ -381,12 +368,12 @@ async fn stream(
         let batch = tikvpb::BatchRaftMessage { msgs };
         if let Err(status) = out.send(&batch).await {
             if let Some(inner) = inner.upgrade() {
-                inner.lost(&batch.msgs);
+                inner.report_unreachable(&batch.msgs);
             }
             return Err(status);
         }
         drop(batch);
-        *backoff = PAUSES.0;
+        *backoff = BACKOFF.0;
         // Wait until most of the batch has been written.
         poll_fn(|cx| raw.poll_send(cx, &mut None)).await?;
         connection.queue.borrow_mut().written(executor::now());

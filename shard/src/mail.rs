@@ -11,23 +11,21 @@ use mvcc::Cf;
 use mvcc::txn::TimeStamp;
 use proto::{deadlock, kvrpcpb, metapb, pdpb, raft_serverpb};
 
-use super::absent::AbsentVote;
+use super::absent::UninitializedVote;
 use super::compare::RegionHash;
-use super::directory::{MoveTicket, Tombstone};
+use super::directory::{MigrationTicket, Tombstone};
 use super::error::RegionError;
-use super::orders::Order;
-use super::records::{ApplyingRecord, HomeRecord};
-use super::work::RegionWork;
+use super::orders::Operator;
+use super::records::{ApplyingRecord, PeerRecord};
+use super::work::RegionLoad;
 use engine::EncodedBatch;
 use raftlog::LogEntry;
 
 /// Resolved timestamps, by region id and version.
-//RENAME Resolved ResolvedTimestamps
-pub type Resolved = BTreeMap<(RegionId, u64), TimeStamp>;
+pub type ResolvedTimestamps = BTreeMap<(RegionId, u64), TimeStamp>;
 
 /// A message in a core's mailbox.
-//RENAME CoreMail CoreMessage
-pub enum CoreMail {
+pub enum CoreMessage {
     /// An accepted connection for this core to serve.
     Connection(net::Placed),
     /// Requests for regions of this core, from the core that holds the client's connection.
@@ -38,20 +36,18 @@ pub enum CoreMail {
         requests: Vec<RemoteRequest>,
     },
     /// Responses to the requests that this core forwarded, by token.
-    Replies(Vec<(u64, Answered)>),
+    Replies(Vec<(u64, RemoteResponse)>),
     /// An internal message.
     Control(Box<Control>),
 }
 
 /// The result of a request that was forwarded to another core.
 #[derive(Clone, Debug)]
-//RENAME Answered RemoteResponse
-pub enum Answered {
+pub enum RemoteResponse {
     /// The encoded response.
     Bytes(Bytes),
     /// The region is not on that core, or cannot serve yet. Nothing was done, and the request must be routed again.
-    //RENAME Moving InTransition
-    Moving(RegionId),
+    InTransition(RegionId),
     /// The command may or may not be applied. Clients understand this only as a failed RPC.
     Undetermined,
     /// The request cannot be decoded.
@@ -81,13 +77,11 @@ pub struct PeerView {
     /// The peer's id.
     pub peer: PeerId,
     /// The region's version when this peer started to apply its log.
-    //RENAME began_version initial_version
-    pub began_version: u64,
+    pub initial_version: u64,
     /// The leader, if known.
     pub leader: Option<metapb::Peer>,
     /// The target of a prepared merge, as it was at PrepareMerge.
-    //RENAME merges_into merge_target
-    pub merges_into: Option<metapb::Region>,
+    pub merge_target: Option<metapb::Region>,
     /// The peer's log or data is corrupt, or it has diverged. It cannot be the source of a merge.
     pub is_broken: bool,
 }
@@ -117,8 +111,7 @@ pub enum Control {
         /// The shard of the regions.
         shard: ShardId,
         /// Whether the parent's local peer is the leader.
-        //RENAME leads is_leader
-        leads: bool,
+        is_leader: bool,
         /// All resulting regions in key order.
         regions: Vec<metapb::Region>,
         /// The estimated size of each.
@@ -134,19 +127,16 @@ pub enum Control {
         reply: Reply<Result<u64, String>>,
     },
     /// To the source core: migrate a region.
-    //RENAME Move Migrate
-    Move {
+    Migrate {
         /// The reserved migration.
-        ticket: MoveTicket,
+        ticket: MigrationTicket,
         /// Migrate without a leader or a permit. Set for the source of a merge.
-        //RENAME at_once force
-        at_once: bool,
+        force: bool,
         /// The result.
-        reply: Reply<Result<(), MoveError>>,
+        reply: Reply<Result<(), MigrationError>>,
     },
     /// To the target core: reserve and erase the range of a migrating region.
-    //RENAME MovePrepare MigrationPrepare
-    MovePrepare {
+    MigrationPrepare {
         /// The target shard.
         shard: ShardId,
         /// The migrating region.
@@ -156,70 +146,61 @@ pub enum Control {
         /// End key, exclusive; empty means unbounded.
         end: Bytes,
         /// The result.
-        reply: Reply<Result<(), MoveError>>,
+        reply: Reply<Result<(), MigrationError>>,
     },
     /// To the target core: cancel a migration.
-    //RENAME MoveCancel MigrationCancel
-    MoveCancel {
+    MigrationCancel {
         /// The target shard.
         shard: ShardId,
         /// The migrating region.
         region: RegionId,
         /// Sent when the copied data is erased.
-        reply: Reply<Result<(), MoveError>>,
+        reply: Reply<Result<(), MigrationError>>,
     },
     /// To the target core: write a chunk of the region's data.
-    //RENAME MoveData MigrationData
-    MoveData {
+    MigrationData {
         /// The target shard.
         shard: ShardId,
         /// Puts and deletes, with engine keys.
         changes: EncodedBatch,
         /// The result.
-        reply: Reply<Result<(), MoveError>>,
+        reply: Reply<Result<(), MigrationError>>,
     },
     /// To the target core: flush the data received so far.
-    //RENAME MoveFlush MigrationFlush
-    MoveFlush {
+    MigrationFlush {
         /// The target shard.
         shard: ShardId,
         /// The result.
-        reply: Reply<Result<(), MoveError>>,
+        reply: Reply<Result<(), MigrationError>>,
     },
     /// To the target core: all data is sent; install the peer, inactive.
-    //RENAME MoveInstall MigrationInstall
-    MoveInstall {
+    MigrationInstall {
         /// The target shard.
         shard: ShardId,
         /// The peer's state.
-        //RENAME home record
-        home: Box<HomeRecord>,
+        record: Box<PeerRecord>,
         /// The peer's unapplied log entries.
         tail: Vec<LogEntry>,
         /// The time of the peer's last contact with a leader.
-        //RENAME led_at leader_seen_at
-        led_at: base::Instant,
+        leader_seen_at: base::Instant,
         /// Sent when the record is durable.
-        reply: Reply<Result<(), MoveError>>,
+        reply: Reply<Result<(), MigrationError>>,
     },
     /// To the target core: the source has removed its peer; activate the new one.
-    //RENAME MoveActivate MigrationActivate
-    MoveActivate {
+    MigrationActivate {
         /// The target shard.
         shard: ShardId,
         /// The migrated region.
         region: RegionId,
         /// Whether the peer was the leader before the migration.
-        //RENAME led was_leader
-        led: bool,
+        was_leader: bool,
     },
     /// To core 0: a region has left its source shard and is durable at the target.
-    //RENAME Arrived MigrationCommit
-    Arrived {
+    MigrationCommit {
         /// The migration.
-        ticket: MoveTicket,
+        ticket: MigrationTicket,
         /// Sent when the region map is updated.
-        reply: Reply<Result<(), MoveError>>,
+        reply: Reply<Result<(), MigrationError>>,
     },
     /// To core 0: allocate timestamps from PD.
     Timestamps {
@@ -242,7 +223,7 @@ pub enum Control {
         /// A timestamp that PD has just allocated.
         fresh: TimeStamp,
         /// The resolved timestamps of all regions of the core, including followers.
-        reply: Reply<Resolved>,
+        reply: Reply<ResolvedTimestamps>,
     },
     /// To every core: handle a CheckLeader request.
     CheckLeaders {
@@ -254,21 +235,18 @@ pub enum Control {
     /// To core 0: a transaction starts waiting for a lock.
     Wait {
         /// Identifies the wait on this node.
-        //RENAME name id
-        name: u64,
+        id: u64,
         /// The wait-for edge.
         wait: mvcc::txn::Wait,
         /// Receives the deadlock cycle, this edge first, or is dropped when the wait ends. `None` skips detection.
-        //RENAME refused on_deadlock
-        refused: Option<Reply<Vec<mvcc::txn::Wait>>>,
+        on_deadlock: Option<Reply<Vec<mvcc::txn::Wait>>>,
     },
     /// To core 0: a lock wait has ended.
     WaitEnded {
         /// The waiting transaction.
         txn: mvcc::txn::TimeStamp,
         /// The wait's id.
-        //RENAME name id
-        name: u64,
+        id: u64,
     },
     /// To core 0: a `deadlock.Deadlock` request from another store.
     Detect {
@@ -280,8 +258,7 @@ pub enum Control {
     /// To every core: send the heartbeats of all its leaders to core 0.
     Report,
     /// To the core of a region: run an operator from PD.
-    //RENAME Order Operator
-    Order(Order),
+    Operator(Operator),
     /// To the core of a region, or to core 0 if the region is unknown: a Raft message.
     Raft(Box<raft_serverpb::RaftMessage>),
     /// To core 0: resolve a store's address.
@@ -301,8 +278,7 @@ pub enum Control {
         reply: Reply<Option<StoreId>>,
     },
     /// To core 0: reserve a range and a shard for an incoming snapshot.
-    //RENAME Reserve SnapshotReserve
-    Reserve {
+    SnapshotReserve {
         /// The region in the snapshot.
         region: metapb::Region,
         /// The receiving peer.
@@ -313,14 +289,12 @@ pub enum Control {
         reply: Reply<Result<ShardId, String>>,
     },
     /// To core 0: release the reservation of a snapshot that was installed or aborted.
-    //RENAME Release SnapshotRelease
-    Release {
+    SnapshotRelease {
         /// The snapshot's region.
         region: RegionId,
     },
     /// To the core of `shard`: write part of a snapshot to an SST.
-    //RENAME SnapshotTable SnapshotSst
-    SnapshotTable {
+    SnapshotSst {
         /// The receiving shard.
         shard: ShardId,
         /// The SST's column family.
@@ -353,8 +327,7 @@ pub enum Control {
         files: Vec<String>,
     },
     /// To core 0: a snapshot has created a peer.
-    //RENAME Born PeerCreated
-    Born {
+    PeerCreated {
         /// The peer's shard.
         shard: ShardId,
         /// The peer's region.
@@ -363,8 +336,7 @@ pub enum Control {
         bytes: u64,
     },
     /// To core 0: co-locate the source and target of a merge on one shard.
-    //RENAME BringTogether Colocate
-    BringTogether {
+    Colocate {
         /// The merge source.
         source: RegionId,
         /// The merge target.
@@ -373,8 +345,7 @@ pub enum Control {
         version: u64,
     },
     /// To core 0: another node reports that a region with a local peer was merged away.
-    //RENAME LeftBehind MergedRemotely
-    LeftBehind {
+    MergedRemotely {
         /// The local peer's shard.
         shard: ShardId,
         /// The merge source.
@@ -385,8 +356,7 @@ pub enum Control {
         target: Box<metapb::Region>,
     },
     /// To the core of `shard`: the source that a merge target waits for was destroyed on this node.
-    //RENAME SourceEnded MergeSourceDestroyed
-    SourceEnded {
+    MergeSourceDestroyed {
         /// The shard of the target.
         shard: ShardId,
         /// The target.
@@ -397,8 +367,7 @@ pub enum Control {
         peer: PeerId,
     },
     /// To the core of `shard`: roll back a prepared merge, because its target was merged away without the source.
-    //RENAME VoidMerge RollbackMerge
-    VoidMerge {
+    RollbackMerge {
         /// The shard of the source.
         shard: ShardId,
         /// The source.
@@ -407,8 +376,7 @@ pub enum Control {
         target: RegionId,
     },
     /// To core 0: a merge step has changed a region's range or version.
-    //RENAME Reranged RangeChanged
-    Reranged {
+    RangeChanged {
         /// The region's shard.
         shard: ShardId,
         /// The region with its new range.
@@ -417,16 +385,14 @@ pub enum Control {
         bytes: u64,
     },
     /// To every core: persist the vote of an uninitialized peer.
-    //RENAME NoteVote RecordVote
-    NoteVote {
+    RecordVote {
         /// The vote.
-        vote: AbsentVote,
+        vote: UninitializedVote,
         /// Whether all shards of the core have persisted it.
         reply: Reply<bool>,
     },
     /// To the core of `shard`: get a peer's view of its region.
-    //RENAME WhoIs GetPeerView
-    WhoIs {
+    GetPeerView {
         /// The peer's shard.
         shard: ShardId,
         /// The peer's region.
@@ -435,8 +401,7 @@ pub enum Control {
         reply: Reply<Option<PeerView>>,
     },
     /// To the core of `shard`: destroy a stale peer.
-    //RENAME End DestroyPeer
-    End {
+    DestroyPeer {
         /// The peer's shard.
         shard: ShardId,
         /// The peer's region.
@@ -447,16 +412,14 @@ pub enum Control {
         reply: Reply<()>,
     },
     /// To core 0: a peer has had no leader for a long time; check with PD whether it was removed.
-    //RENAME Leaderless LeaderMissing
-    Leaderless {
+    LeaderMissing {
         /// The peer's shard.
         shard: ShardId,
         /// The peer.
         peer: Box<PeerView>,
     },
     /// To core 0: a peer was durably destroyed.
-    //RENAME Ended PeerDestroyed
-    Ended {
+    PeerDestroyed {
         /// The peer's region.
         region: RegionId,
         /// The peer's tombstone.
@@ -486,10 +449,9 @@ pub enum Control {
         reply: Reply<String>,
     },
     /// To every core: report and reset the load of its regions. Idle regions are omitted.
-    //RENAME TakeWork TakeLoad
-    TakeWork {
+    TakeLoad {
         /// The load of the regions on all shards of the core.
-        reply: Reply<Vec<RegionWork>>,
+        reply: Reply<Vec<RegionLoad>>,
     },
     /// To every core: describe its shards for the status page.
     Describe {
@@ -585,8 +547,7 @@ pub struct RegionDescription {
 
 /// Why a migration failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-//RENAME MoveError MigrationError
-pub enum MoveError {
+pub enum MigrationError {
     /// The source cannot release the region now.
     #[error(transparent)]
     Region(#[from] RegionError),
@@ -602,13 +563,12 @@ pub enum MoveError {
 pub struct Reply<T>(MailSender<T>);
 
 /// The receiving half of a one-shot channel between cores.
-//RENAME Answer ReplyReceiver
-pub struct Answer<T>(MailReceiver<T>);
+pub struct ReplyReceiver<T>(MailReceiver<T>);
 
 /// Creates a one-shot channel between cores.
-pub fn reply<T: Send + 'static>() -> (Reply<T>, Answer<T>) {
+pub fn reply<T: Send + 'static>() -> (Reply<T>, ReplyReceiver<T>) {
     let (sender, receiver) = executor::mailbox(1);
-    (Reply(sender), Answer(receiver))
+    (Reply(sender), ReplyReceiver(receiver))
 }
 
 impl<T: Send + 'static> Reply<T> {
@@ -618,7 +578,7 @@ impl<T: Send + 'static> Reply<T> {
     }
 }
 
-impl<T: Send + 'static> Answer<T> {
+impl<T: Send + 'static> ReplyReceiver<T> {
     /// Waits for the response. Returns `None` if the sender was dropped.
     pub async fn wait(mut self) -> Option<T> {
         self.next().await

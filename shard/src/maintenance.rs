@@ -70,8 +70,7 @@ pub(crate) struct PeerChecks {
 }
 
 impl PeerChecks {
-    //RENAME note_measured record_scan
-    pub(crate) fn note_measured(&mut self, before: Option<u64>, measured: &Measured) {
+    pub(crate) fn record_scan(&mut self, before: Option<u64>, measured: &Measured) {
         self.has_shrunk |= before.is_some_and(|before| before >= DEAD_BYTES_MIN && measured.bytes <= before / 2);
         self.has_shrunk |= measured.expired_bytes >= DEAD_BYTES_MIN.max(measured.bytes / 2);
         self.has_expired |= measured.expired_bytes > 0;
@@ -235,7 +234,7 @@ impl Shard {
             if executor::now() < next || !self.has_space_to_compact(&candidate).await {
                 continue;
             }
-            let Some(_permit) = storage.begin_compaction().filter(|_| self.is_running()) else { break };
+            let Some(_permit) = storage.try_start_compaction().filter(|_| self.is_running()) else { break };
             // An open engine snapshot keeps dead data, so one compaction may not be enough.
             if !self.compact(candidate).await {
                 let backoff = period.saturating_mul(1 << attempts.min(RETRY_DOUBLINGS_MAX));
@@ -303,7 +302,7 @@ impl Shard {
 
     /// Returns the ranges that belong to no local or incoming peer, in ascending order.
     pub(crate) fn gaps(&self) -> Vec<EngineRange> {
-        let (peers, arrivals) = (self.peers.borrow(), self.arrivals.borrow());
+        let (peers, arrivals) = (self.peers.borrow(), self.incoming_ranges.borrow());
         let regions = peers.values().map(|peer| data_range(&peer.meta.region.start_key, &peer.meta.region.end_key));
         let mut taken: Vec<EngineRange> =
             regions.chain(arrivals.values().map(|(start, end)| data_range(start, end))).collect();

@@ -13,8 +13,7 @@ use super::shard::{Input, Shard, add};
 use super::split::{Measured, measure};
 
 /// Delay before the periodic check retries a failed scan.
-//RENAME RETRY_PAUSE RETRY_DELAY
-const RETRY_PAUSE: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 impl Shard {
     /// Starts a scan of a region that may have grown large enough to split.
@@ -60,17 +59,17 @@ impl Shard {
             Ok(measured) if peer.meta.version() == before.version() => measured,
             Ok(_) => return self.maintenance.wake(),
             Err(error) => {
-                peer.checks.retry_at = executor::now() + RETRY_PAUSE;
+                peer.checks.retry_at = executor::now() + RETRY_DELAY;
                 return tracing::warn!(%region, %error, "failed to measure a region");
             }
         };
         add(&self.metrics.measured_bytes_total, measured.bytes);
         let reported = self.reported_bytes(peer);
-        peer.checks.note_measured(before.stats.measured_bytes, &measured);
-        peer.meta.note_measured(&measured, before);
-        if peer.leads() && !measured.split_keys.is_empty() {
+        peer.checks.record_scan(before.stats.measured_bytes, &measured);
+        peer.meta.record_scan(&measured, before);
+        if peer.is_leader() && !measured.split_keys.is_empty() {
             self.outlet.split_due(self.id, (*peer.meta.region).clone(), measured.split_keys);
-        } else if peer.leads() && self.reported_bytes(peer) != reported {
+        } else if peer.is_leader() && self.reported_bytes(peer) != reported {
             self.report(peer);
         }
         drop(peers);

@@ -10,14 +10,13 @@ use raftstore::membership::{change_peers, to_conf_change};
 use super::apply::{check_header, epoch_not_match};
 use super::error::RegionError;
 use super::meta::PeerMeta;
-use super::peer::{HEARD_LATELY, PeerState};
-use super::proposal::Body;
+use super::peer::{LIVENESS_WINDOW, PeerState};
+use super::proposal::Proposal;
 use super::shard::{Shard, header};
 use engine::EncodedBatch;
 
 /// Returns the peer changes in an admin command; `None` if it is not a conf change.
-//RENAME changes_of peer_changes
-pub(crate) fn changes_of(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raft_cmdpb::ChangePeerRequest>> {
+pub(crate) fn peer_changes(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raft_cmdpb::ChangePeerRequest>> {
     match request.cmd_type() {
         raft_cmdpb::AdminCmdType::ChangePeer => Some(request.change_peer.iter().cloned().collect()),
         raft_cmdpb::AdminCmdType::ChangePeerV2 => {
@@ -31,23 +30,21 @@ pub(crate) fn changes_of(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raft_
 ///
 /// # Panics
 /// As [`super::apply::apply_entry`].
-//RENAME removes_own removes_self
-pub(crate) fn removes_own(meta: &PeerMeta, entry: &Entry) -> bool {
+pub(crate) fn removes_self(meta: &PeerMeta, entry: &Entry) -> bool {
     if entry.entry_type == EntryType::EntryNormal as i32 {
         return false;
     }
     let command = Command::decode(entry).expect("a committed entry must be a valid command");
     let Command::Admin(admin) = command else { return false };
     let kind = CommandKind::Admin(admin.request.cmd_type());
-    let Some(changes) = changes_of(&admin.request) else { return false };
+    let Some(changes) = peer_changes(&admin.request) else { return false };
     check_header(meta, &admin.header, kind).is_ok()
         && change_peers(&meta.region, &changes)
             .is_ok_and(|region| !region.peers.iter().any(|peer| peer.id == meta.peer.id))
 }
 
 /// Stores the region that results from a conf change in `meta` and `batch`.
-//RENAME apply_members apply_conf_change
-pub(crate) fn apply_members(meta: &mut PeerMeta, region: metapb::Region, batch: &mut EncodedBatch) {
+pub(crate) fn apply_conf_change(meta: &mut PeerMeta, region: metapb::Region, batch: &mut EncodedBatch) {
     let own = region.peers.iter().find(|peer| peer.id == meta.peer.id);
     meta.peer = *own.expect("an entry that removes the peer itself is not applied");
     meta.region = std::sync::Arc::new(region);
@@ -66,7 +63,7 @@ pub(crate) fn keeps_quorum(peer: &PeerState, next: &metapb::Region, counts: impl
     let followers = raft.followers();
     let has_log = |id: &u64| {
         let keeps_up = |(peer, matched): &(PeerId, u64)| peer.0 == *id && *matched > 0 && *matched >= raft.truncated();
-        *id == raft.id().0 || (followers.iter().any(keeps_up) && peer.contacts.heard_within(*id, now, HEARD_LATELY))
+        *id == raft.id().0 || (followers.iter().any(keeps_up) && peer.contacts.seen_within(*id, now, LIVENESS_WINDOW))
     };
     let conf = raftstore::conf_state(next);
     let keeps_up = |voters: &[u64]| voters.iter().filter(|id| has_log(id) && counts(**id)).count();
@@ -90,7 +87,7 @@ impl Shard {
         let (change, next) = {
             let peers = self.peers.borrow();
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-            if !peer.leads() || !peer.readable {
+            if !peer.is_leader() || !peer.readable {
                 return Err(RegionError::NotLeader { region, leader: peer.leader_peer() });
             }
             self.check_writable(peer)?;
@@ -114,7 +111,8 @@ impl Shard {
             };
             (to_conf_change(&changes, command::encode_admin(&header(peer), admin)), next)
         };
-        let done = self.propose(region, Body::ConfChange(change)).await.map_err(|_| RegionError::Undetermined)??;
+        let done =
+            self.propose(region, Proposal::ConfChange(change)).await.map_err(|_| RegionError::Undetermined)??;
         tracing::info!(%region, index = done.index, peers = ?next.peers.iter().map(|peer| (PeerId(peer.id), peer.store_id)).collect::<Vec<_>>(), "applied a conf change");
         Ok(next)
     }

@@ -45,63 +45,51 @@ use super::apply::{check_header, epoch_not_match, is_split_or_merge};
 use super::directory::{Merged, Tombstone};
 use super::error::RegionError;
 use super::flush::AfterFlush;
-use super::lifecycle::{lifecycle, put_event};
+use super::lifecycle::{lifecycle_record, put_event};
 use super::meta::PeerMeta;
-use super::peer::{HEARD_LATELY, PeerState, Phase};
-use super::planted::PlantedFault;
-use super::proposal::Body;
+use super::peer::{LIVENESS_WINDOW, PeerState, Phase};
+use super::planted::InjectedBug;
+use super::proposal::Proposal;
 use super::records::MergeRecord;
 use super::shard::{Input, Shard, add, header};
-use super::turn::{ShardFailure, Turn, log_failed};
+use super::turn::{RaftLoop, ShardFailure, log_failed};
 use engine::EncodedBatch;
 use raftlog::{LifecycleKind, LogEffect, RaftLog};
 
 /// How long the source's leader keeps serving and waits for its followers before it abandons the merge.
-//RENAME CATCH_UP_LIMIT CATCH_UP_TIMEOUT
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Entries that a follower may lag and still count as caught up.
-//RENAME NEAR CATCH_UP_LAG_MAX
-const NEAR: u64 = 64;
+const CATCH_UP_LAG_MAX: u64 = 64;
 /// How long the leader refuses requests until all followers have the whole log. client-rust retries for about 1.5 s.
-//RENAME DRAIN_LIMIT DRAIN_TIMEOUT
-const DRAIN_LIMIT: Duration = Duration::from_millis(300);
-//RENAME DRAIN_PAUSE POLL_INTERVAL
-const DRAIN_PAUSE: Duration = Duration::from_millis(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Ticks between two checks of a prepared merge.
-//RENAME LOOK_TICKS CHECK_TICKS
-const LOOK_TICKS: u32 = 5;
+const CHECK_TICKS: u32 = 5;
 /// Minimum interval between two snapshot requests.
-//RENAME SNAPSHOT_PAUSE SNAPSHOT_REQUEST_INTERVAL
-const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Checks after which a source leader that cannot decide on a rollback transfers its leadership.
-//RENAME LOOKS_BEFORE_TRANSFER CHECKS_BEFORE_TRANSFER
-const LOOKS_BEFORE_TRANSFER: u32 = 20;
+const CHECKS_BEFORE_TRANSFER: u32 = 20;
 /// Checks after which a source leader requests the target's leadership. The source's keys are unavailable meanwhile.
-//RENAME LOOKS_BEFORE_RECLAIM CHECKS_BEFORE_RECLAIM
-const LOOKS_BEFORE_RECLAIM: u32 = 3;
+const CHECKS_BEFORE_RECLAIM: u32 = 3;
 
 /// A peer's in-memory merge state.
 #[derive(Default)]
-//RENAME Merging MergeProgress
-pub(crate) struct Merging {
+pub(crate) struct MergeProgress {
     /// This leader is about to propose PrepareMerge and refuses requests.
     pub(crate) preparing: bool,
     /// This node has a CommitMerge or RollbackMerge for this source in flight.
     proposed: bool,
     /// Ticks since the last check, and checks that made no progress.
     ticks: u32,
-    //RENAME looks checks
-    looks: u32,
+    checks: u32,
     /// While this target waits for its source: the CommitMerge entry and the committed entries after it.
     pub(crate) parked: Vec<Committed>,
     /// This target's source was destroyed on this node. Only a snapshot can advance it, and its group may be gone.
     pub(crate) is_stranded: bool,
     /// The earliest time for the next snapshot request.
-    //RENAME asked_again next_snapshot_request
-    asked_again: Instant,
+    next_snapshot_request: Instant,
     /// The flush that precedes the merge record is pending.
-    //RENAME absorbing committing
-    pub(crate) absorbing: bool,
+    pub(crate) committing: bool,
 }
 
 impl PeerState {
@@ -115,13 +103,12 @@ impl PeerState {
     fn followers_have(&self, index: u64) -> bool {
         let now = executor::now();
         let keeps_up =
-            |(id, matched): &(PeerId, u64)| *matched >= index && self.contacts.heard_within(id.0, now, HEARD_LATELY);
+            |(id, matched): &(PeerId, u64)| *matched >= index && self.contacts.seen_within(id.0, now, LIVENESS_WINDOW);
         self.raft.followers().iter().all(keeps_up)
     }
 }
 
-//RENAME behind follower_lagging
-fn behind() -> RegionError {
+fn follower_lagging() -> RegionError {
     RegionError::ServerIsBusy { reason: "a follower is behind".into(), backoff_ms: 1000 }
 }
 
@@ -139,18 +126,16 @@ pub(crate) fn committed_merge(meta: &PeerMeta, entry: &Entry) -> Option<raft_cmd
     let kind = CommandKind::Admin(admin.request.cmd_type());
     let merge = admin.request.commit_merge.filter(|_| kind == CommandKind::Admin(AdminCmdType::CommitMerge))?;
     let is_valid = check_header(meta, &admin.header, kind).is_ok() && meta.merge.is_none();
-    (is_valid && merged(meta, &merge).is_some()).then_some(merge)
+    (is_valid && merged_region(meta, &merge).is_some()).then_some(merge)
 }
 
 /// Returns the region that results from merging into `meta`'s region.
-//RENAME merged merged_region
-fn merged(meta: &PeerMeta, merge: &raft_cmdpb::CommitMergeRequest) -> Option<metapb::Region> {
+fn merged_region(meta: &PeerMeta, merge: &raft_cmdpb::CommitMergeRequest) -> Option<metapb::Region> {
     raftstore::merge::commit(merge.source.as_ref()?, &meta.region).ok()
 }
 
 /// Stores the result of PrepareMerge or RollbackMerge in `meta` and `batch`.
-//RENAME apply_state_of_merge apply_merge_state
-pub(crate) fn apply_state_of_merge(
+pub(crate) fn apply_merge_state(
     meta: &mut PeerMeta,
     region: metapb::Region,
     merge: Option<MergeState>,
@@ -179,10 +164,10 @@ pub(crate) fn apply_merge(
         target.approximate_bytes += source.approximate_bytes;
         target.approximate_keys += source.approximate_keys;
         target.stats.merge(&source.stats);
-        source.retire(&target.region, record.commit, batch);
+        source.mark_merged(&target.region, record.commit, batch);
     }
     target.region = std::sync::Arc::new(record.region.clone().unwrap_or_default());
-    target.chain.link_merge(record.index, &target.region);
+    target.apply_hash.add_merge(record.index, &target.region);
     target.applied_index = record.index;
     target.applied_term = record.term;
     target.put_all(batch);
@@ -190,8 +175,7 @@ pub(crate) fn apply_merge(
 }
 
 /// Returns whether the target's local peer proves that no CommitMerge for `state` was or will be applied.
-//RENAME is_void must_roll_back
-fn is_void(target: &PeerMeta, state: &MergeState) -> bool {
+fn must_roll_back(target: &PeerMeta, state: &MergeState) -> bool {
     let expected = state.target.as_ref().map(epoch_of).unwrap_or_default();
     let (version, conf_ver) = (target.version(), target.conf_ver());
     let has_changed = version > expected.version || conf_ver > expected.conf_ver;
@@ -221,11 +205,11 @@ impl Shard {
         if !self.config.merges {
             return Err(RegionError::StaleCommand);
         }
-        self.catch_up(region, epoch, &target).await?;
-        self.store_locks(region).await?;
-        self.begin_to_prepare(region, epoch, &target)?;
+        self.wait_for_followers(region, epoch, &target).await?;
+        self.persist_locks(region).await?;
+        self.start_preparing_merge(region, epoch, &target)?;
         let outcome = match self.drain(region, epoch, &target).await {
-            Ok(data) => match self.propose(region, Body::Admin(data)).await {
+            Ok(data) => match self.propose(region, Proposal::Admin(data)).await {
                 Ok(result) => result.map(drop),
                 Err(_) => Err(RegionError::Undetermined),
             },
@@ -238,12 +222,11 @@ impl Shard {
     }
 
     fn followers_have(&self, peer: &PeerState, index: u64) -> bool {
-        peer.followers_have(index) || self.config.is_planted(PlantedFault::MergeWithoutCatchUp)
+        peer.followers_have(index) || self.config.is_injected(InjectedBug::MergeWithoutCatchUp)
     }
 
     /// Waits until no follower lags far behind.
-    //RENAME catch_up wait_for_followers
-    async fn catch_up(
+    async fn wait_for_followers(
         &self,
         region: RegionId,
         epoch: &metapb::RegionEpoch,
@@ -253,21 +236,20 @@ impl Shard {
         loop {
             {
                 let peers = self.peers.borrow();
-                let peer = self.check_to_prepare(&peers, region, epoch, target)?;
-                if self.followers_have(peer, peer.raft.last_index().saturating_sub(NEAR)) {
+                let peer = self.check_merge_source(&peers, region, epoch, target)?;
+                if self.followers_have(peer, peer.raft.last_index().saturating_sub(CATCH_UP_LAG_MAX)) {
                     return Ok(());
                 }
             }
-            if executor::now().since(started) > CATCH_UP_LIMIT {
-                return Err(behind());
+            if executor::now().since(started) > CATCH_UP_TIMEOUT {
+                return Err(follower_lagging());
             }
-            executor::sleep(DRAIN_PAUSE).await;
+            executor::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the source's peer if it can be merged into `target`.
-    //RENAME check_to_prepare check_merge_source
-    fn check_to_prepare<'a>(
+    fn check_merge_source<'a>(
         &self,
         peers: &'a BTreeMap<RegionId, PeerState>,
         region: RegionId,
@@ -275,7 +257,7 @@ impl Shard {
         target: &metapb::Region,
     ) -> Result<&'a PeerState, RegionError> {
         let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-        if !peer.serves() || peer.phase != Phase::Serving {
+        if !peer.can_serve() || peer.phase != Phase::Serving {
             return Err(RegionError::NotLeader { region, leader: peer.leader_peer() });
         }
         self.check_writable(peer)?;
@@ -290,15 +272,14 @@ impl Shard {
         Ok(peer)
     }
 
-    //RENAME begin_to_prepare start_preparing_merge
-    fn begin_to_prepare(
+    fn start_preparing_merge(
         &self,
         region: RegionId,
         epoch: &metapb::RegionEpoch,
         target: &metapb::Region,
     ) -> Result<(), RegionError> {
         let mut peers = self.peers.borrow_mut();
-        self.check_to_prepare(&peers, region, epoch, target)?;
+        self.check_merge_source(&peers, region, epoch, target)?;
         if let Some(peer) = peers.get_mut(&region) {
             // Only reads that have already started may finish.
             peer.merging.preparing = true;
@@ -319,7 +300,7 @@ impl Shard {
             {
                 let peers = self.peers.borrow();
                 let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-                if !peer.leads() || !peer.readable || peer.phase != Phase::Serving {
+                if !peer.is_leader() || !peer.readable || peer.phase != Phase::Serving {
                     return Err(RegionError::NotLeader { region, leader: peer.leader_peer() });
                 }
                 // A drained proposal may have been a conf change or a split.
@@ -340,10 +321,10 @@ impl Shard {
                     return Ok(command::encode_admin(&header(peer), request));
                 }
             }
-            if executor::now().since(started) > DRAIN_LIMIT {
-                return Err(behind());
+            if executor::now().since(started) > DRAIN_TIMEOUT {
+                return Err(follower_lagging());
             }
-            executor::sleep(DRAIN_PAUSE).await;
+            executor::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -353,32 +334,31 @@ impl Shard {
             return;
         }
         peer.merging.ticks += 1;
-        if peer.merging.ticks >= LOOK_TICKS || peer.raft.is_sole_voter() {
+        if peer.merging.ticks >= CHECK_TICKS || peer.raft.is_sole_voter() {
             peer.merging.ticks = 0;
-            self.push(Input::LookAtMerge(region));
+            self.push(Input::CheckMerge(region));
         }
     }
 
     /// Checks a prepared merge, and takes the next step if that falls to this node.
-    //RENAME look_at_merge check_merge
-    pub(crate) fn look_at_merge(self: &Rc<Self>, region: RegionId, turn: &mut Turn) {
+    pub(crate) fn check_merge(self: &Rc<Self>, region: RegionId, turn: &mut RaftLoop) {
         let mut peers = self.peers.borrow_mut();
         let Some(source) = peers.get(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
         let Some(state) = source.meta.merge.clone().filter(|_| !source.merging.proposed) else { return };
         let expected = state.target.clone().unwrap_or_default();
         let target_id = RegionId(expected.id);
-        let is_leader = source.leads() && source.readable;
+        let is_leader = source.is_leader() && source.readable;
         // Send this even if they are co-located: it keeps the balancer from separating them during the merge.
-        self.outlet.bring_together(region, target_id, epoch_of(&expected).version);
+        self.outlet.colocate(region, target_id, epoch_of(&expected).version);
         let Some(target) = peers.get(&target_id) else {
             if is_leader {
                 // Without a peer of the target, this node cannot decide on a rollback.
-                self.let_another_look(region, peers, turn);
+                self.count_undecided_check(region, peers, turn);
             }
             return;
         };
         if epoch_of(&target.meta.region) == epoch_of(&expected) {
-            let can_propose = target.leads() && target.readable && target.phase == Phase::Serving;
+            let can_propose = target.is_leader() && target.readable && target.phase == Phase::Serving;
             if can_propose && target.merging.parked.is_empty() && !target.is_merging() {
                 let request = raft_cmdpb::AdminRequest {
                     cmd_type: AdminCmdType::CommitMerge as i32,
@@ -391,34 +371,33 @@ impl Shard {
                 };
                 let data = command::encode_admin(&header(target), request);
                 peers.get_mut(&region).expect("the source was found above").merging.proposed = true;
-                self.propose_and_look_again(region, target_id, data);
-            } else if is_leader && !target.leads() {
+                self.propose_merge_step(region, target_id, data);
+            } else if is_leader && !target.is_leader() {
                 // Lead the target from this node: on its leader's node the source may lag and get no more snapshots.
                 let source = peers.get_mut(&region).expect("the source was found above");
-                source.merging.looks += 1;
-                if source.merging.looks.is_multiple_of(LOOKS_BEFORE_RECLAIM) {
-                    peers.get_mut(&target_id).expect("the target was found above").reclaims_in = 1;
+                source.merging.checks += 1;
+                if source.merging.checks.is_multiple_of(CHECKS_BEFORE_RECLAIM) {
+                    peers.get_mut(&target_id).expect("the target was found above").reclaim_ticks = 1;
                 }
             }
-        } else if is_leader && is_void(&target.meta, &state) {
-            self.take_back(region, peers.get_mut(&region).expect("the source was found above"), &state);
+        } else if is_leader && must_roll_back(&target.meta, &state) {
+            self.propose_rollback(region, peers.get_mut(&region).expect("the source was found above"), &state);
         } else if is_leader {
-            self.let_another_look(region, peers, turn);
+            self.count_undecided_check(region, peers, turn);
         }
     }
 
     /// Counts an undecided check, and periodically transfers the source's leadership so that another node can decide.
-    //RENAME let_another_look count_undecided_check
-    fn let_another_look(
+    fn count_undecided_check(
         self: &Rc<Self>,
         region: RegionId,
         mut peers: RefMut<'_, BTreeMap<RegionId, PeerState>>,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
     ) {
         let source = peers.get_mut(&region).expect("the caller found the source");
-        source.merging.looks += 1;
-        if source.merging.looks.is_multiple_of(LOOKS_BEFORE_TRANSFER)
-            && let Some(transferee) = source.heir()
+        source.merging.checks += 1;
+        if source.merging.checks.is_multiple_of(CHECKS_BEFORE_TRANSFER)
+            && let Some(transferee) = source.transferee()
         {
             drop(peers);
             self.step_transfer(region, transferee, turn);
@@ -426,57 +405,52 @@ impl Shard {
     }
 
     /// Rolls back the prepared merge of `region`, because `target` was merged away without it.
-    //RENAME void_merge rollback_merge
-    pub fn void_merge(self: &Rc<Self>, region: RegionId, target: RegionId) {
+    pub fn rollback_merge(self: &Rc<Self>, region: RegionId, target: RegionId) {
         let mut peers = self.peers.borrow_mut();
         let Some(source) = peers.get_mut(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
         let Some(state) = source.meta.merge.clone().filter(|_| !source.merging.proposed) else { return };
         let is_target = state.target.as_ref().is_some_and(|named| named.id == target.0);
-        if is_target && source.leads() && source.readable {
-            self.take_back(region, source, &state);
+        if is_target && source.is_leader() && source.readable {
+            self.propose_rollback(region, source, &state);
         }
     }
 
-    //RENAME take_back propose_rollback
-    fn take_back(self: &Rc<Self>, region: RegionId, source: &mut PeerState, state: &MergeState) {
+    fn propose_rollback(self: &Rc<Self>, region: RegionId, source: &mut PeerState, state: &MergeState) {
         let request = raft_cmdpb::AdminRequest {
             cmd_type: AdminCmdType::RollbackMerge as i32,
             rollback_merge: Some(raft_cmdpb::RollbackMergeRequest { commit: state.commit }),
             ..Default::default()
         };
         source.merging.proposed = true;
-        self.propose_and_look_again(region, region, command::encode_admin(&header(source), request));
+        self.propose_merge_step(region, region, command::encode_admin(&header(source), request));
     }
 
     /// Proposes a merge step to region `to`, and allows the next check of source `region` once it has finished.
-    //RENAME propose_and_look_again propose_merge_step
-    fn propose_and_look_again(self: &Rc<Self>, region: RegionId, to: RegionId, data: bytes::Bytes) {
-        let receiver = self.propose(to, Body::Admin(data));
+    fn propose_merge_step(self: &Rc<Self>, region: RegionId, to: RegionId, data: bytes::Bytes) {
+        let receiver = self.propose(to, Proposal::Admin(data));
         let shard = self.clone();
         executor::spawn_local(Class::Raft, async move {
             if let Ok(Err(error)) = receiver.await {
                 tracing::debug!(%region, %to, %error, "a merge proposal was refused");
             }
-            shard.push(Input::MergeTried(region));
+            shard.push(Input::MergeStepFinished(region));
         });
     }
 
-    //RENAME merge_tried step_merge_proposal_done
-    pub(crate) fn merge_tried(&self, region: RegionId) {
+    pub(crate) fn step_merge_proposal_done(&self, region: RegionId) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
             peer.merging.proposed = false;
         }
     }
 
     /// For each paused target whose source has caught up, stops the source and queues the merge for the next flush.
-    //RENAME absorb advance_merges
-    pub(crate) fn absorb(&self, turn: &mut Turn) {
-        if turn.holds_events() {
+    pub(crate) fn advance_merges(&self, turn: &mut RaftLoop) {
+        if turn.defers_events() {
             // The sources' entries may be deferred.
             return;
         }
         for target in std::mem::take(&mut turn.merging) {
-            let waits = |peer: &PeerState| !peer.merging.parked.is_empty() && !peer.merging.absorbing;
+            let waits = |peer: &PeerState| !peer.merging.parked.is_empty() && !peer.merging.committing;
             if !self.peers.borrow().get(&target).is_some_and(waits) {
                 continue;
             }
@@ -488,7 +462,7 @@ impl Shard {
             let source = RegionId(merge.source.as_ref().map_or(0, |source| source.id));
             if self.stop_source(source, target, merge.commit, turn) {
                 if let Some(peer) = self.peers.borrow_mut().get_mut(&target) {
-                    peer.merging.absorbing = true;
+                    peer.merging.committing = true;
                 }
                 turn.after_flush.push(AfterFlush::Merge { target });
             } else {
@@ -500,51 +474,50 @@ impl Shard {
 
     /// Handles the destruction of `peer`, the local peer of the source that `target` waits for. Only a snapshot can
     /// take the target past the merge, so a follower requests one and a leader transfers its leadership.
-    //RENAME source_ended merge_source_destroyed
-    pub fn source_ended(&self, target: RegionId, source: RegionId, peer: PeerId) {
+    pub fn merge_source_destroyed(&self, target: RegionId, source: RegionId, peer: PeerId) {
         let Some(merge) = self.waiting_merge(target) else { return };
         let own = merge.source.iter().flat_map(|source| &source.peers).find(|peer| peer.store_id == self.store.0);
         let is_source = merge.source.as_ref().is_some_and(|region| region.id == source.0);
         let now = executor::now();
         let mut peers = self.peers.borrow_mut();
         let Some(state) = peers.get_mut(&target) else { return };
-        if !is_source || own.is_none_or(|own| own.id > peer.0) || state.merging.asked_again > now {
+        if !is_source || own.is_none_or(|own| own.id > peer.0) || state.merging.next_snapshot_request > now {
             return;
         }
         state.merging.is_stranded = true;
-        state.merging.asked_again = now + SNAPSHOT_PAUSE;
-        if !state.leads() {
+        state.merging.next_snapshot_request = now + SNAPSHOT_REQUEST_INTERVAL;
+        if !state.is_leader() {
             if let Some((leader, message)) = state.snapshot_request() {
                 self.outlet.send_raft(leader, message);
             }
-        } else if let Some(transferee) = state.heir() {
-            self.push(Input::Transfer { region: target, to: transferee });
+        } else if let Some(transferee) = state.transferee() {
+            self.push(Input::TransferLeader { region: target, to: transferee });
         }
     }
 
     /// Returns the merge that `target` waits for, unless its flush is pending.
     fn waiting_merge(&self, target: RegionId) -> Option<raft_cmdpb::CommitMergeRequest> {
         let peers = self.peers.borrow();
-        let peer = peers.get(&target).filter(|peer| peer.phase == Phase::Serving && !peer.merging.absorbing)?;
+        let peer = peers.get(&target).filter(|peer| peer.phase == Phase::Serving && !peer.merging.committing)?;
         committed_merge(&peer.meta, &peer.merging.parked.first()?.entry)
     }
 
     /// Stops the source if it is serving on this shard and has applied all entries before PrepareMerge at `commit`.
     /// Otherwise tells a lagging source that those entries are committed, because its group may be gone.
-    fn stop_source(&self, source: RegionId, target: RegionId, commit: u64, turn: &mut Turn) -> bool {
+    fn stop_source(&self, source: RegionId, target: RegionId, commit: u64, turn: &mut RaftLoop) -> bool {
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(&source) else {
-            self.outlet.bring_together(source, target, 0);
+            self.outlet.colocate(source, target, 0);
             return false;
         };
-        if peer.phase != Phase::Serving || peer.merging.absorbing || !peer.merging.parked.is_empty() {
+        if peer.phase != Phase::Serving || peer.merging.committing || !peer.merging.parked.is_empty() {
             return false;
         }
         if peer.meta.applied_index + 1 < commit {
             peer.raft.handle(RaftInput::KnownCommitted { index: commit - 1 });
             turn.dirty.insert(source);
             // Schedule a turn that applies the entries.
-            self.push(Input::LookAtMerge(source));
+            self.push(Input::CheckMerge(source));
             return false;
         }
         peer.phase = Phase::Stopped;
@@ -557,7 +530,7 @@ impl Shard {
     pub(crate) async fn merge_flushed(
         &self,
         target: RegionId,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
         log: &RaftLog,
     ) -> Result<(), ShardFailure> {
         let (entry, merge, mut meta) = {
@@ -576,7 +549,7 @@ impl Shard {
             term: entry.term,
             source: source.0,
             source_peer: source_meta.peer.id,
-            region: merged(&meta, &merge),
+            region: merged_region(&meta, &merge),
             commit: merge.commit,
         };
         let before = meta.region.clone();
@@ -584,20 +557,20 @@ impl Shard {
         apply_merge(&mut meta, Some(&source_meta), &record, &mut batch).map_err(ShardFailure::Log)?;
         put_event(&mut batch, event);
         let ends = vec![LogEffect::End { region: source, peer: source_meta.peer_id() }];
-        log.append(lifecycle(event, LifecycleKind::CommitMerge, &meta, ends, &record)).map_err(log_failed)?;
+        log.append(lifecycle_record(event, LifecycleKind::CommitMerge, &meta, ends, &record)).map_err(log_failed)?;
         self.commit(log).await?;
         self.write_engine(batch).await?;
         let merged = Some(merged_away(source_meta.began_version, &before));
         let tombstone = Tombstone { peer: source_meta.peer_id(), merged };
         self.tombstones.borrow_mut().insert(source, tombstone.clone());
         self.finish_merge(target, source, meta, turn);
-        self.outlet.ended(self.id, source, tombstone);
+        self.outlet.peer_destroyed(self.id, source, tombstone);
         add(&self.metrics.merges_total, 1);
         Ok(())
     }
 
     /// Removes the source's peer, and resumes the target with the entries committed after the merge.
-    fn finish_merge(&self, target: RegionId, source: RegionId, meta: PeerMeta, turn: &mut Turn) {
+    fn finish_merge(&self, target: RegionId, source: RegionId, meta: PeerMeta, turn: &mut RaftLoop) {
         let mut peers = self.peers.borrow_mut();
         let mut repair_generation = 0;
         if let Some(mut removed) = peers.remove(&source) {
@@ -609,14 +582,14 @@ impl Shard {
         peer.repair.rewritten = peer.repair.rewritten.min(repair_generation);
         self.maintenance.wake();
         // A running pre-copy lacks the source's range.
-        peer.noted = None;
-        peer.merging.absorbing = false;
+        peer.delta = None;
+        peer.merging.committing = false;
         peer.raft.set_region((*peer.meta.region).clone());
         peer.raft.handle(RaftInput::Applied { index: peer.meta.applied_index });
         let mut parked = std::mem::take(&mut peer.merging.parked);
         let waiter = parked.remove(0).proposal.and_then(|id| peer.waiting.remove(&id));
         if let Some(waiter) = waiter {
-            waiter.answer(Ok(Default::default()));
+            waiter.respond(Ok(Default::default()));
         }
         if !parked.is_empty() {
             turn.committed.push((target, parked));
@@ -624,10 +597,10 @@ impl Shard {
         turn.dirty.insert(target);
         self.finish_reads(target, peer, turn);
         let region = (*peer.meta.region).clone();
-        let (index, is_leader) = (peer.meta.applied_index, peer.leads());
+        let (index, is_leader) = (peer.meta.applied_index, peer.is_leader());
         tracing::info!(region = %target, %source, index, is_leader, "regions merged");
-        self.outlet.reranged(self.id, region, peer.meta.approximate_bytes);
-        if peer.leads() {
+        self.outlet.range_changed(self.id, region, peer.meta.approximate_bytes);
+        if peer.is_leader() {
             self.outlet.report(peer.report(self.id, self.reported_bytes(peer)));
         }
     }
@@ -635,7 +608,7 @@ impl Shard {
 
 /// Builds a tombstone's record of a merge. `target` is the region before the merge.
 pub(crate) fn merged_away(initial_version: u64, target: &metapb::Region) -> Arc<Merged> {
-    Arc::new(Merged { began_version: initial_version, target: target.clone() })
+    Arc::new(Merged { initial_version, target: target.clone() })
 }
 
 /// Returns the peer state to store in the `raft` CF.

@@ -8,7 +8,7 @@ use prost::Message as _;
 use proto::raft_serverpb::MergeState;
 use proto::{metapb, raft_serverpb};
 
-use super::chain::{ApplyExtra, Chain};
+use super::chain::{ApplyExtra, ApplyHash};
 use super::directory::Tombstone;
 use super::merge::local_state;
 use super::records::{PeerExtra, apply_state, peer_extra_key};
@@ -34,11 +34,9 @@ pub(crate) struct PeerMeta {
     /// The region's version when this replica was created. It has applied every entry since.
     pub(crate) began_version: u64,
     /// The hash of the effects of all applied entries.
-    //RENAME chain apply_hash
-    pub(crate) chain: Chain,
+    pub(crate) apply_hash: ApplyHash,
     /// Number of the last migration.
-    //RENAME move_number migration_number
-    pub(crate) move_number: u64,
+    pub(crate) migration_number: u64,
     /// Estimated bytes of keys and values.
     pub(crate) approximate_bytes: u64,
     /// Estimated number of keys.
@@ -48,19 +46,18 @@ pub(crate) struct PeerMeta {
 
 impl PeerMeta {
     /// Returns the initial state of a new region's peer on `store`, or `None` if it has no peer there.
-    //RENAME first initial
-    pub(crate) fn first(region: metapb::Region, store: StoreId) -> Option<PeerMeta> {
+    pub(crate) fn initial(region: metapb::Region, store: StoreId) -> Option<PeerMeta> {
         let peer = *region.peers.iter().find(|peer| peer.store_id == store.0)?;
         let began_version = raftstore::epoch::epoch_of(&region).version;
         Some(PeerMeta {
-            chain: Chain::born(RegionId(region.id)),
+            apply_hash: ApplyHash::initial(RegionId(region.id)),
             region: Arc::new(region),
             peer,
             applied_index: INITIAL_INDEX,
             applied_term: INITIAL_INDEX,
             merge: None,
             began_version,
-            move_number: 0,
+            migration_number: 0,
             approximate_bytes: 0,
             approximate_keys: 0,
             stats: RegionStats::default(),
@@ -86,7 +83,7 @@ impl PeerMeta {
     /// Adds the apply state to `batch`, which holds the effects of the entries up to it.
     pub(crate) fn put_applied(&self, batch: &mut EncodedBatch) {
         let mut state = apply_state(self.applied_index, self.applied_term).encode_to_vec();
-        let extra = ApplyExtra { chain: self.chain.record(), stats: Some(self.stats_record()) };
+        let extra = ApplyExtra { apply_hash: self.apply_hash.record(), stats: Some(self.stats_record()) };
         // The two messages are concatenated. Each decoder skips the other's fields as unknown.
         extra.encode(&mut state).expect("encoding into a Vec cannot fail");
         batch.put(Cf::Raft, &base::keys::apply_state(self.region_id()), &state);
@@ -102,7 +99,7 @@ impl PeerMeta {
 
     fn put_extra(&self, batch: &mut EncodedBatch) {
         let extra = PeerExtra {
-            move_number: self.move_number,
+            migration_number: self.migration_number,
             approximate_bytes: self.approximate_bytes,
             approximate_keys: self.approximate_keys,
             began_version: self.began_version,
@@ -111,23 +108,20 @@ impl PeerMeta {
     }
 
     /// Deletes the region's data, and replaces the peer's records with a tombstone.
-    //RENAME bury destroy
-    pub(crate) fn bury(&self, batch: &mut EncodedBatch) {
+    pub(crate) fn destroy(&self, batch: &mut EncodedBatch) {
         erase_range(batch, &self.region.start_key, &self.region.end_key);
-        self.entomb(None, batch);
+        self.replace_with_tombstone(None, batch);
     }
 
     /// Replaces a merge source's records with a tombstone that keeps `began_version` and the pre-merge `target`.
-    //RENAME retire mark_merged
-    pub(crate) fn retire(&self, target: &metapb::Region, commit: u64, batch: &mut EncodedBatch) {
+    pub(crate) fn mark_merged(&self, target: &metapb::Region, commit: u64, batch: &mut EncodedBatch) {
         let merge = MergeState { min_index: commit, target: Some(target.clone()), commit };
-        self.entomb(Some(merge), batch);
+        self.replace_with_tombstone(Some(merge), batch);
         self.put_extra(batch);
     }
 
     /// Writes a tombstone for a peer whose region metadata is unknown.
-    //RENAME entomb_unknown put_unknown_tombstone
-    pub(crate) fn entomb_unknown(region: RegionId, peer: PeerId, store: StoreId, batch: &mut EncodedBatch) {
+    pub(crate) fn put_unknown_tombstone(region: RegionId, peer: PeerId, store: StoreId, batch: &mut EncodedBatch) {
         PeerMeta::put_tombstone(region, &Tombstone::of(peer), store, batch);
     }
 
@@ -135,15 +129,16 @@ impl PeerMeta {
     pub(crate) fn put_tombstone(region: RegionId, tombstone: &Tombstone, store: StoreId, batch: &mut EncodedBatch) {
         let peer = metapb::Peer { id: tombstone.peer.0, store_id: store.0, ..Default::default() };
         let region = metapb::Region { id: region.0, peers: vec![peer], ..Default::default() };
-        let Some(meta) = PeerMeta::first(region, store) else { return };
+        let Some(meta) = PeerMeta::initial(region, store) else { return };
         match &tombstone.merged {
-            Some(merged) => PeerMeta { began_version: merged.began_version, ..meta }.retire(&merged.target, 0, batch),
-            None => meta.entomb(None, batch),
+            Some(merged) => {
+                PeerMeta { began_version: merged.initial_version, ..meta }.mark_merged(&merged.target, 0, batch)
+            }
+            None => meta.replace_with_tombstone(None, batch),
         }
     }
 
-    //RENAME entomb replace_with_tombstone
-    fn entomb(&self, merge: Option<MergeState>, batch: &mut EncodedBatch) {
+    fn replace_with_tombstone(&self, merge: Option<MergeState>, batch: &mut EncodedBatch) {
         self.erase_records(batch);
         let state = raft_serverpb::PeerState::Tombstone;
         let tombstone = raftstore::state::encode_region_state(state, &self.region, merge);

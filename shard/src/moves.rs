@@ -37,24 +37,22 @@ use futures_util::future::{join, try_join};
 use mvcc::Cf;
 use proto::metapb;
 
-use super::ahead::{catch_up, copy_ahead, send_noted};
-use super::directory::MoveTicket;
+use super::ahead::{catch_up, precopy, send_delta};
+use super::directory::MigrationTicket;
 use super::error::RegionError;
 use super::host::CoreHost;
 use super::lifecycle::Departure;
-use super::mail::{Answer, Control, MoveError, Reply, reply};
+use super::mail::{Control, MigrationError, Reply, ReplyReceiver, reply};
 use super::peer::PeerState;
-use super::records::HomeRecord;
+use super::records::PeerRecord;
 use super::shard::{Input, Shard};
 use engine::{EncodedBatch, EngineSnapshot, Tier, WriteError, WriteMode, data_range};
 use raftlog::LogEntry;
 
 /// Bytes of keys and values per chunk.
-//RENAME PIECE_BYTES CHUNK_BYTES
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum chunks in flight. The source reads the next chunk while the target writes earlier ones.
-//RENAME PIECES_UNDER_WAY CHUNKS_IN_FLIGHT
-const PIECES_UNDER_WAY: usize = 4;
+const CHUNKS_IN_FLIGHT: usize = 4;
 /// Timeout and poll interval for the leader transfer and the permit.
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(3);
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(20);
@@ -68,23 +66,23 @@ type Entries = Vec<(Cf, Bytes, Bytes)>;
 ///
 /// # Errors
 /// See [`MigrationError`]. The region serves at the source again, unless the process is shutting down.
-//RENAME move_away migrate
-pub fn move_away<'a>(
+pub fn migrate<'a>(
     host: &'a Rc<CoreHost>,
-    ticket: &'a MoveTicket,
+    ticket: &'a MigrationTicket,
     at_once: bool,
-) -> LocalBoxFuture<'a, Result<(), MoveError>> {
+) -> LocalBoxFuture<'a, Result<(), MigrationError>> {
     Box::pin(async move {
         let source = host.shard(ticket.source).ok_or(RegionError::RegionNotFound(ticket.region))?;
-        let result = move_from(host, &source, ticket, at_once).await;
+        let result = run_migration(host, &source, ticket, at_once).await;
         // Without a reply the target may own the region durably, so the source must stay frozen.
         if let Err(error) = &result
-            && !matches!(error, MoveError::Closing)
+            && !matches!(error, MigrationError::Closing)
         {
-            source.forget_noted(ticket.region);
+            source.discard_delta(ticket.region);
             source.push(Input::Unfreeze(ticket.region));
             let (shard, region) = (ticket.target, ticket.region);
-            let cancelled = ask(host, host.core_of(shard), |reply| Control::MoveCancel { shard, region, reply }).await;
+            let cancelled =
+                call_core(host, host.core_of(shard), |reply| Control::MigrationCancel { shard, region, reply }).await;
             if let Err(why) = cancelled {
                 // The data is harmless, and the next start removes it.
                 tracing::warn!(%region, %shard, %why, "failed to erase the data of a cancelled migration");
@@ -94,40 +92,39 @@ pub fn move_away<'a>(
     })
 }
 
-//RENAME move_from run_migration
-async fn move_from(
+async fn run_migration(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
-    ticket: &MoveTicket,
+    ticket: &MigrationTicket,
     at_once: bool,
-) -> Result<(), MoveError> {
+) -> Result<(), MigrationError> {
     let (shard, region) = (ticket.target, ticket.region);
-    let is_precopied = copy_ahead(host, source, ticket, at_once).await?;
+    let is_precopied = precopy(host, source, ticket, at_once).await?;
     let was_leader = step_down(source, region, at_once, true).await?;
-    source.store_locks(region).await?;
+    source.persist_locks(region).await?;
     if is_precopied {
         catch_up(host, source, ticket).await?;
     }
     let frozen = executor::now();
     let (reply, receiver) = oneshot::channel();
     source.push(Input::Freeze { region, reply });
-    let mut departure = receiver.await.map_err(|_| MoveError::Closing)??;
-    departure.home.move_number = ticket.move_number;
+    let mut departure = receiver.await.map_err(|_| MigrationError::Closing)??;
+    departure.record.migration_number = ticket.migration_number;
     // Children of earlier splits must be durable before the log drops the region's entries.
     // The flush may wait for disk space. It runs concurrently, so that a failure at the target unfreezes at once.
-    let flushed = source.flush().map_err(|_| MoveError::Closing);
-    try_join(hand_over(host, source, ticket, is_precopied, departure), flushed).await?;
+    let flushed = source.flush().map_err(|_| MigrationError::Closing);
+    try_join(install_at_target(host, source, ticket, is_precopied, departure), flushed).await?;
     // Requests go to the target, which holds them until the peer is activated.
     host.update_routes(&[(region, Some(shard))]);
     let (reply, receiver) = oneshot::channel();
-    source.push(Input::End { region, reply });
-    receiver.await.map_err(|_| MoveError::Closing)??;
-    host.control(host.core_of(shard), Control::MoveActivate { shard, region, led: was_leader });
+    source.push(Input::MigrateOut { region, reply });
+    receiver.await.map_err(|_| MigrationError::Closing)??;
+    host.control(host.core_of(shard), Control::MigrationActivate { shard, region, was_leader });
     let pause = executor::now().since(frozen);
     tracing::debug!(%region, ?pause, is_precopied, "region migrated to another shard");
     // The region map must learn the new shard before it releases the region. A closing core releases nothing.
-    let arrived = |reply| Control::Arrived { ticket: ticket.clone(), reply };
-    let (flushed, _) = join(source.flush(), ask(host, CoreId(0), arrived)).await;
+    let arrived = |reply| Control::MigrationCommit { ticket: ticket.clone(), reply };
+    let (flushed, _) = join(source.flush(), call_core(host, CoreId(0), arrived)).await;
     Ok(flushed?)
 }
 
@@ -141,7 +138,7 @@ pub(crate) async fn step_down(
     region: RegionId,
     at_once: bool,
     migrates_now: bool,
-) -> Result<bool, MoveError> {
+) -> Result<bool, MigrationError> {
     let started = executor::now();
     let (mut was_leader, mut refusals) = (false, 0);
     loop {
@@ -149,16 +146,16 @@ pub(crate) async fn step_down(
             let peers = source.peers.borrow();
             let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
             let is_merge_source = at_once || peer.meta.merge.is_some();
-            next_step(standing(peer, is_merge_source), was_leader, is_merge_source)
+            next_step(role_of(peer, is_merge_source), was_leader, is_merge_source)
         };
         match step {
-            Step::Go => return Ok(was_leader),
-            Step::HandOver(_) if !migrates_now => return Ok(was_leader),
-            Step::HandOver(transferee) => {
-                source.transfer(region, transferee);
+            Step::Proceed => return Ok(was_leader),
+            Step::TransferLeader(_) if !migrates_now => return Ok(was_leader),
+            Step::TransferLeader(transferee) => {
+                source.transfer_leader(region, transferee);
                 was_leader = true;
             }
-            Step::AskForLeave => match source.ask_for_leave(region).await {
+            Step::RequestPermit => match source.request_permit(region).await {
                 Ok(true) => {
                     if !migrates_now {
                         source.push(Input::Unfreeze(region));
@@ -170,7 +167,7 @@ pub(crate) async fn step_down(
                 Err(_) => {}
             },
             Step::Wait => {}
-            Step::Stay => return Err(RegionError::NotLeader { region, leader: None }.into()),
+            Step::Abort => return Err(RegionError::NotLeader { region, leader: None }.into()),
         }
         if refusals > REFUSALS_MAX || executor::now().since(started) > STEP_DOWN_LIMIT {
             let reason = "the region has no quorum without this peer".into();
@@ -182,15 +179,11 @@ pub(crate) async fn step_down(
 
 /// The Raft role of a peer that is about to migrate.
 #[derive(Clone, Copy, Debug)]
-//RENAME Standing Role
-enum Standing {
-    //RENAME Alone SoleVoter
-    Alone,
+enum Role {
+    SoleVoter,
     /// Carries the transferee, if one is up to date and the region has a quorum without this peer.
-    //RENAME Leads Leader
-    Leads(Option<PeerId>),
-    //RENAME Follows Follower
-    Follows,
+    Leader(Option<PeerId>),
+    Follower,
     /// The peer knows no leader.
     Leaderless,
     /// A former leader with writes whose outcome is still unknown.
@@ -199,68 +192,64 @@ enum Standing {
 
 /// A leader that the quorum needs gets no transferee, unless it is a merge source. Otherwise two peers that want to
 /// migrate would pass the leadership back and forth, and neither would keep it long enough to replace a lost third.
-//RENAME standing role_of
-fn standing(peer: &PeerState, is_merge_source: bool) -> Standing {
+fn role_of(peer: &PeerState, is_merge_source: bool) -> Role {
     match peer.leader {
-        _ if peer.raft.is_sole_voter() => Standing::Alone,
-        _ if !peer.leads() && peer.has_undecided_writes() => Standing::Undecided,
-        None => Standing::Leaderless,
-        Some(_) if peer.leads() => Standing::Leads(peer.heir().filter(|_| is_merge_source || peer.can_spare_itself())),
-        Some(_) => Standing::Follows,
+        _ if peer.raft.is_sole_voter() => Role::SoleVoter,
+        _ if !peer.is_leader() && peer.has_undecided_writes() => Role::Undecided,
+        None => Role::Leaderless,
+        Some(_) if peer.is_leader() => {
+            Role::Leader(peer.transferee().filter(|_| is_merge_source || peer.can_spare_itself()))
+        }
+        Some(_) => Role::Follower,
     }
 }
 
 /// The next action of [`step_down`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    //RENAME Go Proceed
-    Go,
-    //RENAME HandOver TransferLeader
-    HandOver(PeerId),
-    //RENAME AskForLeave RequestPermit
-    AskForLeave,
+    Proceed,
+    TransferLeader(PeerId),
+    RequestPermit,
     Wait,
-    //RENAME Stay Abort
-    Stay,
+    Abort,
 }
 
-fn next_step(role: Standing, was_leader: bool, is_merge_source: bool) -> Step {
+fn next_step(role: Role, was_leader: bool, is_merge_source: bool) -> Step {
     match role {
-        Standing::Alone => Step::Go,
-        Standing::Undecided => Step::Wait,
-        Standing::Leads(transferee) => transferee.map_or(Step::Wait, Step::HandOver),
+        Role::SoleVoter => Step::Proceed,
+        Role::Undecided => Step::Wait,
+        Role::Leader(transferee) => transferee.map_or(Step::Wait, Step::TransferLeader),
         // A merge source accepts no writes, so it delays none. It must not wait for a leader either: if the other peers
         // have already merged, none is ever elected.
-        Standing::Follows | Standing::Leaderless if is_merge_source => Step::Go,
-        Standing::Follows => Step::AskForLeave,
+        Role::Follower | Role::Leaderless if is_merge_source => Step::Proceed,
+        Role::Follower => Step::RequestPermit,
         // The transferee may not have won yet.
-        Standing::Leaderless if was_leader => Step::Wait,
-        Standing::Leaderless => Step::Stay,
+        Role::Leaderless if was_leader => Step::Wait,
+        Role::Leaderless => Step::Abort,
     }
 }
 
-//RENAME hand_over install_at_target
-async fn hand_over(
+async fn install_at_target(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
-    ticket: &MoveTicket,
+    ticket: &MigrationTicket,
     is_precopied: bool,
     departure: Departure,
-) -> Result<(), MoveError> {
-    let Departure { home: mut record, tail, noted: delta, led_at: leader_seen_at } = departure;
+) -> Result<(), MigrationError> {
+    let Departure { mut record, tail, delta, leader_seen_at } = departure;
     if is_precopied {
-        send_noted(host, ticket, delta).await?;
+        send_delta(host, ticket, delta).await?;
     } else {
         let region = record.region.clone().unwrap_or_default();
         copy(host, source, ticket, &region).await?;
     }
     record.gc_horizon = record.region.as_ref().map(|region| source.gc_horizon(region).into());
     let shard = ticket.target;
-    ask(host, host.core_of(shard), |reply| Control::MoveInstall {
+    call_core(host, host.core_of(shard), |reply| Control::MigrationInstall {
         shard,
-        home: record,
+        record,
         tail,
-        led_at: leader_seen_at,
+        leader_seen_at,
         reply,
     })
     .await
@@ -270,17 +259,17 @@ async fn hand_over(
 pub(crate) async fn copy(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
-    ticket: &MoveTicket,
+    ticket: &MigrationTicket,
     region: &metapb::Region,
-) -> Result<(), MoveError> {
+) -> Result<(), MigrationError> {
     let (shard, start, end) = (ticket.target, region.start_key.clone(), region.end_key.clone());
-    let prepare = |reply| Control::MovePrepare { shard, region: ticket.region, start, end, reply };
-    ask(host, host.core_of(shard), prepare).await?;
+    let prepare = |reply| Control::MigrationPrepare { shard, region: ticket.region, start, end, reply };
+    call_core(host, host.core_of(shard), prepare).await?;
     let mut in_flight = VecDeque::new();
     let mut copied = send_data(host, source, ticket, region, &mut in_flight).await;
     for written in in_flight {
         // Wait for all chunks even after an error. A late write could corrupt the next attempt.
-        copied = copied.and(heard(written).await);
+        copied = copied.and(await_reply(written).await);
     }
     copied
 }
@@ -288,18 +277,18 @@ pub(crate) async fn copy(
 /// Sends a delta in order, one chunk at a time.
 pub(crate) async fn send_changes(
     host: &Rc<CoreHost>,
-    ticket: &MoveTicket,
+    ticket: &MigrationTicket,
     delta: &EncodedBatch,
-) -> Result<(), MoveError> {
+) -> Result<(), MigrationError> {
     let (shard, mut ops) = (ticket.target, delta.ops().peekable());
     while ops.peek().is_some() {
         let mut changes = EncodedBatch::new();
-        while changes.data_bytes() < PIECE_BYTES
+        while changes.data_bytes() < CHUNK_BYTES
             && let Some(op) = ops.next()
         {
             changes.add(op);
         }
-        ask(host, host.core_of(shard), |reply| Control::MoveData { shard, changes, reply }).await?;
+        call_core(host, host.core_of(shard), |reply| Control::MigrationData { shard, changes, reply }).await?;
     }
     Ok(())
 }
@@ -308,10 +297,10 @@ pub(crate) async fn send_changes(
 async fn send_data(
     host: &CoreHost,
     source: &Shard,
-    ticket: &MoveTicket,
+    ticket: &MigrationTicket,
     region: &metapb::Region,
-    in_flight: &mut VecDeque<Answer<Result<(), MoveError>>>,
-) -> Result<(), MoveError> {
+    in_flight: &mut VecDeque<ReplyReceiver<Result<(), MigrationError>>>,
+) -> Result<(), MigrationError> {
     let (target, shard) = (host.core_of(ticket.target), ticket.target);
     let snapshot = source.engine.snapshot();
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
@@ -319,45 +308,42 @@ async fn send_data(
         let mut from = Some(lower.clone());
         while let Some(at) = from {
             let (snapshot, upper) = (snapshot.clone(), upper.clone());
-            let work = move || read_piece(&snapshot, cf, &at, &upper);
+            let work = move || read_chunk(&snapshot, cf, &at, &upper);
             let entries;
-            (entries, from) = executor::blocking(Class::Background, work).await.map_err(MoveError::Failed)?;
+            (entries, from) = executor::blocking(Class::Background, work).await.map_err(MigrationError::Failed)?;
             if !entries.is_empty() {
                 let (reply, written) = reply();
-                let mut changes = EncodedBatch::with_capacity(2 * PIECE_BYTES);
+                let mut changes = EncodedBatch::with_capacity(2 * CHUNK_BYTES);
                 entries.iter().for_each(|(cf, key, value)| changes.put(*cf, key, value));
-                host.control(target, Control::MoveData { shard, changes, reply });
+                host.control(target, Control::MigrationData { shard, changes, reply });
                 in_flight.push_back(written);
             }
-            if in_flight.len() >= PIECES_UNDER_WAY
+            if in_flight.len() >= CHUNKS_IN_FLIGHT
                 && let Some(written) = in_flight.pop_front()
             {
-                heard(written).await?;
+                await_reply(written).await?;
             }
         }
     }
     Ok(())
 }
 
-//RENAME ask call_core
-pub(crate) async fn ask(
+pub(crate) async fn call_core(
     host: &Rc<CoreHost>,
     core: CoreId,
-    message: impl FnOnce(Reply<Result<(), MoveError>>) -> Control,
-) -> Result<(), MoveError> {
+    message: impl FnOnce(Reply<Result<(), MigrationError>>) -> Control,
+) -> Result<(), MigrationError> {
     let (reply, receiver) = reply();
     host.control(core, message(reply));
-    heard(receiver).await
+    await_reply(receiver).await
 }
 
-//RENAME heard await_reply
-async fn heard(receiver: Answer<Result<(), MoveError>>) -> Result<(), MoveError> {
-    receiver.wait().await.ok_or(MoveError::Closing)?
+async fn await_reply(receiver: ReplyReceiver<Result<(), MigrationError>>) -> Result<(), MigrationError> {
+    receiver.wait().await.ok_or(MigrationError::Closing)?
 }
 
 /// Reads about [`CHUNK_BYTES`] starting at `at`. Also returns the key to continue from, if there is more.
-//RENAME read_piece read_chunk
-pub(crate) fn read_piece(
+pub(crate) fn read_chunk(
     snapshot: &EngineSnapshot,
     cf: Cf,
     at: &[u8],
@@ -368,7 +354,7 @@ pub(crate) fn read_piece(
     let mut bytes = 0;
     let mut entry = iter.seek(at).map_err(|error| error.to_string())?;
     while let Some((key, value)) = entry {
-        if bytes >= PIECE_BYTES {
+        if bytes >= CHUNK_BYTES {
             return Ok((entries, Some(key.to_vec())));
         }
         bytes += key.len() + value.len();
@@ -382,11 +368,11 @@ pub(crate) fn read_piece(
 ///
 /// # Errors
 /// [`MigrationError::Failed`] if another region holds or has reserved part of the range, or the engine fails.
-pub async fn prepare(shard: &Rc<Shard>, region: RegionId, start: Bytes, end: Bytes) -> Result<(), MoveError> {
-    if shard.awaits_other(region, &start, &end) || has_keys_of(shard, &start, &end) {
-        return Err(MoveError::Failed("the range overlaps another region at the target".into()));
+pub async fn prepare(shard: &Rc<Shard>, region: RegionId, start: Bytes, end: Bytes) -> Result<(), MigrationError> {
+    if shard.is_reserved_by_other(region, &start, &end) || overlaps_region(shard, &start, &end) {
+        return Err(MigrationError::Failed("the range overlaps another region at the target".into()));
     }
-    shard.arrivals.borrow_mut().insert(region, (start.clone(), end.clone()));
+    shard.incoming_ranges.borrow_mut().insert(region, (start.clone(), end.clone()));
     erase(shard, &start, &end).await
 }
 
@@ -394,31 +380,29 @@ pub async fn prepare(shard: &Rc<Shard>, region: RegionId, start: Bytes, end: Byt
 ///
 /// # Errors
 /// [`MigrationError::Failed`] if the engine fails.
-pub async fn cancel(shard: &Rc<Shard>, region: RegionId) -> Result<(), MoveError> {
-    let Some((start, end)) = shard.arrivals.borrow().get(&region).cloned() else { return Ok(()) };
-    let erased = if has_keys_of(shard, &start, &end) { Ok(()) } else { erase(shard, &start, &end).await };
-    shard.arrivals.borrow_mut().remove(&region);
+pub async fn cancel(shard: &Rc<Shard>, region: RegionId) -> Result<(), MigrationError> {
+    let Some((start, end)) = shard.incoming_ranges.borrow().get(&region).cloned() else { return Ok(()) };
+    let erased = if overlaps_region(shard, &start, &end) { Ok(()) } else { erase(shard, &start, &end).await };
+    shard.incoming_ranges.borrow_mut().remove(&region);
     erased
 }
 
 impl Shard {
     /// Returns whether another region, such as a child split off during a pre-copy, has reserved `[start, end)`.
-    //RENAME awaits_other is_reserved_by_other
-    pub(crate) fn awaits_other(&self, region: RegionId, start: &[u8], end: &[u8]) -> bool {
-        let incoming = self.arrivals.borrow();
+    pub(crate) fn is_reserved_by_other(&self, region: RegionId, start: &[u8], end: &[u8]) -> bool {
+        let incoming = self.incoming_ranges.borrow();
         let mut others = incoming.iter().filter(|(other, _)| **other != region);
         others.any(|(_, range)| base::keys::overlaps(&range.0, &range.1, start, end))
     }
 }
 
-//RENAME has_keys_of overlaps_region
-fn has_keys_of(shard: &Shard, start: &[u8], end: &[u8]) -> bool {
+fn overlaps_region(shard: &Shard, start: &[u8], end: &[u8]) -> bool {
     let peers = shard.peers.borrow();
     let mut regions = peers.values().map(|peer| &peer.meta.region);
     regions.any(|region| base::keys::overlaps(&region.start_key, &region.end_key, start, end))
 }
 
-async fn erase(shard: &Rc<Shard>, start: &[u8], end: &[u8]) -> Result<(), MoveError> {
+async fn erase(shard: &Rc<Shard>, start: &[u8], end: &[u8]) -> Result<(), MigrationError> {
     let mut batch = shard.engine.batch();
     super::meta::erase_range(&mut batch, start, end);
     write(shard, batch).await
@@ -428,7 +412,7 @@ async fn erase(shard: &Rc<Shard>, start: &[u8], end: &[u8]) -> Result<(), MoveEr
 ///
 /// # Errors
 /// [`MigrationError::Failed`] if the engine fails.
-pub async fn receive(shard: &Rc<Shard>, changes: &EncodedBatch) -> Result<(), MoveError> {
+pub async fn receive(shard: &Rc<Shard>, changes: &EncodedBatch) -> Result<(), MigrationError> {
     let mut batch = shard.engine.batch();
     changes.ops().for_each(|change| batch.add(change));
     write(shard, batch).await
@@ -438,10 +422,10 @@ pub async fn receive(shard: &Rc<Shard>, changes: &EncodedBatch) -> Result<(), Mo
 ///
 /// # Errors
 /// [`MigrationError::Failed`] if the engine fails.
-pub async fn flush(shard: &Rc<Shard>) -> Result<(), MoveError> {
+pub async fn flush(shard: &Rc<Shard>) -> Result<(), MigrationError> {
     let engine = shard.engine.clone();
     let flushed = executor::blocking(Class::Background, move || engine.flush()).await;
-    flushed.map_err(|error| MoveError::Failed(error.to_string()))
+    flushed.map_err(|error| MigrationError::Failed(error.to_string()))
 }
 
 /// At the target: makes the data durable and creates the peer, inactive.
@@ -450,35 +434,35 @@ pub async fn flush(shard: &Rc<Shard>) -> Result<(), MoveError> {
 /// [`MigrationError`] if the engine fails or the shard already has the region.
 pub async fn install(
     shard: &Rc<Shard>,
-    record: Box<HomeRecord>,
+    record: Box<PeerRecord>,
     tail: Vec<LogEntry>,
     leader_seen_at: Instant,
-) -> Result<(), MoveError> {
-    shard.adopt_gc_horizon(&record).await.map_err(|error| MoveError::Failed(error.to_string()))?;
+) -> Result<(), MigrationError> {
+    shard.adopt_gc_horizon(&record).await.map_err(|error| MigrationError::Failed(error.to_string()))?;
     flush(shard).await?;
     let region = super::lifecycle::region_of(&record);
     let (reply, receiver) = oneshot::channel();
-    shard.push(Input::Install { home: record, tail, led_at: leader_seen_at, reply });
-    receiver.await.map_err(|_| MoveError::Closing)??;
-    shard.arrivals.borrow_mut().remove(&region);
+    shard.push(Input::Install { record, tail, leader_seen_at, reply });
+    receiver.await.map_err(|_| MigrationError::Closing)??;
+    shard.incoming_ranges.borrow_mut().remove(&region);
     Ok(())
 }
 
 /// At the target: activates the peer after the source has released it.
 pub fn activate(shard: &Shard, region: RegionId, was_leader: bool) {
-    shard.push(Input::Campaign(region));
+    shard.push(Input::Activate(region));
     if was_leader {
-        shard.push(Input::Reclaim(region));
+        shard.push(Input::ReclaimLeadership(region));
     }
 }
 
 /// Writes on the blocking pool, so that migrations do not block the core.
-async fn write(shard: &Rc<Shard>, batch: EncodedBatch) -> Result<(), MoveError> {
+async fn write(shard: &Rc<Shard>, batch: EncodedBatch) -> Result<(), MigrationError> {
     let engine = shard.engine.clone();
-    let result = executor::blocking(Class::Background, move || engine.write(batch, WriteMode::Helper)).await;
+    let result = executor::blocking(Class::Background, move || engine.write(batch, WriteMode::Blocking)).await;
     result.map_err(|error| match error {
-        WriteError::Incomplete(_) => MoveError::Failed("the engine refused the write".into()),
-        WriteError::Failed(error) => MoveError::Failed(error.to_string()),
+        WriteError::Incomplete(_) => MigrationError::Failed("the engine refused the write".into()),
+        WriteError::Failed(error) => MigrationError::Failed(error.to_string()),
     })
 }
 
@@ -487,39 +471,39 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         match control {
-            Control::Move { ticket, at_once, reply } => {
-                let result = move_away(&host, &ticket, at_once).await;
+            Control::Migrate { ticket, force: at_once, reply } => {
+                let result = migrate(&host, &ticket, at_once).await;
                 reply.send(result);
             }
-            Control::MovePrepare { shard, region, start, end, reply } => {
+            Control::MigrationPrepare { shard, region, start, end, reply } => {
                 let result = match find(&host, shard) {
                     Ok(shard) => prepare(&shard, region, start, end).await,
                     Err(error) => Err(error),
                 };
                 reply.send(result);
             }
-            Control::MoveCancel { shard, region, reply } => {
+            Control::MigrationCancel { shard, region, reply } => {
                 let result = match find(&host, shard) {
                     Ok(shard) => cancel(&shard, region).await,
                     Err(error) => Err(error),
                 };
                 reply.send(result);
             }
-            Control::MoveData { shard, changes, reply } => {
+            Control::MigrationData { shard, changes, reply } => {
                 let result = match find(&host, shard) {
                     Ok(shard) => receive(&shard, &changes).await,
                     Err(error) => Err(error),
                 };
                 reply.send(result);
             }
-            Control::MoveFlush { shard, reply } => {
+            Control::MigrationFlush { shard, reply } => {
                 let result = match find(&host, shard) {
                     Ok(shard) => flush(&shard).await,
                     Err(error) => Err(error),
                 };
                 reply.send(result);
             }
-            Control::MoveInstall { shard, home: record, tail, led_at: leader_seen_at, reply } => {
+            Control::MigrationInstall { shard, record, tail, leader_seen_at, reply } => {
                 let region = super::lifecycle::region_of(&record);
                 let result = match find(&host, shard) {
                     Ok(shard) => install(&shard, record, tail, leader_seen_at).await,
@@ -531,7 +515,7 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
                 }
                 reply.send(result);
             }
-            Control::MoveActivate { shard, region, led: was_leader } => {
+            Control::MigrationActivate { shard, region, was_leader } => {
                 if let Ok(found) = find(&host, shard) {
                     activate(&found, region, was_leader);
                 }
@@ -541,8 +525,8 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
     });
 }
 
-fn find(host: &CoreHost, shard: ShardId) -> Result<Rc<Shard>, MoveError> {
-    host.shard(shard).ok_or_else(|| MoveError::Failed(format!("shard {shard} is not on this core")))
+fn find(host: &CoreHost, shard: ShardId) -> Result<Rc<Shard>, MigrationError> {
+    host.shard(shard).ok_or_else(|| MigrationError::Failed(format!("shard {shard} is not on this core")))
 }
 
 #[cfg(test)]
@@ -551,22 +535,22 @@ mod tests {
 
     #[test]
     fn migration_preserves_leader_and_quorum() {
-        assert_eq!(next_step(Standing::Leads(Some(PeerId(7))), false, false), Step::HandOver(PeerId(7)));
-        assert_eq!(next_step(Standing::Leads(None), false, false), Step::Wait);
-        assert_eq!(next_step(Standing::Leaderless, true, false), Step::Wait, "waits for the transferee");
-        assert_eq!(next_step(Standing::Follows, true, false), Step::AskForLeave);
-        assert_eq!(next_step(Standing::Leaderless, false, false), Step::Stay);
-        assert_eq!(next_step(Standing::Alone, false, false), Step::Go);
+        assert_eq!(next_step(Role::Leader(Some(PeerId(7))), false, false), Step::TransferLeader(PeerId(7)));
+        assert_eq!(next_step(Role::Leader(None), false, false), Step::Wait);
+        assert_eq!(next_step(Role::Leaderless, true, false), Step::Wait, "waits for the transferee");
+        assert_eq!(next_step(Role::Follower, true, false), Step::RequestPermit);
+        assert_eq!(next_step(Role::Leaderless, false, false), Step::Abort);
+        assert_eq!(next_step(Role::SoleVoter, false, false), Step::Proceed);
     }
 
     /// The target serves nothing while it waits for its source.
     #[test]
     fn merge_source_needs_no_leader_or_permit() {
-        for role in [Standing::Follows, Standing::Leaderless] {
+        for role in [Role::Follower, Role::Leaderless] {
             for was_leader in [true, false] {
-                assert_eq!(next_step(role, was_leader, true), Step::Go, "{role:?}, was leader: {was_leader}");
+                assert_eq!(next_step(role, was_leader, true), Step::Proceed, "{role:?}, was leader: {was_leader}");
             }
         }
-        assert_eq!(next_step(Standing::Leads(Some(PeerId(7))), false, true), Step::HandOver(PeerId(7)));
+        assert_eq!(next_step(Role::Leader(Some(PeerId(7))), false, true), Step::TransferLeader(PeerId(7)));
     }
 }

@@ -15,17 +15,15 @@ use super::apply::epoch_not_match;
 use super::error::RegionError;
 use super::host::{CoreHost, SplitError, split_at};
 use super::shard::Shard;
-use super::split::{cuts_inside, middle};
+use super::split::{middle_key, split_keys_inside};
 
 /// A scheduling command from PD.
 #[derive(Clone, Debug)]
-//RENAME Order Operator
-pub enum Order {
+pub enum Operator {
     /// Splits the region.
-    Split(SplitOrder),
+    Split(SplitOperator),
     /// Changes the region's peers.
-    //RENAME Peers ChangePeers
-    Peers {
+    ChangePeers {
         /// The region.
         region: RegionId,
         /// The epoch known to PD. The operator is ignored if `conf_ver` differs.
@@ -43,8 +41,7 @@ pub enum Order {
         target: Box<metapb::Region>,
     },
     /// Transfers the region's leadership.
-    //RENAME Transfer TransferLeader
-    Transfer {
+    TransferLeader {
         /// The region.
         region: RegionId,
         /// The candidates. The most up-to-date one is chosen.
@@ -54,8 +51,7 @@ pub enum Order {
 
 /// An operator that splits a region.
 #[derive(Clone, Debug)]
-//RENAME SplitOrder SplitOperator
-pub struct SplitOrder {
+pub struct SplitOperator {
     /// The region.
     pub region: RegionId,
     /// The epoch known to PD. The operator is ignored if the version differs.
@@ -68,8 +64,7 @@ pub struct SplitOrder {
 
 /// Why an operator failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-//RENAME OrderError OperatorError
-pub enum OrderError {
+pub enum OperatorError {
     /// The region rejected the operator.
     #[error(transparent)]
     Region(#[from] RegionError),
@@ -88,19 +83,18 @@ pub enum OrderError {
 }
 
 /// Executes an operator in the background.
-//RENAME begin spawn
-pub fn begin(host: &Rc<CoreHost>, operator: Order) {
+pub fn spawn(host: &Rc<CoreHost>, operator: Operator) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         match operator {
-            Order::Split(operator) => {
+            Operator::Split(operator) => {
                 let region = operator.region;
                 match split(&host, operator).await {
                     Ok(regions) => tracing::debug!(%region, into = regions.len(), "split operator finished"),
                     Err(error) => tracing::debug!(%region, %error, "split operator failed"),
                 }
             }
-            Order::Peers { region, epoch, changes } => {
+            Operator::ChangePeers { region, epoch, changes } => {
                 let result = match host.local(region) {
                     Ok(shard) => shard.change_peers(region, &epoch, changes).await,
                     Err(error) => Err(error),
@@ -109,7 +103,7 @@ pub fn begin(host: &Rc<CoreHost>, operator: Order) {
                     tracing::debug!(%region, %error, "conf change operator failed");
                 }
             }
-            Order::Merge { region, epoch, target } => {
+            Operator::Merge { region, epoch, target } => {
                 let result = match host.local(region) {
                     Ok(shard) => shard.prepare_merge(region, &epoch, *target).await,
                     Err(error) => Err(error),
@@ -118,11 +112,11 @@ pub fn begin(host: &Rc<CoreHost>, operator: Order) {
                     tracing::debug!(%region, %error, "merge operator failed");
                 }
             }
-            Order::Transfer { region, to } => {
+            Operator::TransferLeader { region, to } => {
                 if let Ok(shard) = host.local(region)
-                    && let Some(to) = shard.best_heir(region, &to)
+                    && let Some(to) = shard.best_transferee(region, &to)
                 {
-                    shard.transfer(region, to);
+                    shard.transfer_leader(region, to);
                 }
             }
         }
@@ -133,32 +127,31 @@ pub fn begin(host: &Rc<CoreHost>, operator: Order) {
 ///
 /// # Errors
 /// See [`OperatorError`]. The region is unchanged, except that [`RegionError::Undetermined`] leaves the outcome open.
-pub async fn split(host: &Rc<CoreHost>, operator: SplitOrder) -> Result<Vec<metapb::Region>, OrderError> {
+pub async fn split(host: &Rc<CoreHost>, operator: SplitOperator) -> Result<Vec<metapb::Region>, OperatorError> {
     let shard = host.local(operator.region)?;
-    let region = shard.leading(operator.region, &operator.epoch)?;
+    let region = shard.leader_region(operator.region, &operator.epoch)?;
     let keys = match operator.policy {
         pdpb::CheckPolicy::Usekey => {
             let keys = operator.keys.iter().map(|key| key.to_vec()).collect();
             let bounds = shard.safe_bounds(host.node.api, &region, keys).await;
-            cuts_inside(&region, bounds.map_err(|why| OrderError::Engine(operator.region, why))?)
+            split_keys_inside(&region, bounds.map_err(|why| OperatorError::Engine(operator.region, why))?)
         }
         pdpb::CheckPolicy::Scan | pdpb::CheckPolicy::Approximate => {
             shard.measure_middle(&region).await?.into_iter().collect()
         }
     };
     if keys.is_empty() {
-        return Err(OrderError::NoKey(operator.region));
+        return Err(OperatorError::NoKey(operator.region));
     }
     Ok(split_at(host, shard.id, (*region).clone(), keys).await?)
 }
 
 impl Shard {
     /// Returns `region` if the local peer is its leader and its version matches `epoch`.
-    //RENAME leading leader_region
-    fn leading(&self, region: RegionId, epoch: &metapb::RegionEpoch) -> Result<Arc<metapb::Region>, RegionError> {
+    fn leader_region(&self, region: RegionId, epoch: &metapb::RegionEpoch) -> Result<Arc<metapb::Region>, RegionError> {
         let peers = self.peers.borrow();
         let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
-        if !peer.leads() {
+        if !peer.is_leader() {
             return Err(RegionError::NotLeader { region, leader: peer.leader_peer() });
         }
         if peer.meta.version() != epoch.version {
@@ -168,8 +161,7 @@ impl Shard {
     }
 
     /// Returns the candidate with the longest log among those that can take over at once. Ties go to the first.
-    //RENAME best_heir best_transferee
-    fn best_heir(&self, region: RegionId, candidates: &[PeerId]) -> Option<PeerId> {
+    fn best_transferee(&self, region: RegionId, candidates: &[PeerId]) -> Option<PeerId> {
         let peers = self.peers.borrow();
         let raft = &peers.get(&region)?.raft;
         let followers = raft.followers();
@@ -179,18 +171,18 @@ impl Shard {
     }
 
     /// Finds a region's middle key on the blocking pool. At most one size scan runs per region.
-    async fn measure_middle(&self, region: &Arc<metapb::Region>) -> Result<Option<Vec<u8>>, OrderError> {
+    async fn measure_middle(&self, region: &Arc<metapb::Region>) -> Result<Option<Vec<u8>>, OperatorError> {
         let id = RegionId(region.id);
         match self.peers.borrow_mut().get_mut(&id) {
             None => return Err(RegionError::RegionNotFound(id).into()),
-            Some(peer) if peer.measuring => return Err(OrderError::Measuring(id)),
+            Some(peer) if peer.measuring => return Err(OperatorError::Measuring(id)),
             Some(peer) => peer.measuring = true,
         }
         let (snapshot, config, region) = (self.engine.snapshot(), self.config.clone(), region.clone());
-        let found = executor::blocking(Class::Background, move || middle(&snapshot, &region, &config)).await;
+        let found = executor::blocking(Class::Background, move || middle_key(&snapshot, &region, &config)).await;
         if let Some(peer) = self.peers.borrow_mut().get_mut(&id) {
             peer.measuring = false;
         }
-        found.map_err(|why| OrderError::Engine(id, why))
+        found.map_err(|why| OperatorError::Engine(id, why))
     }
 }

@@ -6,36 +6,34 @@ use base::{Instant, StoreId};
 use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
-use super::ahead::Noted;
+use super::ahead::Delta;
 use super::apply::epoch_not_match;
-use super::away::Away;
-use super::chain::{Marks, Opinions};
+use super::away::MigrationPermits;
+use super::chain::{HashCheckpoints, PeerHashes};
 use super::compare::RegionHash;
 use super::error::RegionError;
-use super::gc::PeerGarbage;
+use super::gc::PeerGcState;
 use super::lease::Lease;
 use super::mail::{RegionDescription, RegionReport};
 use super::maintenance::PeerChecks;
-use super::merge::Merging;
+use super::merge::MergeProgress;
 use super::meta::PeerMeta;
-use super::pessimistic::HeldLocks;
+use super::pessimistic::PessimisticLocks;
 use super::proposal::Replies;
 use super::repair::PeerRepair;
 use super::replication::Contacts;
 use super::undecided::StalledProposals;
-use super::work::Work;
+use super::work::LoadCounter;
 
 /// A follower that is silent for this long is reported as down (`raftstore.max-peer-down-duration`).
 const PEER_DOWN_AFTER: std::time::Duration = std::time::Duration::from_secs(600);
 
 /// A follower that responded within this window is alive and not migrating, as it responds to every heartbeat.
-//RENAME HEARD_LATELY LIVENESS_WINDOW
-pub(crate) const HEARD_LATELY: std::time::Duration = std::time::Duration::from_millis(300);
+pub(crate) const LIVENESS_WINDOW: std::time::Duration = std::time::Duration::from_millis(300);
 
 /// How long requests are held for an election. After that the region has no quorum or this peer is partitioned, and
 /// clients should try another peer. A lost leader is detected within 1.2 s, and the first election may fail.
-//RENAME ELECTION_LASTS ELECTION_WAIT_MAX
-const ELECTION_LASTS: std::time::Duration = std::time::Duration::from_millis(2500);
+const ELECTION_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(2500);
 
 /// A peer's lifecycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,21 +43,18 @@ pub(crate) enum Phase {
     /// Migrating to another shard: serves reads and rejects writes.
     Frozen,
     /// Migrated in, while the source copy still serves reads: inactive until it is activated.
-    //RENAME Asleep Inactive
-    Asleep,
+    Inactive,
     /// Being destroyed, or about to be replaced by a snapshot: permanently inactive.
     Stopped,
     /// Its log is corrupt: inactive, but keeps its term and vote.
-    //RENAME Damaged Corrupt
-    Damaged,
+    Corrupt,
     /// Its data differs from the majority's: inactive until it is replaced.
     Diverged,
 }
 
 /// The response to an applied write or split.
 #[derive(Clone, Debug, Default)]
-//RENAME Done WriteResponse
-pub struct Done {
+pub struct WriteResponse {
     /// Index of the entry.
     pub index: u64,
     /// When the Raft loop proposed the entry.
@@ -84,9 +79,8 @@ pub(crate) struct Waiter {
 }
 
 impl Waiter {
-    //RENAME answer respond
-    pub(crate) fn answer(self, result: Result<Done, RegionError>) {
-        self.replies.answer(result);
+    pub(crate) fn respond(self, result: Result<WriteResponse, RegionError>) {
+        self.replies.respond(result);
     }
 }
 
@@ -112,38 +106,30 @@ pub(crate) struct PeerState {
     /// Pending proposals by id.
     pub(crate) waiting: BTreeMap<u64, Waiter>,
     /// When the peer lost its leadership. Set while proposals of that term are pending.
-    //RENAME deposed deposed_at
-    pub(crate) deposed: Option<Instant>,
+    pub(crate) deposed_at: Option<Instant>,
     /// A write has timed out since this peer last knew a leader, so requests are not held for an election.
-    //RENAME is_cut_off is_isolated
-    pub(crate) is_cut_off: bool,
+    pub(crate) is_isolated: bool,
     /// The proposals that were pending when the peer resigned outside the Raft loop.
     pub(crate) stalled_proposals: Option<Box<StalledProposals>>,
     /// Term and last log index at the time when pending requests were abandoned. Those released their latches and
     /// in-memory locks, so the peer serves nothing in that term until it has applied up to that index.
-    //RENAME unsettled abandoned_up_to
-    unsettled: Option<(u64, u64)>,
+    abandoned_up_to: Option<(u64, u64)>,
     pub(crate) traffic: Traffic,
-    //RENAME work load
-    pub(crate) work: Work,
+    pub(crate) load: LoadCounter,
     /// Bytes and keys written since the size was measured.
     pub(crate) unmeasured: (u64, u64),
     pub(crate) measuring: bool,
-    pub(crate) garbage: PeerGarbage,
+    pub(crate) garbage: PeerGcState,
     pub(crate) checks: PeerChecks,
     pub(crate) repair: PeerRepair,
     pub(crate) contacts: Contacts,
     /// When the peer last heard from a leader, or last reported that it has none.
-    //RENAME led_at leader_seen_at
-    pub(crate) led_at: Instant,
+    pub(crate) leader_seen_at: Instant,
     /// Until then the peer votes only in leader transfers, because it may have confirmed a lease before it migrated.
-    //RENAME quiet_until no_vote_until
-    pub(crate) quiet_until: Instant,
-    //RENAME marks hash_checkpoints
-    pub(crate) marks: Marks,
+    pub(crate) no_vote_until: Instant,
+    pub(crate) hash_checkpoints: HashCheckpoints,
     /// The apply hashes that other peers have reported to this leader.
-    //RENAME opinions peer_hashes
-    pub(crate) opinions: Opinions,
+    pub(crate) peer_hashes: PeerHashes,
     /// The result of the last consistency check.
     pub(crate) hashed: Option<Box<RegionHash>>,
     /// The index of the running consistency check.
@@ -154,42 +140,32 @@ pub(crate) struct PeerState {
     /// The number of pending peers in the last report to PD.
     pub(crate) reported_pending: usize,
     /// A committed entry removes this peer, so it applies nothing more and waits to be destroyed.
-    //RENAME leaving pending_remove
-    pub(crate) leaving: bool,
+    pub(crate) pending_remove: bool,
     /// Ticks until a removed peer asks again whether it may destroy itself.
-    //RENAME asks_in removal_probe_ticks
-    pub(crate) asks_in: u32,
+    pub(crate) removal_probe_ticks: u32,
     /// The log durably records that the last conf change is committed.
-    //RENAME members_durable conf_change_durable
-    pub(crate) members_durable: bool,
+    pub(crate) conf_change_durable: bool,
     /// Ticks until a peer that was the leader before its migration requests the leadership back; 0 for never.
-    //RENAME reclaims_in reclaim_ticks
-    pub(crate) reclaims_in: u32,
-    pub(crate) merging: Merging,
+    pub(crate) reclaim_ticks: u32,
+    pub(crate) merging: MergeProgress,
     /// The `start_ts` of the last finished flashback.
-    //RENAME flashed_back last_flashback_ts
-    pub(crate) flashed_back: u64,
-    //RENAME held pessimistic_locks
-    pub(crate) held: HeldLocks,
+    pub(crate) last_flashback_ts: u64,
+    pub(crate) pessimistic_locks: PessimisticLocks,
     /// Counts range deletions, which remove locks without waking their waiters.
-    //RENAME erasures range_deletions
-    pub(crate) erasures: u64,
-    //RENAME away permits
-    pub(crate) away: Away,
+    pub(crate) range_deletions: u64,
+    pub(crate) permits: MigrationPermits,
     /// The region version, and the timestamp up to which stale reads are safe at that version.
     pub(crate) safe_ts: Option<(u64, TimeStamp)>,
     /// The region version, and the timestamp up to which nothing can commit. Unlike `safe_ts`, it never passes a lock.
     pub(crate) resolved_ts: Option<(u64, TimeStamp)>,
     /// The writes since the pre-copy started.
-    //RENAME noted delta
-    pub(crate) noted: Noted,
+    pub(crate) delta: Delta,
     /// The other regions that the last split produced, for EpochNotMatch responses to the pre-split epoch.
     split_off: Vec<metapb::Region>,
 }
 
 impl Traffic {
-    //RENAME begin start
-    fn begin() -> Traffic {
+    fn start() -> Traffic {
         Traffic { since: executor::unix_time().seconds(), ..Traffic::default() }
     }
 }
@@ -204,47 +180,46 @@ impl PeerState {
             leader: None,
             readable: false,
             waiting: BTreeMap::new(),
-            traffic: Traffic::begin(),
-            work: Work::default(),
+            traffic: Traffic::start(),
+            load: LoadCounter::default(),
             unmeasured: (0, 0),
             measuring: false,
-            garbage: PeerGarbage::default(),
+            garbage: PeerGcState::default(),
             checks: PeerChecks::default(),
             repair: PeerRepair::default(),
             contacts: Contacts::default(),
-            led_at: executor::now(),
-            quiet_until: Instant::default(),
-            marks: Marks::default(),
-            opinions: Opinions::default(),
+            leader_seen_at: executor::now(),
+            no_vote_until: Instant::default(),
+            hash_checkpoints: HashCheckpoints::default(),
+            peer_hashes: PeerHashes::default(),
             hashed: None,
             hashing: None,
-            deposed: None,
-            is_cut_off: false,
+            deposed_at: None,
+            is_isolated: false,
             stalled_proposals: None,
-            unsettled: None,
+            abandoned_up_to: None,
             lease: Lease::default(),
             snapshots: BTreeMap::new(),
             reported_pending: 0,
-            leaving: false,
-            asks_in: 0,
-            members_durable: true,
-            reclaims_in: 0,
-            merging: Merging::default(),
-            flashed_back: 0,
-            held: HeldLocks::default(),
-            erasures: 0,
-            away: Away::default(),
+            pending_remove: false,
+            removal_probe_ticks: 0,
+            conf_change_durable: true,
+            reclaim_ticks: 0,
+            merging: MergeProgress::default(),
+            last_flashback_ts: 0,
+            pessimistic_locks: PessimisticLocks::default(),
+            range_deletions: 0,
+            permits: MigrationPermits::default(),
             safe_ts: None,
             resolved_ts: None,
-            noted: None,
+            delta: None,
             split_off: Vec::new(),
         }
     }
 
     /// Records the regions of an applied split. Cancels a running pre-copy, whose range is out of date.
-    //RENAME note_split record_split
-    pub(crate) fn note_split(&mut self, regions: &[metapb::Region]) {
-        self.noted = None;
+    pub(crate) fn record_split(&mut self, regions: &[metapb::Region]) {
+        self.delta = None;
         let own = self.meta.region.id;
         self.split_off = regions.iter().filter(|region| region.id != own).cloned().collect();
     }
@@ -260,16 +235,14 @@ impl PeerState {
         epoch_not_match(&self.meta, current)
     }
 
-    //RENAME leads is_leader
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.leader == Some(self.meta.peer.id)
     }
 
     /// Returns whether this peer is the leader and has applied every write that a client may have seen succeed.
-    //RENAME serves can_serve
-    pub(crate) fn serves(&self) -> bool {
+    pub(crate) fn can_serve(&self) -> bool {
         let is_settled = |(term, index): (u64, u64)| term != self.term || self.raft.applied() >= index;
-        self.leads() && self.readable && self.unsettled.is_none_or(is_settled)
+        self.is_leader() && self.readable && self.abandoned_up_to.is_none_or(is_settled)
     }
 
     /// Returns the leader hint for clients.
@@ -283,28 +256,27 @@ impl PeerState {
     pub(crate) fn not_leader(&self) -> RegionError {
         let region = self.meta.region_id();
         let is_electing = || {
-            let is_member = self.phase == Phase::Serving && !self.leaving && !self.is_cut_off;
-            self.leader.is_none() && is_member && executor::now().since(self.led_at) < ELECTION_LASTS
+            let is_member = self.phase == Phase::Serving && !self.pending_remove && !self.is_isolated;
+            self.leader.is_none() && is_member && executor::now().since(self.leader_seen_at) < ELECTION_WAIT_MAX
         };
         // A leader that was just elected, or is applying abandoned proposals, serves shortly.
-        if self.leads() || is_electing() {
-            return RegionError::Moving(region);
+        if self.is_leader() || is_electing() {
+            return RegionError::InTransition(region);
         }
         RegionError::NotLeader { region, leader: self.leader_peer() }
     }
 
     /// Checks a leader-only request in TiKV's order: store, peer, leadership, term, epoch.
     pub(crate) fn check(&self, store: StoreId, context: &kvrpcpb::Context) -> Result<(), RegionError> {
-        self.check_here(store, context)?;
-        if !self.serves() {
+        self.check_peer(store, context)?;
+        if !self.can_serve() {
             return Err(self.not_leader());
         }
-        self.check_age(context)
+        self.check_term_and_epoch(context)
     }
 
     /// Runs the checks that precede the leadership check.
-    //RENAME check_here check_peer
-    pub(crate) fn check_here(&self, store: StoreId, context: &kvrpcpb::Context) -> Result<(), RegionError> {
+    pub(crate) fn check_peer(&self, store: StoreId, context: &kvrpcpb::Context) -> Result<(), RegionError> {
         let region = self.meta.region_id();
         let requested = context.peer.as_ref();
         check_store(store, context)?;
@@ -313,22 +285,21 @@ impl PeerState {
             return Err(RegionError::MismatchPeerId { region, request, actual });
         }
         match self.phase {
-            Phase::Damaged => return Err(RegionError::Damaged(region)),
+            Phase::Corrupt => return Err(RegionError::LogCorrupt(region)),
             Phase::Diverged => return Err(RegionError::Diverged(region)),
-            Phase::Asleep => return Err(RegionError::Moving(region)),
+            Phase::Inactive => return Err(RegionError::InTransition(region)),
             Phase::Stopped => return Err(RegionError::StaleCommand),
             Phase::Serving | Phase::Frozen => {}
         }
-        if self.raft.is_sole_voter() && !(self.leads() && self.readable) {
+        if self.raft.is_sole_voter() && !(self.is_leader() && self.readable) {
             // A sole voter that was just created or migrated is about to become the leader.
-            return Err(RegionError::Moving(region));
+            return Err(RegionError::InTransition(region));
         }
         Ok(())
     }
 
     /// Runs the checks that follow the leadership check.
-    //RENAME check_age check_term_and_epoch
-    pub(crate) fn check_age(&self, context: &kvrpcpb::Context) -> Result<(), RegionError> {
+    pub(crate) fn check_term_and_epoch(&self, context: &kvrpcpb::Context) -> Result<(), RegionError> {
         if context.term != 0 && self.term > context.term.saturating_add(1) {
             return Err(RegionError::StaleCommand);
         }
@@ -346,7 +317,7 @@ impl PeerState {
     pub(crate) fn report(&mut self, shard: base::ShardId, approximate_bytes: u64) -> RegionReport {
         let pending = self.pending_peers();
         self.reported_pending = pending.len();
-        let traffic = std::mem::replace(&mut self.traffic, Traffic::begin());
+        let traffic = std::mem::replace(&mut self.traffic, Traffic::start());
         RegionReport {
             shard,
             region: (*self.meta.region).clone(),
@@ -366,18 +337,18 @@ impl PeerState {
     }
 
     /// Returns the best target for a leader transfer: the live voter with the longest log.
-    //RENAME heir transferee
-    pub(crate) fn heir(&self) -> Option<base::PeerId> {
-        self.heir_of(executor::now())
+    pub(crate) fn transferee(&self) -> Option<base::PeerId> {
+        self.transferee_at(executor::now())
     }
 
     /// Like [`transferee`](Self::transferee), but as of `now`, which is in the past if the loop is stalled.
-    //RENAME heir_of transferee_at
-    pub(crate) fn heir_of(&self, now: base::Instant) -> Option<base::PeerId> {
+    pub(crate) fn transferee_at(&self, now: base::Instant) -> Option<base::PeerId> {
         let is_voter =
             |id: u64| self.meta.region.peers.iter().any(|peer| peer.id == id && peer.role() == metapb::PeerRole::Voter);
         let followers = self.raft.followers().into_iter();
-        let is_live = |id: u64| self.contacts.heard_within(id, now, HEARD_LATELY) && !self.away.is(id, executor::now());
+        let is_live = |id: u64| {
+            self.contacts.seen_within(id, now, LIVENESS_WINDOW) && !self.permits.is_granted(id, executor::now())
+        };
         let candidates = followers.filter(|(id, _)| is_voter(id.0) && is_live(id.0));
         candidates.max_by_key(|(_, matched)| *matched).map(|(id, _)| id)
     }
@@ -393,7 +364,7 @@ impl PeerState {
     fn down_peers(&mut self) -> Vec<(metapb::Peer, u64)> {
         let now = executor::now();
         let others = self.meta.region.peers.iter().filter(|peer| peer.id != self.meta.peer.id);
-        let silent = others.map(|peer| (*peer, now.since(self.contacts.heard_or(peer.id, now))));
+        let silent = others.map(|peer| (*peer, now.since(self.contacts.last_seen_or(peer.id, now))));
         silent
             .filter(|(_, silence)| *silence > PEER_DOWN_AFTER)
             .map(|(peer, silence)| (peer, silence.as_secs()))
@@ -407,24 +378,23 @@ impl PeerState {
             end_key: hex(&self.meta.region.end_key),
             epoch: format!("{}:{}", self.meta.conf_ver(), self.meta.version()),
             peer: self.meta.peer.id,
-            leader: self.leads(),
+            leader: self.is_leader(),
             term: self.term,
             applied_index: self.meta.applied_index,
-            chain: self.meta.chain.to_string(),
+            chain: self.meta.apply_hash.to_string(),
             diverged: self.phase == Phase::Diverged,
             hashed: self.hashed.as_deref().cloned(),
             hashing: self.hashing,
             approximate_bytes: self.meta.approximate_bytes,
             approximate_keys: self.meta.approximate_keys,
-            moves: self.meta.move_number,
+            moves: self.meta.migration_number,
         }
     }
 
     /// Fails pending reads and retryable requests, although this peer may still apply their entries.
-    //RENAME give_waiters_up abandon_waiters
-    pub(crate) fn give_waiters_up(&mut self) {
-        self.unsettled = Some((self.term, self.raft.last_index()));
-        self.lease.end(&RegionError::NotLeader { region: self.meta.region_id(), leader: None });
+    pub(crate) fn abandon_waiters(&mut self) {
+        self.abandoned_up_to = Some((self.term, self.raft.last_index()));
+        self.lease.fail_reads(&RegionError::NotLeader { region: self.meta.region_id(), leader: None });
         self.abandon_writes(executor::now(), true);
     }
 
@@ -433,9 +403,9 @@ impl PeerState {
         // A read has no effect, so it is never undetermined.
         let is_undetermined = *error == RegionError::Undetermined;
         let refused = RegionError::NotLeader { region: self.meta.region_id(), leader: None };
-        self.lease.end(if is_undetermined { &refused } else { error });
+        self.lease.fail_reads(if is_undetermined { &refused } else { error });
         for waiter in std::mem::take(&mut self.waiting).into_values() {
-            waiter.answer(Err(error.clone()));
+            waiter.respond(Err(error.clone()));
         }
     }
 }

@@ -40,11 +40,9 @@ use super::proposal::Retry;
 use super::shard::{Input, Shard};
 
 /// How long new locks bypass memory after a region's locks are persisted. The operation that follows takes less time.
-//RENAME CLOSED_FOR SUSPEND_DURATION
-const CLOSED_FOR: Duration = Duration::from_secs(3);
+const SUSPEND_DURATION: Duration = Duration::from_secs(3);
 
-//RENAME LOCKS_AT_ONCE LOCKS_PER_ENTRY
-const LOCKS_AT_ONCE: usize = 256;
+const LOCKS_PER_ENTRY: usize = 256;
 
 /// Settings for pessimistic locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,19 +66,16 @@ impl Default for PessimisticConfig {
 
 /// One region's in-memory locks.
 #[derive(Default)]
-//RENAME HeldLocks PessimisticLocks
-pub(crate) struct HeldLocks {
+pub(crate) struct PessimisticLocks {
     locks: LockTable,
     /// The node's total, including these locks.
     node_bytes: Option<Arc<AtomicUsize>>,
-    //RENAME closed_until suspended_until
-    closed_until: Option<Instant>,
+    suspended_until: Option<Instant>,
     /// The locks are being persisted for a leader transfer.
-    //RENAME is_leaving is_transferring
-    is_leaving: bool,
+    is_transferring: bool,
 }
 
-impl HeldLocks {
+impl PessimisticLocks {
     fn change<T>(&mut self, change: impl FnOnce(&mut LockTable) -> T) -> T {
         let before = self.locks.bytes();
         let out = change(&mut self.locks);
@@ -91,15 +86,13 @@ impl HeldLocks {
     }
 
     /// Drops all locks, as after a term change.
-    //RENAME lose clear
-    pub(crate) fn lose(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.change(|locks| *locks = LockTable::default());
-        self.closed_until = None;
+        self.suspended_until = None;
     }
 
     /// Drops the locks outside `region` after a split.
-    //RENAME keep_inside retain_in_region
-    pub(crate) fn keep_inside(&mut self, region: &metapb::Region) {
+    pub(crate) fn retain_in_region(&mut self, region: &metapb::Region) {
         self.change(|locks| {
             let is_outside = |key: &Bytes| !base::keys::contains(&region.start_key, &region.end_key, key);
             let outside: Vec<Bytes> = locks.first(usize::MAX).into_iter().filter(is_outside).collect();
@@ -108,8 +101,7 @@ impl HeldLocks {
     }
 
     /// Drops the locks in `[start, end)` after a range deletion.
-    //RENAME forget_range remove_range
-    pub(crate) fn forget_range(&mut self, start: &Bytes, end: &Bytes) {
+    pub(crate) fn remove_range(&mut self, start: &Bytes, end: &Bytes) {
         let removal = Modify::DeleteRange { cf: Cf::Lock, start: start.clone(), end: end.clone() };
         self.change(|locks| locks.forget(&locks.replaced_by(&[removal])));
     }
@@ -117,42 +109,39 @@ impl HeldLocks {
 
 impl PeerState {
     /// Returns whether an admin command is proposed and not yet applied.
-    //RENAME is_changing has_pending_admin
-    pub(crate) fn is_changing(&self) -> bool {
+    pub(crate) fn has_pending_admin(&self) -> bool {
         self.waiting.values().any(|waiter| waiter.is_admin)
     }
 
-    //RENAME takes_locks accepts_memory_locks
-    fn takes_locks(&mut self) -> bool {
-        let Some(until) = self.held.closed_until else { return true };
+    fn accepts_memory_locks(&mut self) -> bool {
+        let Some(until) = self.pessimistic_locks.suspended_until else { return true };
         // On a slow disk a split can outlast the suspension, and would lose its children's locks.
-        if executor::now() < until || self.is_changing() {
+        if executor::now() < until || self.has_pending_admin() {
             return false;
         }
-        self.held.closed_until = None;
+        self.pessimistic_locks.suspended_until = None;
         true
     }
 }
 
-impl Drop for HeldLocks {
+impl Drop for PessimisticLocks {
     fn drop(&mut self) {
-        self.lose();
+        self.clear();
     }
 }
 
 impl Shard {
     /// Calls `inspect` with the in-memory locks of `region`. A command does this together with taking its snapshot.
-    //RENAME look_beside with_memory_locks
-    pub fn look_beside<T>(&self, region: RegionId, inspect: impl FnOnce(&LockTable) -> T) -> T {
+    pub fn with_memory_locks<T>(&self, region: RegionId, inspect: impl FnOnce(&LockTable) -> T) -> T {
         match self.peers.borrow().get(&region) {
-            Some(peer) => inspect(&peer.held.locks),
+            Some(peer) => inspect(&peer.pessimistic_locks.locks),
             None => inspect(&LockTable::default()),
         }
     }
 
     /// Returns the bytes used by in-memory locks.
     pub fn lock_memory_bytes(&self) -> usize {
-        self.peers.borrow().values().map(|peer| peer.held.locks.bytes()).sum()
+        self.peers.borrow().values().map(|peer| peer.pessimistic_locks.locks.bytes()).sum()
     }
 
     /// Applies a command's changes in memory if they affect only in-memory pessimistic locks. Returns false if they
@@ -174,33 +163,33 @@ impl Shard {
         let mut peers = self.peers.borrow_mut();
         let peer = peers.get_mut(&region).ok_or(RegionError::RegionNotFound(region))?;
         self.check_write(term, peer, context)?;
-        if peer.phase != Phase::Serving || !peer.takes_locks() || peer.lease.is_handed_over() {
+        if peer.phase != Phase::Serving || !peer.accepts_memory_locks() || peer.lease.is_transfer_started() {
             return Ok(false);
         }
-        let node_bytes = peer.held.node_bytes.get_or_insert_with(|| self.outlet.lock_bytes()).load(Ordering::Relaxed);
-        let quota =
-            region_bytes_max.saturating_sub(peer.held.locks.bytes()).min(node_bytes_max.saturating_sub(node_bytes));
-        Ok(peer.held.change(|locks| locks.take(changes, quota)))
+        let node_bytes =
+            peer.pessimistic_locks.node_bytes.get_or_insert_with(|| self.outlet.lock_bytes()).load(Ordering::Relaxed);
+        let quota = region_bytes_max
+            .saturating_sub(peer.pessimistic_locks.locks.bytes())
+            .min(node_bytes_max.saturating_sub(node_bytes));
+        Ok(peer.pessimistic_locks.change(|locks| locks.take(changes, quota)))
     }
 
     /// Returns whether a proposed write of `context` will be applied unless this leader fails: no earlier entry changes
     /// the region, and no leader transfer has started.
     ///
     /// Takes time linear in the region's pending proposals.
-    //RENAME surely_applies will_apply
-    pub fn surely_applies(&self, context: &kvrpcpb::Context) -> bool {
+    pub fn will_apply(&self, context: &kvrpcpb::Context) -> bool {
         let peers = self.peers.borrow();
         let version = context.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
         let peer = peers.get(&RegionId(context.region_id));
         let accepts = |peer: &PeerState| peer.meta.version() == version && !peer.meta.region.is_in_flashback;
-        peer.is_some_and(|peer| accepts(peer) && !peer.is_changing() && !peer.lease.is_handed_over())
+        peer.is_some_and(|peer| accepts(peer) && !peer.has_pending_admin() && !peer.lease.is_transfer_started())
     }
 
     /// Removes the in-memory locks of `keys`.
-    //RENAME forget_locks remove_memory_locks
-    pub fn forget_locks(&self, region: RegionId, keys: &[Bytes]) {
+    pub fn remove_memory_locks(&self, region: RegionId, keys: &[Bytes]) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region).filter(|_| !keys.is_empty()) {
-            peer.held.change(|locks| locks.forget(keys));
+            peer.pessimistic_locks.change(|locks| locks.forget(keys));
         }
     }
 
@@ -208,67 +197,65 @@ impl Shard {
     ///
     /// # Errors
     /// Those of a write. Some locks may have been persisted.
-    //RENAME store_locks persist_locks
-    pub(crate) async fn store_locks(&self, region: RegionId) -> Result<(), RegionError> {
+    pub(crate) async fn persist_locks(&self, region: RegionId) -> Result<(), RegionError> {
         let latches = self.outlet.latches();
         loop {
             let keys = {
                 let mut peers = self.peers.borrow_mut();
                 let Some(peer) = peers.get_mut(&region) else { return Ok(()) };
-                peer.held.closed_until = Some(executor::now() + CLOSED_FOR);
-                peer.held.locks.first(LOCKS_AT_ONCE)
+                peer.pessimistic_locks.suspended_until = Some(executor::now() + SUSPEND_DURATION);
+                peer.pessimistic_locks.locks.first(LOCKS_PER_ENTRY)
             };
             if keys.is_empty() {
                 return Ok(());
             }
             let _latched = latches.lock(keys.iter().map(|key| &key[..])).await;
             // Their transactions may have released some locks during the wait.
-            let locks = self.look_beside(region, |locks| locks.of(&keys));
-            self.store_some(region, &locks).await?;
+            let locks = self.with_memory_locks(region, |locks| locks.of(&keys));
+            self.persist_lock_batch(region, &locks).await?;
         }
     }
 
-    //RENAME store_some persist_lock_batch
-    async fn store_some(&self, region: RegionId, locks: &LocksByKey) -> Result<(), RegionError> {
+    async fn persist_lock_batch(&self, region: RegionId, locks: &LocksByKey) -> Result<(), RegionError> {
         let term = self.peers.borrow().get(&region).map(|peer| peer.term);
         let Some((mut context, _)) = self.context_of(region).filter(|_| !locks.is_empty()) else { return Ok(()) };
         // Allowed on a full disk: the locks take no more space than the transactions behind them free.
         context.set_disk_full_opt(kvrpcpb::DiskFullOpt::AllowedOnAlreadyFull);
-        let stored = self.write_in(term, &context, to_store(locks), true, None, Retry::Safe).await;
+        let stored = self.write_in_term(term, &context, to_store(locks), true, None, Retry::Safe).await;
         if matches!(stored, Ok(_) | Err(RegionError::Undetermined)) {
             let keys: Vec<Bytes> = locks.keys().cloned().collect();
-            self.forget_locks(region, &keys);
+            self.remove_memory_locks(region, &keys);
         }
         stored.map(drop)
     }
 
     /// Persists the locks of sole voters, so that they survive a restart.
-    //RENAME store_locks_of_the_lonely persist_sole_voter_locks
-    pub(crate) async fn store_locks_of_the_lonely(&self) {
-        let needs_persist = |peer: &PeerState| peer.raft.is_sole_voter() && !peer.held.locks.is_empty();
+    pub(crate) async fn persist_sole_voter_locks(&self) {
+        let needs_persist = |peer: &PeerState| peer.raft.is_sole_voter() && !peer.pessimistic_locks.locks.is_empty();
         let regions: Vec<RegionId> =
             self.peers.borrow().iter().filter(|(_, peer)| needs_persist(peer)).map(|(region, _)| *region).collect();
         for region in regions {
-            if let Err(error) = self.store_locks(region).await {
+            if let Err(error) = self.persist_locks(region).await {
                 tracing::debug!(%region, %error, "failed to persist pessimistic locks at shutdown");
             }
         }
     }
 
     /// Persists the in-memory locks and then transfers the leadership to `to`. Returns false if there are no locks.
-    //RENAME store_before_transfer persist_locks_before_transfer
-    pub(crate) fn store_before_transfer(self: &Rc<Self>, region: RegionId, to: PeerId) -> bool {
+    pub(crate) fn persist_locks_before_transfer(self: &Rc<Self>, region: RegionId, to: PeerId) -> bool {
         let mut peers = self.peers.borrow_mut();
-        let Some(peer) = peers.get_mut(&region).filter(|peer| !peer.held.locks.is_empty()) else { return false };
-        if !std::mem::replace(&mut peer.held.is_leaving, true) {
+        let Some(peer) = peers.get_mut(&region).filter(|peer| !peer.pessimistic_locks.locks.is_empty()) else {
+            return false;
+        };
+        if !std::mem::replace(&mut peer.pessimistic_locks.is_transferring, true) {
             let shard = self.clone();
             executor::spawn_local(Class::Raft, async move {
-                let stored = shard.store_locks(region).await;
+                let stored = shard.persist_locks(region).await;
                 if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
-                    peer.held.is_leaving = false;
+                    peer.pessimistic_locks.is_transferring = false;
                 }
                 match stored {
-                    Ok(()) => shard.push(Input::Transfer { region, to }),
+                    Ok(()) => shard.push(Input::TransferLeader { region, to }),
                     // The requester retries the transfer.
                     Err(error) => tracing::debug!(%region, %error, "failed to persist locks for a leader transfer"),
                 }

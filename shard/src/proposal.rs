@@ -9,38 +9,36 @@ use raftstore::command::EncodedWrite;
 use raftstore::eraftpb::ConfChangeV2;
 
 use super::error::RegionError;
-use super::peer::Done;
+use super::peer::WriteResponse;
 
 /// The payload of a proposal.
-//RENAME Body Proposal
-pub(crate) enum Body {
+pub(crate) enum Proposal {
     /// Data changes. `is_valid` means that they pass the apply checks for the region's current state.
-    //RENAME is_sound is_valid
     Write {
         data: EncodedWrite,
-        is_sound: bool,
+        is_valid: bool,
     },
     /// An encoded admin command.
     Admin(bytes::Bytes),
     ConfChange(ConfChangeV2),
 }
 
-impl Body {
+impl Proposal {
     /// Returns the bytes that this proposal counts for in the inbox.
     pub(crate) fn len(&self) -> usize {
         match self {
-            Body::Write { data, .. } => data.len(),
-            Body::Admin(data) => data.len(),
-            Body::ConfChange(change) => change.context.len(),
+            Proposal::Write { data, .. } => data.len(),
+            Proposal::Admin(data) => data.len(),
+            Proposal::ConfChange(change) => change.context.len(),
         }
     }
 
     /// Appends `later` if both are valid writes with the same epoch and term, and total at most `bytes_max`. Returns
     /// the number of bytes added, which excludes the shared header.
-    pub(crate) fn join(&mut self, later: &Body, bytes_max: usize) -> Option<usize> {
+    pub(crate) fn join(&mut self, later: &Proposal, bytes_max: usize) -> Option<usize> {
         let before = self.len();
         let is_joined = match (&mut *self, later) {
-            (Body::Write { data, is_sound: true }, Body::Write { data: later, is_sound: true }) => {
+            (Proposal::Write { data, is_valid: true }, Proposal::Write { data: later, is_valid: true }) => {
                 data.len() + later.len() <= bytes_max && data.join(later)
             }
             _ => false,
@@ -63,7 +61,7 @@ pub enum Retry {
 
 /// One request that waits for an entry.
 pub(crate) struct Reply {
-    pub(crate) sender: oneshot::Sender<Result<Done, RegionError>>,
+    pub(crate) sender: oneshot::Sender<Result<WriteResponse, RegionError>>,
     pub(crate) retry: Retry,
 }
 
@@ -85,8 +83,7 @@ impl Replies {
     }
 
     /// Sends `result` to every request that is still waiting.
-    //RENAME answer respond
-    pub(crate) fn answer(self, result: Result<Done, RegionError>) {
+    pub(crate) fn respond(self, result: Result<WriteResponse, RegionError>) {
         for reply in self.joined {
             let _ = reply.sender.send(result.clone());
         }
@@ -121,14 +118,14 @@ mod tests {
 
     use super::*;
 
-    fn write(term: u64, bytes: usize, is_valid: bool) -> Body {
+    fn write(term: u64, bytes: usize, is_valid: bool) -> Proposal {
         let op: WriteOp = WriteOp::Put { cf: CfName::Default, key: "k".into(), value: vec![7; bytes].into() };
-        Body::Write { data: EncodedWrite::new(&Header { term, ..Header::default() }, &[op]), is_sound: is_valid }
+        Proposal::Write { data: EncodedWrite::new(&Header { term, ..Header::default() }, &[op]), is_valid: is_valid }
     }
 
     #[test]
     fn only_valid_writes_of_one_term_share_an_entry() {
-        let joins = |mut one: Body, other: Body| {
+        let joins = |mut one: Proposal, other: Proposal| {
             let before = one.len();
             let added = one.join(&other, 500);
             // The inbox must add the same bytes that it subtracts when the entry is proposed.
@@ -140,8 +137,8 @@ mod tests {
         assert!(!joins(write(5, 10, true), write(5, 20, false)), "an invalid write would fail both");
         assert!(!joins(write(5, 10, false), write(5, 20, true)));
         assert!(!joins(write(5, 10, true), write(5, 500, true)), "too long");
-        assert!(!joins(write(5, 10, true), Body::Admin(bytes::Bytes::new())));
-        assert!(!joins(Body::Admin(bytes::Bytes::new()), write(5, 10, true)));
+        assert!(!joins(write(5, 10, true), Proposal::Admin(bytes::Bytes::new())));
+        assert!(!joins(Proposal::Admin(bytes::Bytes::new()), write(5, 10, true)));
     }
 
     #[test]
@@ -150,7 +147,7 @@ mod tests {
         let (second, mut other) = oneshot::channel();
         let mut replies = Replies::new(Reply { sender: first, retry: Retry::Safe }, None);
         replies.add(Reply { sender: second, retry: Retry::Safe });
-        replies.answer(Err(RegionError::StaleCommand));
+        replies.respond(Err(RegionError::StaleCommand));
         for receiver in [&mut one, &mut other] {
             assert!(matches!(receiver.try_recv(), Ok(Some(Err(RegionError::StaleCommand)))));
         }

@@ -4,13 +4,12 @@ use base::RegionId;
 use bytes::Bytes;
 use proto::{metapb, raft_serverpb};
 
-pub use super::chain::ChainRecord;
+pub use super::chain::ApplyHashRecord;
 use engine::HorizonRecord;
 
 /// The state from which a shard creates a peer whose data is in its engine. Payload of `Home` and `Created`.
 #[derive(Clone, PartialEq, prost::Message)]
-//RENAME HomeRecord PeerRecord
-pub struct HomeRecord {
+pub struct PeerRecord {
     /// The region at the applied index.
     #[prost(message, optional, tag = "1")]
     pub region: Option<metapb::Region>,
@@ -19,8 +18,7 @@ pub struct HomeRecord {
     pub peer_id: u64,
     /// The migration number. Of two copies, the one with the higher number wins.
     #[prost(uint64, tag = "3")]
-    //RENAME move_number migration_number
-    pub move_number: u64,
+    pub migration_number: u64,
     /// The Raft term.
     #[prost(uint64, tag = "4")]
     pub term: u64,
@@ -47,8 +45,7 @@ pub struct HomeRecord {
     pub merge: Option<raft_serverpb::MergeState>,
     /// The apply hash at the applied index; `None` if unknown.
     #[prost(message, optional, tag = "12")]
-    //RENAME chain apply_hash
-    pub chain: Option<ChainRecord>,
+    pub apply_hash: Option<ApplyHashRecord>,
     /// The GC horizon of the copied data. The engine persists it before this record is written.
     #[prost(message, optional, tag = "13")]
     pub gc_horizon: Option<HorizonRecord>,
@@ -88,7 +85,7 @@ pub struct MergeRecord {
     pub commit: u64,
 }
 
-/// Payload of `MovedAway` and `Destroyed`: the peer's last applied entry and the range to erase.
+/// Payload of `MigratedOut` and `Destroyed`: the peer's last applied entry and the range to erase.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EndRecord {
     /// Index of the last applied entry.
@@ -102,8 +99,7 @@ pub struct EndRecord {
     pub end: Bytes,
     /// The migration number of the erased copy.
     #[prost(uint64, tag = "4")]
-    //RENAME move_number migration_number
-    pub move_number: u64,
+    pub migration_number: u64,
 }
 
 /// Payload of `DestroyRange`: a store-wide range deletion that bypasses Raft.
@@ -122,8 +118,7 @@ pub struct DestroyRangeRecord {
 pub struct ApplyingRecord {
     /// The peer's state after the installation.
     #[prost(message, optional, tag = "1")]
-    //RENAME home peer
-    pub home: Option<HomeRecord>,
+    pub peer: Option<PeerRecord>,
     /// SST names in the shard's `snap` directory, in key order within each CF. The extension is the CF's name.
     #[prost(string, repeated, tag = "2")]
     pub files: Vec<String>,
@@ -137,8 +132,7 @@ pub struct ApplyingRecord {
 pub struct PeerExtra {
     /// Number of the last migration.
     #[prost(uint64, tag = "1")]
-    //RENAME move_number migration_number
-    pub move_number: u64,
+    pub migration_number: u64,
     /// Estimated size in bytes when the record was written.
     #[prost(uint64, tag = "2")]
     pub approximate_bytes: u64,

@@ -22,32 +22,33 @@ use raftstore::eraftpb::{Entry, HardState};
 use raftstore::{InitError, LogPosition, PeerInit};
 
 use super::apply::{Outcome, apply_entry, apply_split, is_split_or_merge};
-use super::chain::{ApplyExtra, Chain};
+use super::chain::{ApplyExtra, ApplyHash};
 use super::config::ShardConfig;
-use super::directory::{Claim, Placement, Tombstone, Tombstones, bury};
+use super::directory::{Claim, Placement, Tombstone, Tombstones, merge_tombstones};
 use super::flashback::apply_flashback;
-use super::flush::with_room;
-use super::ingest::{fill, ingest_files};
-use super::lease::quiet_ticks;
-use super::lifecycle::{end_event, home_meta, put_event, range_of};
-use super::membership::{apply_members, removes_own};
-use super::merge::{apply_merge, apply_state_of_merge, merged_away};
+use super::flush::retry_on_no_space;
+use super::ingest::{ingest_files, write_snapshot_pairs};
+use super::lease::no_vote_ticks;
+use super::lifecycle::{meta_from_record, put_event, range_of, removal_record};
+use super::membership::{apply_conf_change, removes_self};
+use super::merge::{apply_merge, apply_merge_state, merged_away};
 use super::meta::PeerMeta;
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::records::{
-    ApplyingRecord, EndRecord, HomeRecord, MergeRecord, PeerExtra, SHARD_STATE_KEY, ShardState, SplitRecord,
+    ApplyingRecord, EndRecord, MergeRecord, PeerExtra, PeerRecord, SHARD_STATE_KEY, ShardState, SplitRecord,
     peer_extra_key,
 };
 use super::repair::Repairs;
-use super::rows::Rows;
+use super::rows::RowCache;
 use super::shard::{Input, Outlet, Shard, ShardMetrics};
-use engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, in_key_order};
+use engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, sort_batch};
 use raftlog::{
-    Damage, EngineState, Lifecycle, LifecycleKind, LogConfig, LogEffect, LogEntry, RaftLog, Recovered, RecoveredPeer,
+    EngineState, Lifecycle, LifecycleKind, LogConfig, LogCorruption, LogEffect, LogEntry, RaftLog, Recovered,
+    RecoveredPeer,
 };
 
-pub use accept::{Acceptance, DamageReport, DamagedRegion, PeerSet, examine};
+pub use accept::{Acceptance, CorruptRegion, CorruptionReport, PeerSet, inspect_corruption};
 
 /// Why a shard could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -85,11 +86,9 @@ pub struct Opened {
     /// The regions that it holds, for the region map.
     pub claims: Vec<Claim>,
     /// Its tombstones, for the region map.
-    //RENAME buried tombstones
-    pub buried: Tombstones,
+    pub tombstones: Tombstones,
     /// The corruption found in its log, if any.
-    //RENAME damage corruption
-    pub damage: Option<Damage>,
+    pub corruption: Option<LogCorruption>,
     /// Peers that only the corrupt log knows. Their votes and entries may be lost, so they must not be recreated.
     pub lost: Vec<(RegionId, PeerId)>,
     /// Number of replayed entries.
@@ -105,7 +104,7 @@ impl Opened {
     /// [`OpenError::Engine`] if the engine fails.
     pub fn start(self, erase: &[RegionId]) -> LocalBoxFuture<'_, Result<Rc<Shard>, OpenError>> {
         Box::pin(async move {
-            let Opened { shard, log, damage: corruption, .. } = self;
+            let Opened { shard, log, corruption, .. } = self;
             let engine_failed = |error: EngineError| OpenError::Engine { shard: shard.id, why: error.to_string() };
             let mut batch = shard.engine.batch();
             let removed: Vec<PeerState> =
@@ -117,9 +116,9 @@ impl Opened {
             if !removed.is_empty() {
                 // As after a migration, the engine must be flushed before the log drops the entries.
                 let engine = shard.engine.clone();
-                with_room(move || engine.flush()).await.map_err(engine_failed)?;
+                retry_on_no_space(move || engine.flush()).await.map_err(engine_failed)?;
                 for peer in &removed {
-                    let record = end_event(shard.next_event(), LifecycleKind::MovedAway, &peer.meta);
+                    let record = removal_record(shard.next_event(), LifecycleKind::MigratedOut, &peer.meta);
                     log.append(record).map_err(|error| log_failed(shard.id, &error))?;
                 }
                 log.commit().await.map_err(|error| log_failed(shard.id, &error))?;
@@ -129,12 +128,12 @@ impl Opened {
             erase_gaps(&shard, &mut batch);
             if batch.count() > 0 {
                 let engine = shard.engine.clone();
-                let write = move || engine.write(batch, WriteMode::Helper);
+                let write = move || engine.write(batch, WriteMode::Blocking);
                 let written = executor::blocking(executor::Class::Background, write).await;
                 written.map_err(|error| engine_failed(error.into()))?;
                 // Without a flush, a replay of the erased peers' entries would bring their data back.
                 let engine = shard.engine.clone();
-                with_room(move || engine.flush()).await.map_err(engine_failed)?;
+                retry_on_no_space(move || engine.flush()).await.map_err(engine_failed)?;
             }
             let regions: Vec<RegionId> = shard.peers.borrow().keys().copied().collect();
             executor::spawn_local(executor::Class::Raft, shard.clone().run(log));
@@ -143,7 +142,7 @@ impl Opened {
             executor::spawn_local(executor::Class::Background, shard.clone().watch_engine());
             executor::spawn_local(executor::Class::Background, shard.clone().run_scrub());
             for region in regions {
-                shard.push(Input::Campaign(region));
+                shard.push(Input::Activate(region));
             }
             Ok(shard)
         })
@@ -164,17 +163,15 @@ fn erase_gaps(shard: &Shard, batch: &mut EncodedBatch) {
 }
 
 /// A peer's durable state during recovery, before it has a Raft node.
-//RENAME Recovering RecoveringPeer
-struct Recovering {
+struct RecoveringPeer {
     meta: PeerMeta,
     entries: VecDeque<Entry>,
     hard_state: HardState,
-    //RENAME damaged is_corrupt
-    damaged: bool,
+    is_corrupt: bool,
 }
 
-impl Recovering {
-    fn new(meta: PeerMeta, logged: Option<RecoveredPeer>) -> Recovering {
+impl RecoveringPeer {
+    fn new(meta: PeerMeta, logged: Option<RecoveredPeer>) -> RecoveringPeer {
         let mut hard_state = HardState { term: meta.applied_term, vote: 0, commit: meta.applied_index };
         let mut entries = VecDeque::new();
         let mut is_corrupt = false;
@@ -184,20 +181,20 @@ impl Recovering {
                 hard_state.vote = state.vote;
                 hard_state.commit = hard_state.commit.max(state.commit);
             }
-            is_corrupt = logged.damaged;
+            is_corrupt = logged.is_corrupt;
             entries = decode_entries(logged.entries).filter(|entry| entry.index > meta.applied_index).collect();
         }
         if entries.front().is_some_and(|first| first.index != meta.applied_index + 1) {
             is_corrupt = true;
             entries.clear();
         }
-        Recovering { meta, entries, hard_state, damaged: is_corrupt }
+        RecoveringPeer { meta, entries, hard_state, is_corrupt }
     }
 
     /// Caps `index` below the first split, merge or removal of this peer. Such an entry has no lifecycle record yet, so
     /// recovery must not replay it: Raft commits it again, and the Raft loop logs the record first.
     fn before_event(&self, index: u64) -> u64 {
-        let is_event = |entry: &&Entry| is_split_or_merge(entry) || removes_own(&self.meta, entry);
+        let is_event = |entry: &&Entry| is_split_or_merge(entry) || removes_self(&self.meta, entry);
         let event = self.entries.iter().take_while(|entry| entry.index <= index).find(is_event);
         event.map_or(index, |entry| entry.index - 1)
     }
@@ -211,12 +208,11 @@ struct Replay<'a> {
     store: StoreId,
     engine: &'a Engine,
     snap_dir: &'a Path,
-    peers: BTreeMap<RegionId, Recovering>,
+    peers: BTreeMap<RegionId, RecoveringPeer>,
     tombstones: Tombstones,
     logged: BTreeMap<RegionId, RecoveredPeer>,
     /// The last event that restarts each region's log. The logged entries belong to the peer that it created.
-    //RENAME begins last_starts
-    begins: BTreeMap<RegionId, u64>,
+    last_starts: BTreeMap<RegionId, u64>,
     /// The last event whose effects are in the engine.
     last_event: u64,
     replayed: u64,
@@ -228,14 +224,12 @@ struct Replay<'a> {
     /// Size of `batch` at the last yield.
     yielded_at: usize,
     /// The log has lost durable records.
-    //RENAME damaged is_corrupt
-    damaged: bool,
+    is_corrupt: bool,
     /// Replay everything readable and discard the rest. See [`accept`].
     accepting: bool,
     /// See [`Acceptance::shared`].
     shared: Vec<(Bytes, Bytes)>,
-    //RENAME planted injected_bug
-    planted: Option<PlantedFault>,
+    injected_bug: Option<InjectedBug>,
 }
 
 /// Opens shard `id` of `store` on `engine`, with its log in `log_dir` and its snapshot SSTs in `snap_dir`.
@@ -257,12 +251,12 @@ pub fn open<'a>(
     seed: u64,
 ) -> LocalBoxFuture<'a, Result<Opened, OpenError>> {
     Box::pin(async move {
-        let Found { log, mut replay, lifecycle, last_logged, damage: corruption } =
-            find(id, store, &engine, log_dir, snap_dir, log_config, config.planted).await?;
+        let Loaded { log, mut replay, lifecycle, last_logged, corruption } =
+            load_shard(id, store, &engine, log_dir, snap_dir, log_config, config.injected_bug).await?;
         replay.batch_bytes = config.replay_batch_bytes;
         if corruption.is_none() {
             replay.run(lifecycle).await?;
-            remove_tables(id, &engine, snap_dir).await?;
+            remove_snapshot_ssts(id, &engine, snap_dir).await?;
         }
         let Replay { peers, tombstones, last_event, replayed, logged, .. } = replay;
         let lost = match corruption {
@@ -272,12 +266,12 @@ pub fn open<'a>(
         let claims = peers.values().map(|peer| claim(id, &peer.meta)).collect();
         let mut restored = BTreeMap::new();
         for (region, peer) in peers {
-            let peer = Recovering { damaged: peer.damaged || corruption.is_some(), ..peer };
-            let peer = revive(peer, &config, seed)
+            let peer = RecoveringPeer { is_corrupt: peer.is_corrupt || corruption.is_some(), ..peer };
+            let peer = restore_peer(peer, &config, seed)
                 .map_err(|error| OpenError::Inconsistent { shard: id, why: format!("region {region}: {error}") })?;
             restored.insert(region, peer);
         }
-        let rows = Rows::new(config.row_bytes, config.versioned_raw_keys, seed);
+        let rows = RowCache::new(config.row_cache_bytes, config.versioned_raw_keys, seed);
         let shard = Rc::new(Shard {
             id,
             store,
@@ -288,59 +282,56 @@ pub fn open<'a>(
             metrics: ShardMetrics::default(),
             peers: RefCell::new(restored),
             tombstones: RefCell::new(tombstones.clone()),
-            arrivals: RefCell::default(),
+            incoming_ranges: RefCell::default(),
             full_stores: RefCell::default(),
-            tick_waits: Cell::default(),
+            tick_pending: Cell::default(),
             log_busy_since: Cell::default(),
             log_busy_ticks: Cell::default(),
             stalled: Cell::default(),
             inbox: RefCell::new(VecDeque::new()),
             inbox_bytes: Cell::new(0),
             rows: RefCell::new(rows),
-            held: RefCell::default(),
-            takes_files: Cell::new(false),
+            cached_snapshot: RefCell::default(),
+            is_ingesting: Cell::new(false),
             wake: executor::Notify::new(),
             outlet,
-            collector: Default::default(),
+            gc_worker: Default::default(),
             maintenance: Default::default(),
             flow: Default::default(),
             scrub_wake: executor::Notify::new(),
-            bystanders: Default::default(),
+            watchers: Default::default(),
             last_event: Cell::new(last_event.max(last_logged)),
-            is_damaged: corruption.is_some(),
-            sending: Cell::new(0),
+            is_log_corrupt: corruption.is_some(),
+            snapshots_sending: Cell::new(0),
             closing: Cell::new(false),
             finished: Cell::new(false),
             seed,
         });
-        Ok(Opened { shard, claims, buried: tombstones, damage: corruption, lost, replayed, log })
+        Ok(Opened { shard, claims, tombstones, corruption, lost, replayed, log })
     })
 }
 
 /// A shard's state before replay.
-//RENAME Found Loaded
-struct Found<'a> {
+struct Loaded<'a> {
     log: RaftLog,
     replay: Replay<'a>,
     /// The logged events that the engine may not contain.
     lifecycle: Vec<Lifecycle>,
     /// The highest event number in the log.
     last_logged: u64,
-    //RENAME damage corruption
-    damage: Option<Damage>,
+    corruption: Option<LogCorruption>,
 }
 
 /// Reads the engine's peers and opens the log.
-//RENAME find load_shard
-async fn find<'a>(
+async fn load_shard<'a>(
     id: ShardId,
     store: StoreId,
     engine: &'a Engine,
     log_dir: &Path,
     snap_dir: &'a Path,
     log_config: LogConfig,
-    injected_bug: Option<PlantedFault>,
-) -> Result<Found<'a>, OpenError> {
+    injected_bug: Option<InjectedBug>,
+) -> Result<Loaded<'a>, OpenError> {
     let Stored { metas, tombstones, last_event } = {
         let engine = engine.clone();
         executor::blocking(executor::Class::Background, move || load(&engine, store))
@@ -353,8 +344,8 @@ async fn find<'a>(
     };
     let (log, recovered) =
         RaftLog::open(log_dir, id, log_config, &state).await.map_err(|error| log_failed(id, &error))?;
-    let Recovered { peers: mut logged, lifecycle, last_event: last_logged, damage: corruption, .. } = recovered;
-    if injected_bug == Some(PlantedFault::ForgetTail) {
+    let Recovered { peers: mut logged, lifecycle, last_event: last_logged, corruption, .. } = recovered;
+    if injected_bug == Some(InjectedBug::ForgetTail) {
         for peer in logged.values_mut() {
             peer.entries.pop();
             let last = peer.first_index + peer.entries.len() as u64 - 1;
@@ -369,23 +360,23 @@ async fn find<'a>(
         peers: BTreeMap::new(),
         tombstones,
         logged,
-        begins: begins(&lifecycle),
+        last_starts: last_log_starts(&lifecycle),
         last_event,
         replayed: 0,
         batch: engine.batch(),
         batch_bytes: ShardConfig::default().replay_batch_bytes,
         writing: None,
         yielded_at: 0,
-        damaged: corruption.is_some(),
+        is_corrupt: corruption.is_some(),
         accepting: false,
         shared: Vec::new(),
-        planted: injected_bug,
+        injected_bug,
     };
     for meta in metas {
-        let recovering = replay.recovering(meta, 0);
+        let recovering = replay.attach_log(meta, 0);
         replay.peers.insert(recovering.meta.region_id(), recovering);
     }
-    Ok(Found { log, replay, lifecycle, last_logged, damage: corruption })
+    Ok(Loaded { log, replay, lifecycle, last_logged, corruption })
 }
 
 fn log_failed(shard: ShardId, error: &dyn std::fmt::Display) -> OpenError {
@@ -393,8 +384,7 @@ fn log_failed(shard: ShardId, error: &dyn std::fmt::Display) -> OpenError {
 }
 
 /// Returns the last event that restarts each region's log.
-//RENAME begins last_log_starts
-fn begins(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, u64> {
+fn last_log_starts(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, u64> {
     let effects = lifecycle.iter().flat_map(|event| event.effects.iter().map(|effect| (event.event, effect)));
     effects
         .filter_map(|(event, effect)| match effect {
@@ -405,10 +395,9 @@ fn begins(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, u64> {
 }
 
 /// Removes leftover snapshot SSTs. After the replay, every ingestion that needed them is durable.
-//RENAME remove_tables remove_snapshot_ssts
-async fn remove_tables(shard: ShardId, engine: &Engine, dir: &Path) -> Result<(), OpenError> {
+async fn remove_snapshot_ssts(shard: ShardId, engine: &Engine, dir: &Path) -> Result<(), OpenError> {
     let (engine, dir) = (engine.clone(), dir.to_owned());
-    let work = move || engine.tables(&dir)?.iter().try_for_each(|sst| engine.remove_table(sst));
+    let work = move || engine.external_ssts(&dir)?.iter().try_for_each(|sst| engine.remove_external_sst(sst));
     executor::blocking(executor::Class::Background, work)
         .await
         .map_err(|error: EngineError| OpenError::Engine { shard, why: error.to_string() })
@@ -420,7 +409,7 @@ fn claim(shard: ShardId, meta: &PeerMeta) -> Claim {
         peer: meta.peer_id(),
         placement: Placement {
             shard,
-            move_number: meta.move_number,
+            migration_number: meta.migration_number,
             version: meta.version(),
             start: meta.region.start_key.to_vec(),
             end: meta.region.end_key.to_vec(),
@@ -430,9 +419,8 @@ fn claim(shard: ShardId, meta: &PeerMeta) -> Claim {
 }
 
 /// Creates the Raft node of a recovered peer. Raft commits the entries that were not replayed again.
-//RENAME revive restore_peer
-fn revive(recovering: Recovering, config: &ShardConfig, seed: u64) -> Result<PeerState, InitError> {
-    let Recovering { meta, entries, hard_state, damaged: is_corrupt } = recovering;
+fn restore_peer(recovering: RecoveringPeer, config: &ShardConfig, seed: u64) -> Result<PeerState, InitError> {
+    let RecoveringPeer { meta, entries, hard_state, is_corrupt } = recovering;
     let applied = LogPosition { index: meta.applied_index, term: meta.applied_term };
     let mut init = PeerInit {
         seed,
@@ -440,7 +428,7 @@ fn revive(recovering: Recovering, config: &ShardConfig, seed: u64) -> Result<Pee
         truncated: applied,
         applied,
         entries: entries.into(),
-        quiet_ticks: quiet_ticks(config),
+        quiet_ticks: no_vote_ticks(config),
         ..PeerInit::first((*meta.region).clone(), meta.peer)
     };
     if is_corrupt {
@@ -449,7 +437,7 @@ fn revive(recovering: Recovering, config: &ShardConfig, seed: u64) -> Result<Pee
         init.hard_state.commit = meta.applied_index;
     }
     let raft = raftstore::Peer::new(init, &config.raft)?;
-    Ok(PeerState::new(meta, raft, if is_corrupt { Phase::Damaged } else { Phase::Serving }))
+    Ok(PeerState::new(meta, raft, if is_corrupt { Phase::Corrupt } else { Phase::Serving }))
 }
 
 /// Decodes logged entries into Raft entries.
@@ -480,7 +468,7 @@ pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<Stored, String> {
         if let Some(region) = base::keys::decode_region_state(key) {
             let state = raft_serverpb::RegionLocalState::decode(value).map_err(|error| error.to_string())?;
             if state.state() == raft_serverpb::PeerState::Tombstone {
-                let destroyed = state.region.and_then(|region| PeerMeta::first(region, store));
+                let destroyed = state.region.and_then(|region| PeerMeta::initial(region, store));
                 let peer = destroyed.ok_or("a tombstone has no peer on this store")?.peer_id();
                 let extra = get(&peer_extra_key(region))?.map(PeerExtra::decode);
                 let extra = extra.transpose().map_err(|error| error.to_string())?;
@@ -507,14 +495,14 @@ fn load_meta(
 ) -> Result<PeerMeta, String> {
     let region = state.region.ok_or("a region state has no region")?;
     let merge = state.merge_state;
-    let ApplyExtra { chain: apply_hash, stats } = ApplyExtra::decode(applied).map_err(|error| error.to_string())?;
+    let ApplyExtra { apply_hash, stats } = ApplyExtra::decode(applied).map_err(|error| error.to_string())?;
     let applied = raft_serverpb::RaftApplyState::decode(applied).map_err(|error| error.to_string())?;
     let extra = PeerExtra::decode(extra).map_err(|error| error.to_string())?;
-    let mut meta = PeerMeta::first(region, store).ok_or("a region has no peer on this store")?;
+    let mut meta = PeerMeta::initial(region, store).ok_or("a region has no peer on this store")?;
     meta.applied_index = applied.applied_index;
     meta.applied_term = applied.commit_term;
-    meta.chain = Chain::of_record(apply_hash, meta.region_id(), applied.applied_index);
-    meta.move_number = extra.move_number;
+    meta.apply_hash = ApplyHash::from_record(apply_hash, meta.region_id(), applied.applied_index);
+    meta.migration_number = extra.migration_number;
     meta.approximate_bytes = extra.approximate_bytes;
     meta.approximate_keys = extra.approximate_keys;
     if let Some(stats) = &stats {
@@ -533,13 +521,13 @@ impl Replay<'_> {
             if event.event <= self.last_event {
                 continue;
             }
-            if self.planted == Some(PlantedFault::ForgetSplit) && event.kind == LifecycleKind::Split {
+            if self.injected_bug == Some(InjectedBug::ForgetSplit) && event.kind == LifecycleKind::Split {
                 continue;
             }
             self.replay_event(event).await?;
         }
         if self.accepting {
-            self.take_what_is_there().await?;
+            self.apply_remaining().await?;
         }
         let regions: Vec<RegionId> = self.peers.keys().copied().collect();
         for region in regions {
@@ -547,16 +535,15 @@ impl Replay<'_> {
             self.replay_through(region, committed, 0).await?;
         }
         self.write().await?;
-        self.settle().await
+        self.wait_for_write().await
     }
 
     /// Pairs `meta`, as of `event` (0 for the engine's state), with its log, unless a later event restarts that log.
-    //RENAME recovering attach_log
-    fn recovering(&mut self, meta: PeerMeta, event: u64) -> Recovering {
+    fn attach_log(&mut self, meta: PeerMeta, event: u64) -> RecoveringPeer {
         let region = meta.region_id();
-        let later = self.begins.get(&region).is_some_and(|last| *last > event);
+        let later = self.last_starts.get(&region).is_some_and(|last| *last > event);
         let logged = if later { None } else { self.logged.remove(&region) };
-        Recovering::new(meta, logged)
+        RecoveringPeer::new(meta, logged)
     }
 
     async fn replay_event(&mut self, event: Lifecycle) -> Result<(), OpenError> {
@@ -566,31 +553,31 @@ impl Replay<'_> {
                 let record: SplitRecord = self.decode(payload)?;
                 self.replay_through(region, record.index, number).await?;
                 if self.accepting {
-                    self.jump_to(region, record, number);
+                    self.force_split(region, record, number);
                 }
             }
-            LifecycleKind::MovedAway | LifecycleKind::Destroyed => {
+            LifecycleKind::MigratedOut | LifecycleKind::Destroyed => {
                 let record: EndRecord = self.decode(payload)?;
                 self.replay_through(region, record.applied_index, 0).await?;
-                self.end(region, peer, kind);
+                self.remove_peer(region, peer, kind);
             }
-            LifecycleKind::Home => {
-                let record: HomeRecord = self.decode(payload)?;
-                self.settle_home(&record, region, peer, number)?;
+            LifecycleKind::MigratedIn => {
+                let record: PeerRecord = self.decode(payload)?;
+                self.create_peer(&record, region, peer, number)?;
             }
             LifecycleKind::Created => {
-                let record: HomeRecord = self.decode(payload)?;
+                let record: PeerRecord = self.decode(payload)?;
                 if let Some(region) = &record.region {
                     super::meta::erase_range(&mut self.batch, &region.start_key, &region.end_key);
                 }
-                self.settle_home(&record, region, peer, number)?;
+                self.create_peer(&record, region, peer, number)?;
             }
             LifecycleKind::Applying => {
                 let record: ApplyingRecord = self.decode(payload)?;
                 let peer_record =
-                    record.home.clone().ok_or_else(|| self.inconsistent("a snapshot record has no peer"))?;
+                    record.peer.clone().ok_or_else(|| self.inconsistent("a snapshot record has no peer"))?;
                 self.redo_ingest(&record, &peer_record).await?;
-                self.settle_home(&peer_record, region, peer, number)?;
+                self.create_peer(&peer_record, region, peer, number)?;
                 put_event(&mut self.batch, number);
                 self.write().await?;
                 if !record.files.is_empty() {
@@ -619,11 +606,11 @@ impl Replay<'_> {
         let removed = self.peers.remove(&source).filter(|removed| removed.meta.peer.id == record.source_peer);
         let mut tombstone = Tombstone::of(PeerId(record.source_peer));
         let Some(mut peer) = self.peers.remove(&target) else {
-            bury(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
+            merge_tombstones(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
             return Ok(());
         };
         tombstone.merged = removed.as_ref().map(|removed| merged_away(removed.meta.began_version, &peer.meta.region));
-        bury(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
+        merge_tombstones(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
         peer.entries.retain(|entry| entry.index > record.index);
         apply_merge(&mut peer.meta, removed.as_ref().map(|removed| &removed.meta), record, &mut self.batch)
             .map_err(|why| self.inconsistent(&why))?;
@@ -633,18 +620,17 @@ impl Replay<'_> {
     }
 
     /// Erases a peer that was destroyed or has migrated away.
-    //RENAME end remove_peer
-    fn end(&mut self, region: RegionId, peer: PeerId, kind: LifecycleKind) {
-        if self.planted == Some(PlantedFault::ReplayPastEnd) {
+    fn remove_peer(&mut self, region: RegionId, peer: PeerId, kind: LifecycleKind) {
+        if self.injected_bug == Some(InjectedBug::ReplayPastEnd) {
             return;
         }
         let removed = self.peers.remove(&region);
-        if self.planted == Some(PlantedFault::EndKeepsData) {
+        if self.injected_bug == Some(InjectedBug::EndKeepsData) {
             return;
         }
         if kind == LifecycleKind::Destroyed {
             if let Some(removed) = removed {
-                removed.meta.bury(&mut self.batch);
+                removed.meta.destroy(&mut self.batch);
             }
             self.tombstones.insert(region, Tombstone::of(peer));
         } else if let Some(removed) = removed {
@@ -652,40 +638,40 @@ impl Replay<'_> {
         }
     }
 
-    //RENAME settle_home create_peer
-    fn settle_home(
+    fn create_peer(
         &mut self,
-        record: &HomeRecord,
+        record: &PeerRecord,
         region: RegionId,
         peer: PeerId,
         event: u64,
     ) -> Result<(), OpenError> {
-        let meta = home_meta(record, self.store)
+        let meta = meta_from_record(record, self.store)
             .ok_or_else(|| self.inconsistent("a peer record has no peer on this store"))?;
         if meta.peer_id() != peer || meta.region_id() != region {
             return Err(self.inconsistent("a peer record and its event name different peers"));
         }
         if self.accepting {
-            self.make_room(region, &meta.region.start_key, &meta.region.end_key);
+            self.erase_overlapping(region, &meta.region.start_key, &meta.region.end_key);
         }
         meta.put_all(&mut self.batch);
-        let recovering = self.recovering(meta, event);
+        let recovering = self.attach_log(meta, event);
         self.peers.insert(region, recovering);
         Ok(())
     }
 
     /// Redoes an `Applying` record: clears the range and loads the data again.
-    async fn redo_ingest(&mut self, record: &ApplyingRecord, peer_record: &HomeRecord) -> Result<(), OpenError> {
+    async fn redo_ingest(&mut self, record: &ApplyingRecord, peer_record: &PeerRecord) -> Result<(), OpenError> {
         self.write().await?;
-        self.settle().await?;
-        if self.planted == Some(PlantedFault::NoRedo) {
+        self.wait_for_write().await?;
+        if self.injected_bug == Some(InjectedBug::NoRedo) {
             return Ok(());
         }
         let region = peer_record.region.clone().unwrap_or_default();
         let replaced = self.peers.get(&RegionId(region.id)).map(|peer| range_of(&peer.meta));
         let ranges: Vec<_> = replaced.into_iter().chain([(region.start_key, region.end_key)]).collect();
         if record.files.is_empty() {
-            return fill(&mut self.batch, &ranges, &record.pairs).map_err(|why| self.inconsistent(&why));
+            return write_snapshot_pairs(&mut self.batch, &ranges, &record.pairs)
+                .map_err(|why| self.inconsistent(&why));
         }
         let ingested = ingest_files(self.engine, self.snap_dir, &record.files, ranges, true).await;
         ingested.map_err(|error| self.engine_failed(error.to_string()))
@@ -700,8 +686,8 @@ impl Replay<'_> {
                 break;
             }
             let Some(entry) = peer.entries.pop_front() else {
-                if self.damaged || peer.damaged {
-                    peer.damaged = true;
+                if self.is_corrupt || peer.is_corrupt {
+                    peer.is_corrupt = true;
                     break;
                 }
                 return Err(self.inconsistent(&format!("entry before {index} of region {region} is missing")));
@@ -712,10 +698,10 @@ impl Replay<'_> {
             match effect.outcome {
                 Outcome::Split(regions) => {
                     let children = apply_split(meta, regions, self.store, &mut self.batch);
-                    self.bear(children, event);
+                    self.add_children(children, event);
                 }
-                Outcome::Members { region, .. } => apply_members(meta, region, &mut self.batch),
-                Outcome::Merging { region, merge } => apply_state_of_merge(meta, region, merge, &mut self.batch),
+                Outcome::ConfChange { region, .. } => apply_conf_change(meta, region, &mut self.batch),
+                Outcome::Merging { region, merge } => apply_merge_state(meta, region, merge, &mut self.batch),
                 Outcome::Flashback(region) => apply_flashback(meta, region, &mut self.batch),
                 Outcome::Done | Outcome::Hash { .. } | Outcome::Refused(_) => {}
             }
@@ -742,10 +728,9 @@ impl Replay<'_> {
     }
 
     /// Adds the children of the split `event`.
-    //RENAME bear add_children
-    fn bear(&mut self, children: Vec<PeerMeta>, event: u64) {
+    fn add_children(&mut self, children: Vec<PeerMeta>, event: u64) {
         for child in children {
-            let child = self.recovering(child, event);
+            let child = self.attach_log(child, event);
             self.peers.insert(child.meta.region_id(), child);
         }
     }
@@ -757,12 +742,12 @@ impl Replay<'_> {
         if batch.count() == 0 {
             return Ok(());
         }
-        self.settle().await?;
+        self.wait_for_write().await?;
         let engine = self.engine.clone();
         let work = move || {
-            let ordered = in_key_order(&batch);
+            let ordered = sort_batch(&batch);
             drop(batch);
-            engine.write(ordered, WriteMode::Helper).map_err(|error| error.to_string())
+            engine.write(ordered, WriteMode::Blocking).map_err(|error| error.to_string())
         };
         let writing = executor::blocking(executor::Class::Background, work);
         self.writing = Some(executor::spawn_local(executor::Class::Background, writing));
@@ -770,8 +755,7 @@ impl Replay<'_> {
     }
 
     /// Waits for the running write.
-    //RENAME settle wait_for_write
-    async fn settle(&mut self) -> Result<(), OpenError> {
+    async fn wait_for_write(&mut self) -> Result<(), OpenError> {
         match self.writing.take() {
             Some(writing) => writing.await.map_err(|why| self.engine_failed(why)),
             None => Ok(()),
@@ -779,9 +763,9 @@ impl Replay<'_> {
     }
 
     async fn flush(&mut self) -> Result<(), OpenError> {
-        self.settle().await?;
+        self.wait_for_write().await?;
         let engine = self.engine.clone();
-        with_room(move || engine.flush()).await.map_err(|error| self.engine_failed(error.to_string()))
+        retry_on_no_space(move || engine.flush()).await.map_err(|error| self.engine_failed(error.to_string()))
     }
 
     fn decode<M: prost::Message + Default>(&self, payload: bytes::Bytes) -> Result<M, OpenError> {

@@ -16,37 +16,34 @@ use raftstore::Input as RaftInput;
 use raftstore::eraftpb::{Message, MessageType};
 
 use super::peer::PeerState;
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::{Input, Shard};
-use super::turn::Turn;
+use super::turn::RaftLoop;
 use raftlog::{HardState, Record};
 
 impl Shard {
     /// Handles a committed entry that removes `peer`.
-    //RENAME begin_to_leave start_removal
-    pub(crate) fn begin_to_leave(&self, region: RegionId, peer: &mut PeerState) {
-        peer.leaving = true;
+    pub(crate) fn start_removal(&self, region: RegionId, peer: &mut PeerState) {
+        peer.pending_remove = true;
         peer.raft.handle(RaftInput::Retire);
         if peer.meta.peer.role() == metapb::PeerRole::Learner {
-            self.push(Input::Leave { region, peer: peer.meta.peer_id() });
+            self.push(Input::RemovePeer { region, peer: peer.meta.peer_id() });
         }
     }
 
     /// Ticks a removed peer, which probes the others once per election timeout.
-    //RENAME ask_to_leave tick_removal
-    pub(crate) fn ask_to_leave(&self, peer: &mut PeerState) {
-        peer.asks_in = peer.asks_in.saturating_sub(1);
-        if peer.asks_in > 0 {
+    pub(crate) fn tick_removal(&self, peer: &mut PeerState) {
+        peer.removal_probe_ticks = peer.removal_probe_ticks.saturating_sub(1);
+        if peer.removal_probe_ticks > 0 {
             return;
         }
-        peer.asks_in = self.config.raft.election_ticks;
-        self.ask_members(peer);
+        peer.removal_probe_ticks = self.config.raft.election_ticks;
+        self.probe_peers(peer);
     }
 
     /// Asks the other peers whether this peer and its region still exist. The probe is a pre-vote with an empty log,
     /// which no peer grants. A peer with a newer configuration responds with a tombstone message.
-    //RENAME ask_members probe_peers
-    pub(crate) fn ask_members(&self, peer: &PeerState) {
+    pub(crate) fn probe_peers(&self, peer: &PeerState) {
         let own = peer.meta.peer.id;
         for other in peer.meta.region.peers.iter().filter(|other| other.id != own) {
             let probe = Message {
@@ -56,57 +53,55 @@ impl Shard {
                 term: peer.term + 1,
                 ..Message::default()
             };
-            if let Some((to, message)) = peer.letter(&probe) {
+            if let Some((to, message)) = peer.envelope(&probe) {
                 self.outlet.send_raft(to, message);
             }
         }
     }
 
     /// Logs the commit index of the conf change that `peer` has just applied at `index`. `before` is the old region.
-    //RENAME log_members log_conf_change
-    pub(crate) fn log_members(
+    pub(crate) fn log_conf_change(
         &self,
         region: RegionId,
         peer: &mut PeerState,
         before: &metapb::Region,
         index: u64,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
     ) {
-        if !self.config.is_planted(PlantedFault::HardStateLost) {
+        if !self.config.is_injected(InjectedBug::HardStateLost) {
             let state = peer.raft.hard_state();
             let state = HardState { term: state.term, vote: state.vote, commit: state.commit.max(index) };
             turn.records.push(Record::HardState { region, peer: peer.meta.peer_id(), state });
         }
-        peer.members_durable = false;
+        peer.conf_change_durable = false;
         let is_removed = |other: &&metapb::Peer| peer.meta.region.peers.iter().all(|current| current.id != other.id);
         let removed = before.peers.iter().filter(is_removed).copied().collect();
-        turn.members_changed.push((region, removed));
-        if peer.raft.is_sole_voter() && !peer.leads() {
+        turn.conf_changed.push((region, removed));
+        if peer.raft.is_sole_voter() && !peer.is_leader() {
             // A sole voter gets no ticks, so it would never campaign.
-            self.push(Input::Lead(region));
+            self.push(Input::ForceCampaign(region));
         }
     }
 
     /// Reports a region to PD once its last conf change is durable, because peers that PD omits destroy themselves.
     pub(crate) fn report(&self, peer: &mut PeerState) {
-        if peer.members_durable {
+        if peer.conf_change_durable {
             self.outlet.report(peer.report(self.id, self.reported_bytes(peer)));
         }
     }
 
     /// Reports the conf changes that the log write made durable, and sends tombstone messages to the removed peers.
-    //RENAME members_logged conf_changes_logged
-    pub(crate) fn members_logged(&self, turn: &mut Turn) {
-        for (region, removed) in turn.members_changed.drain(..) {
+    pub(crate) fn conf_changes_logged(&self, turn: &mut RaftLoop) {
+        for (region, removed) in turn.conf_changed.drain(..) {
             let mut peers = self.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region) else { continue };
-            peer.members_durable = true;
-            if peer.leads() {
+            peer.conf_change_durable = true;
+            if peer.is_leader() {
                 self.report(peer);
             }
-            for other in removed.into_iter().filter(|_| peer.leads()) {
+            for other in removed.into_iter().filter(|_| peer.is_leader()) {
                 tracing::debug!(%region, peer = %PeerId(other.id), "sending a tombstone message to a removed peer");
-                self.outlet.send_raft(StoreId(other.store_id), peer.tombstone_letter(other));
+                self.outlet.send_raft(StoreId(other.store_id), peer.tombstone_message(other));
             }
         }
     }

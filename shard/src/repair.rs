@@ -26,7 +26,7 @@ use super::maintenance::EngineRange;
 use super::meta::PeerMeta;
 use super::peer::{PeerState, Phase};
 use super::shard::{Input, Shard, add};
-use super::turn::{ShardFailure, Turn};
+use super::turn::{RaftLoop, ShardFailure};
 use engine::{CorruptionReports, EncodedBatch, EngineError, SstFile};
 
 /// Maximum peers per shard that wait for a snapshot. Each lags behind its leader meanwhile.
@@ -39,11 +39,9 @@ const SLOWEST_SNAPSHOT: u64 = 4 << 20;
 /// A peer stops waiting if the leader commits nothing without it for this long.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
 /// Initial and maximum backoff after a failed attempt. Every replica may be corrupt.
-//RENAME PAUSES BACKOFF
-const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 /// Interval between checks whether a compaction has already replaced a corrupt SST.
-//RENAME RELIST RELIST_INTERVAL
-const RELIST: Duration = Duration::from_secs(5);
+const RELIST_INTERVAL: Duration = Duration::from_secs(5);
 
 struct CorruptFile {
     file: SstFile,
@@ -114,16 +112,15 @@ pub(crate) struct PeerRepair {
     transfers: u32,
 }
 
-//RENAME pause next_backoff
-fn pause(attempts: &mut u32) -> Duration {
+fn next_backoff(attempts: &mut u32) -> Duration {
     *attempts += 1;
-    PAUSES.0.saturating_mul(1 << (*attempts - 1).min(16)).min(PAUSES.1)
+    BACKOFF.0.saturating_mul(1 << (*attempts - 1).min(16)).min(BACKOFF.1)
 }
 
 impl PeerRepair {
     fn stop_waiting(&mut self) {
         (self.waits_until, self.needed_since) = (None, None);
-        self.next_request = executor::now() + QUORUM_WAIT + pause(&mut self.failures);
+        self.next_request = executor::now() + QUORUM_WAIT + next_backoff(&mut self.failures);
     }
 }
 
@@ -152,14 +149,13 @@ impl Shard {
     }
 
     /// Starts a repair at once after a read of `region` hit corruption. Returns false if there is no other voter.
-    //RENAME begin_repair start_repair
-    pub fn begin_repair(self: &Rc<Self>, region: RegionId) -> bool {
+    pub fn start_repair(self: &Rc<Self>, region: RegionId) -> bool {
         self.list_corrupt_files();
         self.peers.borrow().get(&region).is_some_and(|peer| !peer.raft.is_sole_voter())
     }
 
     /// Advances all repairs.
-    pub(crate) fn tick_repairs(self: &Rc<Self>, turn: &mut Turn) {
+    pub(crate) fn tick_repairs(self: &Rc<Self>, turn: &mut RaftLoop) {
         self.list_corrupt_files();
         if !self.repairs.has_corrupt_files() {
             return;
@@ -167,7 +163,7 @@ impl Shard {
         let mut peers = self.peers.borrow_mut();
         let mut waiting = peers.values().filter(|peer| peer.repair.waits_until.is_some()).count();
         for (region, peer) in peers.iter_mut().filter(|(_, peer)| peer.phase == Phase::Serving) {
-            if peer.leads() || !self.repairs.needs_snapshot(peer) {
+            if peer.is_leader() || !self.repairs.needs_snapshot(peer) {
                 peer.repair.waits_until = None;
                 self.stop_leading_corrupt(*region, peer);
             } else if peer.repair.waits_until.is_some() {
@@ -193,12 +189,12 @@ impl Shard {
         let (shard, engine) = (self.clone(), self.engine.clone());
         executor::spawn_local(Class::Background, async move {
             let listed = executor::blocking(Class::Background, move || engine.sst_files()).await;
-            shard.repairs.next_listing.set(Some(executor::now() + RELIST));
+            shard.repairs.next_listing.set(Some(executor::now() + RELIST_INTERVAL));
             let Ok(live) = listed else {
                 return reported.into_iter().for_each(|number| shard.repairs.reports.report(number));
             };
             shard.repairs.files.borrow_mut().retain(|number, _| live.iter().any(|file| file.number == *number));
-            live.into_iter().filter(|file| reported.contains(&file.number)).for_each(|file| shard.note_corrupt(file));
+            live.into_iter().filter(|file| reported.contains(&file.number)).for_each(|file| shard.record_corrupt(file));
             if !shard.repairs.has_corrupt_files() {
                 shard.peers.borrow_mut().values_mut().for_each(|peer| peer.repair.waits_until = None);
             }
@@ -206,8 +202,7 @@ impl Shard {
         });
     }
 
-    //RENAME note_corrupt record_corrupt
-    fn note_corrupt(&self, file: SstFile) {
+    fn record_corrupt(&self, file: SstFile) {
         let peers = self.peers.borrow();
         let affected =
             peers.values().filter(|peer| file.overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key));
@@ -232,12 +227,12 @@ impl Shard {
     /// Transfers the leadership of a region with a corrupt SST in its range: reads may hit it even after a snapshot.
     fn stop_leading_corrupt(&self, region: RegionId, peer: &mut PeerState) {
         let now = executor::now();
-        if !peer.leads() || now < peer.repair.next_transfer || self.repairs.newest_in(peer).is_none() {
+        if !peer.is_leader() || now < peer.repair.next_transfer || self.repairs.newest_in(peer).is_none() {
             return;
         }
         if let Some(to) = peer.raft.successor_among(|_| true) {
-            peer.repair.next_transfer = now + pause(&mut peer.repair.transfers);
-            self.push(Input::Transfer { region, to });
+            peer.repair.next_transfer = now + next_backoff(&mut peer.repair.transfers);
+            self.push(Input::TransferLeader { region, to });
         }
     }
 
@@ -247,7 +242,7 @@ impl Shard {
         if peer.repair.waits_until.is_some_and(|until| now >= until) {
             peer.repair.stop_waiting();
         }
-        let is_due = now >= peer.repair.next_request && !peer.is_merging() && !peer.leaving;
+        let is_due = now >= peer.repair.next_request && !peer.is_merging() && !peer.pending_remove;
         let Some((leader, request)) = peer.snapshot_request().filter(|_| is_due) else { return false };
         let rate = Some(self.outlet.snapshot_io().rate() / 4).filter(|rate| *rate > 0).unwrap_or(u64::MAX);
         let limit = WAIT_MIN + Duration::from_secs(peer.meta.approximate_bytes / rate.min(SLOWEST_SNAPSHOT));
@@ -258,7 +253,7 @@ impl Shard {
     }
 
     /// Starts dropping the corrupt SSTs that hold no live data. The Raft loop applies nothing until that is done.
-    fn drop_dead_files(self: &Rc<Self>, turn: &mut Turn) {
+    fn drop_dead_files(self: &Rc<Self>, turn: &mut RaftLoop) {
         if turn.is_engine_busy() || executor::now() < self.repairs.next_drop.get() || !self.is_running() {
             return;
         }
@@ -281,7 +276,7 @@ impl Shard {
         turn.dropping = Some(numbers);
         executor::spawn_local(Class::Background, async move {
             let result = executor::blocking(Class::Background, move || engine.drop_sst_files(&dropped)).await;
-            shard.push(Input::FilesTaken(result));
+            shard.push(Input::SstOpFinished(result));
         });
     }
 
@@ -290,7 +285,7 @@ impl Shard {
             peer.repair.rewritten < *generation && file.overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key)
         };
         !self.peers.borrow().values().any(is_live)
-            && !self.arrivals.borrow().values().any(|(start, end)| file.overlaps(start, end))
+            && !self.incoming_ranges.borrow().values().any(|(start, end)| file.overlaps(start, end))
     }
 
     /// Rewrites the whole Raft CF from the shard's in-memory state.
@@ -308,7 +303,7 @@ impl Shard {
     pub(crate) fn files_dropped(&self, numbers: &[u64], result: Result<(), EngineError>) -> Result<(), ShardFailure> {
         if let Err(EngineError::NoSpace(why)) = &result {
             tracing::warn!(shard = self.id.0, %why, "failed to drop corrupt SSTs: no disk space for a flush");
-            self.repairs.next_drop.set(executor::now() + RELIST);
+            self.repairs.next_drop.set(executor::now() + RELIST_INTERVAL);
             return Ok(());
         }
         result.map_err(engine_failed)?;

@@ -16,16 +16,15 @@ use raftstore::Input as RaftInput;
 use raftstore::eraftpb::{Message, MessageType};
 
 use super::disk::DiskUsage;
-use super::lease::quiet_ticks;
+use super::lease::no_vote_ticks;
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::{Input, Shard, add};
-use super::turn::Turn;
+use super::turn::RaftLoop;
 use raftlog::RaftLog;
 
 /// Maximum senders outside the region's configuration that a peer remembers in order to respond to them.
-//RENAME STRANGERS_MAX PEER_CACHE_MAX
-const STRANGERS_MAX: usize = 16;
+const PEER_CACHE_MAX: usize = 16;
 
 /// A log read for a lagging follower.
 pub(crate) struct Fetch {
@@ -39,56 +38,49 @@ pub(crate) struct Fetch {
 #[derive(Debug, Default)]
 pub(crate) struct Contacts {
     /// Senders that the region does not list, by id: removed candidates, or peers whose addition is not applied yet.
-    //RENAME strangers peer_cache
-    strangers: BTreeMap<u64, metapb::Peer>,
+    peer_cache: BTreeMap<u64, metapb::Peer>,
     /// When each peer's last message arrived.
-    //RENAME heard last_seen
-    heard: BTreeMap<u64, base::Instant>,
+    last_seen: BTreeMap<u64, base::Instant>,
     /// The `conf_ver` for which store addresses were last prefetched.
     prefetched_conf_ver: u64,
 }
 
 impl Contacts {
-    //RENAME note record
-    fn note(&mut self, region: &metapb::Region, from: metapb::Peer) {
-        self.heard.insert(from.id, executor::now());
-        self.heard.retain(|id, _| *id == from.id || region.peers.iter().any(|peer| peer.id == *id));
+    fn record(&mut self, region: &metapb::Region, from: metapb::Peer) {
+        self.last_seen.insert(from.id, executor::now());
+        self.last_seen.retain(|id, _| *id == from.id || region.peers.iter().any(|peer| peer.id == *id));
         if region.peers.iter().any(|peer| peer.id == from.id) {
-            self.strangers.remove(&from.id);
+            self.peer_cache.remove(&from.id);
         } else {
-            if self.strangers.len() >= STRANGERS_MAX {
-                self.strangers.pop_first();
+            if self.peer_cache.len() >= PEER_CACHE_MAX {
+                self.peer_cache.pop_first();
             }
-            self.strangers.insert(from.id, from);
+            self.peer_cache.insert(from.id, from);
         }
     }
 
     /// Returns when the last message of `peer` arrived. If none has, records and returns `now`.
-    //RENAME heard_or last_seen_or
-    pub(crate) fn heard_or(&mut self, peer: u64, now: base::Instant) -> base::Instant {
-        *self.heard.entry(peer).or_insert(now)
+    pub(crate) fn last_seen_or(&mut self, peer: u64, now: base::Instant) -> base::Instant {
+        *self.last_seen.entry(peer).or_insert(now)
     }
 
     /// Returns whether a message of `peer` arrived within `limit` before `now`.
-    //RENAME heard_within seen_within
-    pub(crate) fn heard_within(&self, peer: u64, now: base::Instant, limit: std::time::Duration) -> bool {
-        self.heard.get(&peer).is_some_and(|seen| now.since(*seen) <= limit)
+    pub(crate) fn seen_within(&self, peer: u64, now: base::Instant, limit: std::time::Duration) -> bool {
+        self.last_seen.get(&peer).is_some_and(|seen| now.since(*seen) <= limit)
     }
 
     /// Resets the arrival times after a leader change.
-    //RENAME forget reset
-    pub(crate) fn forget(&mut self) {
-        self.heard.clear();
+    pub(crate) fn reset(&mut self) {
+        self.last_seen.clear();
     }
 }
 
 impl PeerState {
     /// Wraps `message` for the transport. Returns `None` if the recipient's store is unknown.
-    //RENAME letter envelope
-    pub(crate) fn letter(&self, message: &Message) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
+    pub(crate) fn envelope(&self, message: &Message) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
         let region = &self.meta.region;
         let listed = region.peers.iter().find(|peer| peer.id == message.to);
-        let to = *listed.or_else(|| self.contacts.strangers.get(&message.to))?;
+        let to = *listed.or_else(|| self.contacts.peer_cache.get(&message.to))?;
         let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         // A store without this peer needs the range to tell whether a pending split will create it.
         let range = is_vote.then(|| (region.start_key.clone(), region.end_key.clone()));
@@ -102,7 +94,7 @@ impl PeerState {
             start_key,
             end_key,
             extra_ctx: match message.msg_type() {
-                MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.claim(),
+                MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.hash_report(),
                 _ => Bytes::new(),
             },
             ..Default::default()
@@ -114,7 +106,7 @@ impl PeerState {
     pub(crate) fn snapshot_request(&self) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
         let leader = self.leader_peer()?;
         let last = self.raft.last_index();
-        self.letter(&Message {
+        self.envelope(&Message {
             msg_type: MessageType::MsgAppendResponse as i32,
             from: self.meta.peer.id,
             to: leader.id,
@@ -128,8 +120,7 @@ impl PeerState {
     }
 
     /// Builds the message that tells a removed peer to destroy itself.
-    //RENAME tombstone_letter tombstone_message
-    pub(crate) fn tombstone_letter(&self, to: metapb::Peer) -> raft_serverpb::RaftMessage {
+    pub(crate) fn tombstone_message(&self, to: metapb::Peer) -> raft_serverpb::RaftMessage {
         raft_serverpb::RaftMessage {
             region_id: self.meta.region.id,
             from_peer: Some(self.meta.peer),
@@ -143,13 +134,12 @@ impl PeerState {
 
 impl Shard {
     /// Sends messages of `peer`, immediately or after the turn's log write.
-    //RENAME post send_messages
-    pub(crate) fn post(&self, peer: &PeerState, messages: &[Message], after_log: bool, turn: &mut Turn) {
-        let envelopes = messages.iter().filter_map(|message| peer.letter(message));
-        let disk_usage = self.disk_for_letters();
+    pub(crate) fn send_messages(&self, peer: &PeerState, messages: &[Message], after_log: bool, turn: &mut RaftLoop) {
+        let envelopes = messages.iter().filter_map(|message| peer.envelope(message));
+        let disk_usage = self.wire_disk_usage();
         for (to, envelope) in envelopes {
             let envelope = raft_serverpb::RaftMessage { disk_usage, ..envelope };
-            if after_log && !self.leaves_early(&envelope) {
+            if after_log && !self.is_sent_early(&envelope) {
                 turn.after_log.push((to, envelope));
             } else {
                 add(&self.metrics.raft_sent_total, 1);
@@ -159,19 +149,17 @@ impl Shard {
     }
 
     /// Returns whether an injected bug sends this message before it is durable.
-    //RENAME leaves_early is_sent_early
-    fn leaves_early(&self, envelope: &raft_serverpb::RaftMessage) -> bool {
-        let kind = match self.config.planted {
-            Some(PlantedFault::AckBeforeSync) => MessageType::MsgAppendResponse,
-            Some(PlantedFault::VoteBeforePersist) => MessageType::MsgRequestVoteResponse,
+    fn is_sent_early(&self, envelope: &raft_serverpb::RaftMessage) -> bool {
+        let kind = match self.config.injected_bug {
+            Some(InjectedBug::AckBeforeSync) => MessageType::MsgAppendResponse,
+            Some(InjectedBug::VoteBeforePersist) => MessageType::MsgRequestVoteResponse,
             _ => return false,
         };
         Message::decode(envelope.message.clone()).is_ok_and(|message| message.msg_type() == kind)
     }
 
     /// Sends the messages and vote replies that waited for the log write.
-    //RENAME post_promises send_persisted_messages
-    pub(crate) fn post_promises(&self, turn: &mut Turn) {
+    pub(crate) fn send_persisted_messages(&self, turn: &mut RaftLoop) {
         for (to, envelope) in turn.after_log.drain(..) {
             add(&self.metrics.raft_sent_total, 1);
             self.outlet.send_raft(to, envelope);
@@ -183,7 +171,7 @@ impl Shard {
     }
 
     /// Handles an incoming Raft message. One for another peer id is dropped, or shows that the local peer is stale.
-    pub(crate) fn step_raft(&self, envelope: &raft_serverpb::RaftMessage, turn: &mut Turn) {
+    pub(crate) fn step_raft(&self, envelope: &raft_serverpb::RaftMessage, turn: &mut RaftLoop) {
         let region = RegionId(envelope.region_id);
         let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return };
         let mut peers = self.peers.borrow_mut();
@@ -191,31 +179,31 @@ impl Shard {
         let own = peer.meta.peer;
         let conf_ver = envelope.region_epoch.as_ref().map_or(0, |epoch| epoch.conf_ver);
         // A shard with a corrupt log cannot log a peer's destruction until the corruption is accepted.
-        if to.store_id != self.store.0 || (peer.phase == Phase::Damaged && self.is_damaged) {
+        if to.store_id != self.store.0 || (peer.phase == Phase::Corrupt && self.is_log_corrupt) {
             return;
         }
         if let Some(target) = &envelope.merge_target {
             if to.id == own.id {
-                self.outlet.left_behind(self.id, region, PeerId(own.id), target.clone());
+                self.outlet.merged_remotely(self.id, region, PeerId(own.id), target.clone());
             }
             return;
         }
         // The sender knows a newer peer on this store, or that this one was removed. Both need a conf change, which a
         // sole voter would have committed itself. It ignores the claim unless it is broken and may have lost it.
         let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
-        if is_superseded && self.config.is_planted(PlantedFault::StalePeerStays) {
+        if is_superseded && self.config.is_injected(InjectedBug::StalePeerStays) {
             return;
         }
         if is_superseded && conf_ver > peer.meta.conf_ver() && (peer.is_broken() || !peer.raft.is_sole_voter()) {
             tracing::info!(%region, peer = own.id, "peer was removed from its region, destroying it");
-            self.push(Input::Leave { region, peer: PeerId(own.id) });
+            self.push(Input::RemovePeer { region, peer: PeerId(own.id) });
             return;
         }
         if to.id != own.id || envelope.is_tombstone {
             return;
         }
         if envelope.message.is_empty() {
-            return self.step_away(peer, from, &envelope.extra_ctx);
+            return self.step_permit(peer, from, &envelope.extra_ctx);
         }
         let Ok(message) = Message::decode(envelope.message.clone()) else {
             tracing::warn!(%region, "failed to decode a Raft message");
@@ -224,8 +212,8 @@ impl Shard {
         let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         let is_listed = peer.meta.region.peers.iter().any(|other| other.id == from.id);
         if is_vote && !is_listed && conf_ver < peer.meta.conf_ver() {
-            if peer.members_durable && peer.meta.peer.role() != metapb::PeerRole::Learner {
-                self.outlet.send_raft(StoreId(from.store_id), peer.tombstone_letter(from));
+            if peer.conf_change_durable && peer.meta.peer.role() != metapb::PeerRole::Learner {
+                self.outlet.send_raft(StoreId(from.store_id), peer.tombstone_message(from));
             }
             return;
         }
@@ -236,10 +224,10 @@ impl Shard {
         }
         let is_from_leader = matches!(message.msg_type(), MessageType::MsgHeartbeat | MessageType::MsgAppend);
         if is_from_leader && message.term >= peer.term {
-            peer.led_at = executor::now();
+            peer.leader_seen_at = executor::now();
         }
         add(&self.metrics.raft_received_total, 1);
-        self.note_disk(StoreId(from.store_id), envelope.disk_usage());
+        self.record_disk_usage(StoreId(from.store_id), envelope.disk_usage());
         if message.msg_type() == MessageType::MsgAppend
             && !message.entries.is_empty()
             && self.outlet.disk() == DiskUsage::Exhausted
@@ -248,7 +236,7 @@ impl Shard {
             add(&self.metrics.disk_refused_total, 1);
             return;
         }
-        peer.contacts.note(&peer.meta.region, from);
+        peer.contacts.record(&peer.meta.region, from);
         self.prefetch_addresses(peer);
         if message.msg_type() == MessageType::MsgAppend
             && message.term == peer.term
@@ -263,15 +251,15 @@ impl Shard {
         }
         if message.msg_type() == MessageType::MsgTransferLeader {
             // The transfer must revoke the lease first.
-            self.push(Input::Transfer { region, to: PeerId(from.id) });
+            self.push(Input::TransferLeader { region, to: PeerId(from.id) });
             return;
         }
         // A message of an earlier term carries an outdated apply hash, so it goes straight to Raft.
         let should_step = match message.msg_type() {
             _ if message.term < peer.term => true,
-            MessageType::MsgHeartbeat => self.agrees(peer, from.id, &envelope.extra_ctx),
-            MessageType::MsgHeartbeatResponse => self.is_backed(peer, from.id, &envelope.extra_ctx),
-            _ if is_vote => executor::now() >= peer.quiet_until || raftstore::is_transfer(&message),
+            MessageType::MsgHeartbeat => self.check_leader_hash(peer, from.id, &envelope.extra_ctx),
+            MessageType::MsgHeartbeatResponse => self.check_follower_hash(peer, from.id, &envelope.extra_ctx),
+            _ if is_vote => executor::now() >= peer.no_vote_until || raftstore::is_transfer(&message),
             _ => true,
         };
         if !should_step {
@@ -294,16 +282,15 @@ impl Shard {
     /// Schedules a migrated former leader to request its leadership back once it may vote again.
     pub(crate) fn step_reclaim(&self, region: RegionId) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region).filter(|peer| !peer.raft.is_sole_voter()) {
-            peer.reclaims_in = quiet_ticks(&self.config) + 2;
+            peer.reclaim_ticks = no_vote_ticks(&self.config) + 2;
         }
     }
 
     /// Counts down `reclaim_ticks`, and requests a leader transfer at zero.
-    //RENAME reclaim tick_reclaim
-    pub(crate) fn reclaim(&self, peer: &mut PeerState) {
-        peer.reclaims_in -= 1;
+    pub(crate) fn tick_reclaim(&self, peer: &mut PeerState) {
+        peer.reclaim_ticks -= 1;
         let leader = peer.leader_peer().filter(|leader| leader.id != peer.meta.peer.id);
-        let (Some(leader), 0) = (leader, peer.reclaims_in) else { return };
+        let (Some(leader), 0) = (leader, peer.reclaim_ticks) else { return };
         let message = Message {
             msg_type: MessageType::MsgTransferLeader as i32,
             from: peer.meta.peer.id,
@@ -311,13 +298,13 @@ impl Shard {
             term: peer.term,
             ..Message::default()
         };
-        if let Some((to, envelope)) = peer.letter(&message) {
+        if let Some((to, envelope)) = peer.envelope(&message) {
             self.outlet.send_raft(to, envelope);
         }
     }
 
     /// Starts the log reads for lagging followers. They run concurrently with the Raft loop.
-    pub(crate) fn fetch(self: &Rc<Self>, turn: &mut Turn, log: &Rc<RaftLog>) {
+    pub(crate) fn fetch(self: &Rc<Self>, turn: &mut RaftLoop, log: &Rc<RaftLog>) {
         for fetch in turn.fetches.drain(..) {
             let (shard, log) = (self.clone(), log.clone());
             executor::spawn_local(executor::Class::Raft, async move {
@@ -335,7 +322,7 @@ impl Shard {
         region: RegionId,
         low: u64,
         entries: Option<Vec<raftlog::LogEntry>>,
-        turn: &mut Turn,
+        turn: &mut RaftLoop,
     ) {
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
@@ -352,8 +339,7 @@ impl Shard {
 }
 
 /// Builds the response that tells a peer that its region has merged into `target`, given in its pre-merge state.
-//RENAME answer_merged merged_response
-pub fn answer_merged(envelope: &raft_serverpb::RaftMessage, target: &metapb::Region) -> raft_serverpb::RaftMessage {
+pub fn merged_response(envelope: &raft_serverpb::RaftMessage, target: &metapb::Region) -> raft_serverpb::RaftMessage {
     raft_serverpb::RaftMessage {
         region_id: envelope.region_id,
         from_peer: envelope.to_peer,

@@ -16,18 +16,16 @@ use mvcc::Cf;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, Weighter};
 
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::{RegionRead, Shard, add};
 use engine::{BatchOp, EncodedBatch, WriteError, WriteMode};
 
 /// Longer values are not cached, because copying one takes as long as the lookup.
 const VALUE_BYTES_MAX: usize = 16 << 10;
 /// When the cache is nearly full, one in this many misses is admitted.
-//RENAME KEPT_ONE_IN ADMIT_ONE_IN
-const KEPT_ONE_IN: u64 = 4;
+const ADMIT_ONE_IN: u64 = 4;
 /// Overhead per row: an allocation and a cache slot.
-//RENAME ROW_BYTES ROW_OVERHEAD_BYTES
-const ROW_BYTES: usize = 192;
+const ROW_OVERHEAD_BYTES: usize = 192;
 /// Length of a versioned key's timestamp suffix.
 const VERSION_BYTES: usize = 8;
 
@@ -50,30 +48,27 @@ pub struct Row<B = Bytes> {
 }
 
 /// The row cache of one shard.
-//RENAME Rows RowCache
-pub(crate) struct Rows {
-    cache: Cache<Name, Entry, Weight, Seeded, DefaultLifecycle<Name, Entry>>,
+pub(crate) struct RowCache {
+    cache: Cache<CacheKey, Entry, Weight, SeededState, DefaultLifecycle<CacheKey, Entry>>,
     /// The engine sequence number at which the rows are valid.
     sequence: u64,
     /// Rows of earlier generations are invalid, and are evicted over time.
-    //RENAME era generation
-    era: u64,
+    generation: u64,
     versioned_raw_keys: bool,
 }
 
 struct Entry {
-    //RENAME era generation
-    era: u64,
+    generation: u64,
     time: u64,
     /// The key and then the value, shared with the [`CacheKey`], so a key comparison also prefetches the value.
     pair: Rc<[u8]>,
 }
 
-impl Rows {
+impl RowCache {
     /// Creates a cache of about `bytes_max`; 0 disables it. Eviction is deterministic for a given `seed`.
-    pub(crate) fn new(bytes_max: u64, versioned_raw_keys: bool, seed: u64) -> Rows {
-        let cache = Cache::with(bytes_max, Weight, Seeded(seed), DefaultLifecycle::default());
-        Rows { cache, sequence: 0, era: 0, versioned_raw_keys }
+    pub(crate) fn new(bytes_max: u64, versioned_raw_keys: bool, seed: u64) -> RowCache {
+        let cache = Cache::with(bytes_max, Weight, SeededState(seed), DefaultLifecycle::default());
+        RowCache { cache, sequence: 0, generation: 0, versioned_raw_keys }
     }
 
     /// Returns the memory in use, including invalidated rows.
@@ -82,37 +77,33 @@ impl Rows {
     }
 
     /// Returns whether every miss is admitted. The last eighth of the capacity is reserved for frequently read keys.
-    //RENAME has_room has_space
-    fn has_room(&self) -> bool {
+    fn has_space(&self) -> bool {
         self.bytes() < self.cache.capacity() / 8 * 7
     }
 
-    //RENAME find get
-    fn find(&self, sequence: u64, kind: KeyKind, key: &[u8]) -> Option<Row<&[u8]>> {
+    fn get(&self, sequence: u64, kind: KeyKind, key: &[u8]) -> Option<Row<&[u8]>> {
         if sequence != self.sequence {
             return None;
         }
-        let entry = self.cache.get(&Wanted { kind, key }).filter(|entry| entry.era == self.era)?;
+        let entry = self.cache.get(&KeyRef { kind, key }).filter(|entry| entry.generation == self.generation)?;
         Some(Row { value: &entry.pair[key.len()..], time: entry.time })
     }
 
-    //RENAME keep insert
-    fn keep(&mut self, sequence: u64, kind: KeyKind, key: &[u8], row: &Row) {
+    fn insert(&mut self, sequence: u64, kind: KeyKind, key: &[u8], row: &Row) {
         if sequence < self.sequence || row.value.len() > VALUE_BYTES_MAX || self.cache.capacity() == 0 {
             return;
         }
         if sequence > self.sequence {
-            self.written(0, sequence);
+            self.advance(0, sequence);
         }
         // Copy the value, because it may pin a block of the engine's block cache.
         let pair: Rc<[u8]> = [key, &row.value].concat().into();
-        let cache_key = Name { kind, key_len: key.len() as u32, pair: pair.clone() };
-        self.cache.insert(cache_key, Entry { era: self.era, time: row.time, pair });
+        let cache_key = CacheKey { kind, key_len: key.len() as u32, pair: pair.clone() };
+        self.cache.insert(cache_key, Entry { generation: self.generation, time: row.time, pair });
     }
 
     /// Removes the rows that `batch` is about to change.
-    //RENAME forget invalidate
-    fn forget(&mut self, batch: &EncodedBatch) {
+    fn invalidate(&mut self, batch: &EncodedBatch) {
         if self.cache.is_empty() {
             return;
         }
@@ -121,7 +112,7 @@ impl Rows {
                 BatchOp::Put(cf, key, _) | BatchOp::Delete(cf, key) => (cf, key),
                 BatchOp::DeleteRange(Cf::Raft, ..) => continue,
                 BatchOp::DeleteRange(..) => {
-                    self.era += 1;
+                    self.generation += 1;
                     return;
                 }
             };
@@ -133,15 +124,14 @@ impl Rows {
                 Cf::Write => (KeyKind::Txn, without_version(key)),
                 Cf::Raft => continue,
             };
-            self.cache.remove(&Wanted { kind, key });
+            self.cache.remove(&KeyRef { kind, key });
         }
     }
 
     /// Advances to `sequence` after `count` invalidated changes. Any other change in between invalidates all rows.
-    //RENAME written advance
-    fn written(&mut self, count: u64, sequence: u64) {
+    fn advance(&mut self, count: u64, sequence: u64) {
         if self.sequence + count != sequence {
-            self.era += 1;
+            self.generation += 1;
         }
         self.sequence = sequence;
     }
@@ -171,20 +161,19 @@ impl Shard {
         take: impl FnOnce(Row<&[u8]>) -> T,
     ) -> Option<T> {
         let sequence = Some(read.snapshot.sequence()).filter(|_| read.shard == self.id)?;
-        let taken = take(self.rows.borrow().find(sequence, kind, key)?);
+        let taken = take(self.rows.borrow().get(sequence, kind, key)?);
         add(&self.metrics.row_hits_total, 1);
         Some(taken)
     }
 
     /// Caches a row that `read` found in the engine. A nearly full cache admits only a sample, which keeps one-off
     /// reads cheap and still admits hot keys soon.
-    //RENAME keep_row cache_row
-    pub fn keep_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row) {
+    pub fn cache_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row) {
         add(&self.metrics.row_misses_total, 1);
         let mut rows = self.rows.borrow_mut();
-        let is_admitted = rows.has_room() || self.metrics.row_misses_total.get().is_multiple_of(KEPT_ONE_IN);
+        let is_admitted = rows.has_space() || self.metrics.row_misses_total.get().is_multiple_of(ADMIT_ONE_IN);
         if read.shard == self.id && is_admitted {
-            rows.keep(read.snapshot.sequence(), kind, key, row);
+            rows.insert(read.snapshot.sequence(), kind, key, row);
         }
     }
 
@@ -195,89 +184,84 @@ impl Shard {
     pub(crate) fn write_now(&self, batch: EncodedBatch) -> Result<(), WriteError> {
         let count = batch.count() as u64;
         let mut rows = self.rows.borrow_mut();
-        if !self.config.is_planted(PlantedFault::RowsKeepOld) {
-            rows.forget(&batch);
+        if !self.config.is_injected(InjectedBug::RowsKeepOld) {
+            rows.invalidate(&batch);
         }
         self.engine.write(batch, WriteMode::Core)?;
-        rows.written(count, self.engine.last_sequence());
+        rows.advance(count, self.engine.last_sequence());
         Ok(())
     }
 }
 
-//RENAME Name CacheKey
-struct Name {
+struct CacheKey {
     kind: KeyKind,
     key_len: u32,
     pair: Rc<[u8]>,
 }
 
 /// A borrowed [`CacheKey`] for lookups.
-//RENAME Wanted KeyRef
-struct Wanted<'a> {
+struct KeyRef<'a> {
     kind: KeyKind,
     key: &'a [u8],
 }
 
-impl Name {
-    //RENAME wanted key_ref
-    fn wanted(&self) -> Wanted<'_> {
-        Wanted { kind: self.kind, key: &self.pair[..self.key_len as usize] }
+impl CacheKey {
+    fn key_ref(&self) -> KeyRef<'_> {
+        KeyRef { kind: self.kind, key: &self.pair[..self.key_len as usize] }
     }
 }
 
-impl Hash for Wanted<'_> {
+impl Hash for KeyRef<'_> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u8(self.kind as u8);
         state.write(self.key);
     }
 }
 
-impl Hash for Name {
+impl Hash for CacheKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.wanted().hash(state);
+        self.key_ref().hash(state);
     }
 }
 
-impl PartialEq for Name {
-    fn eq(&self, other: &Name) -> bool {
-        self.wanted().equivalent(other)
+impl PartialEq for CacheKey {
+    fn eq(&self, other: &CacheKey) -> bool {
+        self.key_ref().equivalent(other)
     }
 }
 
-impl Eq for Name {}
+impl Eq for CacheKey {}
 
-impl Equivalent<Name> for Wanted<'_> {
-    fn equivalent(&self, name: &Name) -> bool {
-        self.kind == name.kind && self.key == name.wanted().key
+impl Equivalent<CacheKey> for KeyRef<'_> {
+    fn equivalent(&self, name: &CacheKey) -> bool {
+        self.kind == name.kind && self.key == name.key_ref().key
     }
 }
 
 #[derive(Clone)]
 struct Weight;
 
-impl Weighter<Name, Entry> for Weight {
-    fn weight(&self, _: &Name, entry: &Entry) -> u64 {
-        (entry.pair.len() + ROW_BYTES) as u64
+impl Weighter<CacheKey, Entry> for Weight {
+    fn weight(&self, _: &CacheKey, entry: &Entry) -> u64 {
+        (entry.pair.len() + ROW_OVERHEAD_BYTES) as u64
     }
 }
 
 /// A seeded hasher. The standard one differs between processes, which would make eviction nondeterministic.
 #[derive(Clone)]
-//RENAME Seeded SeededState
-struct Seeded(u64);
+struct SeededState(u64);
 
-impl BuildHasher for Seeded {
-    type Hasher = Folding;
+impl BuildHasher for SeededState {
+    type Hasher = FoldHasher;
 
-    fn build_hasher(&self) -> Folding {
-        Folding(self.0)
+    fn build_hasher(&self) -> FoldHasher {
+        FoldHasher(self.0)
     }
 }
 
-//RENAME Folding FoldHasher
-struct Folding(u64);
+struct FoldHasher(u64);
 
-impl Hasher for Folding {
+impl Hasher for FoldHasher {
     fn write(&mut self, bytes: &[u8]) {
         self.0 = hash::fold_bytes(self.0, bytes);
     }
@@ -301,29 +285,29 @@ mod tests {
     }
 
     /// Returns a cache with rows `a` and `b` of both kinds, at sequence number 10.
-    fn filled() -> Rows {
-        let mut rows = Rows::new(1 << 20, false, 1);
+    fn filled() -> RowCache {
+        let mut rows = RowCache::new(1 << 20, false, 1);
         for kind in [KeyKind::Raw, KeyKind::Txn] {
-            rows.keep(10, kind, b"a", &row("one"));
-            rows.keep(10, kind, b"b", &row("two"));
+            rows.insert(10, kind, b"a", &row("one"));
+            rows.insert(10, kind, b"b", &row("two"));
         }
         rows
     }
 
-    fn found(rows: &Rows, sequence: u64) -> [bool; 4] {
+    fn found(rows: &RowCache, sequence: u64) -> [bool; 4] {
         [(KeyKind::Raw, b"a"), (KeyKind::Raw, b"b"), (KeyKind::Txn, b"a"), (KeyKind::Txn, b"b")]
-            .map(|(kind, key)| rows.find(sequence, kind, key).is_some())
+            .map(|(kind, key)| rows.get(sequence, kind, key).is_some())
     }
 
-    fn write(rows: &mut Rows, batch: &EncodedBatch, sequence: u64) {
-        rows.forget(batch);
-        rows.written(batch.count() as u64, sequence);
+    fn write(rows: &mut RowCache, batch: &EncodedBatch, sequence: u64) {
+        rows.invalidate(batch);
+        rows.advance(batch.count() as u64, sequence);
     }
 
     #[test]
     fn reads_at_another_sequence_number_miss() {
         let rows = filled();
-        assert_eq!(rows.find(10, KeyKind::Raw, b"a"), Some(Row { value: &b"one"[..], time: 0 }));
+        assert_eq!(rows.get(10, KeyKind::Raw, b"a"), Some(Row { value: &b"one"[..], time: 0 }));
         assert_eq!((found(&rows, 9), found(&rows, 10), found(&rows, 11)), ([false; 4], [true; 4], [false; 4]));
     }
 
@@ -344,12 +328,12 @@ mod tests {
 
     #[test]
     fn raw_keys_may_have_versions() {
-        let mut rows = Rows::new(1 << 20, true, 1);
-        rows.keep(1, KeyKind::Raw, b"a", &row("one"));
+        let mut rows = RowCache::new(1 << 20, true, 1);
+        rows.insert(1, KeyKind::Raw, b"a", &row("one"));
         let mut batch = EncodedBatch::new();
         batch.put_data(Cf::Default, b"a12345678", b"two");
         write(&mut rows, &batch, 2);
-        assert_eq!(rows.find(2, KeyKind::Raw, b"a"), None);
+        assert_eq!(rows.get(2, KeyKind::Raw, b"a"), None);
     }
 
     #[test]
@@ -361,9 +345,9 @@ mod tests {
         assert_eq!(found(&rows, 12), [false; 4]);
 
         let mut rows = filled();
-        rows.keep(12, KeyKind::Raw, b"c", &row("three"));
+        rows.insert(12, KeyKind::Raw, b"c", &row("three"));
         assert_eq!(found(&rows, 12), [false; 4]);
-        assert!(rows.find(12, KeyKind::Raw, b"c").is_some());
+        assert!(rows.get(12, KeyKind::Raw, b"c").is_some());
 
         let mut rows = filled();
         batch.clear();
@@ -378,21 +362,21 @@ mod tests {
         let mut batch = EncodedBatch::new();
         batch.put_data(Cf::Default, b"a", b"three");
         write(&mut rows, &batch, 11);
-        rows.keep(10, KeyKind::Raw, b"a", &row("one"));
-        assert_eq!(rows.find(11, KeyKind::Raw, b"a"), None);
+        rows.insert(10, KeyKind::Raw, b"a", &row("one"));
+        assert_eq!(rows.get(11, KeyKind::Raw, b"a"), None);
     }
 
     #[test]
     fn memory_is_bounded() {
-        let mut rows = Rows::new(10_000, false, 1);
-        assert!(rows.has_room());
+        let mut rows = RowCache::new(10_000, false, 1);
+        assert!(rows.has_space());
         for key in 0..1000_u32 {
-            rows.keep(1, KeyKind::Raw, &key.to_be_bytes(), &row("value"));
+            rows.insert(1, KeyKind::Raw, &key.to_be_bytes(), &row("value"));
         }
         assert!((1000..=10_000).contains(&rows.bytes()), "{}", rows.bytes());
-        assert!(!rows.has_room());
-        let mut none = Rows::new(0, false, 1);
-        none.keep(1, KeyKind::Raw, b"a", &row("one"));
-        assert_eq!((none.bytes(), none.find(1, KeyKind::Raw, b"a")), (0, None));
+        assert!(!rows.has_space());
+        let mut none = RowCache::new(0, false, 1);
+        none.insert(1, KeyKind::Raw, b"a", &row("one"));
+        assert_eq!((none.bytes(), none.get(1, KeyKind::Raw, b"a")), (0, None));
     }
 }

@@ -25,30 +25,30 @@ use proto::rpc::LocalFuture;
 use proto::{kvrpcpb, metapb, raft_cmdpb, raft_serverpb};
 use raftstore::command;
 
-use super::absent::AbsentVote;
+use super::absent::UninitializedVote;
 use super::apply::check_changes;
 use super::config::ShardConfig;
 use super::directory::{Tombstone, Tombstones};
 use super::disk::{DiskUsage, FullStores};
 use super::error::RegionError;
 use super::flow_control::{FlowControl, StorageGauge};
-use super::gc::Collector;
+use super::gc::GcWorker;
 use super::latches::Latches;
 use super::lease::ReadReply;
 use super::lifecycle::{Departure, EventReply};
 use super::mail::{PeerView, RegionReport, ShardDescription};
 use super::maintenance::Maintenance;
 use super::meta::PeerMeta;
-use super::peer::{Done, PeerState, Phase, check_store};
-use super::planted::PlantedFault;
-use super::proposal::{Body, Replies, Reply, Retry};
-use super::records::{ApplyingRecord, HomeRecord};
+use super::peer::{PeerState, Phase, WriteResponse, check_store};
+use super::planted::InjectedBug;
+use super::proposal::{Proposal, Replies, Reply, Retry};
+use super::records::{ApplyingRecord, PeerRecord};
 use super::repair::Repairs;
-use super::rows::Rows;
+use super::rows::RowCache;
 use super::split::Measured;
-use super::standing::Bystanders;
-use super::work::RegionWork;
-use engine::{Engine, EngineError, EngineSnapshot, Garbage};
+use super::standing::RegionWatchers;
+use super::work::RegionLoad;
+use engine::{Engine, EngineError, EngineSnapshot, GcContext};
 use raftlog::{HardState, LogEntry};
 
 /// Inbox length at which appends are dropped; other Raft messages are dropped at twice this length.
@@ -70,8 +70,7 @@ pub trait Outlet {
     /// The shard has failed. The process must exit without acknowledging anything more.
     fn failed(&self, shard: ShardId, why: String);
     /// A local peer has won an election.
-    //RENAME leads became_leader
-    fn leads(&self, _region: RegionId, _peer: PeerId, _term: u64) {}
+    fn became_leader(&self, _region: RegionId, _peer: PeerId, _term: u64) {}
     /// Sends a Raft message to another store. The message may be lost.
     fn send_raft(&self, _to: StoreId, _message: raft_serverpb::RaftMessage) {}
     /// Returns a channel to `store` for small RPCs, or `None` if the store is unknown.
@@ -111,22 +110,17 @@ pub trait Outlet {
     /// The shard's Raft log has stalled, or has recovered from a stall.
     fn stalled(&self, _is_stalled: bool) {}
     /// A new leader has applied an entry of its term and is about to serve requests.
-    //RENAME begins_to_lead leader_ready
-    fn begins_to_lead(&self, _region: RegionId) {}
+    fn leader_ready(&self, _region: RegionId) {}
     /// A peer has had no leader for a long time.
     fn leaderless(&self, _shard: ShardId, _peer: PeerView) {}
     /// Asks the node to put a merge's source on its target's shard. `version` is the target's at PrepareMerge.
-    //RENAME bring_together colocate
-    fn bring_together(&self, _source: RegionId, _target: RegionId, _version: u64) {}
+    fn colocate(&self, _source: RegionId, _target: RegionId, _version: u64) {}
     /// A remote peer reports that `region` has merged into `target`, which is given in its pre-merge state.
-    //RENAME left_behind merged_remotely
-    fn left_behind(&self, _shard: ShardId, _region: RegionId, _peer: PeerId, _target: metapb::Region) {}
+    fn merged_remotely(&self, _shard: ShardId, _region: RegionId, _peer: PeerId, _target: metapb::Region) {}
     /// A merge step has changed a region's range or version.
-    //RENAME reranged range_changed
-    fn reranged(&self, _shard: ShardId, _region: metapb::Region, _bytes: u64) {}
+    fn range_changed(&self, _shard: ShardId, _region: metapb::Region, _bytes: u64) {}
     /// A peer was destroyed durably.
-    //RENAME ended peer_destroyed
-    fn ended(&self, _shard: ShardId, _region: RegionId, _tombstone: Tombstone) {}
+    fn peer_destroyed(&self, _shard: ShardId, _region: RegionId, _tombstone: Tombstone) {}
 }
 
 /// A point-in-time view of a region for one read.
@@ -138,7 +132,7 @@ pub struct RegionRead {
     /// The engine snapshot.
     pub snapshot: EngineSnapshot,
     /// The engine's GC state.
-    pub garbage: Arc<Garbage>,
+    pub garbage: Arc<GcContext>,
     /// Index of the last entry that the snapshot contains.
     pub applied_index: u64,
     /// The peer's term when the view was taken.
@@ -148,37 +142,34 @@ pub struct RegionRead {
 }
 
 /// A write whose entries are proposed and not yet applied.
-//RENAME Writing PendingWrite
-pub struct Writing {
-    //RENAME answers receivers
-    answers: Vec<oneshot::Receiver<Result<Done, RegionError>>>,
+pub struct PendingWrite {
+    receivers: Vec<oneshot::Receiver<Result<WriteResponse, RegionError>>>,
     /// The error that kept the rest of the write from being proposed.
     refused: Option<RegionError>,
 }
 
-impl Writing {
+impl PendingWrite {
     /// Waits until all entries are applied.
     ///
     /// # Errors
     /// The first error if no entry was applied; [`RegionError::Undetermined`] if some may have been.
-    //RENAME done wait
-    pub async fn done(self) -> Result<Done, RegionError> {
-        let mut results = Vec::with_capacity(self.answers.len() + 1);
-        for receiver in self.answers {
+    pub async fn wait(self) -> Result<WriteResponse, RegionError> {
+        let mut results = Vec::with_capacity(self.receivers.len() + 1);
+        for receiver in self.receivers {
             results.push(receiver.await.unwrap_or(Err(RegionError::Undetermined)));
         }
         results.extend(self.refused.map(Err));
-        together(results)
+        combine_results(results)
     }
 }
 
 /// Combines the results of a write's entries. A partial write is undetermined: any other error lets the client or
 /// another core retry, which would apply some entries twice.
-//RENAME together combine_results
-fn together(results: Vec<Result<Done, RegionError>>) -> Result<Done, RegionError> {
-    let may_be_applied = |result: &Result<Done, RegionError>| matches!(result, Ok(_) | Err(RegionError::Undetermined));
+fn combine_results(results: Vec<Result<WriteResponse, RegionError>>) -> Result<WriteResponse, RegionError> {
+    let may_be_applied =
+        |result: &Result<WriteResponse, RegionError>| matches!(result, Ok(_) | Err(RegionError::Undetermined));
     let is_undetermined = results.iter().any(may_be_applied);
-    let mut done = Done::default();
+    let mut done = WriteResponse::default();
     for result in results {
         done = result.map_err(|error| if is_undetermined { RegionError::Undetermined } else { error })?;
     }
@@ -275,26 +266,22 @@ pub(crate) fn add(cell: &Cell<u64>, by: u64) {
 pub(crate) enum Input {
     Propose {
         region: RegionId,
-        body: Body,
+        body: Proposal,
         replies: Replies,
     },
     /// Replies once Raft has accepted or rejected all earlier proposals.
-    //RENAME Taken Barrier
-    Taken {
+    Barrier {
         reply: oneshot::Sender<()>,
     },
     Tick,
     /// Lets a peer serve. It campaigns if it is the sole voter.
-    //RENAME Campaign Activate
-    Campaign(RegionId),
+    Activate(RegionId),
     /// Like `Activate`, but always campaigns, as the child of a split does if its parent is the leader.
-    //RENAME Lead ForceCampaign
-    Lead(RegionId),
+    ForceCampaign(RegionId),
     Raft(Box<raft_serverpb::RaftMessage>),
     /// Persists the vote of an uninitialized peer.
-    //RENAME NoteVote RecordVote
-    NoteVote {
-        vote: AbsentVote,
+    RecordVote {
+        vote: UninitializedVote,
         reply: oneshot::Sender<bool>,
     },
     Fetched {
@@ -310,8 +297,7 @@ pub(crate) enum Input {
         region: RegionId,
         reply: ReadReply,
     },
-    //RENAME Transfer TransferLeader
-    Transfer {
+    TransferLeader {
         region: RegionId,
         to: PeerId,
     },
@@ -323,8 +309,7 @@ pub(crate) enum Input {
         peer: PeerId,
     },
     /// Destroys a peer that was removed from its region.
-    //RENAME Leave RemovePeer
-    Leave {
+    RemovePeer {
         region: RegionId,
         peer: PeerId,
     },
@@ -335,34 +320,27 @@ pub(crate) enum Input {
     /// Resumes a peer whose migration was cancelled or postponed.
     Unfreeze(RegionId),
     /// Starts recording a region's writes, so that its data can be pre-copied while it serves.
-    //RENAME CopyAhead Precopy
-    CopyAhead {
+    Precopy {
         region: RegionId,
         reply: oneshot::Sender<Option<Arc<metapb::Region>>>,
     },
     /// Checks the progress of a merge source that has applied PrepareMerge.
-    //RENAME LookAtMerge CheckMerge
-    LookAtMerge(RegionId),
+    CheckMerge(RegionId),
     /// A merge step that was proposed for this source has finished.
-    //RENAME MergeTried MergeStepFinished
-    MergeTried(RegionId),
+    MergeStepFinished(RegionId),
     /// Schedules a peer that was the leader before its migration to request the leadership back.
-    //RENAME Reclaim ReclaimLeadership
-    Reclaim(RegionId),
+    ReclaimLeadership(RegionId),
     Create {
         region: Box<metapb::Region>,
         reply: oneshot::Sender<Result<(), RegionError>>,
     },
     Install {
-        //RENAME home record
-        home: Box<HomeRecord>,
+        record: Box<PeerRecord>,
         tail: Vec<LogEntry>,
-        //RENAME led_at leader_seen_at
-        led_at: Instant,
+        leader_seen_at: Instant,
         reply: oneshot::Sender<Result<(), RegionError>>,
     },
-    //RENAME End MigrateOut
-    End {
+    MigrateOut {
         region: RegionId,
         reply: oneshot::Sender<Result<(), RegionError>>,
     },
@@ -385,8 +363,7 @@ pub(crate) enum Input {
     /// A flush has finished. Carries the total size of the engine's SSTs.
     Flushed(Result<u64, EngineError>),
     /// The engine has ingested a peer's SSTs, or has dropped corrupt ones.
-    //RENAME FilesTaken SstOpFinished
-    FilesTaken(Result<(), EngineError>),
+    SstOpFinished(Result<(), EngineError>),
     Flush {
         reply: oneshot::Sender<()>,
     },
@@ -402,21 +379,20 @@ impl Input {
             self,
             Input::Create { .. }
                 | Input::Install { .. }
-                | Input::End { .. }
+                | Input::MigrateOut { .. }
                 | Input::Destroy { .. }
-                | Input::Leave { .. }
+                | Input::RemovePeer { .. }
                 | Input::Ingest { .. }
         )
     }
 }
 
 /// Returns the last queued write to `region`, provided that only writes to other regions follow it.
-fn last_write(inbox: &mut VecDeque<Input>, region: RegionId) -> Option<(&mut Body, &mut Replies)> {
+fn last_write(inbox: &mut VecDeque<Input>, region: RegionId) -> Option<(&mut Proposal, &mut Replies)> {
     /// With more active regions than this, few writes of a turn share a region.
-    //RENAME LOOKS_BACK LOOKBACK_MAX
-    const LOOKS_BACK: usize = 32;
-    let mut writes = inbox.iter_mut().rev().take(LOOKS_BACK).map_while(|input| match input {
-        Input::Propose { region, body: body @ Body::Write { .. }, replies } => Some((*region, body, replies)),
+    const LOOKBACK_MAX: usize = 32;
+    let mut writes = inbox.iter_mut().rev().take(LOOKBACK_MAX).map_while(|input| match input {
+        Input::Propose { region, body: body @ Proposal::Write { .. }, replies } => Some((*region, body, replies)),
         _ => None,
     });
     writes.find(|(target, ..)| *target == region).map(|(_, body, replies)| (body, replies))
@@ -440,41 +416,33 @@ pub struct Shard {
     /// The highest destroyed peer of each region.
     pub(crate) tombstones: RefCell<Tombstones>,
     /// Key ranges reserved for incoming migrations.
-    //RENAME arrivals incoming_ranges
-    pub(crate) arrivals: RefCell<BTreeMap<RegionId, (Bytes, Bytes)>>,
+    pub(crate) incoming_ranges: RefCell<BTreeMap<RegionId, (Bytes, Bytes)>>,
     /// Other stores whose Raft messages report a full disk.
     pub(crate) full_stores: RefCell<FullStores>,
     pub(crate) inbox: RefCell<VecDeque<Input>>,
     pub(crate) inbox_bytes: Cell<usize>,
-    pub(crate) rows: RefCell<Rows>,
+    pub(crate) rows: RefCell<RowCache>,
     /// The engine snapshot of the last read.
-    //RENAME held cached_snapshot
-    pub(crate) held: RefCell<Option<EngineSnapshot>>,
+    pub(crate) cached_snapshot: RefCell<Option<EngineSnapshot>>,
     /// The engine is ingesting SSTs, and refuses writes during each ingestion.
-    //RENAME takes_files is_ingesting
-    pub(crate) takes_files: Cell<bool>,
+    pub(crate) is_ingesting: Cell<bool>,
     pub(crate) wake: executor::Notify,
     /// The interface to the shard's core.
     pub outlet: Rc<dyn Outlet>,
-    //RENAME collector gc_worker
-    pub(crate) collector: Collector,
+    pub(crate) gc_worker: GcWorker,
     pub(crate) maintenance: Maintenance,
     pub(crate) flow: FlowControl,
     pub(crate) repairs: Repairs,
     /// Ends the scrub's pause when the shard has finished.
     pub(crate) scrub_wake: executor::Notify,
-    //RENAME bystanders watchers
-    pub(crate) bystanders: Bystanders,
+    pub(crate) watchers: RegionWatchers,
     pub(crate) last_event: Cell<u64>,
     /// The log has lost durable records and accepts no more.
-    //RENAME is_damaged is_log_corrupt
-    pub(crate) is_damaged: bool,
+    pub(crate) is_log_corrupt: bool,
     /// Number of snapshots being sent.
-    //RENAME sending snapshots_sending
-    pub(crate) sending: Cell<usize>,
+    pub(crate) snapshots_sending: Cell<usize>,
     /// A tick is in the inbox.
-    //RENAME tick_waits tick_pending
-    pub(crate) tick_waits: Cell<bool>,
+    pub(crate) tick_pending: Cell<bool>,
     /// When the pending log operation started.
     pub(crate) log_busy_since: Cell<Option<Instant>>,
     /// Ticks since then.
@@ -502,7 +470,7 @@ impl Shard {
     /// Returns a current engine snapshot. Reads with no write between them share one, because each new snapshot takes
     /// RocksDB's mutex twice and allocates read options.
     pub(crate) fn snapshot(&self) -> EngineSnapshot {
-        let mut cached = self.held.borrow_mut();
+        let mut cached = self.cached_snapshot.borrow_mut();
         match &*cached {
             Some(snapshot) if snapshot.sequence() == self.engine.last_sequence() => snapshot.clone(),
             _ => cached.insert(self.engine.snapshot()).clone(),
@@ -511,7 +479,7 @@ impl Shard {
 
     /// Drops the cached snapshot, which keeps compactions from discarding overwritten data.
     pub(crate) fn release_snapshot(&self) {
-        drop(self.held.take());
+        drop(self.cached_snapshot.take());
     }
 
     /// Returns the regions that have a peer on this shard.
@@ -521,7 +489,7 @@ impl Shard {
 
     /// Returns whether the local peer of `region` is its leader.
     pub fn is_leader(&self, region: RegionId) -> bool {
-        self.peers.borrow().get(&region).is_some_and(|peer| peer.leads())
+        self.peers.borrow().get(&region).is_some_and(|peer| peer.is_leader())
     }
 
     /// Returns the number of regions on this shard.
@@ -545,16 +513,16 @@ impl Shard {
         let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
         let is_follower = |error: &RegionError| matches!(error, RegionError::NotLeader { .. });
         match peer.check(self.store, context) {
-            Err(error) if is_follower(&error) && self.config.is_planted(PlantedFault::FollowerReads) => {}
+            Err(error) if is_follower(&error) && self.config.is_injected(InjectedBug::FollowerReads) => {}
             checked => checked?,
         }
         peer.check_flashback(ts)?;
-        peer.work.begin();
+        peer.load.count_operation();
         Ok(RegionRead {
             shard: self.id,
             region: peer.meta.region.clone(),
             snapshot: self.snapshot(),
-            garbage: self.engine.garbage(),
+            garbage: self.engine.gc_context(),
             applied_index: self.readable_index(peer),
             term: peer.term,
             fills_cache: !context.not_fill_cache,
@@ -562,20 +530,18 @@ impl Shard {
     }
 
     /// Records the size of a read, for PD's statistics and for load balancing.
-    //RENAME note_read record_read
-    pub fn note_read(&self, region: RegionId, keys: u64, bytes: u64) {
+    pub fn record_read(&self, region: RegionId, keys: u64, bytes: u64) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
             peer.traffic.keys_read += keys;
             peer.traffic.bytes_read += bytes;
-            peer.work.carry(keys, bytes);
+            peer.load.count_data(keys, bytes);
         }
     }
 
     /// Counts `requests` more requests towards the core's load. They shared the view of one [`read`](Self::read).
-    //RENAME note_shared record_shared_reads
-    pub fn note_shared(&self, region: RegionId, requests: u64) {
+    pub fn record_shared_reads(&self, region: RegionId, requests: u64) {
         if let Some(peer) = self.peers.borrow().get(&region) {
-            peer.work.share(requests);
+            peer.load.count_shared_reads(requests);
         }
     }
 
@@ -590,8 +556,8 @@ impl Shard {
         changes: Vec<Modify>,
         atomic: bool,
         deadline: Option<Instant>,
-    ) -> Result<Done, RegionError> {
-        self.write_in(None, context, changes, atomic, deadline, Retry::Safe).await
+    ) -> Result<WriteResponse, RegionError> {
+        self.write_in_term(None, context, changes, atomic, deadline, Retry::Safe).await
     }
 
     /// Like [`write`](Self::write), but only if this peer is still the leader of `term`. Data read in that term can
@@ -599,8 +565,7 @@ impl Shard {
     ///
     /// # Errors
     /// Those of [`write`](Self::write), and [`RegionError::NotLeader`] if the term has changed.
-    //RENAME write_in write_in_term
-    pub async fn write_in(
+    pub async fn write_in_term(
         &self,
         term: Option<u64>,
         context: &kvrpcpb::Context,
@@ -608,16 +573,15 @@ impl Shard {
         atomic: bool,
         deadline: Option<Instant>,
         retry: Retry,
-    ) -> Result<Done, RegionError> {
-        self.begin_write_in(term, context, changes, atomic, deadline, retry).await?.done().await
+    ) -> Result<WriteResponse, RegionError> {
+        self.start_write(term, context, changes, atomic, deadline, retry).await?.wait().await
     }
 
-    /// Like [`write_in`](Self::write_in), but returns as soon as the changes are proposed.
+    /// Like [`write_in_term`](Self::write_in_term), but returns as soon as the changes are proposed.
     ///
     /// # Errors
-    /// Those of [`write_in`](Self::write_in). Nothing is proposed on error.
-    //RENAME begin_write_in start_write
-    pub async fn begin_write_in(
+    /// Those of [`write_in_term`](Self::write_in_term). Nothing is proposed on error.
+    pub async fn start_write(
         &self,
         term: Option<u64>,
         context: &kvrpcpb::Context,
@@ -625,26 +589,25 @@ impl Shard {
         atomic: bool,
         deadline: Option<Instant>,
         retry: Retry,
-    ) -> Result<Writing, RegionError> {
+    ) -> Result<PendingWrite, RegionError> {
         self.throttle(|| changes.iter().map(Modify::data_bytes).sum(), deadline).await?;
-        let entries = self.cut(RegionId(context.region_id), changes, atomic)?;
-        self.wait_for_room(deadline).await?;
+        let entries = self.split_into_entries(RegionId(context.region_id), changes, atomic)?;
+        self.wait_for_capacity(deadline).await?;
         let mut receivers = Vec::with_capacity(entries.len());
         for ops in &entries {
             match self.propose_write(term, context, ops, retry) {
                 Ok(receiver) => receivers.push(receiver),
                 Err(error) if receivers.is_empty() => return Err(error),
-                Err(error) => return Ok(Writing { answers: receivers, refused: Some(error) }),
+                Err(error) => return Ok(PendingWrite { receivers, refused: Some(error) }),
             }
         }
-        Ok(Writing { answers: receivers, refused: None })
+        Ok(PendingWrite { receivers, refused: None })
     }
 
     /// Waits until Raft has accepted or rejected all earlier proposals.
-    //RENAME taken proposal_barrier
-    pub async fn taken(&self) {
+    pub async fn proposal_barrier(&self) {
         let (reply, receiver) = oneshot::channel();
-        self.push(Input::Taken { reply });
+        self.push(Input::Barrier { reply });
         // A closed shard accepts nothing, and fails the proposals themselves.
         let _ = receiver.await;
     }
@@ -655,8 +618,7 @@ impl Shard {
         (bytes + HEADER_BYTES_MAX) as u64 <= self.config.entry_max_bytes
     }
 
-    //RENAME cut split_into_entries
-    pub(crate) fn cut(
+    pub(crate) fn split_into_entries(
         &self,
         region: RegionId,
         changes: Vec<Modify>,
@@ -681,15 +643,14 @@ impl Shard {
         Ok(entries)
     }
 
-    //RENAME wait_for_room wait_for_capacity
-    pub(crate) async fn wait_for_room(&self, deadline: Option<Instant>) -> Result<(), RegionError> {
+    pub(crate) async fn wait_for_capacity(&self, deadline: Option<Instant>) -> Result<(), RegionError> {
         let started = executor::now();
         while self.inbox_bytes.get() > self.config.inbox_max_bytes || self.is_flush_behind() {
             let now = executor::now();
             if deadline.is_some_and(|deadline| now >= deadline) {
                 return Err(RegionError::DeadlineExceeded);
             }
-            if now.since(started) > self.config.busy_wait {
+            if now.since(started) > self.config.busy_timeout {
                 return Err(RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 });
             }
             executor::sleep(std::time::Duration::from_millis(1)).await;
@@ -703,7 +664,7 @@ impl Shard {
         context: &kvrpcpb::Context,
         ops: &[command::WriteOp],
         retry: Retry,
-    ) -> Result<oneshot::Receiver<Result<Done, RegionError>>, RegionError> {
+    ) -> Result<oneshot::Receiver<Result<WriteResponse, RegionError>>, RegionError> {
         check_store(self.store, context)?;
         let region = RegionId(context.region_id);
         let (data, valid_at) = {
@@ -712,7 +673,7 @@ impl Shard {
             self.check_write(term, peer, context)?;
             let header = header(peer);
             let is_valid = check_changes(&peer.meta, &header, ops).is_ok();
-            let data = Body::Write { data: command::EncodedWrite::new(&header, ops), is_sound: is_valid };
+            let data = Proposal::Write { data: command::EncodedWrite::new(&header, ops), is_valid: is_valid };
             (data, is_valid.then(|| peer.meta.version()))
         };
         if data.len() as u64 > self.config.entry_max_bytes {
@@ -730,7 +691,7 @@ impl Shard {
     ) -> Result<(), RegionError> {
         let is_stale_epoch = |error: &RegionError| matches!(error, RegionError::EpochNotMatch { .. });
         match peer.check(self.store, context) {
-            Err(error) if is_stale_epoch(&error) && self.config.is_planted(PlantedFault::EpochUnchecked) => {}
+            Err(error) if is_stale_epoch(&error) && self.config.is_injected(InjectedBug::EpochUnchecked) => {}
             checked => checked?,
         }
         self.check_writable(peer)?;
@@ -748,22 +709,26 @@ impl Shard {
         self.check_stall(peer)?;
         match peer.phase {
             _ if peer.is_merging() => Err(RegionError::Merging(peer.meta.region_id())),
-            Phase::Frozen => Err(RegionError::Moving(peer.meta.region_id())),
+            Phase::Frozen => Err(RegionError::InTransition(peer.meta.region_id())),
             _ => peer.check_flashback(TimeStamp::MAX),
         }
     }
 
-    pub(crate) fn propose(&self, region: RegionId, body: Body) -> oneshot::Receiver<Result<Done, RegionError>> {
+    pub(crate) fn propose(
+        &self,
+        region: RegionId,
+        body: Proposal,
+    ) -> oneshot::Receiver<Result<WriteResponse, RegionError>> {
         self.enqueue(region, body, Retry::Safe, None)
     }
 
     fn enqueue(
         &self,
         region: RegionId,
-        body: Body,
+        body: Proposal,
         retry: Retry,
         valid_at: Option<u64>,
-    ) -> oneshot::Receiver<Result<Done, RegionError>> {
+    ) -> oneshot::Receiver<Result<WriteResponse, RegionError>> {
         let (sender, receiver) = oneshot::channel();
         let reply = Reply { sender, retry };
         let count = |bytes| self.inbox_bytes.set(self.inbox_bytes.get() + bytes);
@@ -790,7 +755,7 @@ impl Shard {
         requests: Vec<raft_cmdpb::SplitRequest>,
     ) -> Result<Vec<metapb::Region>, RegionError> {
         let id = RegionId(region.id);
-        self.store_locks(id).await?;
+        self.persist_locks(id).await?;
         let admin = raft_cmdpb::AdminRequest {
             cmd_type: raft_cmdpb::AdminCmdType::BatchSplit as i32,
             splits: Some(raft_cmdpb::BatchSplitRequest { requests, right_derive: true, ..Default::default() }),
@@ -799,14 +764,14 @@ impl Shard {
         let data = {
             let peers = self.peers.borrow();
             let peer = peers.get(&id).ok_or(RegionError::RegionNotFound(id))?;
-            if !peer.leads() || !peer.readable {
+            if !peer.is_leader() || !peer.readable {
                 return Err(RegionError::NotLeader { region: id, leader: None });
             }
             self.check_writable(peer)?;
             let epoch = region.region_epoch.unwrap_or_default();
             command::encode_admin(&command::Header { epoch, ..header(peer) }, admin)
         };
-        let done = self.propose(id, Body::Admin(data)).await.map_err(|_| RegionError::Undetermined)??;
+        let done = self.propose(id, Proposal::Admin(data)).await.map_err(|_| RegionError::Undetermined)??;
         Ok(done.regions)
     }
 
@@ -864,8 +829,7 @@ impl Shard {
     }
 
     /// Returns the highest peer of `region` destroyed on this shard, unless a newer peer has existed since.
-    //RENAME buried tombstone_peer
-    pub fn buried(&self, region: RegionId) -> Option<PeerId> {
+    pub fn tombstone_peer(&self, region: RegionId) -> Option<PeerId> {
         self.tombstones.borrow().get(&region).map(|tombstone| tombstone.peer)
     }
 
@@ -904,7 +868,7 @@ impl Shard {
     ///
     /// Ticks missed while the loop is blocked collapse into one, so a local stall does not look like remote silence.
     pub fn tick(&self) {
-        if !self.tick_waits.replace(true) {
+        if !self.tick_pending.replace(true) {
             self.push(Input::Tick);
         }
     }
@@ -928,24 +892,23 @@ impl Shard {
     pub fn reports(&self, from: RegionId, limit: usize) -> (Vec<RegionReport>, Option<RegionId>) {
         let mut peers = self.peers.borrow_mut();
         let mut rest = peers.range_mut(from..);
-        let leaders = rest.by_ref().take(limit).filter(|(_, peer)| peer.leads() && peer.members_durable);
+        let leaders = rest.by_ref().take(limit).filter(|(_, peer)| peer.is_leader() && peer.conf_change_durable);
         let reports = leaders.map(|(_, peer)| peer.report(self.id, self.reported_bytes(peer))).collect();
         (reports, rest.next().map(|(region, _)| *region))
     }
 
     /// Returns and resets the load of each region. Omits regions without load.
-    //RENAME take_work take_load
-    pub fn take_work(&self) -> Vec<RegionWork> {
+    pub fn take_load(&self) -> Vec<RegionLoad> {
         let peers = self.peers.borrow();
         let work =
-            peers.iter().map(|(region, peer)| RegionWork { shard: self.id, region: *region, work: peer.work.take() });
-        work.filter(|counted| counted.work > 0).collect()
+            peers.iter().map(|(region, peer)| RegionLoad { shard: self.id, region: *region, load: peer.load.take() });
+        work.filter(|counted| counted.load > 0).collect()
     }
 
     /// Returns the approximate size of each region whose local peer is not the leader.
     pub fn follower_sizes(&self) -> Vec<(RegionId, u64)> {
         let peers = self.peers.borrow();
-        let followers = peers.iter().filter(|(_, peer)| !peer.leads());
+        let followers = peers.iter().filter(|(_, peer)| !peer.is_leader());
         followers.map(|(region, peer)| (*region, peer.meta.approximate_bytes)).collect()
     }
 
@@ -958,7 +921,7 @@ impl Shard {
 
     /// Closes the shard: rejects new writes, applies pending proposals, flushes the engine and seals the log.
     pub async fn close(&self) {
-        self.store_locks_of_the_lonely().await;
+        self.persist_sole_voter_locks().await;
         self.closing.set(true);
         let (reply, receiver) = oneshot::channel();
         self.push(Input::Close { reply });
@@ -1016,11 +979,11 @@ mod tests {
 
     #[test]
     fn partially_applied_write_is_undetermined() {
-        let moving = || Err(RegionError::Moving(RegionId(7)));
-        let outcome = |results| together(results).map(drop);
-        assert_eq!(outcome(vec![Ok(Done::default()), Ok(Done::default())]), Ok(()));
+        let moving = || Err(RegionError::InTransition(RegionId(7)));
+        let outcome = |results| combine_results(results).map(drop);
+        assert_eq!(outcome(vec![Ok(WriteResponse::default()), Ok(WriteResponse::default())]), Ok(()));
         assert_eq!(outcome(vec![moving(), Err(RegionError::StaleCommand)]), moving().map(drop), "none applied");
-        for results in [vec![Ok(Done::default()), moving()], vec![moving(), Ok(Done::default())]] {
+        for results in [vec![Ok(WriteResponse::default()), moving()], vec![moving(), Ok(WriteResponse::default())]] {
             assert_eq!(outcome(results), Err(RegionError::Undetermined));
         }
         assert_eq!(outcome(vec![Err(RegionError::Undetermined), moving()]), Err(RegionError::Undetermined));

@@ -31,35 +31,31 @@ use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use proto::{metapb, raft_serverpb, tikvpb};
 use raftstore::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 
-use super::chain::{claimed_at, snapshot_claim};
+use super::chain::{reported_hash_at, snapshot_hash_report};
 use super::disk::DiskUsage;
 use super::error::RegionError;
 use super::host::CoreHost;
 use super::lifecycle::{busy, region_of};
 use super::mail::{Control, Reply, reply};
 use super::meta::PeerMeta;
-use super::moves::read_piece;
+use super::moves::read_chunk;
 use super::peer::Phase;
-use super::planted::PlantedFault;
-use super::records::{ApplyingRecord, HomeRecord};
+use super::planted::InjectedBug;
+use super::records::{ApplyingRecord, PeerRecord};
 use super::shard::{Input, Shard, add};
-use super::turn::Turn;
+use super::turn::RaftLoop;
 use engine::{EngineSnapshot, HorizonRecord, data_range};
 
 /// Send timeout without rate limiting. Even a slow network transfers a typical region within minutes.
-//RENAME SEND_LIMIT SEND_TIMEOUT
-const SEND_LIMIT: Duration = Duration::from_secs(600);
+const SEND_TIMEOUT: Duration = Duration::from_secs(600);
 /// The receiver aborts and frees the range after waiting this long without any data, even part of a chunk.
-//RENAME SILENCE_MAX IDLE_TIMEOUT
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of the sender's keepalives while it waits for the disk or the rate limiter.
-//RENAME SIGN_EVERY KEEPALIVE_INTERVAL
-const SIGN_EVERY: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before another snapshot to the same follower, during which its acknowledgement can reach the leader.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Bytes of keys and values per SST.
-//RENAME TABLE_BYTES SST_BYTES
-const TABLE_BYTES: usize = 8 << 20;
+const SST_BYTES: usize = 8 << 20;
 /// Maximum concurrent snapshots that a shard sends. Others wait until Raft requests them again.
 const SENDING_MAX: usize = 4;
 
@@ -67,13 +63,11 @@ const SENDING_MAX: usize = 4;
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
     #[error("store {0} is unreachable")]
-    //RENAME NoWay Unreachable
-    NoWay(StoreId),
+    Unreachable(StoreId),
     #[error("engine: {0}")]
     Engine(String),
     #[error(transparent)]
-    //RENAME Call Rpc
-    Call(#[from] Status),
+    Rpc(#[from] Status),
 }
 
 /// Basalt's extension of the last chunk. Release 0.1.0 neither sends nor reads it.
@@ -84,29 +78,25 @@ struct SnapshotExtra {
 }
 
 /// A snapshot to send.
-//RENAME Job SendJob
-struct Job {
+struct SendJob {
     meta: PeerMeta,
     to: metapb::Peer,
     term: u64,
     snapshot: EngineSnapshot,
-    //RENAME limit timeout
-    limit: Duration,
+    timeout: Duration,
 }
 
 /// Returns the timeout for a snapshot of `bytes`, assuming that it shares `rate` bytes per second with the maximum
 /// number of concurrent snapshots, and that the receiver has the same rate.
-//RENAME send_limit send_timeout
-fn send_limit(bytes: u64, rate: u64) -> Duration {
+fn send_timeout(bytes: u64, rate: u64) -> Duration {
     let concurrent = (SENDING_MAX * executor::cores()) as u64;
     let throttled_seconds = bytes.saturating_mul(concurrent).checked_div(rate).unwrap_or(0);
-    SEND_LIMIT.saturating_add(Duration::from_secs(throttled_seconds))
+    SEND_TIMEOUT.saturating_add(Duration::from_secs(throttled_seconds))
 }
 
 /// Waits until the rate limiter has tokens, then takes `bytes`. A caller that is cancelled while waiting takes none.
 /// Otherwise a repeatedly rejected snapshot would starve the one that blocks it.
-//RENAME take_share acquire_bandwidth
-async fn take_share(io: &TokenBucket, bytes: usize) {
+async fn acquire_bandwidth(io: &TokenBucket, bytes: usize) {
     loop {
         let wait = io.take(executor::now(), 0);
         if wait.is_zero() {
@@ -119,13 +109,13 @@ async fn take_share(io: &TokenBucket, bytes: usize) {
 
 impl Shard {
     /// Starts the snapshots that Raft requested in this turn. All applied entries are in the engine at this point.
-    //RENAME begin_snapshots start_snapshots
-    pub(crate) fn begin_snapshots(self: &Rc<Self>, turn: &mut Turn) {
+    pub(crate) fn start_snapshots(self: &Rc<Self>, turn: &mut RaftLoop) {
         for (region, to) in std::mem::take(&mut turn.snapshots) {
             let now = executor::now();
             let mut peers = self.peers.borrow_mut();
-            let sending: usize = self.sending.get();
-            let Some(peer) = peers.get_mut(&region).filter(|peer| peer.leads() && peer.phase == Phase::Serving) else {
+            let sending: usize = self.snapshots_sending.get();
+            let Some(peer) = peers.get_mut(&region).filter(|peer| peer.is_leader() && peer.phase == Phase::Serving)
+            else {
                 continue;
             };
             if peer.meta.merge.is_some() {
@@ -138,16 +128,16 @@ impl Shard {
             if is_busy || sending >= SENDING_MAX {
                 continue;
             }
-            let timeout = send_limit(peer.meta.approximate_bytes, self.outlet.snapshot_io().rate());
+            let timeout = send_timeout(peer.meta.approximate_bytes, self.outlet.snapshot_io().rate());
             peer.snapshots.insert(to.0, now + timeout);
-            self.sending.set(sending + 1);
+            self.snapshots_sending.set(sending + 1);
             add(&self.metrics.snapshots_sent_total, 1);
-            let job = Job {
+            let job = SendJob {
                 meta: peer.meta.clone(),
                 to: recipient,
                 term: peer.term,
                 snapshot: self.engine.snapshot(),
-                limit: timeout,
+                timeout,
             };
             let shard = self.clone();
             executor::spawn_local(Class::Background, async move {
@@ -155,7 +145,7 @@ impl Shard {
                 if let Err(error) = &result {
                     tracing::debug!(%region, to = recipient.id, %error, "failed to send a snapshot");
                 }
-                shard.sending.set(shard.sending.get() - 1);
+                shard.snapshots_sending.set(shard.snapshots_sending.get() - 1);
                 shard.push(Input::SnapshotSent { region, to });
             });
         }
@@ -169,8 +159,7 @@ impl Shard {
     }
 
     /// Acknowledges a snapshot with an append response, as Raft would. Until then the leader considers the peer empty.
-    //RENAME announce acknowledge_snapshot
-    fn announce(&self, region: RegionId, leader: metapb::Peer, term: u64) {
+    fn acknowledge_snapshot(&self, region: RegionId, leader: metapb::Peer, term: u64) {
         let peers = self.peers.borrow();
         let Some(peer) = peers.get(&region).filter(|peer| peer.phase != Phase::Stopped) else { return };
         let response = Message {
@@ -193,16 +182,16 @@ impl Shard {
         self.outlet.send_raft(StoreId(leader.store_id), envelope);
     }
 
-    async fn send_snapshot(&self, job: Job) -> Result<(), SnapshotError> {
+    async fn send_snapshot(&self, job: SendJob) -> Result<(), SnapshotError> {
         let store = StoreId(job.to.store_id);
-        let channel = self.outlet.snapshot_channel(store).await.ok_or(SnapshotError::NoWay(store))?;
-        let context = CallContext { deadline: Some(executor::now() + job.limit), ..Default::default() };
+        let channel = self.outlet.snapshot_channel(store).await.ok_or(SnapshotError::Unreachable(store))?;
+        let context = CallContext { deadline: Some(executor::now() + job.timeout), ..Default::default() };
         let io = self.outlet.snapshot_io();
         let (chunks, done) = tikvpb::TikvClient::new(channel).snapshot(context).await?;
         match self.send_chunks(&job, &io, &chunks).await {
             Ok(()) => chunks.close(),
             // The receiver closed the stream. Its status, read below, has the reason.
-            Err(SnapshotError::Call(_)) => {}
+            Err(SnapshotError::Rpc(_)) => {}
             Err(error) => return Err(error),
         }
         done.one().await?;
@@ -211,35 +200,35 @@ impl Shard {
 
     async fn send_chunks(
         &self,
-        job: &Job,
+        job: &SendJob,
         io: &TokenBucket,
         chunks: &Outbound<raft_serverpb::SnapshotChunk>,
     ) -> Result<(), SnapshotError> {
-        chunks.send(&raft_serverpb::SnapshotChunk { message: Some(head(job)), ..Default::default() }).await?;
+        chunks.send(&raft_serverpb::SnapshotChunk { message: Some(header_message(job)), ..Default::default() }).await?;
         let region = job.meta.region.clone();
         let (lower, mut upper) = data_range(&region.start_key, &region.end_key);
-        if self.config.is_planted(PlantedFault::SnapshotTooWide) {
+        if self.config.is_injected(InjectedBug::SnapshotTooWide) {
             upper = base::keys::DATA_MAX.to_vec();
         }
         let mut sums = Vec::new();
         for cf in Cf::DATA {
-            let mut sum = Sum::default();
+            let mut sum = CfChecksum::default();
             let mut from = Some(lower.clone());
             while let Some(at) = from {
                 let (snapshot, upper) = (job.snapshot.clone(), upper.clone());
                 let read = async {
-                    let work = move || read_piece(&snapshot, cf, &at, &upper);
+                    let work = move || read_chunk(&snapshot, cf, &at, &upper);
                     let (entries, next) = executor::blocking(Class::Background, work).await?;
                     let bytes = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
-                    take_share(io, bytes).await;
+                    acquire_bandwidth(io, bytes).await;
                     Ok((entries, next, bytes))
                 };
-                let (entries, next, bytes) = with_signs(chunks, read).await?.map_err(SnapshotError::Engine)?;
+                let (entries, next, bytes) = with_keepalives(chunks, read).await?.map_err(SnapshotError::Engine)?;
                 from = next;
                 let mut chunk = raft_serverpb::RaftSnapshotData::default();
                 add(&self.metrics.snapshot_read_bytes_total, bytes as u64);
                 for (cf, key, value) in entries {
-                    sum.take(&key, &value);
+                    sum.update(&key, &value);
                     chunk.data.push(raft_serverpb::KeyValue { key: with_cf_prefix(cf.index(), &key), value });
                 }
                 if !chunk.data.is_empty() {
@@ -260,22 +249,20 @@ impl Shard {
 }
 
 /// Awaits `work`, and sends empty chunks as keepalives meanwhile.
-//RENAME with_signs with_keepalives
-async fn with_signs<T>(
+async fn with_keepalives<T>(
     chunks: &Outbound<raft_serverpb::SnapshotChunk>,
     work: impl Future<Output = T>,
 ) -> Result<T, Status> {
     let mut work = std::pin::pin!(work);
     loop {
-        match executor::timeout(SIGN_EVERY, work.as_mut()).await {
+        match executor::timeout(KEEPALIVE_INTERVAL, work.as_mut()).await {
             Ok(done) => return Ok(done),
             Err(_) => chunks.send(&raft_serverpb::SnapshotChunk::default()).await?,
         }
     }
 }
 
-//RENAME head header_message
-fn head(job: &Job) -> raft_serverpb::RaftMessage {
+fn header_message(job: &SendJob) -> raft_serverpb::RaftMessage {
     let region = &job.meta.region;
     let data = raft_serverpb::RaftSnapshotData { region: Some((**region).clone()), version: 2, ..Default::default() };
     let metadata = SnapshotMetadata {
@@ -297,22 +284,20 @@ fn head(job: &Job) -> raft_serverpb::RaftMessage {
         to_peer: Some(job.to),
         message: message.encode_to_vec().into(),
         region_epoch: region.region_epoch,
-        extra_ctx: snapshot_claim(&job.meta),
+        extra_ctx: snapshot_hash_report(&job.meta),
         ..Default::default()
     }
 }
 
 /// The size and checksum of one CF's pairs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-//RENAME Sum CfChecksum
-struct Sum {
+struct CfChecksum {
     bytes: u64,
     checksum: u32,
 }
 
-impl Sum {
-    //RENAME take update
-    fn take(&mut self, key: &[u8], value: &[u8]) {
+impl CfChecksum {
+    fn update(&mut self, key: &[u8], value: &[u8]) {
         self.bytes += (key.len() + value.len()) as u64;
         let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes).concat();
         for part in [&lengths[..], key, value] {
@@ -340,31 +325,25 @@ impl Drop for Reservation {
         if !files.is_empty() {
             self.host.control(self.host.core_of(shard), Control::SnapshotDrop { shard, files });
         }
-        self.host.control(base::CoreId(0), Control::Release { region: self.region });
+        self.host.control(base::CoreId(0), Control::SnapshotRelease { region: self.region });
     }
 }
 
 /// A snapshot being received.
-//RENAME Receiving IncomingSnapshot
-struct Receiving {
-    //RENAME place reservation
-    place: Reservation,
+struct IncomingSnapshot {
+    reservation: Reservation,
     /// The sender and its term.
     leader: metapb::Peer,
     term: u64,
-    //RENAME home record
-    home: HomeRecord,
+    record: PeerRecord,
     prefix: String,
     /// The current CF, and its pairs that are not in an SST yet.
     cf: usize,
-    //RENAME table buffer
-    table: Vec<(Bytes, Bytes)>,
-    //RENAME table_bytes buffer_bytes
-    table_bytes: usize,
+    buffer: Vec<(Bytes, Bytes)>,
+    buffer_bytes: usize,
     /// The pairs of finished CFs, while the snapshot may still be small enough to be inline.
-    //RENAME small inline
-    small: Vec<(usize, Vec<(Bytes, Bytes)>)>,
-    sums: [Sum; 3],
+    inline: Vec<(usize, Vec<(Bytes, Bytes)>)>,
+    sums: [CfChecksum; 3],
     last_key: Bytes,
 }
 
@@ -378,31 +357,33 @@ pub async fn receive(
 ) -> Result<raft_serverpb::Done, Status> {
     let first = next_chunk(&mut chunks).await?.and_then(|chunk| chunk.message);
     let first = first.ok_or_else(|| Status::invalid_argument("the first snapshot chunk has no Raft message"))?;
-    let mut incoming = begin(host, &first).await?;
-    take_all(host, &mut incoming, &mut chunks).await?;
+    let mut incoming = start_receiving(host, &first).await?;
+    receive_chunks(host, &mut incoming, &mut chunks).await?;
     // Spawned, because the region map must learn of the new peer even if the sender disconnects.
     executor::spawn_local(Class::Background, install(host.clone(), incoming)).await?;
     Ok(raft_serverpb::Done::default())
 }
 
-async fn install(host: Rc<CoreHost>, mut incoming: Receiving) -> Result<(), Status> {
-    let (shard, leader, term) = (incoming.place.shard, incoming.leader, incoming.term);
+async fn install(host: Rc<CoreHost>, mut incoming: IncomingSnapshot) -> Result<(), Status> {
+    let (shard, leader, term) = (incoming.reservation.shard, incoming.leader, incoming.term);
     // The shard owns the SSTs from this point. If it closes, its log may hold a record that needs them in recovery.
-    let files = std::mem::take(&mut incoming.place.files);
-    let pairs = std::mem::take(&mut incoming.small).into_iter().flat_map(|(cf, entries)| {
+    let files = std::mem::take(&mut incoming.reservation.files);
+    let pairs = std::mem::take(&mut incoming.inline).into_iter().flat_map(|(cf, entries)| {
         entries.into_iter().map(move |(key, value)| raft_serverpb::KeyValue { key: with_cf_prefix(cf, &key), value })
     });
-    let record = Box::new(ApplyingRecord { home: Some(incoming.home.clone()), files, pairs: pairs.collect() });
-    ask(&host, shard, |reply| Control::SnapshotInstall { shard, record, leader, term, reply }).await?;
-    let region = incoming.home.region.clone().unwrap_or_default();
+    let record = Box::new(ApplyingRecord { peer: Some(incoming.record.clone()), files, pairs: pairs.collect() });
+    call_shard(&host, shard, |reply| Control::SnapshotInstall { shard, record, leader, term, reply }).await?;
+    let region = incoming.record.region.clone().unwrap_or_default();
     let bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
     host.update_routes(&[(RegionId(region.id), Some(shard))]);
-    host.control(base::CoreId(0), Control::Born { shard, region, bytes });
+    host.control(base::CoreId(0), Control::PeerCreated { shard, region, bytes });
     Ok(())
 }
 
-//RENAME begin start_receiving
-async fn begin(host: &Rc<CoreHost>, envelope: &raft_serverpb::RaftMessage) -> Result<Receiving, Status> {
+async fn start_receiving(
+    host: &Rc<CoreHost>,
+    envelope: &raft_serverpb::RaftMessage,
+) -> Result<IncomingSnapshot, Status> {
     let invalid = || Status::invalid_argument("invalid snapshot header");
     if host.node.disk.usage() == DiskUsage::Exhausted {
         return Err(Status::unavailable("the disk is full"));
@@ -420,25 +401,25 @@ async fn begin(host: &Rc<CoreHost>, envelope: &raft_serverpb::RaftMessage) -> Re
     // Spawned, so that the reservation is released even if the connection breaks before core 0 replies.
     let reserved = reserve(host.clone(), region.clone(), PeerId(to.id), message.term);
     let reservation = executor::spawn_local(Class::Background, reserved).await?;
-    let record = HomeRecord {
+    let record = PeerRecord {
         region: Some(region),
         peer_id: to.id,
         term: message.term,
         applied_index: metadata.index,
         applied_term: metadata.term,
-        chain: claimed_at(&envelope.extra_ctx, metadata.index),
+        apply_hash: reported_hash_at(&envelope.extra_ctx, metadata.index),
         ..Default::default()
     };
-    Ok(Receiving {
-        place: reservation,
+    Ok(IncomingSnapshot {
+        reservation,
         leader: envelope.from_peer.ok_or_else(invalid)?,
         term: message.term,
-        prefix: format!("{}-{}-{}-{}", envelope.region_id, to.id, metadata.index, host.next_name()),
-        home: record,
+        prefix: format!("{}-{}-{}-{}", envelope.region_id, to.id, metadata.index, host.unique_name()),
+        record,
         cf: 0,
-        table: Vec::new(),
-        table_bytes: 0,
-        small: Vec::new(),
+        buffer: Vec::new(),
+        buffer_bytes: 0,
+        inline: Vec::new(),
         sums: Default::default(),
         last_key: Bytes::new(),
     })
@@ -448,7 +429,7 @@ async fn begin(host: &Rc<CoreHost>, envelope: &raft_serverpb::RaftMessage) -> Re
 async fn reserve(host: Rc<CoreHost>, region: metapb::Region, peer: PeerId, term: u64) -> Result<Reservation, Status> {
     let id = RegionId(region.id);
     let (reply, receiver) = reply();
-    host.control(base::CoreId(0), Control::Reserve { region, peer, term, reply });
+    host.control(base::CoreId(0), Control::SnapshotReserve { region, peer, term, reply });
     let closing = || Status::unavailable("the node is closing");
     let shard = receiver.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)?;
     Ok(Reservation { host, region: id, shard, files: Vec::new() })
@@ -459,20 +440,19 @@ pub(super) async fn next_chunk(
     chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<Option<raft_serverpb::SnapshotChunk>, Status> {
     let (mut arrived, mut idle) = (0, Duration::ZERO);
-    while idle < SILENCE_MAX {
-        if let Ok(next) = executor::timeout(SIGN_EVERY, chunks.next()).await {
+    while idle < IDLE_TIMEOUT {
+        if let Ok(next) = executor::timeout(KEEPALIVE_INTERVAL, chunks.next()).await {
             return next;
         }
         let before = std::mem::replace(&mut arrived, chunks.partial_bytes());
-        idle = if arrived > before { Duration::ZERO } else { idle + SIGN_EVERY };
+        idle = if arrived > before { Duration::ZERO } else { idle + KEEPALIVE_INTERVAL };
     }
     Err(Status::deadline_exceeded("timed out waiting for snapshot data"))
 }
 
-//RENAME take_all receive_chunks
-async fn take_all(
+async fn receive_chunks(
     host: &Rc<CoreHost>,
-    incoming: &mut Receiving,
+    incoming: &mut IncomingSnapshot,
     chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<(), Status> {
     let mut last = None;
@@ -480,36 +460,35 @@ async fn take_all(
         let invalid = |_| Status::invalid_argument("failed to decode a snapshot chunk");
         let data = raft_serverpb::RaftSnapshotData::decode(chunk.data.clone()).map_err(invalid)?;
         if data.meta.is_some() {
-            incoming.home.gc_horizon = SnapshotExtra::decode(chunk.data).map_err(invalid)?.gc_horizon;
+            incoming.record.gc_horizon = SnapshotExtra::decode(chunk.data).map_err(invalid)?.gc_horizon;
         }
         for pair in data.data {
-            incoming.take(host, pair).await?;
+            incoming.add_pair(host, pair).await?;
         }
         last = data.meta;
     }
-    incoming.finish_family(host).await?;
+    incoming.finish_cf(host).await?;
     let sums = Cf::DATA.into_iter().zip(incoming.sums).map(|(cf, sum)| sum.file(cf)).collect::<Vec<_>>();
     if last.is_none_or(|meta| meta.cf_files != sums) {
         return Err(Status::data_loss("snapshot size or checksum mismatch"));
     }
-    incoming.home.approximate_bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
+    incoming.record.approximate_bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
     // Data in SSTs has already passed the rate limiter.
-    let inline = incoming.small.iter().flat_map(|(_, entries)| entries);
-    take_share(&host.node.snapshot_io, inline.map(|(key, value)| key.len() + value.len()).sum()).await;
+    let inline = incoming.inline.iter().flat_map(|(_, entries)| entries);
+    acquire_bandwidth(&host.node.snapshot_io, inline.map(|(key, value)| key.len() + value.len()).sum()).await;
     Ok(())
 }
 
-impl Receiving {
-    //RENAME take add_pair
-    async fn take(&mut self, host: &Rc<CoreHost>, pair: raft_serverpb::KeyValue) -> Result<(), Status> {
+impl IncomingSnapshot {
+    async fn add_pair(&mut self, host: &Rc<CoreHost>, pair: raft_serverpb::KeyValue) -> Result<(), Status> {
         let invalid = || Status::invalid_argument("snapshot key is out of order, out of range, or in no known CF");
         let (&cf, _) = pair.key.split_first().ok_or_else(invalid)?;
         let (cf, key) = (usize::from(cf), pair.key.slice(1..));
         // Keys outside the region would overwrite other local regions.
-        let region = self.home.region.as_ref().ok_or_else(invalid)?;
+        let region = self.record.region.as_ref().ok_or_else(invalid)?;
         let (lower, mut upper) = data_range(&region.start_key, &region.end_key);
         let shards = host.shards();
-        if shards.iter().any(|shard| shard.config.is_planted(PlantedFault::SnapshotTooWide)) {
+        if shards.iter().any(|shard| shard.config.is_injected(InjectedBug::SnapshotTooWide)) {
             upper = base::keys::DATA_MAX.to_vec();
         }
         if key[..] < lower[..]
@@ -521,43 +500,42 @@ impl Receiving {
             return Err(invalid());
         }
         if cf != self.cf {
-            self.finish_family(host).await?;
+            self.finish_cf(host).await?;
             self.cf = cf;
-        } else if self.table_bytes >= TABLE_BYTES {
-            self.build_all(host).await?;
+        } else if self.buffer_bytes >= SST_BYTES {
+            self.build_ssts(host).await?;
         }
-        self.sums[cf].take(&key, &pair.value);
-        self.table_bytes += key.len() + pair.value.len();
+        self.sums[cf].update(&key, &pair.value);
+        self.buffer_bytes += key.len() + pair.value.len();
         self.last_key = key.clone();
-        self.table.push((key, pair.value));
+        self.buffer.push((key, pair.value));
         Ok(())
     }
 
     /// Finishes the current CF. Its pairs become SSTs unless the snapshot may still be inline.
-    //RENAME finish_family finish_cf
-    async fn finish_family(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
+    async fn finish_cf(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
         let bytes: u64 = self.sums.iter().map(|sum| sum.bytes).sum();
-        if !self.place.files.is_empty() || bytes > host.node.small_snapshot_bytes {
-            return self.build_all(host).await;
+        if !self.reservation.files.is_empty() || bytes > host.node.small_snapshot_bytes {
+            return self.build_ssts(host).await;
         }
-        self.small.push((self.cf, std::mem::take(&mut self.table)));
-        self.table_bytes = 0;
+        self.inline.push((self.cf, std::mem::take(&mut self.buffer)));
+        self.buffer_bytes = 0;
         Ok(())
     }
 
     /// Builds SSTs from all buffered pairs.
-    //RENAME build_all build_ssts
-    async fn build_all(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
-        let mut cfs = std::mem::take(&mut self.small);
-        cfs.push((self.cf, std::mem::take(&mut self.table)));
-        self.table_bytes = 0;
+    async fn build_ssts(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
+        let mut cfs = std::mem::take(&mut self.inline);
+        cfs.push((self.cf, std::mem::take(&mut self.buffer)));
+        self.buffer_bytes = 0;
         for (cf, entries) in cfs.into_iter().filter(|(_, entries)| !entries.is_empty()) {
-            take_share(&host.node.snapshot_io, entries.iter().map(|(key, value)| key.len() + value.len()).sum()).await;
+            acquire_bandwidth(&host.node.snapshot_io, entries.iter().map(|(key, value)| key.len() + value.len()).sum())
+                .await;
             let cf = Cf::DATA[cf];
-            let name = format!("{}-{}.{}", self.prefix, self.place.files.len(), cf.name());
-            self.place.files.push(name.clone());
-            let shard = self.place.shard;
-            ask(host, shard, |reply| Control::SnapshotTable { shard, cf, name, entries, reply }).await?;
+            let name = format!("{}-{}.{}", self.prefix, self.reservation.files.len(), cf.name());
+            self.reservation.files.push(name.clone());
+            let shard = self.reservation.shard;
+            call_shard(host, shard, |reply| Control::SnapshotSst { shard, cf, name, entries, reply }).await?;
         }
         Ok(())
     }
@@ -571,8 +549,7 @@ fn with_cf_prefix(cf: usize, key: &[u8]) -> Bytes {
     prefixed.freeze()
 }
 
-//RENAME ask call_shard
-async fn ask(
+async fn call_shard(
     host: &Rc<CoreHost>,
     shard: ShardId,
     message: impl FnOnce(Reply<Result<(), String>>) -> Control,
@@ -587,7 +564,7 @@ async fn ask(
 pub(crate) async fn remove_files(shard: &Shard, files: Vec<String>) {
     let (engine, dir) = (shard.engine.clone(), shard.snap_dir.clone());
     let mut files = files.into_iter().filter(|name| !name.is_empty());
-    let remove = move || files.try_for_each(|name| engine.remove_table(&dir.join(name)));
+    let remove = move || files.try_for_each(|name| engine.remove_external_sst(&dir.join(name)));
     if let Err(error) = executor::blocking(Class::Background, remove).await {
         tracing::warn!(%error, "failed to remove snapshot SSTs; the next start removes them");
     }
@@ -599,12 +576,12 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
     executor::spawn_local(Class::Background, async move {
         let find = |shard| host.shard(shard).ok_or_else(|| format!("shard {shard} is not on this core"));
         match control {
-            Control::SnapshotTable { shard, cf, name, entries, reply } => {
+            Control::SnapshotSst { shard, cf, name, entries, reply } => {
                 let result = match find(shard) {
                     Err(why) => Err(why),
                     Ok(shard) => {
                         let (engine, path) = (shard.engine.clone(), shard.snap_dir.join(name));
-                        let build = move || engine.build_table(cf, &path, entries).map(drop);
+                        let build = move || engine.build_sst(cf, &path, entries).map(drop);
                         executor::blocking(Class::Background, build).await.map_err(|error| error.to_string())
                     }
                 };
@@ -614,9 +591,9 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
                 let result = match find(shard) {
                     Err(why) => Err(why),
                     Ok(shard) => {
-                        let region = record.home.as_ref().map_or(RegionId(0), region_of);
+                        let region = record.peer.as_ref().map_or(RegionId(0), region_of);
                         let files = record.files.clone();
-                        let result = match shard.adopt_gc_horizon(&record.home.clone().unwrap_or_default()).await {
+                        let result = match shard.adopt_gc_horizon(&record.peer.clone().unwrap_or_default()).await {
                             Ok(()) => shard.ingest(*record).await,
                             Err(error) => Err(busy(&error.to_string())),
                         };
@@ -625,7 +602,7 @@ pub fn handle(host: &Rc<CoreHost>, control: Control) {
                         }
                         let result = result.map_err(|error| error.to_string());
                         // Acknowledge a duplicate too: the leader has missed the first acknowledgement.
-                        shard.announce(region, leader, term);
+                        shard.acknowledge_snapshot(region, leader, term);
                         result
                     }
                 };

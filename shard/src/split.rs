@@ -26,15 +26,13 @@ pub struct Measured {
 }
 
 #[derive(Default)]
-//RENAME FamilyMeasure CfSize
-struct FamilyMeasure {
+struct CfSize {
     bytes: u64,
     keys: u64,
     expired_bytes: u64,
     /// Bytes by the time of their expiry, rounded up.
     expiring: BTreeMap<u64, u64>,
-    //RENAME cuts split_keys
-    cuts: Vec<Vec<u8>>,
+    split_keys: Vec<Vec<u8>>,
 }
 
 /// Scans a region. Reads every block once, so it must run on the blocking pool.
@@ -51,9 +49,9 @@ pub(crate) fn measure(
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
 ) -> Result<Measured, String> {
-    let default = measure_family(snapshot, Cf::Default, region, config, ttl)?;
-    let lock = measure_family(snapshot, Cf::Lock, region, config, None)?;
-    let write = measure_family(snapshot, Cf::Write, region, config, None)?;
+    let default = measure_cf(snapshot, Cf::Default, region, config, ttl)?;
+    let lock = measure_cf(snapshot, Cf::Lock, region, config, None)?;
+    let write = measure_cf(snapshot, Cf::Write, region, config, None)?;
     let bytes = default.bytes + lock.bytes + write.bytes;
     let mut expired = 0;
     let mut total = Measured {
@@ -76,7 +74,7 @@ pub(crate) fn measure(
             .max_by_key(|(_, cf_size)| cf_size.bytes),
     };
     if let Some((cf, cf_size)) = source {
-        let mut split_keys: Vec<Vec<u8>> = cf_size.cuts;
+        let mut split_keys: Vec<Vec<u8>> = cf_size.split_keys;
         if is_versioned(cf, transactional, config) {
             split_keys.iter_mut().for_each(|key| key.truncate(key.len().saturating_sub(8)));
         }
@@ -95,8 +93,7 @@ fn is_versioned(cf: Cf, transactional: bool, config: &ShardConfig) -> bool {
 }
 
 /// Returns the `keys` that are strictly inside `region`, sorted and deduplicated.
-//RENAME cuts_inside split_keys_inside
-pub fn cuts_inside(region: &metapb::Region, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+pub fn split_keys_inside(region: &metapb::Region, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     keys.sort();
     keys.dedup();
     keys.retain(|key| key[..] > region.start_key[..] && base::keys::contains(&region.start_key, &region.end_key, key));
@@ -108,8 +105,7 @@ pub fn cuts_inside(region: &metapb::Region, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u
 ///
 /// # Errors
 /// The engine's read error.
-//RENAME middle middle_key
-pub(crate) fn middle(
+pub(crate) fn middle_key(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,
     config: &ShardConfig,
@@ -122,7 +118,7 @@ pub(crate) fn middle(
         let mut sample = Sample::new();
         let mut at = iter.seek(&lower).map_err(|error| error.to_string())?;
         while let Some((key, value)) = at {
-            sample.take(&key[1..], (key.len() - 1 + value.len()) as u64);
+            sample.add(&key[1..], (key.len() - 1 + value.len()) as u64);
             at = iter.next().map_err(|error| error.to_string())?;
         }
         transactional |= cf != Cf::Default && sample.entries > 0;
@@ -132,15 +128,14 @@ pub(crate) fn middle(
     }
     let Some((cf, sample)) = largest else { return Ok(None) };
     let suffix = if is_versioned(cf, transactional, config) { 8 } else { 0 };
-    Ok(sample.middle(suffix).filter(|key| !cuts_inside(region, vec![key.clone()]).is_empty()))
+    Ok(sample.middle(suffix).filter(|key| !split_keys_inside(region, vec![key.clone()]).is_empty()))
 }
 
 /// A bounded, evenly spaced sample of a scan's keys, each with the number of bytes before it.
 struct Sample {
     keys: Vec<(u64, Vec<u8>)>,
     /// The sampling interval, in entries.
-    //RENAME every stride
-    every: u64,
+    stride: u64,
     entries: u64,
     bytes: u64,
 }
@@ -150,21 +145,20 @@ impl Sample {
     const KEYS_MAX: usize = 1024;
 
     fn new() -> Sample {
-        Sample { keys: Vec::new(), every: 1, entries: 0, bytes: 0 }
+        Sample { keys: Vec::new(), stride: 1, entries: 0, bytes: 0 }
     }
 
-    //RENAME take add
-    fn take(&mut self, key: &[u8], size: u64) {
-        if self.entries.is_multiple_of(self.every) {
+    fn add(&mut self, key: &[u8], size: u64) {
+        if self.entries.is_multiple_of(self.stride) {
             if self.keys.len() == Self::KEYS_MAX {
                 let mut at = 0;
                 self.keys.retain(|_| {
                     at += 1;
                     at % 2 == 1
                 });
-                self.every *= 2;
+                self.stride *= 2;
             }
-            if self.entries.is_multiple_of(self.every) {
+            if self.entries.is_multiple_of(self.stride) {
                 self.keys.push((self.bytes, key.to_vec()));
             }
         }
@@ -184,17 +178,16 @@ impl Sample {
     }
 }
 
-//RENAME measure_family measure_cf
-fn measure_family(
+fn measure_cf(
     snapshot: &EngineSnapshot,
     cf: Cf,
     region: &metapb::Region,
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
-) -> Result<FamilyMeasure, String> {
+) -> Result<CfSize, String> {
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
-    let mut cf_size = FamilyMeasure::default();
+    let mut cf_size = CfSize::default();
     let split_keys = if cf == Cf::Write { config.region_split_keys } else { u64::MAX };
     let (mut part_bytes, mut part_keys, now) = (0, 0, ttl.map_or(0, TtlFilter::now));
     let mut at = iter.seek(&lower).map_err(|error| error.to_string())?;
@@ -210,7 +203,7 @@ fn measure_family(
                 *cf_size.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += size;
             }
             if part_bytes >= config.region_split_bytes || part_keys >= split_keys {
-                cf_size.cuts.push(key[1..].to_vec());
+                cf_size.split_keys.push(key[1..].to_vec());
                 (part_bytes, part_keys) = (0, 0);
             }
             cf_size.bytes += size;
@@ -220,8 +213,8 @@ fn measure_family(
         }
         at = iter.next().map_err(|error| error.to_string())?;
     }
-    if part_bytes < config.region_split_bytes / 2 && part_keys < split_keys / 2 && cf_size.cuts.len() > 1 {
-        cf_size.cuts.pop();
+    if part_bytes < config.region_split_bytes / 2 && part_keys < split_keys / 2 && cf_size.split_keys.len() > 1 {
+        cf_size.split_keys.pop();
     }
     Ok(cf_size)
 }
@@ -232,7 +225,7 @@ mod tests {
 
     fn sample(keys: impl Iterator<Item = (Vec<u8>, u64)>) -> Sample {
         let mut sample = Sample::new();
-        keys.for_each(|(key, size)| sample.take(&key, size));
+        keys.for_each(|(key, size)| sample.add(&key, size));
         sample
     }
 
@@ -259,6 +252,6 @@ mod tests {
     fn split_keys_are_strictly_inside_the_region() {
         let region = metapb::Region { start_key: "b".into(), end_key: "f".into(), ..Default::default() };
         let keys = ["f", "d", "b", "a", "d", "c"].map(|key| key.as_bytes().to_vec()).to_vec();
-        assert_eq!(cuts_inside(&region, keys), [b"c".to_vec(), b"d".to_vec()]);
+        assert_eq!(split_keys_inside(&region, keys), [b"c".to_vec(), b"d".to_vec()]);
     }
 }

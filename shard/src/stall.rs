@@ -16,21 +16,19 @@ use raftstore::eraftpb::{Message, MessageType};
 
 use super::error::RegionError;
 use super::peer::{PeerState, Phase};
-use super::planted::PlantedFault;
+use super::planted::InjectedBug;
 use super::shard::{Input, Shard, add};
 
 impl PeerState {
     /// Returns whether this peer is a leader that another voter could replace.
-    //RENAME can_be_given_up can_resign
-    fn can_be_given_up(&self) -> bool {
-        self.leads() && self.phase == Phase::Serving && !self.raft.is_sole_voter()
+    fn can_resign(&self) -> bool {
+        self.is_leader() && self.phase == Phase::Serving && !self.raft.is_sole_voter()
     }
 }
 
 impl Shard {
     /// Runs a log operation under the stall detector.
-    //RENAME on_log monitor_log_io
-    pub(crate) async fn on_log<T>(&self, operation: impl Future<Output = T>) -> T {
+    pub(crate) async fn monitor_log_io<T>(&self, operation: impl Future<Output = T>) -> T {
         self.log_busy_since.set(Some(executor::now()));
         self.log_busy_ticks.set(0);
         let result = operation.await;
@@ -59,41 +57,38 @@ impl Shard {
         self.stalled.set(true);
         self.outlet.stalled(true);
         add(&self.metrics.log_stalls_total, 1);
-        let resigned = self.give_leaders_up(since);
+        let resigned = self.resign_leaders(since);
         self.observe_inbox();
-        self.tell_bystanders();
+        self.notify_watchers();
         tracing::warn!(shard = self.id.0, resigned, limit = ?self.config.log_stall, "Raft log disk is stalled");
     }
 
     /// Makes all replaceable leaders resign, and returns their number. Follower liveness is judged as of `since`.
-    //RENAME give_leaders_up resign_leaders
-    pub(crate) fn give_leaders_up(&self, since: Instant) -> usize {
+    pub(crate) fn resign_leaders(&self, since: Instant) -> usize {
         let mut resigned = 0;
-        for (region, peer) in self.peers.borrow_mut().iter_mut().filter(|(_, peer)| peer.can_be_given_up()) {
-            self.give_up(peer, since);
+        for (region, peer) in self.peers.borrow_mut().iter_mut().filter(|(_, peer)| peer.can_resign()) {
+            self.resign(peer, since);
             resigned += 1;
             tracing::debug!(%region, "resigned leadership");
         }
-        self.refuse_waiting();
+        self.reject_queued();
         resigned
     }
 
     /// Makes `peer` resign in favour of a follower that was live at `since`.
-    //RENAME give_up resign
-    pub(crate) fn give_up(&self, peer: &mut PeerState, since: Instant) {
-        if !self.config.is_planted(PlantedFault::TransferKeepsLease) {
-            peer.lease.hand_over();
+    pub(crate) fn resign(&self, peer: &mut PeerState, since: Instant) {
+        if !self.config.is_injected(InjectedBug::TransferKeepsLease) {
+            peer.lease.start_transfer();
         }
         peer.watch_successor();
-        peer.give_waiters_up();
-        if let Some(transferee) = peer.heir_of(since) {
-            self.appoint(peer, transferee);
+        peer.abandon_waiters();
+        if let Some(transferee) = peer.transferee_at(since) {
+            self.send_timeout_now(peer, transferee);
         }
     }
 
     /// Tells `transferee` to campaign at once. It loses the election if it lacks entries that a quorum has.
-    //RENAME appoint send_timeout_now
-    fn appoint(&self, peer: &PeerState, transferee: PeerId) {
+    fn send_timeout_now(&self, peer: &PeerState, transferee: PeerId) {
         let message = Message {
             msg_type: MessageType::MsgTimeoutNow as i32,
             from: peer.meta.peer.id,
@@ -101,22 +96,21 @@ impl Shard {
             term: peer.term,
             ..Message::default()
         };
-        if let Some((to, envelope)) = peer.letter(&message) {
+        if let Some((to, envelope)) = peer.envelope(&message) {
             self.outlet.send_raft(to, envelope);
         }
     }
 
     /// Rejects the resigned leaders' requests in the inbox. None of them has reached a log.
-    //RENAME refuse_waiting reject_queued
-    fn refuse_waiting(&self) {
+    fn reject_queued(&self) {
         let peers = self.peers.borrow();
-        let has_resigned = |region: &RegionId| peers.get(region).is_some_and(PeerState::can_be_given_up);
+        let has_resigned = |region: &RegionId| peers.get(region).is_some_and(PeerState::can_resign);
         let mut inbox = self.inbox.borrow_mut();
         for input in std::mem::take(&mut *inbox) {
             match input {
                 Input::Propose { region, body, replies } if has_resigned(&region) => {
                     self.inbox_bytes.set(self.inbox_bytes.get().saturating_sub(body.len()));
-                    replies.answer(Err(RegionError::NotLeader { region, leader: None }));
+                    replies.respond(Err(RegionError::NotLeader { region, leader: None }));
                 }
                 // The caller may have dropped its receiver.
                 Input::Read { region, reply } if has_resigned(&region) => {
@@ -132,7 +126,7 @@ impl Shard {
     /// # Errors
     /// [`RegionError::NotLeader`] if the log is stalled and another voter can take over.
     pub(crate) fn check_stall(&self, peer: &PeerState) -> Result<(), RegionError> {
-        match self.stalled.get() && peer.can_be_given_up() {
+        match self.stalled.get() && peer.can_resign() {
             true => Err(RegionError::NotLeader { region: peer.meta.region_id(), leader: None }),
             false => Ok(()),
         }

@@ -17,47 +17,39 @@ use super::shard::Shard;
 
 /// The state of a region that waiters depend on. While it is unchanged, a lock's holder can still wake its waiters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Standing RegionStatus
-pub struct Standing {
+pub struct RegionStatus {
     term: u64,
     version: u64,
-    //RENAME serves can_serve
-    serves: bool,
+    can_serve: bool,
     /// See [`PeerState::range_deletions`].
-    //RENAME erasures range_deletions
-    erasures: u64,
+    range_deletions: u64,
 }
 
 /// The waiters that watch the status of a shard's regions.
 #[derive(Default)]
-//RENAME Bystanders RegionWatchers
-pub(crate) struct Bystanders {
+pub(crate) struct RegionWatchers {
     regions: RefCell<BTreeMap<RegionId, Watched>>,
-    //RENAME next next_id
-    next: Cell<u64>,
+    next_id: Cell<u64>,
 }
 
 struct Watched {
     /// The status that the watchers saw; `None` if the shard had no peer.
-    seen: Option<Standing>,
+    seen: Option<RegionStatus>,
     watchers: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
 /// Unregisters a watcher when dropped.
-//RENAME Watch WatchGuard
-struct Watch<'a> {
-    //RENAME bystanders watchers
-    bystanders: &'a Bystanders,
+struct WatchGuard<'a> {
+    watchers: &'a RegionWatchers,
     region: RegionId,
-    //RENAME name id
-    name: u64,
+    id: u64,
 }
 
-impl Bystanders {
+impl RegionWatchers {
     /// Registers a watcher. The receiver completes when the status differs from `seen`, the current one.
-    fn watch(&self, region: RegionId, seen: Option<Standing>) -> (Watch<'_>, oneshot::Receiver<()>) {
+    fn watch(&self, region: RegionId, seen: Option<RegionStatus>) -> (WatchGuard<'_>, oneshot::Receiver<()>) {
         let (sender, changed) = oneshot::channel();
-        let id = self.next.replace(self.next.get() + 1);
+        let id = self.next_id.replace(self.next_id.get() + 1);
         let mut regions = self.regions.borrow_mut();
         let watched = regions.entry(region).or_insert_with(|| Watched { seen, watchers: BTreeMap::new() });
         if watched.seen != seen {
@@ -65,15 +57,15 @@ impl Bystanders {
             *watched = Watched { seen, watchers: BTreeMap::new() };
         }
         watched.watchers.insert(id, sender);
-        (Watch { bystanders: self, region, name: id }, changed)
+        (WatchGuard { watchers: self, region, id }, changed)
     }
 }
 
-impl Drop for Watch<'_> {
+impl Drop for WatchGuard<'_> {
     fn drop(&mut self) {
-        let mut regions = self.bystanders.regions.borrow_mut();
+        let mut regions = self.watchers.regions.borrow_mut();
         let Some(watched) = regions.get_mut(&self.region) else { return };
-        watched.watchers.remove(&self.name);
+        watched.watchers.remove(&self.id);
         if watched.watchers.is_empty() {
             regions.remove(&self.region);
         }
@@ -81,48 +73,43 @@ impl Drop for Watch<'_> {
 }
 
 impl PeerState {
-    //RENAME standing status
-    fn standing(&self) -> Standing {
+    fn status(&self) -> RegionStatus {
         let is_closed = self.is_merging() || self.meta.region.is_in_flashback;
-        let can_serve = matches!(self.phase, Phase::Serving | Phase::Frozen) && !is_closed && self.serves();
-        Standing { term: self.term, version: self.meta.version(), serves: can_serve, erasures: self.erasures }
+        let can_serve = matches!(self.phase, Phase::Serving | Phase::Frozen) && !is_closed && self.can_serve();
+        RegionStatus { term: self.term, version: self.meta.version(), can_serve, range_deletions: self.range_deletions }
     }
 }
 
 impl Shard {
     /// Returns the status of `region`, or `None` if it has no peer on this shard or the shard has stopped.
-    //RENAME standing region_status
-    pub fn standing(&self, region: RegionId) -> Option<Standing> {
+    pub fn region_status(&self, region: RegionId) -> Option<RegionStatus> {
         let peers = self.peers.borrow();
         let peer = peers.get(&region).filter(|_| !self.finished.get())?;
-        let status = peer.standing();
-        Some(Standing { serves: status.serves && self.check_stall(peer).is_ok(), ..status })
+        let status = peer.status();
+        Some(RegionStatus { can_serve: status.can_serve && self.check_stall(peer).is_ok(), ..status })
     }
 
     /// Waits until the status of `region` differs from `seen`.
-    //RENAME stands_otherwise wait_for_status_change
-    pub async fn stands_otherwise(&self, region: RegionId, seen: Option<Standing>) {
-        if self.standing(region) == seen {
-            let (_watch, changed) = self.bystanders.watch(region, seen);
+    pub async fn wait_for_status_change(&self, region: RegionId, seen: Option<RegionStatus>) {
+        if self.region_status(region) == seen {
+            let (_watch, changed) = self.watchers.watch(region, seen);
             // The sender signals by being dropped.
             let _ = changed.await;
         }
     }
 
     /// Records a range deletion in `region`, and wakes its watchers.
-    //RENAME note_erasure record_range_deletion
-    pub fn note_erasure(&self, region: RegionId) {
+    pub fn record_range_deletion(&self, region: RegionId) {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
-            peer.erasures += 1;
+            peer.range_deletions += 1;
         }
-        self.tell_bystanders();
+        self.notify_watchers();
     }
 
     /// Wakes the watchers of regions whose status has changed.
     ///
     /// Checks every watched region after each turn. There are few, because a wait lasts about a second.
-    //RENAME tell_bystanders notify_watchers
-    pub(crate) fn tell_bystanders(&self) {
-        self.bystanders.regions.borrow_mut().retain(|region, watched| self.standing(*region) == watched.seen);
+    pub(crate) fn notify_watchers(&self) {
+        self.watchers.regions.borrow_mut().retain(|region, watched| self.region_status(*region) == watched.seen);
     }
 }

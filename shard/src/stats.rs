@@ -14,8 +14,7 @@ const DELETED_RANGES_MAX: usize = 16;
 
 /// The statistics of one entry's writes.
 #[derive(Clone, Debug, Default)]
-//RENAME Written WriteStats
-pub(crate) struct Written {
+pub(crate) struct WriteStats {
     /// Bytes and number of puts outside the lock CF. Locks are short-lived, so only a scan counts them.
     bytes: u64,
     entries: u64,
@@ -27,7 +26,7 @@ pub(crate) struct Written {
     version_span: GarbageSpan,
 }
 
-impl Written {
+impl WriteStats {
     pub(crate) fn put(&mut self, cf: Cf, key: &[u8], bytes: u64) {
         if cf == Cf::Lock {
             return;
@@ -115,13 +114,12 @@ impl RegionStats {
         self.entries += source.entries;
         self.write_records += source.write_records;
         self.drift_bytes += source.drift_bytes;
-        source.deleted_ranges.iter().for_each(|range| self.note_deleted_range(range.clone()));
+        source.deleted_ranges.iter().for_each(|range| self.record_deleted_range(range.clone()));
         self.expires_at = self.expires_at.into_iter().chain(source.expires_at).min();
         (self.garbage, self.is_sweeping) = (None, false);
     }
 
-    //RENAME note_deleted_range record_deleted_range
-    fn note_deleted_range(&mut self, (start, end): (Vec<u8>, Vec<u8>)) {
+    fn record_deleted_range(&mut self, (start, end): (Vec<u8>, Vec<u8>)) {
         let is_full = self.deleted_ranges.len() >= DELETED_RANGES_MAX;
         let touches = |range: &(Vec<u8>, Vec<u8>)| range.0 <= end && start <= range.1;
         let at = self.deleted_ranges.iter().position(touches).or(is_full.then_some(0));
@@ -138,8 +136,7 @@ impl PeerMeta {
         (self.approximate_bytes / self.approximate_keys.max(1)).max(1)
     }
 
-    //RENAME note_written record_writes
-    pub(crate) fn note_written(&mut self, written: Written) {
+    pub(crate) fn record_writes(&mut self, written: WriteStats) {
         if written.versions > 0 {
             // A small delete marker can free a large value.
             let bytes = written.version_span.bytes.max(written.versions.saturating_mul(self.row_bytes()));
@@ -148,26 +145,24 @@ impl PeerMeta {
                 .iter_mut()
                 .for_each(|garbage| garbage.add_span(GarbageSpan { bytes, ..written.version_span }));
         }
-        self.note_deleted(written.deletes);
+        self.record_deletes(written.deletes);
         self.approximate_bytes += written.bytes;
         self.stats.entries += written.entries;
         self.stats.write_records += written.write_records;
         self.stats.drift_bytes = self.stats.drift_bytes.saturating_add(written.bytes);
-        written.deleted_ranges.into_iter().for_each(|range| self.stats.note_deleted_range(range));
+        written.deleted_ranges.into_iter().for_each(|range| self.stats.record_deleted_range(range));
         self.count_keys();
     }
 
     /// Counts deleted rows, whose sizes are not known.
-    //RENAME note_deleted record_deletes
-    pub(crate) fn note_deleted(&mut self, rows: u64) {
+    pub(crate) fn record_deletes(&mut self, rows: u64) {
         if rows > 0 {
             self.stats.drift_bytes = self.stats.drift_bytes.saturating_add(rows.saturating_mul(self.row_bytes()));
         }
     }
 
     /// Records the result of a scan. `before` is this peer's state at the start of the scan.
-    //RENAME note_measured record_scan
-    pub(crate) fn note_measured(&mut self, measured: &Measured, before: &PeerMeta) {
+    pub(crate) fn record_scan(&mut self, measured: &Measured, before: &PeerMeta) {
         let stats = &mut self.stats;
         self.approximate_bytes = measured.bytes + self.approximate_bytes.saturating_sub(before.approximate_bytes);
         stats.entries = measured.entries + stats.entries.saturating_sub(before.stats.entries);

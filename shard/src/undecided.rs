@@ -16,7 +16,7 @@ use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::{Entry, Message, MessageType};
 
 use super::error::RegionError;
-use super::peer::{Done, PeerState, Waiter};
+use super::peer::{PeerState, Waiter, WriteResponse};
 use super::proposal::Retry;
 use super::shard::{Input, Shard};
 
@@ -106,13 +106,13 @@ impl PeerState {
     /// Fails the pending writes with `error`. An earlier entry has changed the region, so no replica applies them.
     pub(crate) fn refuse_writes(&mut self, error: &RegionError) {
         for (_, waiter) in self.waiting.extract_if(.., |_, waiter| !waiter.is_admin) {
-            waiter.answer(Err(error.clone()));
+            waiter.respond(Err(error.clone()));
         }
     }
 
     /// Starts watching the next leader's messages for the outcomes of this term's proposals.
     pub(crate) fn watch_successor(&mut self) {
-        let is_stable = self.serves() && !self.is_changing() && !self.meta.region.is_in_flashback;
+        let is_stable = self.can_serve() && !self.has_pending_admin() && !self.meta.region.is_in_flashback;
         let version = Some(self.meta.version());
         let own = self.waiting.iter().filter(|(_, waiter)| waiter.term == Some(self.term));
         let ids = own.map(|(id, waiter)| (*id, is_stable && waiter.replies.valid_at == version)).collect();
@@ -130,12 +130,14 @@ impl PeerState {
             let Some(&Waiter { index, proposed, .. }) = waiting.get(id) else { return false };
             let result = match log.decision(index) {
                 None => return true,
-                Some(true) if *applies => Ok(Done { index, proposed, persisted: now, applied: now, ..Done::default() }),
+                Some(true) if *applies => {
+                    Ok(WriteResponse { index, proposed, persisted: now, applied: now, ..WriteResponse::default() })
+                }
                 // Only this peer's own apply can determine the result.
                 Some(true) => return false,
                 Some(false) => Err(RegionError::StaleCommand),
             };
-            waiting.remove(id).expect("just seen").answer(result);
+            waiting.remove(id).expect("just seen").respond(result);
             false
         });
         // A new leader drops a ReadIndex before its first commit, so each of its heartbeats prompts another.
@@ -154,13 +156,14 @@ impl PeerState {
 impl Shard {
     /// Expires the pending proposals of a deposed leader.
     pub(crate) fn tick_undecided(&self, peer: &mut PeerState) {
-        let Some(since) = peer.deposed else { return };
+        let Some(since) = peer.deposed_at else { return };
         let now = executor::now();
         // The error for an expired write does not make its client look for another leader, so the next response has to.
-        peer.is_cut_off |= peer.leader.is_none() && peer.waiting.values().any(|waiter| waiter.replies.has_expired(now));
+        peer.is_isolated |=
+            peer.leader.is_none() && peer.waiting.values().any(|waiter| waiter.replies.has_expired(now));
         peer.abandon_writes(now, now.since(since) > self.election_timeout());
         if peer.waiting.is_empty() {
-            peer.deposed = None;
+            peer.deposed_at = None;
         }
     }
 
@@ -168,7 +171,7 @@ impl Shard {
     pub(crate) fn tick_stalled_proposals(&self) {
         let now = executor::now();
         for peer in self.peers.borrow_mut().values_mut().filter(|peer| !peer.raft.is_sole_voter()) {
-            peer.abandon_writes(now, !peer.leads());
+            peer.abandon_writes(now, !peer.is_leader());
         }
     }
 
@@ -189,7 +192,7 @@ impl Shard {
             return;
         }
         let Ok(message) = Message::decode(envelope.message.clone()) else { return };
-        if let Some((store, request)) = peer.learn_from(&message).and_then(|request| peer.letter(&request)) {
+        if let Some((store, request)) = peer.learn_from(&message).and_then(|request| peer.envelope(&request)) {
             self.outlet.send_raft(store, request);
         }
     }

@@ -39,10 +39,10 @@ impl Config {
         if (1..1 << 20).contains(&self.gc.bytes_per_second) {
             return Err("basalt.gc-io-max-bytes-per-sec must be at least 1MiB, or 0 for no bound".into());
         }
-        if !self.gc.life.is_zero() && self.gc.life < Duration::from_secs(1) {
+        if !self.gc.life_time.is_zero() && self.gc.life_time < Duration::from_secs(1) {
             return Err("basalt.gc-life-time must be at least 1s, or 0s for none".into());
         }
-        if self.gc.poll < Duration::from_millis(100) {
+        if self.gc.poll_interval < Duration::from_millis(100) {
             return Err("basalt.gc-poll-interval must be at least 100ms".into());
         }
         if !self.resolve_every.is_zero() && self.resolve_every < Duration::from_millis(100) {

@@ -68,8 +68,8 @@ impl Config {
             "resolved-ts": { "advance-ts-interval": format!("{}ms", self.resolve_every.as_millis()) },
             "gc": { "enable-compaction-filter": self.gc_in_compactions },
             "basalt": {
-                "gc-life-time": format!("{}ms", self.gc.life.as_millis()),
-                "gc-poll-interval": format!("{}ms", self.gc.poll.as_millis()),
+                "gc-life-time": format!("{}ms", self.gc.life_time.as_millis()),
+                "gc-poll-interval": format!("{}ms", self.gc.poll_interval.as_millis()),
                 "gc-io-max-bytes-per-sec": show(self.gc.bytes_per_second),
                 "block-size": format!("{}B", self.block_size),
                 "bottommost-compression": if self.bottommost_compression == Compression::Zstd { "zstd" } else { "lz4" },

@@ -136,7 +136,7 @@ impl Sizing {
         let usual_locks = (self.shard.pessimistic.node_bytes_max as u64).min(total / 32 / MIB * MIB);
         let locks = size("pessimistic-txn.in-memory-instance-size-limit", config.lock_memory, usual_locks);
         self.block_cache_bytes = blocks;
-        self.shard.row_bytes = rows / shards;
+        self.shard.row_cache_bytes = rows / shards;
         self.shard.pessimistic.node_bytes_max = locks as usize;
         self.budget.parts.extend([("block-cache", blocks), ("row-cache", rows), ("pessimistic-locks", locks)]);
     }
@@ -286,7 +286,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         flush_bytes_min: config.flush_min,
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,
-        resolve_every: config.resolve_every,
+        advance_ts_interval: config.resolve_every,
         gc: config.gc,
         // Rounded up: 0 would turn the scrub off.
         maintenance: MaintenanceConfig {

@@ -48,9 +48,9 @@ pub(super) async fn damage(
             Some(known.map_err(|error| format!("which regions have other replicas? {error}. If none has: --alone"))?)
         }
     };
-    let reports = server::examine_node(&args.data_dir, source, &sizing.log, known.as_deref()).await?;
+    let reports = server::check_node_logs(&args.data_dir, source, &sizing.log, known.as_deref()).await?;
     for (shard, report) in reports {
-        let state = if report.is_whole() { "whole" } else { "damaged" };
+        let state = if report.is_intact() { "whole" } else { "damaged" };
         println!("shard {shard}: {state}");
         report.evidence.iter().for_each(|what| println!("  {what}"));
         for region in report.regions {

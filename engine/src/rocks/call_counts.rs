@@ -4,8 +4,7 @@ use std::cell::Cell;
 
 /// The RocksDB calls of one thread since it started. A core's counts exclude its work on the blocking pool.
 #[derive(Debug, Default)]
-//RENAME EngineCalls CallCounts
-pub struct EngineCalls {
+pub struct CallCounts {
     /// Keys that were looked up.
     pub gets_total: Cell<u64>,
     /// Iterators that were created.
@@ -19,21 +18,20 @@ pub struct EngineCalls {
 }
 
 thread_local! {
-    static CALLS: EngineCalls = {
+    static CALLS: CallCounts = {
         // These counters replace RocksDB's perf context, which costs a thread-local lookup per key comparison.
         rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
-        EngineCalls::default()
+        CallCounts::default()
     };
 }
 
 /// Reads the counters of the calling thread.
-//RENAME with_calls with_call_counts
-pub fn with_calls<T>(read: impl FnOnce(&EngineCalls) -> T) -> T {
+pub fn with_call_counts<T>(read: impl FnOnce(&CallCounts) -> T) -> T {
     CALLS.with(read)
 }
 
 /// Adds `calls` to one counter. Costs about a nanosecond.
-pub(super) fn count(counter: impl FnOnce(&EngineCalls) -> &Cell<u64>, calls: usize) {
+pub(super) fn count(counter: impl FnOnce(&CallCounts) -> &Cell<u64>, calls: usize) {
     CALLS.with(|all| {
         let cell = counter(all);
         cell.set(cell.get() + calls as u64);

@@ -24,11 +24,11 @@ use rocksdb::properties as property;
 use rocksdb::{ErrorKind, FlushOptions, IngestExternalFileOptions, Range, SstFileWriter, WriteOptions};
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, Garbage, TableInfo, Tier, TtlFilter, WriteError,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, ExternalSstInfo, GcContext, Tier, TtlFilter, WriteError,
     WriteMode,
 };
 
-pub use call_counts::{EngineCalls, with_calls};
+pub use call_counts::{CallCounts, with_call_counts};
 use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
@@ -38,8 +38,7 @@ pub use owned::{RocksIter, RocksSnapshot};
 const MEMTABLE_ENTRY_BYTES: u64 = 56;
 
 /// Disk space that a flush needs beyond the memtables' size: RocksDB preallocates 4 MiB for a manifest.
-//RENAME FLUSH_MORE_BYTES FLUSH_OVERHEAD_BYTES
-const FLUSH_MORE_BYTES: u64 = 4 << 20;
+const FLUSH_OVERHEAD_BYTES: u64 = 4 << 20;
 
 /// Bytes that flushes of this process are about to write.
 static FLUSHING_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -75,9 +74,8 @@ struct SpaceReservation(u64);
 impl SpaceReservation {
     /// After a flush hits a full disk, RocksDB rejects all writes and compactions, even those that would free space,
     /// until a whole memtable fits. A flush that may not fit must therefore not start.
-    //RENAME take reserve
-    fn take(path: &Path, bytes: u64) -> Result<SpaceReservation, EngineError> {
-        let needed = FLUSHING_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes + FLUSH_MORE_BYTES;
+    fn reserve(path: &Path, bytes: u64) -> Result<SpaceReservation, EngineError> {
+        let needed = FLUSHING_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes + FLUSH_OVERHEAD_BYTES;
         let reservation = SpaceReservation(bytes);
         match executor::fs::space(path) {
             Ok((_, free)) if free < needed => {
@@ -107,7 +105,7 @@ impl Drop for BlockingCallGuard<'_> {
 impl RocksEngine {
     /// Opens or creates the database in the directory `path`. Blocks.
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
-        let gc = Arc::new(Garbage::new(open::horizons(path)?));
+        let gc = Arc::new(GcContext::new(open::horizons(path)?));
         let opener = Opener { options: options.clone(), cache: cache.clone(), gc, corruption: Arc::default() };
         let handle = opener.open(path, 0)?;
         let mut core_writes = WriteOptions::default();
@@ -180,7 +178,7 @@ impl RocksEngine {
     pub(crate) fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         self.check_open()?;
         let _shared = match mode {
-            WriteMode::Helper => self.share_instance(),
+            WriteMode::Blocking => self.share_instance(),
             WriteMode::Core => match self.shared.instance_use.try_read() {
                 Ok(shared) => shared,
                 Err(_) => return Err(WriteError::Incomplete(batch)),
@@ -191,7 +189,7 @@ impl RocksEngine {
                 return Err(WriteError::Incomplete(batch));
             }
             WriteMode::Core => (&self.shared.core_writes, None),
-            WriteMode::Helper => (&self.shared.blocking_writes, Some(self.start_blocking_call())),
+            WriteMode::Blocking => (&self.shared.blocking_writes, Some(self.start_blocking_call())),
         };
         call_counts::count(|calls| &calls.writes_total, batch.count());
         let encoded = rocksdb::WriteBatch::from_data(batch.encoded());
@@ -240,7 +238,7 @@ impl RocksEngine {
         let sequence = self.last_sequence();
         let memtable = &self.shared.memtable_bytes;
         let bytes = memtable.swap(0, Ordering::Relaxed);
-        let flushed = SpaceReservation::take(&self.shared.path, bytes).and_then(|_reservation| {
+        let flushed = SpaceReservation::reserve(&self.shared.path, bytes).and_then(|_reservation| {
             let mut options = FlushOptions::default();
             options.set_wait(true);
             let handle = self.handle();
@@ -257,13 +255,12 @@ impl RocksEngine {
         Ok(())
     }
 
-    //RENAME build_table build_sst
-    pub(crate) fn build_table<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
+    pub(crate) fn build_sst<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
     where
         I: IntoIterator<Item = (Bytes, Bytes)>,
     {
         // An existing file must not be overwritten in place: if it was ingested, the database holds a hard link to it.
-        self.remove_table(path)?;
+        self.remove_external_sst(path)?;
         let options = options::external_sst_options();
         let mut writer = SstFileWriter::create(&options);
         writer.open(path).map_err(engine_error)?;
@@ -276,11 +273,10 @@ impl RocksEngine {
         // The caller is about to persist a record that refers to the file.
         let dir = path.parent().unwrap_or(path);
         fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| io_error(dir, &error))?;
-        Ok(TableInfo { entries: count, file_bytes: writer.file_size() })
+        Ok(ExternalSstInfo { entries: count, file_bytes: writer.file_size() })
     }
 
-    //RENAME tables external_ssts
-    pub(crate) fn tables(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
+    pub(crate) fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
         let entries = match fs::read_dir(dir) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.map_err(|error| io_error(dir, &error))?,
@@ -296,8 +292,7 @@ impl RocksEngine {
         Ok(ssts)
     }
 
-    //RENAME remove_table remove_external_sst
-    pub(crate) fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
+    pub(crate) fn remove_external_sst(&self, path: &Path) -> Result<(), EngineError> {
         match fs::remove_file(path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io_error(path, &error)),
             _ => Ok(()),
@@ -393,8 +388,7 @@ impl RocksEngine {
         }
     }
 
-    //RENAME garbage gc_context
-    pub(crate) fn garbage(&self) -> Arc<Garbage> {
+    pub(crate) fn gc_context(&self) -> Arc<GcContext> {
         self.shared.opener.gc.clone()
     }
 
@@ -522,7 +516,7 @@ mod tests {
         };
         let guard = engine.start_blocking_call();
         assert!(matches!(engine.write(batch(), WriteMode::Core), Err(WriteError::Incomplete(_))));
-        assert!(engine.write(batch(), WriteMode::Helper).is_ok());
+        assert!(engine.write(batch(), WriteMode::Blocking).is_ok());
         drop(guard);
         assert!(engine.write(batch(), WriteMode::Core).is_ok());
         assert_eq!(engine.last_sequence(), 2);

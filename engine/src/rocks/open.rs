@@ -13,7 +13,7 @@ use rocksdb::{DB, ErrorKind};
 
 use super::owned::Handle;
 use super::{BlockCache, RocksOptions, check_encoding, engine_error, ffi, io_error, options};
-use crate::{CorruptionReports, EngineError, Garbage, Horizons};
+use crate::{CorruptionReports, EngineError, GcContext, Horizons};
 
 const INSTANCE_PREFIX: &str = "instance-";
 const HORIZONS_FILE: &str = "gc-horizons";
@@ -22,7 +22,7 @@ const HORIZONS_FILE: &str = "gc-horizons";
 pub(super) struct Opener {
     pub(super) options: RocksOptions,
     pub(super) cache: BlockCache,
-    pub(super) gc: Arc<Garbage>,
+    pub(super) gc: Arc<GcContext>,
     pub(super) corruption: Arc<CorruptionReports>,
 }
 

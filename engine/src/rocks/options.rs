@@ -12,7 +12,7 @@ use rocksdb::{
 
 use super::throttle::Throttle;
 use crate::ttl::TOMBSTONE_V2;
-use crate::{Garbage, GarbageFilter, TtlFilter, Verdict};
+use crate::{GcContext, TtlDecision, TtlFilter, WriteCompactionFilter};
 use mvcc::Cf;
 use mvcc::txn::key::TS_BYTES;
 
@@ -54,8 +54,7 @@ pub struct RocksOptions {
     /// Expiry of raw values in compactions. Default none.
     pub ttl: Option<TtlFilter>,
     /// Whether compactions drop MVCC versions below the safe point (`gc.enable-compaction-filter`). Default true.
-    //RENAME drops_garbage enable_compaction_filter
-    pub drops_garbage: bool,
+    pub enable_compaction_filter: bool,
     /// Uncompressed size of the data blocks of new SSTs. A get that misses the cache reads and decompresses a whole
     /// block, while scans, the index and a cold page cache favour large ones. Default 16 KiB.
     pub block_bytes: usize,
@@ -78,7 +77,7 @@ impl Default for RocksOptions {
             memtable_bytes_max: 512 << 20,
             background_jobs: 4,
             ttl: None,
-            drops_garbage: true,
+            enable_compaction_filter: true,
             block_bytes: 16 << 10,
             bottommost_compression: Compression::Lz4,
         }
@@ -137,13 +136,13 @@ fn log(level: LogLevel, message: &str) {
 pub(super) fn cf_descriptors(
     options: &RocksOptions,
     cache: &BlockCache,
-    gc: &Arc<Garbage>,
+    gc: &Arc<GcContext>,
 ) -> Result<Vec<ColumnFamilyDescriptor>, Error> {
     let descriptor = |cf: Cf| Ok(ColumnFamilyDescriptor::new(cf.name(), cf_options(cf, options, cache, gc)?));
     Cf::ALL.into_iter().map(descriptor).collect()
 }
 
-fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<Garbage>) -> Result<Options, Error> {
+fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcContext>) -> Result<Options, Error> {
     // Evict the blocks of obsolete SSTs for as long as one probe in twenty finds one. Otherwise a small, often
     // overwritten data set fills the whole cache with unreachable blocks. Limit the range tombstones per memtable: the
     // first read after each one fragments them all again, which is quadratic if they overlap.
@@ -192,7 +191,7 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<Garba
         cf_opts.set_prefix_extractor(without_timestamp());
     }
     let ttl = options.ttl.clone().filter(|ttl| cf == Cf::Default && ttl.is_needed());
-    let gc = (cf == Cf::Write && options.drops_garbage).then(|| gc.clone());
+    let gc = (cf == Cf::Write && options.enable_compaction_filter).then(|| gc.clone());
     if ttl.is_none() && gc.is_none() {
         // With a compaction filter set, RocksDB would otherwise rewrite all SSTs every 30 days.
         cf_opts.set_periodic_compaction_seconds(0);
@@ -223,7 +222,7 @@ fn is_versioned(key: &[u8]) -> bool {
 /// Creates a filter for each compaction. RocksDB calls it from several threads at once, so it has no mutable state.
 struct FilterFactory {
     ttl: Option<TtlFilter>,
-    gc: Option<Arc<Garbage>>,
+    gc: Option<Arc<GcContext>>,
 }
 
 impl CompactionFilterFactory for FilterFactory {
@@ -241,19 +240,19 @@ impl CompactionFilterFactory for FilterFactory {
 struct Filter {
     throttle: Throttle,
     ttl: Option<TtlFilter>,
-    gc: Option<GarbageFilter>,
+    gc: Option<WriteCompactionFilter>,
 }
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
         self.throttle.step();
-        if self.gc.as_mut().is_some_and(|gc| gc.drops(key, value)) {
+        if self.gc.as_mut().is_some_and(|gc| gc.should_drop(key, value)) {
             return CompactionDecision::Remove;
         }
-        match self.ttl.as_ref().map_or(Verdict::Keep, |ttl| ttl.judge(key, value)) {
-            Verdict::Keep => CompactionDecision::Keep,
-            Verdict::Remove => CompactionDecision::Remove,
-            Verdict::Bury => CompactionDecision::Change(TOMBSTONE_V2),
+        match self.ttl.as_ref().map_or(TtlDecision::Keep, |ttl| ttl.decide(key, value)) {
+            TtlDecision::Keep => CompactionDecision::Keep,
+            TtlDecision::Remove => CompactionDecision::Remove,
+            TtlDecision::MarkDeleted => CompactionDecision::Change(TOMBSTONE_V2),
         }
     }
 

@@ -127,10 +127,10 @@ impl RocksEngine {
             let (key, value) = entry.map_err(engine_error)?;
             batch.put(cf, &key, &value);
             if batch.data_bytes() >= COPY_BATCH_BYTES {
-                self.write(std::mem::take(&mut batch), WriteMode::Helper)?;
+                self.write(std::mem::take(&mut batch), WriteMode::Blocking)?;
             }
         }
-        self.write(batch, WriteMode::Helper)?;
+        self.write(batch, WriteMode::Blocking)?;
         drop(scratch);
         remove_scratch(&dir)?;
         self.flush()

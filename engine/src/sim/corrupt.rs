@@ -7,7 +7,7 @@ use base::Prng;
 use bytes::Bytes;
 use mvcc::Cf;
 
-use super::TwinEngine;
+use super::SimEngine;
 use crate::{EngineError, ScrubCursor, SstFile};
 
 /// An SST with one corrupt block.
@@ -21,8 +21,7 @@ pub(super) struct CorruptFile {
 }
 
 impl CorruptFile {
-    //RENAME fails affects_read
-    pub(super) fn fails(&self, cf: Cf, scanned: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
+    pub(super) fn affects_read(&self, cf: Cf, scanned: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
         self.file.cf == cf && RangeBounds::<[u8]>::contains(&scanned, &self.block[..])
     }
 
@@ -33,7 +32,7 @@ impl CorruptFile {
     }
 }
 
-impl TwinEngine {
+impl SimEngine {
     /// Corrupts a block of an SST that holds a random run of the durable keys of `cf`. Returns false if there are none.
     pub fn corrupt(&self, cf: Cf, prng: &mut Prng) -> bool {
         let mut store = self.shared.lock();
@@ -57,7 +56,7 @@ impl TwinEngine {
 }
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
-impl TwinEngine {
+impl SimEngine {
     pub(crate) fn sst_files(&self) -> Result<Vec<SstFile>, EngineError> {
         let store = self.shared.lock();
         store.check_alive()?;

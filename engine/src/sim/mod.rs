@@ -23,17 +23,16 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, Garbage, Horizons, TableInfo, Tier, TtlFilter,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, ExternalSstInfo, GcContext, Horizons, Tier, TtlFilter,
     WriteError, WriteMode,
 };
 
-pub use read::{TwinIter, TwinSnapshot};
+pub use read::{SimIter, SimSnapshot};
 use store::{Durable, Store};
 
 /// Rates of the injected behaviours. Each occurs once in this many opportunities, or never if the rate is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-//RENAME TwinFaults SimEngineFaults
-pub struct TwinFaults {
+pub struct SimEngineFaults {
     /// An atomic flush before or after a write.
     pub flush_one_in: u64,
     /// A rejected core write.
@@ -48,9 +47,9 @@ pub struct TwinFaults {
     pub resurface_one_in: u64,
 }
 
-impl TwinFaults {
+impl SimEngineFaults {
     /// A healthy RocksDB: all of its nondeterminism, but no failures.
-    pub const HEALTHY: TwinFaults = TwinFaults {
+    pub const HEALTHY: SimEngineFaults = SimEngineFaults {
         flush_one_in: 50,
         incomplete_one_in: 100,
         not_cached_one_in: 10,
@@ -60,42 +59,41 @@ impl TwinFaults {
     };
 
     /// Returns random rates for a healthy RocksDB: each behaviour is frequent, rare or disabled.
-    pub fn arbitrary(prng: &mut Prng) -> TwinFaults {
+    pub fn arbitrary(prng: &mut Prng) -> SimEngineFaults {
         let mut rate = |low: u64| {
             let rates = [0, low, low * 10, low * 100];
             rates[prng.below(rates.len() as u64) as usize]
         };
-        TwinFaults {
+        SimEngineFaults {
             flush_one_in: rate(3),
             incomplete_one_in: rate(3),
             not_cached_one_in: rate(2),
             resurface_one_in: rate(2),
-            ..TwinFaults::default()
+            ..SimEngineFaults::default()
         }
     }
 }
 
 /// The durable state of a simulated engine, which survives a kill. Clones refer to the same disk.
 #[derive(Clone, Debug, Default)]
-//RENAME TwinDisk SimEngineDisk
-pub struct TwinDisk {
+pub struct SimEngineDisk {
     durable: Arc<Mutex<Durable>>,
     /// The file of the GC horizons. It has its own lock, since a compaction writes it.
     horizons: Arc<Mutex<Option<Vec<u8>>>>,
 }
 
-impl TwinDisk {
+impl SimEngineDisk {
     /// Creates an empty disk.
-    pub fn new() -> TwinDisk {
-        TwinDisk::default()
+    pub fn new() -> SimEngineDisk {
+        SimEngineDisk::default()
     }
 
     /// Returns an independent copy that no engine has open, so that a test can try several continuations of a scenario.
-    pub fn fork(&self) -> TwinDisk {
+    pub fn fork(&self) -> SimEngineDisk {
         let mut copy = self.lock().clone();
         copy.in_use = false;
         let horizons = self.horizons.lock().expect("no call panics while it holds the file").clone();
-        TwinDisk { durable: Arc::new(Mutex::new(copy)), horizons: Arc::new(Mutex::new(horizons)) }
+        SimEngineDisk { durable: Arc::new(Mutex::new(copy)), horizons: Arc::new(Mutex::new(horizons)) }
     }
 
     /// Returns all durable entries of `cf`.
@@ -104,8 +102,7 @@ impl TwinDisk {
     }
 
     /// Returns whether any durable value starts with `prefix`, in a CF or in an external SST.
-    //RENAME holds_value has_value_with_prefix
-    pub fn holds_value(&self, prefix: &[u8]) -> bool {
+    pub fn has_value_with_prefix(&self, prefix: &[u8]) -> bool {
         let disk = self.lock();
         let mut stored = disk.cfs.iter().flat_map(|entries| entries.values());
         let mut external = disk.ssts.values().flatten().map(|(_, value)| value);
@@ -124,17 +121,16 @@ impl TwinDisk {
 
 /// A running simulated engine on a [`SimEngineDisk`].
 #[derive(Clone, Debug)]
-//RENAME TwinEngine SimEngine
-pub struct TwinEngine {
+pub struct SimEngine {
     shared: Arc<Shared>,
 }
 
 #[derive(Debug)]
 struct Shared {
-    disk: TwinDisk,
+    disk: SimEngineDisk,
     store: Mutex<Store>,
     ttl: Option<TtlFilter>,
-    gc: Arc<Garbage>,
+    gc: Arc<GcContext>,
 }
 
 impl Shared {
@@ -152,22 +148,22 @@ impl Drop for Shared {
     }
 }
 
-impl TwinEngine {
+impl SimEngine {
     /// Opens the database on `disk`. `seed` determines when `faults` occur.
     ///
     /// # Errors
     /// Fails if another engine, or a snapshot or iterator of one, still has the disk open.
-    pub fn open(disk: &TwinDisk, seed: u64, faults: TwinFaults) -> Result<TwinEngine, EngineError> {
-        TwinEngine::open_with_ttl(disk, seed, faults, None)
+    pub fn open(disk: &SimEngineDisk, seed: u64, faults: SimEngineFaults) -> Result<SimEngine, EngineError> {
+        SimEngine::open_with_ttl(disk, seed, faults, None)
     }
 
     /// Like [`SimEngine::open`], with a compaction filter for expired raw values.
     pub fn open_with_ttl(
-        disk: &TwinDisk,
+        disk: &SimEngineDisk,
         seed: u64,
-        faults: TwinFaults,
+        faults: SimEngineFaults,
         ttl: Option<TtlFilter>,
-    ) -> Result<TwinEngine, EngineError> {
+    ) -> Result<SimEngine, EngineError> {
         let mut durable = disk.lock();
         if durable.in_use {
             return Err(EngineError::Failed("the disk is in use".into()));
@@ -181,8 +177,8 @@ impl TwinEngine {
             *stored.lock().expect("no call panics while it holds the file") = Some(bytes.to_vec());
             Ok(())
         };
-        let gc = Arc::new(Garbage::new(Horizons::open(file.as_deref(), file.is_none(), Box::new(persist))));
-        Ok(TwinEngine { shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), ttl, gc }) })
+        let gc = Arc::new(GcContext::new(Horizons::open(file.as_deref(), file.is_none(), Box::new(persist))));
+        Ok(SimEngine { shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), ttl, gc }) })
     }
 
     /// Simulates a process crash: unflushed data is lost, and the disk is released. All handles, snapshots and
@@ -196,13 +192,13 @@ impl TwinEngine {
     }
 
     /// Changes the fault rates.
-    pub fn set_faults(&self, faults: TwinFaults) {
+    pub fn set_faults(&self, faults: SimEngineFaults) {
         self.shared.lock().faults = faults;
     }
 }
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
-impl TwinEngine {
+impl SimEngine {
     pub(crate) fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
@@ -229,8 +225,8 @@ impl TwinEngine {
         Ok(())
     }
 
-    pub(crate) fn snapshot(&self) -> TwinSnapshot {
-        TwinSnapshot::new(self.shared.clone())
+    pub(crate) fn snapshot(&self) -> SimSnapshot {
+        SimSnapshot::new(self.shared.clone())
     }
 
     pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
@@ -263,8 +259,7 @@ impl TwinEngine {
         Ok(())
     }
 
-    //RENAME build_table build_sst
-    pub(crate) fn build_table<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<TableInfo, EngineError>
+    pub(crate) fn build_sst<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
     where
         I: IntoIterator<Item = (Bytes, Bytes)>,
     {
@@ -272,7 +267,7 @@ impl TwinEngine {
         if entries.is_empty() || !entries.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(EngineError::Failed("the SST's entries are empty or out of order".into()));
         }
-        let info = TableInfo {
+        let info = ExternalSstInfo {
             entries: entries.len() as u64,
             file_bytes: entries.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum(),
         };
@@ -283,15 +278,13 @@ impl TwinEngine {
         Ok(info)
     }
 
-    //RENAME tables external_ssts
-    pub(crate) fn tables(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
+    pub(crate) fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
         self.shared.lock().check_alive()?;
         let disk = self.shared.disk.lock();
         Ok(disk.ssts.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
     }
 
-    //RENAME remove_table remove_external_sst
-    pub(crate) fn remove_table(&self, path: &Path) -> Result<(), EngineError> {
+    pub(crate) fn remove_external_sst(&self, path: &Path) -> Result<(), EngineError> {
         self.shared.lock().check_alive()?;
         self.shared.disk.lock().ssts.remove(path);
         Ok(())
@@ -375,8 +368,7 @@ impl TwinEngine {
         }
     }
 
-    //RENAME garbage gc_context
-    pub(crate) fn garbage(&self) -> Arc<Garbage> {
+    pub(crate) fn gc_context(&self) -> Arc<GcContext> {
         self.shared.gc.clone()
     }
 
@@ -395,7 +387,7 @@ impl TwinEngine {
     }
 }
 
-impl TwinEngine {
+impl SimEngine {
     fn background_flush(&self, store: &mut Store) -> Result<(), EngineError> {
         if self.shared.disk.lock().is_full {
             return Ok(());

@@ -11,8 +11,7 @@ use crate::{Entry, Tier};
 
 /// A snapshot of a [`super::SimEngine`].
 #[derive(Clone, Debug)]
-//RENAME TwinSnapshot SimSnapshot
-pub struct TwinSnapshot {
+pub struct SimSnapshot {
     open: Arc<PinnedSequence>,
 }
 
@@ -29,15 +28,15 @@ impl Drop for PinnedSequence {
     }
 }
 
-impl TwinSnapshot {
-    pub(super) fn new(shared: Arc<Shared>) -> TwinSnapshot {
+impl SimSnapshot {
+    pub(super) fn new(shared: Arc<Shared>) -> SimSnapshot {
         let sequence = shared.lock().open_snapshot();
-        TwinSnapshot { open: Arc::new(PinnedSequence { shared, sequence }) }
+        SimSnapshot { open: Arc::new(PinnedSequence { shared, sequence }) }
     }
 }
 
 /// The backend of [`EngineSnapshot`](crate::EngineSnapshot), which documents these methods.
-impl TwinSnapshot {
+impl SimSnapshot {
     pub(crate) fn sequence(&self) -> u64 {
         self.open.sequence
     }
@@ -57,8 +56,8 @@ impl TwinSnapshot {
         keys.iter().map(|key| store.read(cf, key.as_ref(), self.open.sequence, tier)).collect()
     }
 
-    pub(crate) fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, _fill_cache: bool) -> TwinIter {
-        TwinIter {
+    pub(crate) fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, _fill_cache: bool) -> SimIter {
+        SimIter {
             snapshot: self.clone(),
             cf,
             lower: Bytes::copy_from_slice(lower),
@@ -70,9 +69,8 @@ impl TwinSnapshot {
 }
 
 /// An iterator over a [`SimSnapshot`].
-//RENAME TwinIter SimIter
-pub struct TwinIter {
-    snapshot: TwinSnapshot,
+pub struct SimIter {
+    snapshot: SimSnapshot,
     cf: Cf,
     lower: Bytes,
     upper: Bytes,
@@ -80,7 +78,7 @@ pub struct TwinIter {
     position: Result<Option<(Bytes, Bytes)>, ReadError>,
 }
 
-impl TwinIter {
+impl SimIter {
     fn find(&mut self, from: Bound<&[u8]>, to: Bound<&[u8]>, forward: bool) -> Result<Option<Entry<'_>>, ReadError> {
         let open = &self.snapshot.open;
         let mut store = open.shared.lock();
@@ -103,7 +101,7 @@ fn upper_bound(upper: &[u8]) -> Bound<&[u8]> {
 }
 
 /// The backend of [`EngineIter`](crate::EngineIter), which documents these methods.
-impl TwinIter {
+impl SimIter {
     pub(crate) fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         self.seek(&[])
     }

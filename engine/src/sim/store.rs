@@ -9,10 +9,12 @@ use base::Prng;
 use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
-use super::TwinFaults;
+use super::SimEngineFaults;
 use super::corrupt::CorruptFile;
 use crate::ttl::TOMBSTONE_V2;
-use crate::{BatchOp, CorruptionReports, EncodedBatch, EngineError, GarbageFilter, Tier, TtlFilter, Verdict};
+use crate::{
+    BatchOp, CorruptionReports, EncodedBatch, EngineError, Tier, TtlDecision, TtlFilter, WriteCompactionFilter,
+};
 
 type CfMap<V> = BTreeMap<Bytes, V>;
 
@@ -72,7 +74,7 @@ struct Version {
 pub(super) struct Store {
     pub(super) alive: bool,
     pub(super) closed: bool,
-    pub(super) faults: TwinFaults,
+    pub(super) faults: SimEngineFaults,
     pub(super) sequence: u64,
     pub(super) flushed_sequence: u64,
     pub(super) memtable_bytes: u64,
@@ -93,9 +95,9 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn recover(durable: &Durable, prng: Prng, faults: TwinFaults) -> Store {
+    pub(super) fn recover(durable: &Durable, prng: Prng, faults: SimEngineFaults) -> Store {
         let cfs = std::array::from_fn(|i| {
-            durable.cfs[i].iter().map(|(key, value)| (key.clone(), vec![Version::file(0, value.clone())])).collect()
+            durable.cfs[i].iter().map(|(key, value)| (key.clone(), vec![Version::from_sst(0, value.clone())])).collect()
         });
         Store {
             alive: true,
@@ -218,7 +220,7 @@ impl Store {
         self.sequence += 1;
         for (key, value) in sst {
             disk.set(cf, key.clone(), Some(value.clone()));
-            self.push(cf, key, Version::file(self.sequence, value));
+            self.push(cf, key, Version::from_sst(self.sequence, value));
         }
     }
 
@@ -244,7 +246,7 @@ impl Store {
             let is_absent = !self.cfs[cf.index()].contains_key(&key) && !self.memtable[cf.index()].contains_key(&key);
             if is_absent && self.chance(self.faults.resurface_one_in) {
                 disk.cfs[cf.index()].insert(key.clone(), value.clone());
-                self.cfs[cf.index()].insert(key, vec![Version::file(0, value)]);
+                self.cfs[cf.index()].insert(key, vec![Version::from_sst(0, value)]);
             }
         }
     }
@@ -260,19 +262,19 @@ impl Store {
             return;
         };
         let entries = &mut disk.cfs[cf.index()];
-        let expired: Vec<(Bytes, Verdict)> = entries
+        let expired: Vec<(Bytes, TtlDecision)> = entries
             .range::<[u8], _>(range())
-            .map(|(key, value)| (key.clone(), ttl.judge(key, value)))
-            .filter(|(_, verdict)| *verdict != Verdict::Keep)
+            .map(|(key, value)| (key.clone(), ttl.decide(key, value)))
+            .filter(|(_, verdict)| *verdict != TtlDecision::Keep)
             .collect();
         for (key, verdict) in expired {
-            if verdict == Verdict::Remove {
+            if verdict == TtlDecision::Remove {
                 entries.remove(&key);
                 self.cfs[cf.index()].remove(&key);
             } else {
                 let value = Bytes::from_static(TOMBSTONE_V2);
                 entries.insert(key.clone(), value.clone());
-                self.cfs[cf.index()].insert(key, vec![Version::file(0, value)]);
+                self.cfs[cf.index()].insert(key, vec![Version::from_sst(0, value)]);
             }
         }
     }
@@ -283,14 +285,14 @@ impl Store {
         &mut self,
         start: &[u8],
         end: &[u8],
-        mut filter: GarbageFilter,
+        mut filter: WriteCompactionFilter,
         is_partial: bool,
         disk: &mut Durable,
     ) {
         let entries = &mut disk.cfs[Cf::Write.index()];
         let mut dropped = Vec::new();
         for (key, value) in entries.range::<[u8], _>(bounds(start, end)) {
-            if (!is_partial || self.prng.one_in(2)) && filter.drops(key, value) {
+            if (!is_partial || self.prng.one_in(2)) && filter.should_drop(key, value) {
                 dropped.push(key.clone());
             }
         }
@@ -353,7 +355,7 @@ impl Store {
 
     /// Fails a read that covers a corrupt block.
     fn check_blocks(&self, cf: Cf, scanned: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<(), ReadError> {
-        let Some(corrupt) = self.corrupt.iter().find(|file| file.fails(cf, scanned)) else { return Ok(()) };
+        let Some(corrupt) = self.corrupt.iter().find(|file| file.affects_read(cf, scanned)) else { return Ok(()) };
         self.corruption.report(corrupt.file.number);
         Err(ReadError::Failed(format!("Corruption: block checksum mismatch in {:06}.sst", corrupt.file.number)))
     }
@@ -368,8 +370,7 @@ impl Store {
 }
 
 impl Version {
-    //RENAME file from_sst
-    fn file(sequence: u64, value: Bytes) -> Version {
+    fn from_sst(sequence: u64, value: Bytes) -> Version {
         Version { sequence, value: Some(value), ingested: true }
     }
 }

@@ -31,7 +31,7 @@ fn get(engine: &Engine, cf: Cf, key: &[u8]) -> Option<Bytes> {
 fn write_sst(engine: &Engine, path: PathBuf, keys: &[&[u8]]) -> PathBuf {
     let entries: Vec<(Bytes, Bytes)> =
         keys.iter().map(|key| (Bytes::copy_from_slice(key), Bytes::from_static(b"ingested"))).collect();
-    engine.build_table(Cf::Default, &path, entries).expect("built");
+    engine.build_sst(Cf::Default, &path, entries).expect("built");
     path
 }
 
@@ -267,7 +267,7 @@ fn build_sst_requires_ascending_entries() {
     let engine = open(dir.path());
     let entry = |key: &'static [u8]| (Bytes::from_static(key), Bytes::new());
     for entries in [vec![], vec![entry(b"zb"), entry(b"za")], vec![entry(b"za"), entry(b"za")]] {
-        let built = engine.build_table(Cf::Default, &dir.path().join("table"), entries);
+        let built = engine.build_sst(Cf::Default, &dir.path().join("table"), entries);
         assert!(built.is_err());
     }
 }
@@ -333,7 +333,7 @@ fn rejected_batch_is_not_written_and_can_be_retried() {
                 rejected += 1;
                 assert_eq!(get(&engine, Cf::Default, &key), None);
                 assert_eq!(batch.count(), 1);
-                engine.write(batch, WriteMode::Helper).expect("written after a wait");
+                engine.write(batch, WriteMode::Blocking).expect("written after a wait");
             }
             Err(error) => panic!("{error}"),
         }
@@ -382,7 +382,7 @@ fn writes_resume_when_a_full_disk_has_space_again() {
     assert!(matches!(flushed, Err(EngineError::NoSpace(_))), "{flushed:?}");
     let mut batch = engine.batch();
     batch.put(Cf::Default, b"zb", b"2");
-    for mode in [WriteMode::Core, WriteMode::Helper] {
+    for mode in [WriteMode::Core, WriteMode::Blocking] {
         batch = match engine.write(batch, mode) {
             Err(WriteError::Incomplete(rejected)) => rejected,
             written => panic!("{written:?}"),
@@ -475,8 +475,8 @@ fn compactions_drop_mvcc_garbage() {
     let all = [40, 30, 20, 10];
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), all, "without a safe point");
-    engine.garbage().raise(35);
-    let pause = engine.garbage().hold();
+    engine.gc_context().set_safe_points(35);
+    let pause = engine.gc_context().pause_filters();
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), all, "while filters are paused");
     drop(pause);
@@ -488,10 +488,10 @@ fn compactions_drop_mvcc_garbage() {
     for cf in [Cf::Write, Cf::Default] {
         assert_eq!(get(&engine, cf, b"zraw"), Some(Bytes::from_static(b"value")));
     }
-    let mut deferred = engine.garbage().take_keys();
+    let mut deferred = engine.gc_context().take_deferred_keys();
     deferred.sort();
     assert_eq!(deferred, [key::encode(b"long"), key::encode(b"removed")]);
-    assert_eq!(engine.garbage().dropped_total(), 2 + 1 + 2);
+    assert_eq!(engine.gc_context().dropped_total(), 2 + 1 + 2);
     engine.close().expect("closed");
 }
 
@@ -511,7 +511,7 @@ fn dropped_record_does_not_expose_an_older_copy() {
         engine.flush().expect("flushed");
     }
     let snapshot = engine.snapshot();
-    engine.garbage().raise(20);
+    engine.gc_context().set_safe_points(20);
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), [20]);
     assert_eq!(get(&engine, Cf::Write, &versioned_key), None);
@@ -524,11 +524,11 @@ fn dropped_record_does_not_expose_an_older_copy() {
 #[test]
 fn gc_compaction_filter_can_be_disabled() {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = RocksOptions { drops_garbage: false, ..RocksOptions::default() };
+    let options = RocksOptions { enable_compaction_filter: false, ..RocksOptions::default() };
     let engine = open_with(dir.path(), &options).expect("the database opens");
     commit(&engine, "k", 10, WriteKind::Put, Some("v"));
     commit(&engine, "k", 20, WriteKind::Put, Some("w"));
-    engine.garbage().raise(30);
+    engine.gc_context().set_safe_points(30);
     engine.flush().expect("flushed");
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), [20, 10]);
@@ -625,7 +625,7 @@ fn prefix_filters_never_hide_a_version() {
                 model.insert(versioned_key);
             }
         }
-        engine.write(batch, WriteMode::Helper).expect("written");
+        engine.write(batch, WriteMode::Blocking).expect("written");
         let ((versioned_key, key), snapshot) = (random_version(&mut prng), engine.snapshot());
         let mut expected: Vec<Bytes> = model.range(versioned_key.clone()..).cloned().collect();
         assert_eq!(
@@ -647,7 +647,7 @@ fn many_range_tombstones_trigger_a_flush() {
         let mut batch = engine.batch();
         batch.put(Cf::Default, &numbered(number), b"entry");
         batch.delete_range(Cf::Default, b"z", &numbered(number));
-        engine.write(batch, WriteMode::Helper).expect("written");
+        engine.write(batch, WriteMode::Blocking).expect("written");
     }
     let is_flushed = |_| {
         std::thread::sleep(std::time::Duration::from_millis(10));

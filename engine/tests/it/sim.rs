@@ -4,37 +4,37 @@ use std::path::PathBuf;
 
 use base::Prng;
 use bytes::Bytes;
-use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use engine::{Engine, EngineError, ReadError, Tier, WriteError, WriteMode};
 use mvcc::Cf;
 
 fn put(engine: &Engine, key: &[u8], value: &[u8]) -> Result<(), String> {
     let mut batch = engine.batch();
     batch.put(Cf::Default, key, value);
-    engine.write(batch, WriteMode::Helper).map_err(|error| error.to_string())
+    engine.write(batch, WriteMode::Blocking).map_err(|error| error.to_string())
 }
 
 fn get(engine: &Engine, key: &[u8]) -> Option<Bytes> {
     engine.get(Cf::Default, key, Tier::Disk).expect("readable")
 }
 
-fn sim_engine(engine: &Engine) -> &TwinEngine {
-    let Engine::Twin(sim_engine) = engine else { panic!("not a simulated engine") };
+fn sim_engine(engine: &Engine) -> &SimEngine {
+    let Engine::Sim(sim_engine) = engine else { panic!("not a simulated engine") };
     sim_engine
 }
 
-fn open_without_faults(disk: &TwinDisk) -> Engine {
-    TwinEngine::open(disk, 1, TwinFaults::default()).map(Engine::Twin).expect("the disk is free")
+fn open_without_faults(disk: &SimEngineDisk) -> Engine {
+    SimEngine::open(disk, 1, SimEngineFaults::default()).map(Engine::Sim).expect("the disk is free")
 }
 
 #[test]
 fn ingest_is_durable_before_unflushed_writes() {
-    let disk = TwinDisk::new();
+    let disk = SimEngineDisk::new();
     let engine = open_without_faults(&disk);
     put(&engine, b"za", b"1").expect("written");
     let path = PathBuf::from("/table");
     let entry = (Bytes::from_static(b"zm"), Bytes::from_static(b"2"));
-    engine.build_table(Cf::Default, &path, [entry]).expect("built");
+    engine.build_sst(Cf::Default, &path, [entry]).expect("built");
     engine.ingest(Cf::Default, &[path]).expect("ingested");
     drop(engine);
     let engine = open_without_faults(&disk);
@@ -44,12 +44,12 @@ fn ingest_is_durable_before_unflushed_writes() {
 
 #[test]
 fn killed_engine_returns_errors() {
-    let disk = TwinDisk::new();
+    let disk = SimEngineDisk::new();
     let engine = open_without_faults(&disk);
     put(&engine, b"za", b"1").expect("written");
     let snapshot = engine.snapshot();
     let mut iter = snapshot.iter(Cf::Default, b"", b"", Tier::Disk, true);
-    assert!(TwinEngine::open(&disk, 1, TwinFaults::default()).is_err());
+    assert!(SimEngine::open(&disk, 1, SimEngineFaults::default()).is_err());
     sim_engine(&engine).kill();
     assert!(matches!(iter.first(), Err(ReadError::Failed(_))));
     assert!(matches!(snapshot.get(Cf::Default, b"za", Tier::Cache), Err(ReadError::Failed(_))));
@@ -58,17 +58,17 @@ fn killed_engine_returns_errors() {
     // The killed engine's handles neither hold the disk nor release it again when they are dropped.
     let next = open_without_faults(&disk);
     drop((engine, snapshot, iter));
-    assert!(TwinEngine::open(&disk, 1, TwinFaults::default()).is_err());
+    assert!(SimEngine::open(&disk, 1, SimEngineFaults::default()).is_err());
     drop(next);
 }
 
 #[test]
 fn failed_flush_may_be_durable_and_may_stop_writes() {
-    let faults = TwinFaults { flush_fails_one_in: 1, ..TwinFaults::default() };
+    let faults = SimEngineFaults { flush_fails_one_in: 1, ..SimEngineFaults::default() };
     let (mut durable, mut stopped) = (0, 0);
     for seed in 0..64 {
-        let disk = TwinDisk::new();
-        let engine = TwinEngine::open(&disk, seed, faults).map(Engine::Twin).expect("the disk is free");
+        let disk = SimEngineDisk::new();
+        let engine = SimEngine::open(&disk, seed, faults).map(Engine::Sim).expect("the disk is free");
         put(&engine, b"za", b"1").expect("written");
         assert!(engine.flush().is_err());
         assert_eq!(engine.flushed_sequence(), 0);
@@ -85,8 +85,8 @@ fn failed_flush_may_be_durable_and_may_stop_writes() {
 
 #[test]
 fn background_error_stops_writes_but_not_reads() {
-    let faults = TwinFaults { background_error_one_in: 20, ..TwinFaults::default() };
-    let engine = TwinEngine::open(&TwinDisk::new(), 3, faults).map(Engine::Twin).expect("the disk is free");
+    let faults = SimEngineFaults { background_error_one_in: 20, ..SimEngineFaults::default() };
+    let engine = SimEngine::open(&SimEngineDisk::new(), 3, faults).map(Engine::Sim).expect("the disk is free");
     let written = (0..1000u32)
         .take_while(|number| put(&engine, &[b"z", &number.to_be_bytes()[..]].concat(), b"").is_ok())
         .count();
@@ -100,16 +100,16 @@ fn background_error_stops_writes_but_not_reads() {
 
 #[test]
 fn old_values_resurface_after_delete_files_but_not_after_erase() {
-    let faults = TwinFaults { resurface_one_in: 2, ..TwinFaults::default() };
+    let faults = SimEngineFaults { resurface_one_in: 2, ..SimEngineFaults::default() };
     let mut resurfaced = 0;
     for seed in 0..32 {
-        let disk = TwinDisk::new();
-        let engine = TwinEngine::open(&disk, seed, faults).map(Engine::Twin).expect("the disk is free");
+        let disk = SimEngineDisk::new();
+        let engine = SimEngine::open(&disk, seed, faults).map(Engine::Sim).expect("the disk is free");
         put(&engine, b"za", b"old").expect("written");
         engine.flush().expect("flushed");
         let mut batch = engine.batch();
         batch.delete_range(Cf::Default, b"z", b"{");
-        engine.write(batch, WriteMode::Helper).expect("written");
+        engine.write(batch, WriteMode::Blocking).expect("written");
         engine.flush().expect("flushed");
         assert_eq!(get(&engine, b"za"), None);
         engine.delete_files_in_range(Cf::Default, b"z", b"{").expect("done");
@@ -126,11 +126,11 @@ fn old_values_resurface_after_delete_files_but_not_after_erase() {
 fn same_seed_gives_same_faults() {
     let run = |seed: u64| {
         let mut prng = Prng::new(7);
-        let disk = TwinDisk::new();
+        let disk = SimEngineDisk::new();
         let mut outcomes = Vec::new();
         for generation in 0..3 {
-            let engine = TwinEngine::open(&disk, seed + generation, TwinFaults::HEALTHY)
-                .map(Engine::Twin)
+            let engine = SimEngine::open(&disk, seed + generation, SimEngineFaults::HEALTHY)
+                .map(Engine::Sim)
                 .expect("the disk is free");
             for _ in 0..300 {
                 let key = [b'z', prng.below(50) as u8];
@@ -150,7 +150,7 @@ fn same_seed_gives_same_faults() {
 
 #[test]
 fn forked_disk_is_independent() {
-    let disk = TwinDisk::new();
+    let disk = SimEngineDisk::new();
     let engine = open_without_faults(&disk);
     put(&engine, b"za", b"1").expect("written");
     engine.flush().expect("flushed");

@@ -189,7 +189,7 @@ impl Bench {
             self.prng.fill(&mut value);
             batch.put(Cf::Default, &engine_key(number), &value);
         }
-        let written = self.engine.write(batch, WriteMode::Helper);
+        let written = self.engine.write(batch, WriteMode::Blocking);
         written.map_err(|_| "RocksDB refused a write".to_owned())
     }
 }

@@ -78,7 +78,7 @@ fn sealed(flush: bool) -> Driver {
     }
     if flush {
         driver.flush();
-        assert!(driver.maintain());
+        assert!(driver.purge());
         // The purge's last block marks segments obsolete, so its loss matters. Add a record and the seal after it.
         let (region, peer) = (RegionId(1), PeerId(10));
         let state = driver.newest().peers[&region].hard_state.expect("written");
@@ -102,23 +102,23 @@ fn any_lost_acknowledged_block_is_reported_and_terms_survive() {
             disk.corrupt(&block.name, block.at + 60, &[0xA5; 8]);
             let before = disk.written();
             let (log, recovered) = open(&disk, &sealed.engine).expect("opens");
-            let corruption = recovered.damage.expect("the loss is noticed");
-            assert!(corruption.what.iter().any(|line| line.contains("block") || line.contains("segment")));
+            let corruption = recovered.corruption.expect("the loss is noticed");
+            assert!(corruption.evidence.iter().any(|line| line.contains("block") || line.contains("segment")));
             assert_eq!(disk.written(), before, "the evidence must not be overwritten");
-            assert_eq!(log.append(hard_state(1)), Err(LogError::Damaged));
+            assert_eq!(log.append(hard_state(1)), Err(LogError::Corrupt));
             for (region, expected) in &sealed.acknowledged.peers {
                 // The lost block held at most the region's newest hard state.
                 let found = &recovered.peers[region];
                 let term = found.hard_state.map_or(0, |state| state.term);
                 let newest = expected.hard_state.expect("written").term;
-                assert!(found.damaged);
+                assert!(found.is_corrupt);
                 assert!(term + 3 >= newest || (term == 0 && newest <= 8), "{region:?}: {term} of {newest}");
             }
         }
         let disk = sealed.disk.after_power_loss(Survival::None, 0);
         disk.corrupt(&seal.name, seal.at + 20, &[0xA5; 8]);
         let (_, recovered) = open(&disk, &sealed.engine).expect("opens");
-        assert_eq!(recovered.damage, None, "the seal holds no records");
+        assert_eq!(recovered.corruption, None, "the seal holds no records");
         assert_eq!(sealed.acknowledged.difference(&recovered, &sealed.engine), None);
     }
 }
@@ -138,7 +138,7 @@ fn a_missing_segment_file_is_reported() {
         let disk = sealed.disk.after_power_loss(Survival::None, 0);
         disk.delete(&name);
         let (_, recovered) = open(&disk, &sealed.engine).expect("opens");
-        assert!(recovered.damage.is_some(), "{name}");
+        assert!(recovered.corruption.is_some(), "{name}");
     }
 }
 
@@ -162,19 +162,19 @@ fn without_a_seal_only_the_engine_reveals_a_lost_last_block() {
     };
     // Nothing proves that the block was durable, so its loss looks like a torn tail.
     let (_, recovered) = open(&lose(), &driver.engine).expect("opens");
-    assert_eq!(recovered.damage, None);
+    assert_eq!(recovered.corruption, None);
     let mut engine = EngineState::default();
     engine.peers.insert(region, (peer, last.index + 1));
     let (_, recovered) = open(&lose(), &engine).expect("opens");
-    assert!(recovered.damage.is_some() && recovered.peers[&region].damaged);
+    assert!(recovered.corruption.is_some() && recovered.peers[&region].is_corrupt);
     // The engine has a peer that is missing from the log.
     engine.peers.insert(region, (peer, last.index));
     engine.peers.insert(RegionId(77), (PeerId(770), 8));
     let (_, recovered) = open(&lose(), &engine).expect("opens");
-    let corruption = recovered.damage.expect("reported");
+    let corruption = recovered.corruption.expect("reported");
     assert_eq!(corruption.peers.len(), 4);
     let lost = &recovered.peers[&RegionId(77)];
-    assert_eq!((lost.peer, lost.hard_state, lost.damaged), (PeerId(770), None, true));
+    assert_eq!((lost.peer, lost.hard_state, lost.is_corrupt), (PeerId(770), None, true));
 }
 
 #[test]
@@ -188,28 +188,28 @@ fn accepting_corruption_marks_peers_and_makes_the_log_writable() {
         // If power is lost while the corruption is being accepted, the next open finds it again.
         disk.crash_after(1 + i as u64 % 7);
         let (log, recovered) = open(&disk, &sealed.engine).expect("opens");
-        let corruption = recovered.damage.expect("reported");
-        if block_on(log.accept_damage(&corruption)).is_err() {
+        let corruption = recovered.corruption.expect("reported");
+        if block_on(log.accept_corruption(&corruption)).is_err() {
             interrupted += 1;
         }
         drop(log);
         disk = disk.after_power_loss(Survival::Random, i as u64);
         let (log, recovered) = open(&disk, &sealed.engine).expect("opens");
-        if let Some(corruption) = &recovered.damage {
-            block_on(log.accept_damage(corruption)).expect("accepted");
+        if let Some(corruption) = &recovered.corruption {
+            block_on(log.accept_corruption(corruption)).expect("accepted");
             log.commit_now().expect("works");
         }
         drop(log);
         let disk = disk.after_power_loss(Survival::None, 0);
         let (log, recovered) = open(&disk, &sealed.engine).expect("opens");
-        assert_eq!(recovered.damage, None);
-        assert!(recovered.peers.values().all(|peer| peer.damaged));
+        assert_eq!(recovered.corruption, None);
+        assert!(recovered.peers.values().all(|peer| peer.is_corrupt));
         assert_eq!(recovered.peers.len(), 3);
         repair_peers(&log, &recovered.peers[&RegionId(1)]);
         let disk = disk.after_power_loss(Survival::None, 0);
         let (_, recovered) = open(&disk, &sealed.engine).expect("opens");
-        assert_eq!(recovered.damage, None);
-        let terms: Vec<_> = recovered.peers.values().map(|peer| (peer.peer, peer.damaged)).collect();
+        assert_eq!(recovered.corruption, None);
+        let terms: Vec<_> = recovered.peers.values().map(|peer| (peer.peer, peer.is_corrupt)).collect();
         assert_eq!(terms, [(PeerId(11), false), (PeerId(20), false), (PeerId(30), true)]);
     }
     assert!(interrupted > 3);
@@ -228,7 +228,7 @@ fn repair_peers(log: &raftlog::RaftLog<FaultyDisk>, old: &RecoveredPeer) {
     };
     let replaced = lifecycle(1000, LifecycleKind::Applying, vec![end, start]);
     log.append(Record::Lifecycle(replaced)).expect("appended");
-    log.append(Record::Damaged { region: RegionId(2), peer: PeerId(20), damaged: false }).expect("appended");
+    log.append(Record::CorruptionMark { region: RegionId(2), peer: PeerId(20), is_corrupt: false }).expect("appended");
     log.commit_now().expect("durable");
 }
 
@@ -243,6 +243,6 @@ fn misdirected_write_is_reported() {
         let bytes = disk.content(&from.name)[from.at..from.at + 4096].to_vec();
         disk.corrupt(&block.name, block.at, &bytes);
         let (_, recovered) = open(&disk, &sealed.engine).expect("opens");
-        assert!(recovered.damage.is_some(), "block {}", block.sequence);
+        assert!(recovered.corruption.is_some(), "block {}", block.sequence);
     }
 }

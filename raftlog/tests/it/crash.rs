@@ -73,7 +73,7 @@ fn script(driver: &mut Driver) -> bool {
             driver.engine.peers.insert(RegionId(2), (PeerId(20), 5));
             driver.engine.last_event = driver.last_event;
             driver.report_flush();
-            if !driver.maintain() {
+            if !driver.purge() {
                 return false;
             }
         }
@@ -87,7 +87,7 @@ fn power_lost_at_any_operation_loses_nothing_acknowledged() {
     let before = whole.disk.operations();
     assert!(script(&mut whole));
     let operations = whole.disk.operations() - before;
-    assert!(operations > 60 && whole.coverage.segments_copied > 0, "{operations}");
+    assert!(operations > 60 && whole.coverage.segments_rewritten > 0, "{operations}");
     for cut in 1..=operations {
         for (seed, survival) in [
             (0, Some(Survival::None)),
@@ -141,8 +141,8 @@ fn torn_tail_is_discarded_silently_and_never_reappears() {
         assert!(!driver.commit(false));
         let survival = [Survival::Random, Survival::RandomUnits][seed as usize % 2];
         let recovered = driver.restart(Some(survival));
-        assert!(recovered.damage.is_none());
-        cut += recovered.stats.blocks_cut;
+        assert!(recovered.corruption.is_none());
+        cut += recovered.stats.blocks_discarded;
         let last = driver.acknowledged.peers[&REGION].last().index;
         lost += u64::from(last < 18);
         // The new blocks have the same sizes and offsets as the torn ones, but other contents.
@@ -192,7 +192,7 @@ fn failed_sync_fails_the_log_permanently() {
     assert_eq!(error, LogError::Failed("the sync failed".to_owned()));
     assert_eq!(driver.log.append(hard_state(99)), Err(error.clone()));
     assert_eq!(driver.log.commit_now(), Err(error.clone()));
-    assert_eq!(block_on(driver.log.maintain()), Err(error.clone()));
+    assert_eq!(block_on(driver.log.purge()), Err(error.clone()));
     assert_eq!(block_on(driver.log.seal()), Err(error));
     assert_eq!(driver.log.next_seal(), None);
     driver.restart(None);
@@ -234,7 +234,7 @@ fn commits_fail_on_a_full_disk_and_resume_later() {
     let mut driver = Driver::new(5);
     let record = start(&mut driver, REGION, PEER);
     driver.append(record);
-    assert!(driver.maintain() && driver.commit(false));
+    assert!(driver.purge() && driver.commit(false));
     driver.disk.set_capacity(Some(driver.disk.bytes()));
     let mut next = 6;
     let commit_error = loop {
@@ -247,7 +247,7 @@ fn commits_fail_on_a_full_disk_and_resume_later() {
     };
     assert!(matches!(commit_error, LogError::DiskFull(_)));
     assert!(matches!(driver.log.commit_now(), Err(LogError::DiskFull(_))));
-    assert!(block_on(driver.log.maintain()).expect("no failure").disk_full);
+    assert!(block_on(driver.log.purge()).expect("no failure").disk_full);
     // A restart needs no free space, even with unwritten records.
     driver.restart(Some(Survival::Random));
     let last = driver.acknowledged.peers[&REGION].last().index;
@@ -255,7 +255,7 @@ fn commits_fail_on_a_full_disk_and_resume_later() {
     driver.engine.peers.insert(REGION, (PEER, last));
     driver.engine.last_event = driver.last_event;
     driver.report_flush();
-    assert!(driver.maintain());
+    assert!(driver.purge());
     assert!(driver.coverage.segments_freed > 0);
     driver.append(entries(last + 1, 5, &[9000; 4]));
     assert!(driver.commit(false));
@@ -289,7 +289,7 @@ fn oversized_records_get_their_own_segment() {
     driver.append(entries(12, 5, &[70_000]));
     assert!(driver.commit(false));
     driver.append(entries(13, 5, &[10]));
-    assert!(driver.commit(false) && driver.maintain());
+    assert!(driver.commit(false) && driver.purge());
     assert!(driver.disk.bytes() < 1 << 20, "{}", driver.disk.bytes());
     driver.restart(Some(Survival::None));
 }

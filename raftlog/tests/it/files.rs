@@ -11,7 +11,7 @@ use base::{PeerId, Prng, RegionId, ShardId};
 use bytes::Bytes;
 use executor::sim::{Sim, SimConfig};
 use executor::{IoChoice, LogSync};
-use raftlog::{EngineState, Files, HardState, LogConfig, LogEntry, RaftLog, Record, Recovered};
+use raftlog::{EngineState, HardState, LogConfig, LogEntry, LogFiles, RaftLog, Record, Recovered};
 
 const SHARD: ShardId = ShardId(0);
 
@@ -45,7 +45,7 @@ struct Expected {
 impl Expected {
     /// Checks that all acknowledged entries were recovered, and that all recovered entries were appended.
     fn check(&mut self, recovered: &Recovered) {
-        assert_eq!(recovered.damage, None);
+        assert_eq!(recovered.corruption, None);
         for (region, acknowledged) in &self.acknowledged {
             let peer = &recovered.peers[&RegionId(*region)];
             assert_eq!(peer.hard_state.expect("written").vote, *region);
@@ -105,8 +105,8 @@ async fn work(dir: PathBuf, expected: Rc<RefCell<Expected>>, sync: Option<LogSyn
             let applied = expected.engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
             log.flushed(applied, 0);
         }
-        if log.wants_maintenance() {
-            let stats = log.maintain().await.expect("purged");
+        if log.needs_purge() {
+            let stats = log.purge().await.expect("purged");
             expected.borrow_mut().segments_freed += stats.segments_freed;
         }
         if prng.one_in(10)
@@ -162,7 +162,7 @@ fn real_files_round_trip_with_every_backend_and_sync_method() {
                 for round in 0..3 {
                     work(dir.clone(), expected.clone(), sync, Prng::new(round), 10).await;
                 }
-                let probe = Files::probe(&dir).await.expect("probed");
+                let probe = LogFiles::probe(&dir).await.expect("probed");
                 assert!(probe.fdatasync > Duration::ZERO && probe.dsync > Duration::ZERO);
                 assert!(!dir.join("probe.tmp").exists());
             }
@@ -180,7 +180,7 @@ fn simulated_full_disk_is_distinguished_from_a_failing_disk() {
             let sync = Some(LogSync::Fdatasync);
             let dir = Path::new("/data/raft");
             let (log, _) = RaftLog::open(dir, SHARD, config(sync), &EngineState::default()).await.expect("opens");
-            log.maintain().await.expect("spares");
+            log.purge().await.expect("spares");
             disk.set_full(true);
             let mut next = 1;
             let error = loop {

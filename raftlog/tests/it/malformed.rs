@@ -119,6 +119,6 @@ fn segment_duplicated_in_a_shorter_file_is_corruption() {
     rewrite(&disk, 1, SEQUENCE, &9u64.to_le_bytes());
     rewrite(&disk, 1, DURABLE, &8u64.to_le_bytes());
     let (log, recovered) = open(&disk, &EngineState::default()).expect("opens");
-    assert!(recovered.damage.is_some());
-    assert!(matches!(block_on(log.entries(REGION, 6, 7, usize::MAX)), Err(ReadError::Damaged { .. })));
+    assert!(recovered.corruption.is_some());
+    assert!(matches!(block_on(log.entries(REGION, 6, 7, usize::MAX)), Err(ReadError::Corrupt { .. })));
 }

@@ -22,7 +22,7 @@ fn step(driver: &mut Driver) -> bool {
             driver.flush();
             true
         }
-        17 => driver.maintain(),
+        17 => driver.purge(),
         18 => {
             driver.idle();
             if driver.log.next_seal().is_none() {
@@ -69,13 +69,13 @@ fn random_work_with_crashes_matches_the_model() {
     }
     println!("{all:?}");
     assert!(all.restarts > 1000);
-    assert!(all.segments_freed > 500 && all.segments_copied > 10);
-    assert!(all.blocks_cut > 20 && all.unacknowledged_lost > 500 && all.unacknowledged_kept > 500);
+    assert!(all.segments_freed > 500 && all.segments_rewritten > 10);
+    assert!(all.blocks_discarded > 20 && all.unacknowledged_lost > 500 && all.unacknowledged_kept > 500);
 }
 
 #[test]
 fn injected_loss_of_hard_states_is_detected() {
-    let config = LogConfig { planted_forget_states: true, ..small_config() };
+    let config = LogConfig { injected_lost_hard_states: true, ..small_config() };
     let is_found = |seed| std::panic::catch_unwind(|| run(seed, 400, config.clone())).is_err();
     let found = (0..30).filter(|seed| is_found(*seed)).count();
     println!("{found} of 30 seeds detect the bug");

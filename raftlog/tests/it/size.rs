@@ -42,7 +42,7 @@ fn start_peer(log: &RaftLog<FaultyDisk>, region: u64) {
 fn flush(log: &RaftLog<FaultyDisk>, engine: &EngineState) {
     let applied = engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
     log.flushed(applied, engine.last_event);
-    block_on(log.maintain()).expect("purged");
+    block_on(log.purge()).expect("purged");
 }
 
 #[test]
@@ -83,10 +83,10 @@ fn ten_thousand_idle_regions_neither_pin_the_log_nor_lose_their_votes() {
             let applied = engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
             log.flushed(applied, engine.last_event);
         }
-        if log.wants_maintenance() {
-            let stats = block_on(log.maintain()).expect("purged");
+        if log.needs_purge() {
+            let stats = block_on(log.purge()).expect("purged");
             assert!(!stats.flush_needed);
-            copied += stats.segments_copied;
+            copied += stats.segments_rewritten;
         }
         largest = largest.max(disk.bytes());
         assert_eq!(disk.bytes(), log.size_bytes());
@@ -102,7 +102,7 @@ fn ten_thousand_idle_regions_neither_pin_the_log_nor_lose_their_votes() {
 
     let disk = disk.after_power_loss(Survival::None, 0);
     let (log, recovered) = open(&disk, &engine);
-    assert_eq!((recovered.damage, recovered.peers.len() as u64), (None, IDLE + 1));
+    assert_eq!((recovered.corruption, recovered.peers.len() as u64), (None, IDLE + 1));
     assert!(recovered.lifecycle.is_empty() && recovered.last_event == HOT.0);
     for region in 1..=IDLE {
         let peer = &recovered.peers[&RegionId(region)];
@@ -124,7 +124,7 @@ fn purge_requests_a_flush_when_most_of_the_log_is_live() {
         put(&log, HOT, 1 + round * 16, &[4000; 16]);
         log.commit_now().expect("durable");
         let before = disk.written().1;
-        needed |= block_on(log.maintain()).expect("purged").flush_needed;
+        needed |= block_on(log.purge()).expect("purged").flush_needed;
         assert_eq!(disk.written().1, before, "a mostly live log must not be rewritten");
     }
     assert!(needed);
@@ -188,11 +188,11 @@ fn remove_peers_at(step: u32) -> usize {
         .await;
         for region in 1..=IDLE {
             let end = LogEffect::End { region: RegionId(region), peer: PeerId(region) };
-            log.append(Record::Lifecycle(lifecycle(HOT.0 + region, LifecycleKind::MovedAway, vec![end])))
+            log.append(Record::Lifecycle(lifecycle(HOT.0 + region, LifecycleKind::MigratedOut, vec![end])))
                 .expect("appended");
         }
     };
-    let (stats, ()) = block_on_both(log.maintain(), end);
+    let (stats, ()) = block_on_both(log.purge(), end);
     assert!(stats.expect("purged").segments_freed > 0);
     (1..=IDLE).filter(|region| log.peer(RegionId(*region)).is_some()).count()
 }

@@ -15,14 +15,14 @@ impl Coordinator {
     pub(super) async fn bootstrap(&self, store: &metapb::Store, join_only: bool) -> Result<(), NodeError> {
         let pd = self.pd()?;
         if pd.is_bootstrapped().await.map_err(pd_error)? {
-            return self.drop_the_losing_region().await;
+            return self.destroy_unused_first_region().await;
         }
         if join_only {
             return Err(NodeError::NoCluster);
         }
         let host = self.host()?;
         let shard = host.shard(ShardId(0)).ok_or(NodeError::Stopped)?;
-        let local = self.directory.borrow().routes().next();
+        let local = self.region_map.borrow().routes().next();
         let region = match local {
             Some((region, _)) => shard.region_by_id(region).map(|region| (*region).clone()),
             None => None,
@@ -41,14 +41,14 @@ impl Coordinator {
                     ..Default::default()
                 };
                 shard.create(region.clone()).await.map_err(|error| NodeError::Refused(error.to_string()))?;
-                self.born(ShardId(0), &region, 0);
+                self.register_region(ShardId(0), &region, 0);
                 region
             }
         };
         match pd.bootstrap(store.clone(), region).await {
             // An earlier attempt succeeded and its response was lost, or another node bootstrapped first.
             Err(PdClientError::Refused { kind: pdpb::ErrorType::AlreadyBootstrapped, .. }) => {
-                self.drop_the_losing_region().await
+                self.destroy_unused_first_region().await
             }
             result => result.map_err(pd_error),
         }
@@ -56,9 +56,8 @@ impl Coordinator {
 
     /// Destroys the local first region if another node bootstrapped the cluster. Nodes that start together each create
     /// a region with the full key range and the initial epoch. The losers destroy theirs before reporting it to PD.
-    //RENAME drop_the_losing_region destroy_unused_first_region
-    async fn drop_the_losing_region(&self) -> Result<(), NodeError> {
-        let Some((region, shard)) = self.directory.borrow().routes().next() else { return Ok(()) };
+    async fn destroy_unused_first_region(&self) -> Result<(), NodeError> {
+        let Some((region, shard)) = self.region_map.borrow().routes().next() else { return Ok(()) };
         let Some(shard) = self.host()?.shard(shard) else { return Ok(()) };
         let Some(local) = shard.region_by_id(region) else { return Ok(()) };
         let is_first =

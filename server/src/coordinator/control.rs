@@ -5,7 +5,7 @@ use std::rc::Rc;
 use base::StoreId;
 use executor::Class;
 use proto::{metapb, pdpb};
-use shard::directory::{Tombstones, bury};
+use shard::directory::{Tombstones, merge_tombstones};
 use shard::{Control, Reply};
 
 use super::Coordinator;
@@ -17,8 +17,8 @@ impl Coordinator {
         match control {
             Control::Heartbeats(reports) => reports.into_iter().for_each(|report| self.heartbeat(report)),
             Control::Sizes(sizes) => {
-                let mut region_map = self.directory.borrow_mut();
-                sizes.into_iter().for_each(|(region, bytes)| region_map.note(region, bytes));
+                let mut region_map = self.region_map.borrow_mut();
+                sizes.into_iter().for_each(|(region, bytes)| region_map.set_size(region, bytes));
             }
             Control::AskSplit { region, count, reply } => {
                 let coordinator = self.clone();
@@ -26,47 +26,44 @@ impl Coordinator {
                     reply.send(coordinator.ask_split(region, count).await.map_err(|error| error.to_string()));
                 });
             }
-            Control::SplitDone { shard, leads: is_leader, regions, bytes } => {
-                self.split_done(shard, is_leader, regions, bytes)
-            }
-            Control::Arrived { ticket, reply } => {
-                self.arrived(&ticket);
+            Control::SplitDone { shard, is_leader, regions, bytes } => self.on_split(shard, is_leader, regions, bytes),
+            Control::MigrationCommit { ticket, reply } => {
+                self.on_migrated(&ticket);
                 reply.send(Ok(()));
             }
-            Control::Timestamps { count, reply } => self.timestamps(count, reply),
-            Control::Wait { name: wait_id, wait, refused: on_deadlock } => self.begin_wait(wait_id, wait, on_deadlock),
-            Control::WaitEnded { txn, name: wait_id } => self.end_wait(txn, wait_id),
+            Control::Timestamps { count, reply } => self.fetch_timestamps(count, reply),
+            Control::Wait { id: wait_id, wait, on_deadlock } => self.add_wait(wait_id, wait, on_deadlock),
+            Control::WaitEnded { txn, id: wait_id } => self.remove_wait(txn, wait_id),
             Control::Waits { reply } => reply.send(self.detector.list()),
             Control::Detect { request, reply } => self.detect(*request, reply),
-            Control::Raft(message) => self.answer_for_absent(&message),
+            Control::Raft(message) => self.step_uninitialized(&message),
             Control::StoreAddress { store, lookup, reply } => self.store_address(store, lookup, reply),
             Control::StoreAt { address, reply } => {
                 let coordinator = self.clone();
-                executor::spawn_local(
-                    Class::Background,
-                    async move { reply.send(coordinator.store_at(&address).await) },
-                );
-            }
-            Control::Reserve { region, peer, term, reply } => {
-                reply.send(self.begin_snapshot(&region, peer, term).map_err(|error| error.to_string()));
-            }
-            Control::Release { region } => {
-                tracing::debug!(%region, "finished or aborted receiving a snapshot");
-                self.directory.borrow_mut().end_snapshot(region);
-            }
-            Control::Born { shard, region, bytes } => self.born(shard, &region, bytes),
-            Control::BringTogether { source, target, version } => self.bring_together(source, target, version),
-            Control::Leaderless { shard, peer } => self.look_after_leaderless(shard, *peer),
-            Control::LeftBehind { shard, region, peer, target } => {
-                let coordinator = self.clone();
                 executor::spawn_local(Class::Background, async move {
-                    coordinator.end_if_merged_elsewhere(shard, region, peer, &target).await;
+                    reply.send(coordinator.find_store_by_address(&address).await)
                 });
             }
-            Control::Reranged { shard, region, bytes } => self.reranged(shard, &region, bytes),
-            Control::Ended { region, tombstone } => {
-                bury(&mut self.buried.borrow_mut(), &Tombstones::from([(region, tombstone)]));
-                self.directory.borrow_mut().remove(region);
+            Control::SnapshotReserve { region, peer, term, reply } => {
+                reply.send(self.reserve_snapshot(&region, peer, term).map_err(|error| error.to_string()));
+            }
+            Control::SnapshotRelease { region } => {
+                tracing::debug!(%region, "finished or aborted receiving a snapshot");
+                self.region_map.borrow_mut().release_snapshot(region);
+            }
+            Control::PeerCreated { shard, region, bytes } => self.register_region(shard, &region, bytes),
+            Control::Colocate { source, target, version } => self.colocate(source, target, version),
+            Control::LeaderMissing { shard, peer } => self.check_stale_peer(shard, *peer),
+            Control::MergedRemotely { shard, region, peer, target } => {
+                let coordinator = self.clone();
+                executor::spawn_local(Class::Background, async move {
+                    coordinator.destroy_stale_source(shard, region, peer, &target).await;
+                });
+            }
+            Control::RangeChanged { shard, region, bytes } => self.on_range_changed(shard, &region, bytes),
+            Control::PeerDestroyed { region, tombstone } => {
+                merge_tombstones(&mut self.tombstones.borrow_mut(), &Tombstones::from([(region, tombstone)]));
+                self.region_map.borrow_mut().remove(region);
                 self.broadcast(&[(region, None)]);
             }
             _ => {}
@@ -77,16 +74,14 @@ impl Coordinator {
         self.pd()?.ask_batch_split(region, count).await.map_err(pd_error)
     }
 
-    //RENAME store_at find_store_by_address
-    async fn store_at(&self, address: &str) -> Option<StoreId> {
+    async fn find_store_by_address(&self, address: &str) -> Option<StoreId> {
         let stores = self.pd().ok()?.stores().await.ok()?;
         let has_address =
             |store: &&metapb::Store| store.address == address && store.state() != metapb::StoreState::Tombstone;
         stores.iter().find(has_address).map(|store| store.id.into())
     }
 
-    //RENAME timestamps fetch_timestamps
-    fn timestamps(self: &Rc<Self>, count: u32, reply: Reply<Result<u64, String>>) {
+    fn fetch_timestamps(self: &Rc<Self>, count: u32, reply: Reply<Result<u64, String>>) {
         let coordinator = self.clone();
         executor::spawn_local(Class::Foreground, async move {
             let result = match coordinator.pd() {

@@ -6,19 +6,17 @@ use std::time::Duration;
 use base::{PeerId, RegionId, ShardId};
 use executor::Class;
 use proto::metapb;
-use shard::directory::MoveTicket;
-use shard::{Control, MoveError, PeerView, reply};
+use shard::directory::MigrationTicket;
+use shard::{Control, MigrationError, PeerView, reply};
 
 use super::Coordinator;
 
 /// How long the balancer leaves the regions of a merge in place after a co-location request.
-//RENAME PINNED PIN_DURATION
-const PINNED: Duration = Duration::from_secs(5);
+const PIN_DURATION: Duration = Duration::from_secs(5);
 /// The maximum number of pinned regions. Beyond it, the balancer may separate a pair, which is then co-located again.
 const PINS_MAX: usize = 1024;
 /// How long a rejected snapshot is remembered. Its sender retries sooner than this.
-//RENAME REFUSED_FOR REJECTION_TTL
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+const REJECTION_TTL: Duration = Duration::from_secs(10);
 
 impl Coordinator {
     /// Returns whether the balancer must leave `region` on its shard.
@@ -28,18 +26,17 @@ impl Coordinator {
 
     /// Migrates `source` to the shard of `target`, unless it is there or already migrating. If either region is gone,
     /// the other is notified. `version` is the target's version when the merge was prepared.
-    //RENAME bring_together colocate
-    pub(super) fn bring_together(self: &Rc<Self>, source: RegionId, target: RegionId, version: u64) {
+    pub(super) fn colocate(self: &Rc<Self>, source: RegionId, target: RegionId, version: u64) {
         let (has_source, has_target) = {
-            let region_map = self.directory.borrow();
+            let region_map = self.region_map.borrow();
             (region_map.placement(source).is_some(), region_map.placement(target).is_some())
         };
         if !has_target {
-            self.void(source, target, version);
+            self.notify_target_merged(source, target, version);
             return;
         }
         if !has_source {
-            self.give_up(source, target);
+            self.notify_source_destroyed(source, target);
             return;
         }
         let now = executor::now();
@@ -47,14 +44,14 @@ impl Coordinator {
             let mut pinned = self.pinned.borrow_mut();
             pinned.retain(|_, until| now < *until);
             if pinned.len() < PINS_MAX {
-                pinned.insert(source, now + PINNED);
-                pinned.insert(target, now + PINNED);
+                pinned.insert(source, now + PIN_DURATION);
+                pinned.insert(target, now + PIN_DURATION);
             }
         }
         let ticket = {
-            let mut region_map = self.directory.borrow_mut();
+            let mut region_map = self.region_map.borrow_mut();
             let target_shard = region_map.placement(target).map(|placement| placement.shard);
-            match target_shard.filter(|_| !region_map.is_moving(target)) {
+            match target_shard.filter(|_| !region_map.is_migrating(target)) {
                 Some(target_shard) => region_map.reserve(source, target_shard),
                 None => None,
             }
@@ -62,7 +59,7 @@ impl Coordinator {
         let Some(ticket) = ticket else { return };
         let coordinator = self.clone();
         executor::spawn_local(Class::Background, async move {
-            match coordinator.carry_out(&ticket, true).await {
+            match coordinator.migrate(&ticket, true).await {
                 Some(Ok(())) => tracing::debug!(?ticket, "migrated a merge source to its target's shard"),
                 Some(Err(error)) => tracing::debug!(?ticket, %error, "failed to migrate a merge source"),
                 None => {}
@@ -72,66 +69,60 @@ impl Coordinator {
 
     /// Notifies a source that its target was merged into another region without it. That is certain only if the local
     /// target peer had followed its log since `version`.
-    //RENAME void notify_target_merged
-    fn void(&self, source: RegionId, target: RegionId, version: u64) {
-        let merged = self.buried.borrow().get(&target).and_then(|tombstone| tombstone.merged.clone());
-        let since = merged.map(|merged| merged.began_version);
-        let source_shard = self.directory.borrow().placement(source).map(|placement| placement.shard);
+    fn notify_target_merged(&self, source: RegionId, target: RegionId, version: u64) {
+        let merged = self.tombstones.borrow().get(&target).and_then(|tombstone| tombstone.merged.clone());
+        let since = merged.map(|merged| merged.initial_version);
+        let source_shard = self.region_map.borrow().placement(source).map(|placement| placement.shard);
         if let (Some(since), Some(shard), Ok(host)) = (since, source_shard, self.host())
             && since <= version
         {
-            host.control(host.core_of(shard), Control::VoidMerge { shard, region: source, target });
+            host.control(host.core_of(shard), Control::RollbackMerge { shard, region: source, target });
         }
     }
 
     /// Notifies a target that its local source peer was destroyed before the merge was applied.
-    //RENAME give_up notify_source_destroyed
-    fn give_up(&self, source: RegionId, target: RegionId) {
-        let target_shard = self.directory.borrow().placement(target).map(|placement| placement.shard);
-        let Some(tombstone) = self.buried.borrow().get(&source).cloned() else { return };
+    fn notify_source_destroyed(&self, source: RegionId, target: RegionId) {
+        let target_shard = self.region_map.borrow().placement(target).map(|placement| placement.shard);
+        let Some(tombstone) = self.tombstones.borrow().get(&source).cloned() else { return };
         if let (Some(shard), Ok(host)) = (target_shard, self.host()) {
             let peer = tombstone.peer;
-            host.control(host.core_of(shard), Control::SourceEnded { shard, region: target, source, peer });
+            host.control(host.core_of(shard), Control::MergeSourceDestroyed { shard, region: target, source, peer });
         }
     }
 
     /// Runs a reserved migration, with `force` even if the region has no leader. Returns `None` during shutdown.
-    //RENAME carry_out migrate
-    pub(crate) async fn carry_out(&self, ticket: &MoveTicket, force: bool) -> Option<Result<(), MoveError>> {
+    pub(crate) async fn migrate(&self, ticket: &MigrationTicket, force: bool) -> Option<Result<(), MigrationError>> {
         let host = self.host().ok()?;
         let (reply, response) = reply();
-        host.control(host.core_of(ticket.source), Control::Move { ticket: ticket.clone(), at_once: force, reply });
+        host.control(host.core_of(ticket.source), Control::Migrate { ticket: ticket.clone(), force, reply });
         let result = response.wait().await;
-        self.directory.borrow_mut().release(ticket);
+        self.region_map.borrow_mut().release(ticket);
         result
     }
 
     /// Records a region's new range or version.
-    //RENAME reranged on_range_changed
-    pub(super) fn reranged(&self, shard: ShardId, region: &metapb::Region, bytes: u64) {
-        self.born(shard, region, bytes);
+    pub(super) fn on_range_changed(&self, shard: ShardId, region: &metapb::Region, bytes: u64) {
+        self.register_region(shard, region, bytes);
         self.wake_balancer.notify();
     }
 
     /// Records that a snapshot of `region` was rejected because it overlaps other local regions. If those are sources
     /// that `region` has merged, they must be destroyed: the target can no longer reach the merge through its log.
-    //RENAME note_refused record_rejected_snapshot
-    pub(super) fn note_refused(&self, region: &metapb::Region) {
+    pub(super) fn record_rejected_snapshot(&self, region: &metapb::Region) {
         let now = executor::now();
-        let mut rejected = self.refused.borrow_mut();
+        let mut rejected = self.rejected_snapshots.borrow_mut();
         rejected.retain(|_, (until, _)| now < *until);
         if rejected.len() < PINS_MAX {
-            rejected.insert(RegionId(region.id), (now + REFUSED_FOR, version(region)));
+            rejected.insert(RegionId(region.id), (now + REJECTION_TTL, version(region)));
         }
     }
 
     /// Returns the state of the region's local peer.
-    //RENAME view peer_view
-    async fn view(&self, region: RegionId) -> Option<PeerView> {
+    async fn peer_view(&self, region: RegionId) -> Option<PeerView> {
         let host = self.host().ok()?;
-        let shard = self.directory.borrow().placement(region)?.shard;
+        let shard = self.region_map.borrow().placement(region)?.shard;
         let (reply, response) = reply();
-        host.control(host.core_of(shard), Control::WhoIs { shard, region, reply });
+        host.control(host.core_of(shard), Control::GetPeerView { shard, region, reply });
         response.wait().await?
     }
 
@@ -146,8 +137,7 @@ impl Coordinator {
     ///
     /// A stale source never waits for another stale source to create its target by a split. If a source is destroyed
     /// too early, a snapshot restores its data.
-    //RENAME end_if_merged_elsewhere destroy_stale_source
-    pub(super) async fn end_if_merged_elsewhere(
+    pub(super) async fn destroy_stale_source(
         &self,
         shard: ShardId,
         region: RegionId,
@@ -155,27 +145,30 @@ impl Coordinator {
         target: &metapb::Region,
     ) {
         let id = RegionId(target.id);
-        let has_target = self.directory.borrow().placement(id).is_some();
+        let has_target = self.region_map.borrow().placement(id).is_some();
         {
-            let region_map = self.directory.borrow();
+            let region_map = self.region_map.borrow();
             let mut merged = self.merged_elsewhere.borrow_mut();
             merged.retain(|region| region_map.placement(*region).is_some());
             merged.insert(region);
         }
-        let rejected = self.refused.borrow().get(&id).map(|(_, version)| *version);
+        let rejected = self.rejected_snapshots.borrow().get(&id).map(|(_, version)| *version);
         // A corrupt source cannot be merged, so the target needs a snapshot.
-        let is_broken = self.view(region).await.is_some_and(|source| source.is_broken);
+        let is_broken = self.peer_view(region).await.is_some_and(|source| source.is_broken);
         let will_merge = !is_broken
-            && match self.view(id).await {
+            && match self.peer_view(id).await {
                 Some(local) => {
-                    local.began_version <= version(target) && rejected.is_none_or(|later| later <= version(target))
+                    local.initial_version <= version(target) && rejected.is_none_or(|later| later <= version(target))
                 }
-                None => has_target || self.directory.borrow().may_bear(region, target, &self.merged_elsewhere.borrow()),
+                None => {
+                    has_target
+                        || self.region_map.borrow().may_split_into(region, target, &self.merged_elsewhere.borrow())
+                }
             };
         let Some(host) = self.host().ok().filter(|_| !will_merge) else { return };
         tracing::info!(%region, target = target.id, "destroying a stale peer whose region was merged on other stores");
         let (reply, _) = reply();
-        host.control(host.core_of(shard), Control::End { shard, region, peer, reply });
+        host.control(host.core_of(shard), Control::DestroyPeer { shard, region, peer, reply });
     }
 }
 

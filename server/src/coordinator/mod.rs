@@ -15,84 +15,74 @@ use std::rc::Rc;
 use base::{RegionId, ShardId};
 use pd_client::PdClient;
 use proto::metapb;
-use shard::directory::{Directory, Tombstones};
-use shard::{AbsentPeers, CoreHost};
+use shard::directory::{RegionMap, Tombstones};
+use shard::{CoreHost, UninitializedPeers};
 
 use crate::NodeError;
-use crate::balance::Balancing;
+use crate::balance::Balancer;
 use crate::deadlock::Detector;
 use crate::pd::addresses::StoreAddresses;
-use crate::pd::flow::Traffic;
-use crate::pd::response::PdEvents;
+use crate::pd::flow::FlowStats;
+use crate::pd::response::PdStreamMetrics;
 
 pub(crate) use startup::run;
 
 /// The state that the coordinator's tasks share.
 pub(crate) struct Coordinator {
-    //RENAME directory region_map
-    pub(crate) directory: RefCell<Directory>,
+    pub(crate) region_map: RefCell<RegionMap>,
     pd: OnceCell<PdClient>,
     host: OnceCell<Rc<CoreHost>>,
-    //RENAME traffic flow
-    pub(crate) traffic: Traffic,
+    pub(crate) flow: FlowStats,
     pub(crate) addresses: Rc<StoreAddresses>,
-    //RENAME balancing balancer
-    pub(crate) balancing: Balancing,
+    pub(crate) balancer: Balancer,
     pub(crate) wake_balancer: executor::Notify,
     /// Splits not yet reported to PD, oldest first. Bounded by the number of splits during one round trip to PD.
-    //RENAME splits unreported_splits
-    pub(crate) splits: RefCell<VecDeque<(ShardId, Vec<metapb::Region>)>>,
+    pub(crate) unreported_splits: RefCell<VecDeque<(ShardId, Vec<metapb::Region>)>>,
     /// Regions created by local splits for which PD has had no heartbeat yet, each with its parent's id.
     pub(crate) unannounced: RefCell<Vec<(u64, metapb::Region)>>,
-    //RENAME wake_reporter wake_split_reporter
-    pub(crate) wake_reporter: executor::Notify,
+    pub(crate) wake_split_reporter: executor::Notify,
     pub(crate) wake_store_heartbeat: executor::Notify,
     /// Whether the node is evicting its leaders in order to shut down.
-    //RENAME is_leaving is_stopping
-    pub(crate) is_leaving: Cell<bool>,
-    //RENAME pd_events pd_metrics
-    pub(crate) pd_events: PdEvents,
+    pub(crate) is_stopping: Cell<bool>,
+    pub(crate) pd_metrics: PdStreamMetrics,
     /// Whether the store is registered with PD and bootstrap is complete. No region is reported before that.
     pub(crate) registered: Cell<bool>,
     /// The last destroyed peer of each region on this node.
-    //RENAME buried tombstones
-    pub(crate) buried: RefCell<Tombstones>,
+    pub(crate) tombstones: RefCell<Tombstones>,
     pub(crate) detector: Detector,
     /// Regions that the balancer must not migrate, each with the expiry of its pin.
     pub(crate) pinned: RefCell<BTreeMap<RegionId, base::Instant>>,
     /// Local regions that other stores report as merged.
     pub(crate) merged_elsewhere: RefCell<BTreeSet<RegionId>>,
     /// Peers that receive Raft messages on this node but have no data yet.
-    //RENAME absent uninitialized
-    pub(crate) absent: RefCell<AbsentPeers>,
+    pub(crate) uninitialized: RefCell<UninitializedPeers>,
     /// Snapshots rejected for overlapping local regions: the record's expiry and the snapshot's region version.
-    //RENAME refused rejected_snapshots
-    pub(crate) refused: RefCell<BTreeMap<RegionId, (base::Instant, u64)>>,
+    pub(crate) rejected_snapshots: RefCell<BTreeMap<RegionId, (base::Instant, u64)>>,
 }
 
 impl Coordinator {
     pub(crate) fn new() -> Rc<Coordinator> {
-        let (region_map, _) = Directory::settle([], Vec::new(), &BTreeMap::new());
+        let (region_map, _) = RegionMap::from_claims([], Vec::new(), &BTreeMap::new());
         Rc::new(Coordinator {
-            directory: RefCell::new(region_map),
+            region_map: RefCell::new(region_map),
             pd: OnceCell::new(),
             host: OnceCell::new(),
-            traffic: Traffic::default(),
+            flow: FlowStats::default(),
             addresses: Rc::default(),
-            balancing: Balancing::default(),
+            balancer: Balancer::default(),
             wake_balancer: executor::Notify::new(),
-            splits: RefCell::default(),
+            unreported_splits: RefCell::default(),
             unannounced: RefCell::default(),
-            buried: RefCell::default(),
+            tombstones: RefCell::default(),
             detector: Detector::default(),
             pinned: RefCell::default(),
-            absent: RefCell::default(),
-            refused: RefCell::default(),
+            uninitialized: RefCell::default(),
+            rejected_snapshots: RefCell::default(),
             merged_elsewhere: RefCell::default(),
-            wake_reporter: executor::Notify::new(),
+            wake_split_reporter: executor::Notify::new(),
             wake_store_heartbeat: executor::Notify::new(),
-            is_leaving: Cell::new(false),
-            pd_events: PdEvents::default(),
+            is_stopping: Cell::new(false),
+            pd_metrics: PdStreamMetrics::default(),
             registered: Cell::new(false),
         })
     }

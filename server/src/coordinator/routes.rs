@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use base::{CoreId, PeerId, RegionId, ShardId};
 use proto::metapb;
-use shard::directory::{MoveTicket, Occupied, Placement};
+use shard::directory::{MigrationTicket, Placement, SnapshotRefusal};
 use shard::{Control, Route};
 
 use super::Coordinator;
@@ -15,19 +15,18 @@ pub(super) enum SnapshotRejected {
     #[error("peer {peer} of region {region} was destroyed on this store")]
     Tombstone { region: RegionId, peer: PeerId },
     #[error("cannot accept a snapshot of region {region}: {source}")]
-    Occupied { region: RegionId, source: Occupied },
+    Occupied { region: RegionId, source: SnapshotRefusal },
 }
 
 impl Coordinator {
     /// Records that `region` is on `shard`, and broadcasts the route to all cores.
-    //RENAME born register_region
-    pub(super) fn born(&self, shard: ShardId, region: &metapb::Region, bytes: u64) {
+    pub(super) fn register_region(&self, shard: ShardId, region: &metapb::Region, bytes: u64) {
         let id = RegionId(region.id);
-        let mut region_map = self.directory.borrow_mut();
-        let move_number = region_map.placement(id).map_or(0, |current| current.move_number);
+        let mut region_map = self.region_map.borrow_mut();
+        let move_number = region_map.placement(id).map_or(0, |current| current.migration_number);
         let placement = Placement {
             shard,
-            move_number,
+            migration_number: move_number,
             version: region.region_epoch.as_ref().map_or(0, |epoch| epoch.version),
             start: region.start_key.to_vec(),
             end: region.end_key.to_vec(),
@@ -35,51 +34,43 @@ impl Coordinator {
         };
         region_map.update(id, placement);
         drop(region_map);
-        self.absent.borrow_mut().forget(id);
+        self.uninitialized.borrow_mut().forget(id);
         self.broadcast(&[(id, Some(shard))]);
     }
 
     pub(super) fn broadcast(&self, routes: &[Route]) {
         let Ok(host) = self.host() else { return };
         host.update_routes(routes);
-        for core in 1..host.node.mail.len() {
+        for core in 1..host.node.mailboxes.len() {
             host.control(CoreId(core as u16), Control::Routes(routes.to_vec()));
         }
     }
 
-    //RENAME split_done on_split
-    pub(super) fn split_done(
-        self: &Rc<Self>,
-        shard: ShardId,
-        is_leader: bool,
-        regions: Vec<metapb::Region>,
-        bytes: u64,
-    ) {
+    pub(super) fn on_split(self: &Rc<Self>, shard: ShardId, is_leader: bool, regions: Vec<metapb::Region>, bytes: u64) {
         for region in &regions {
-            self.born(shard, region, bytes);
+            self.register_region(shard, region, bytes);
         }
         if is_leader {
-            self.splits.borrow_mut().push_back((shard, regions));
-            self.wake_reporter.notify();
+            self.unreported_splits.borrow_mut().push_back((shard, regions));
+            self.wake_split_reporter.notify();
         }
         self.wake_balancer.notify();
     }
 
     /// Reserves the range of an incoming snapshot. Returns the shard that will install it.
-    //RENAME begin_snapshot reserve_snapshot
-    pub(super) fn begin_snapshot(
+    pub(super) fn reserve_snapshot(
         &self,
         region: &metapb::Region,
         peer: PeerId,
         term: u64,
     ) -> Result<ShardId, SnapshotRejected> {
         let id = RegionId(region.id);
-        if self.buried.borrow().get(&id).is_some_and(|last| last.peer >= peer) {
+        if self.tombstones.borrow().get(&id).is_some_and(|last| last.peer >= peer) {
             return Err(SnapshotRejected::Tombstone { region: id, peer });
         }
-        let reserved = self.directory.borrow_mut().begin_snapshot(region, term);
-        if reserved == Err(Occupied::Others) {
-            self.note_refused(region);
+        let reserved = self.region_map.borrow_mut().reserve_snapshot(region, term);
+        if reserved == Err(SnapshotRefusal::OverlapsRegion) {
+            self.record_rejected_snapshot(region);
         }
         if reserved.is_ok() {
             tracing::debug!(region = %id, %peer, term, "receiving a snapshot");
@@ -88,14 +79,12 @@ impl Coordinator {
     }
 
     /// Returns the number of snapshots being received.
-    //RENAME snapshots_under_way receiving_snapshot_count
-    pub(crate) fn snapshots_under_way(&self) -> u32 {
-        u32::try_from(self.directory.borrow().snapshots_under_way()).unwrap_or(u32::MAX)
+    pub(crate) fn receiving_snapshot_count(&self) -> u32 {
+        u32::try_from(self.region_map.borrow().snapshots_in_progress()).unwrap_or(u32::MAX)
     }
 
-    //RENAME arrived on_migrated
-    pub(super) fn arrived(&self, ticket: &MoveTicket) {
-        self.directory.borrow_mut().arrive(ticket);
+    pub(super) fn on_migrated(&self, ticket: &MigrationTicket) {
+        self.region_map.borrow_mut().commit(ticket);
         self.broadcast(&[(ticket.region, Some(ticket.target))]);
     }
 }

@@ -11,8 +11,7 @@ use super::Coordinator;
 impl Coordinator {
     /// Queries PD for the region, and destroys the peer if a newer epoch no longer lists it. If PD does not know the
     /// region, nothing happens and the peer requests another check later.
-    //RENAME look_after_leaderless check_stale_peer
-    pub(super) fn look_after_leaderless(self: &Rc<Self>, shard: ShardId, peer: PeerView) {
+    pub(super) fn check_stale_peer(self: &Rc<Self>, shard: ShardId, peer: PeerView) {
         let coordinator = self.clone();
         executor::spawn_local(Class::Background, async move {
             let (Ok(pd), Ok(host)) = (coordinator.pd(), coordinator.host()) else { return };
@@ -21,7 +20,7 @@ impl Coordinator {
                 let region = RegionId(peer.region.id);
                 tracing::info!(%region, peer = peer.peer.0, "destroying a stale peer that was removed from its region");
                 let (reply, _) = reply();
-                host.control(host.core_of(shard), Control::End { shard, region, peer: peer.peer, reply });
+                host.control(host.core_of(shard), Control::DestroyPeer { shard, region, peer: peer.peer, reply });
             }
         });
     }

@@ -10,40 +10,38 @@ use executor::{Class, MailReceiver};
 use futures_util::FutureExt as _;
 use pd_client::{PdClient, PdClientError, StoreStart};
 use proto::metapb;
-use shard::directory::{Claim, Directory, Tombstone, Tombstones, bury};
-use shard::{CoreHost, CoreMail, NodeShared, Route, core_of};
+use shard::directory::{Claim, RegionMap, Tombstone, Tombstones, merge_tombstones};
+use shard::{CoreHost, CoreMessage, NodeShared, Route, core_of};
 
 use super::Coordinator;
 use crate::config::ANNOUNCED_VERSION;
 use crate::error::pd_error;
 use crate::ident::identify;
 use crate::node::{FromCore, ToCore};
-use crate::pd::heartbeat::{ask_for_reports, region_heartbeats, report_splits, store_heartbeats};
+use crate::pd::heartbeat::{region_heartbeats, report_splits, request_reports, store_heartbeats};
 use crate::pd::{addresses, keyspace_bounds, resolved_ts};
-use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, all_drained, all_handed_over};
+use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, wait_all_drained, wait_all_evicted};
 use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, balance, disk_monitor, gc, status};
 
 /// The pause between attempts to reach PD during start-up.
-//RENAME PD_PAUSE PD_RETRY_INTERVAL
-const PD_PAUSE: Duration = Duration::from_millis(500);
+const PD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the coordinator from start-up to shutdown. An error stops the node.
 pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>, mut from_cores: MailReceiver<FromCore>) {
     let mut drained = BTreeSet::new();
-    if let Err(error) = do_duties(&node, coordinator, &mut from_cores, &mut drained).await {
+    if let Err(error) = serve(&node, coordinator, &mut from_cores, &mut drained).await {
         node.fail(error.to_string());
     }
-    let drained = all_drained(&mut from_cores, &mut drained, node.begin.len());
+    let drained = wait_all_drained(&mut from_cores, &mut drained, node.to_cores.len());
     // A core that takes longer is cut off when the other cores close.
     let _ = executor::timeout(DRAIN_LIMIT + DRAIN_GRACE, drained).await;
-    for sender in &node.begin {
+    for sender in &node.to_cores {
         // The core may have exited already.
         let _ = sender.send(ToCore::Close).await;
     }
 }
 
-//RENAME do_duties serve
-async fn do_duties(
+async fn serve(
     node: &Arc<Node>,
     coordinator: Rc<Coordinator>,
     from_cores: &mut MailReceiver<FromCore>,
@@ -57,7 +55,7 @@ async fn do_duties(
     executor::fs::create_dir_all(data_dir).await.map_err(io("create"))?;
     // Two processes sharing a data directory would be two stores with the same id.
     let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
-    disk_monitor::make_room_to_start(&node.config).await;
+    disk_monitor::free_space_for_startup(&node.config).await;
     let starting = start(node, &coordinator, from_cores);
     let (ident, start) = futures_util::select_biased! {
         started = starting.fuse() => started?,
@@ -65,8 +63,8 @@ async fn do_duties(
     };
     let listener = listen(node.config.listen, "gRPC port").await?;
     let status_listener = listen(node.config.status_listen, "status port").await?;
-    let address = advertised(&node.config.advertise, &listener)?;
-    let status_address = advertised("", &status_listener)?;
+    let address = advertised_address(&node.config.advertise, &listener)?;
+    let status_address = advertised_address("", &status_listener)?;
     let store = metapb::Store {
         id: ident.store_id,
         address: address.clone(),
@@ -82,8 +80,8 @@ async fn do_duties(
             .collect(),
         ..Default::default()
     };
-    let registered = patiently(async || {
-        coordinator.bootstrap(&store, node.config.joins).await?;
+    let registered = retry_while_pd_is_down(async || {
+        coordinator.bootstrap(&store, node.config.join_only).await?;
         coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)
     });
     futures_util::select_biased! {
@@ -92,27 +90,30 @@ async fn do_duties(
     }
     let host = coordinator.host()?;
     coordinator.registered.set(true);
-    ask_for_reports(&host);
+    request_reports(&host);
     coordinator.listen_to_pd()?;
     let tasks = [
-        executor::spawn_local(Class::Foreground, accept(node, &host).run(listener)),
+        executor::spawn_local(Class::Foreground, acceptor(node, &host).run(listener)),
         executor::spawn_local(
             Class::Background,
             status::serve(node.clone(), host.clone(), ident.clone(), status_listener),
         ),
-        executor::spawn_local(Class::Background, balance::carry_out_moves(coordinator.clone())),
-        executor::spawn_local(Class::Background, balance::watch_load(coordinator.clone(), node.config.spread.beat)),
+        executor::spawn_local(Class::Background, balance::run_migrations(coordinator.clone())),
+        executor::spawn_local(
+            Class::Background,
+            balance::watch_load(coordinator.clone(), node.config.balance.interval),
+        ),
         executor::spawn_local(Class::Background, addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
         executor::spawn_local(Class::Background, report_splits(coordinator.clone())),
         executor::spawn_local(Class::Background, disk_monitor::watch(node.clone(), coordinator.clone())),
         executor::spawn_local(Class::Background, gc::safe_point::watch(node.clone(), coordinator.clone())),
         executor::spawn_local(
             Class::Background,
-            resolved_ts::advance(coordinator.clone(), node.config.shard.resolve_every),
+            resolved_ts::advance(coordinator.clone(), node.config.shard.advance_ts_interval),
         ),
         executor::spawn_local(
             Class::Background,
-            gc::worker::run(coordinator.clone(), node.config.api, node.config.shard.gc.life),
+            gc::worker::run(coordinator.clone(), node.config.api, node.config.shard.gc.life_time),
         ),
         executor::spawn_local(
             Class::Background,
@@ -121,19 +122,19 @@ async fn do_duties(
         executor::spawn_local(Class::Background, region_heartbeats(node.clone(), host.clone())),
     ];
     keyspace_bounds::ensure(&coordinator, node.config.api).await;
-    (node.ready)(NodeReady {
+    (node.on_ready)(NodeReady {
         store_id: ident.store_id,
         address,
         status: format!("{}://{status_address}", if node.config.server.tls.is_some() { "https" } else { "http" }),
-        cores: node.mail.len(),
+        cores: node.mailboxes.len(),
         shards: ident.shards,
         io: format!("{:?}: {}", node.io.kind, node.io.reason),
     });
     executor::shutdown_signal().await;
     // Keep accepting connections until all leaders are evicted.
-    coordinator.say_goodbye();
-    let evicted = all_handed_over(from_cores, drained, node.begin.len());
-    let _ = executor::timeout(shutdown::LIMIT + DRAIN_GRACE, evicted).await;
+    coordinator.report_stopping();
+    let evicted = wait_all_evicted(from_cores, drained, node.to_cores.len());
+    let _ = executor::timeout(shutdown::EVICT_LIMIT + DRAIN_GRACE, evicted).await;
     for task in tasks {
         task.cancel();
     }
@@ -146,14 +147,14 @@ async fn start(
     coordinator: &Rc<Coordinator>,
     from_cores: &mut MailReceiver<FromCore>,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    let pd = patiently(async || connect(&node.config).await).await?;
-    let (ident, start) = patiently(async || identify(node, &pd).await).await?;
+    let pd = retry_while_pd_is_down(async || connect(&node.config).await).await?;
+    let (ident, start) = retry_while_pd_is_down(async || identify(node, &pd).await).await?;
     // This is set only once.
     let _ = coordinator.pd.set(pd);
     let shared = Arc::new(NodeShared {
         cluster: ident.cluster_id.into(),
         store: ident.store_id.into(),
-        mail: node.mail.clone(),
+        mailboxes: node.mailboxes.clone(),
         api: node.config.api,
         disk: Default::default(),
         storage: Default::default(),
@@ -163,34 +164,34 @@ async fn start(
         lock_bytes: Default::default(),
         small_snapshot_bytes: node.config.snapshots.small_bytes,
     });
-    tell_cores(node, || ToCore::Begin { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;
+    send_to_cores(node, || ToCore::Open { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;
     let mut claims: Vec<Claim> = Vec::new();
     let mut all_tombstones = Tombstones::new();
     let mut all_lost = Vec::new();
     let mut shards: BTreeSet<ShardId> = (0..ident.shards).map(ShardId).collect();
-    for _ in &node.begin {
+    for _ in &node.to_cores {
         match from_cores.recv().await {
-            Some(FromCore::Opened { claims: core_claims, buried: tombstones, damaged: corrupt, lost }) => {
+            Some(FromCore::Opened { claims: core_claims, tombstones, corrupt, lost }) => {
                 claims.extend(core_claims);
                 all_lost.extend(lost);
-                bury(&mut all_tombstones, &tombstones);
+                merge_tombstones(&mut all_tombstones, &tombstones);
                 shards.retain(|shard| !corrupt.contains(shard));
             }
             _ => return Err(NodeError::Stopped),
         }
     }
     coordinator
-        .balancing
-        .begin(node.config.spread, shards.iter().map(|shard| (*shard, core_of(*shard, node.mail.len()))));
-    let (region_map, erase) = Directory::settle(shards, claims, &all_tombstones);
+        .balancer
+        .init(node.config.balance, shards.iter().map(|shard| (*shard, core_of(*shard, node.mailboxes.len()))));
+    let (region_map, erase) = RegionMap::from_claims(shards, claims, &all_tombstones);
     let routes: Vec<Route> = region_map.routes().map(|(region, shard)| (region, Some(shard))).collect();
     // Lost peers count as destroyed until the data loss is accepted, unless they had migrated to another shard.
     let lost = all_lost.into_iter().filter(|(region, _)| region_map.placement(*region).is_none());
-    bury(&mut all_tombstones, &lost.map(|(region, peer)| (region, Tombstone::of(peer))).collect());
-    *coordinator.directory.borrow_mut() = region_map;
-    *coordinator.buried.borrow_mut() = all_tombstones;
-    tell_cores(node, || ToCore::Serve { erase: erase.clone(), routes: routes.clone() }).await?;
-    for _ in &node.begin {
+    merge_tombstones(&mut all_tombstones, &lost.map(|(region, peer)| (region, Tombstone::of(peer))).collect());
+    *coordinator.region_map.borrow_mut() = region_map;
+    *coordinator.tombstones.borrow_mut() = all_tombstones;
+    send_to_cores(node, || ToCore::Serve { erase: erase.clone(), routes: routes.clone() }).await?;
+    for _ in &node.to_cores {
         match from_cores.recv().await {
             Some(FromCore::Started) => {}
             _ => return Err(NodeError::Stopped),
@@ -202,7 +203,8 @@ async fn start(
 /// Connects to the PD of the cluster that the data directory belongs to.
 async fn connect(config: &NodeConfig) -> Result<PdClient, NodeError> {
     let cluster_id = NodeIdent::load(&config.data_dir).await?.map(|ident| ident.cluster_id);
-    let connect = |cluster_id| PdClient::connect_with(&config.pd, config.channels(), config.pd_options, cluster_id);
+    let connect =
+        |cluster_id| PdClient::connect_with(&config.pd, config.channel_config(), config.pd_options, cluster_id);
     match connect(cluster_id).await {
         // No endpoint belongs to this node's cluster. Connect anyway, so that `identify` reports the mismatch.
         Err(PdClientError::OtherCluster { .. }) => connect(None).await.map_err(pd_error),
@@ -210,9 +212,8 @@ async fn connect(config: &NodeConfig) -> Result<PdClient, NodeError> {
     }
 }
 
-//RENAME tell_cores send_to_cores
-async fn tell_cores(node: &Node, message: impl Fn() -> ToCore) -> Result<(), NodeError> {
-    for sender in &node.begin {
+async fn send_to_cores(node: &Node, message: impl Fn() -> ToCore) -> Result<(), NodeError> {
+    for sender in &node.to_cores {
         sender.send(message()).await.map_err(|_| NodeError::Stopped)?;
     }
     Ok(())
@@ -223,8 +224,7 @@ async fn listen(address: std::net::SocketAddr, what: &str) -> Result<executor::n
     executor::net::TcpListener::bind(address).await.map_err(io)
 }
 
-//RENAME advertised advertised_address
-fn advertised(configured: &str, listener: &executor::net::TcpListener) -> Result<String, NodeError> {
+fn advertised_address(configured: &str, listener: &executor::net::TcpListener) -> Result<String, NodeError> {
     if !configured.is_empty() {
         return Ok(configured.into());
     }
@@ -233,13 +233,12 @@ fn advertised(configured: &str, listener: &executor::net::TcpListener) -> Result
 }
 
 /// Retries `attempt` while PD is unreachable: a node may start before PD, or during a PD outage.
-//RENAME patiently retry_while_pd_is_down
-async fn patiently<T>(attempt: impl AsyncFn() -> Result<T, NodeError>) -> Result<T, NodeError> {
+async fn retry_while_pd_is_down<T>(attempt: impl AsyncFn() -> Result<T, NodeError>) -> Result<T, NodeError> {
     loop {
         match attempt().await {
             Err(NodeError::Pd(reason)) => {
                 tracing::warn!(%reason, "waiting for PD");
-                executor::sleep(PD_PAUSE).await;
+                executor::sleep(PD_RETRY_INTERVAL).await;
             }
             result => return result,
         }
@@ -247,13 +246,12 @@ async fn patiently<T>(attempt: impl AsyncFn() -> Result<T, NodeError>) -> Result
 }
 
 /// Returns an acceptor that assigns each connection to the core with the fewest connections.
-//RENAME accept acceptor
-fn accept(node: &Node, host: &CoreHost) -> net::Acceptor {
-    let targets = host.node.mail.iter().zip(&node.connections).map(|(mailbox, counter)| {
+fn acceptor(node: &Node, host: &CoreHost) -> net::Acceptor {
+    let targets = host.node.mailboxes.iter().zip(&node.connections).map(|(mailbox, counter)| {
         let mailbox = mailbox.clone();
         net::Target::new(counter.clone(), move |connection| {
-            mailbox.try_send(CoreMail::Connection(connection)).map_err(|full| match full.0 {
-                CoreMail::Connection(connection) => connection,
+            mailbox.try_send(CoreMessage::Connection(connection)).map_err(|full| match full.0 {
+                CoreMessage::Connection(connection) => connection,
                 _ => unreachable!("a full mailbox returns the message unchanged"),
             })
         })

@@ -6,26 +6,25 @@ use std::rc::Rc;
 use base::{CoreId, RegionId, StoreId};
 use executor::Class;
 use proto::{metapb, raft_serverpb};
-use shard::{AbsentVote, Control, answer_merged, reply};
+use shard::{Control, UninitializedVote, merged_response, reply};
 
 use super::Coordinator;
 
 impl Coordinator {
     /// Handles a Raft message for a region that has no initialized peer on this node.
-    //RENAME answer_for_absent step_uninitialized
-    pub(super) fn answer_for_absent(self: &Rc<Self>, message: &raft_serverpb::RaftMessage) {
+    pub(super) fn step_uninitialized(self: &Rc<Self>, message: &raft_serverpb::RaftMessage) {
         let Ok(host) = self.host() else { return };
         let (region, to) = (RegionId(message.region_id), message.to_peer.map_or(0, |peer| peer.id));
-        let tombstone = self.buried.borrow().get(&region).cloned();
+        let tombstone = self.tombstones.borrow().get(&region).cloned();
         if let Some(merged) = tombstone.as_ref().and_then(|tombstone| tombstone.merged.as_ref())
             && let (None, Some(from), Some(shard)) = (&message.merge_target, message.from_peer, host.shards().first())
         {
-            shard.outlet.send_raft(from.store_id.into(), answer_merged(message, &merged.target));
+            shard.outlet.send_raft(from.store_id.into(), merged_response(message, &merged.target));
             return;
         }
         let is_tombstone = tombstone.is_some_and(|last| last.peer.0 >= to);
         // The region may have been created or destroyed while the message passed between cores.
-        if is_tombstone || self.directory.borrow().placement(region).is_some() {
+        if is_tombstone || self.region_map.borrow().placement(region).is_some() {
             return;
         }
         let Some(shard) = host.shards().into_iter().next() else { return };
@@ -37,19 +36,19 @@ impl Coordinator {
                 region_epoch: message.region_epoch,
                 ..Default::default()
             };
-            self.directory.borrow().may_bear(region, &sender_view, &BTreeSet::new())
+            self.region_map.borrow().may_split_into(region, &sender_view, &BTreeSet::new())
         };
         let (store, timeout) = (host.node.store, shard.election_timeout());
-        let response = self.absent.borrow_mut().answer(message, store, timeout, awaits_split);
+        let response = self.uninitialized.borrow_mut().respond(message, store, timeout, awaits_split);
         let Some((response, vote)) = response else { return };
         let to = StoreId(response.to_peer.map_or(0, |peer| peer.store_id));
         let Some(vote) = vote else { return shard.outlet.send_raft(to, response) };
         let coordinator = self.clone();
         executor::spawn_local(Class::Raft, async move {
-            let is_persisted = coordinator.is_noted(vote).await;
+            let is_persisted = coordinator.persist_vote(vote).await;
             // If the peer was initialized in the meantime, it casts its own vote. A destroyed peer must not vote.
-            let is_initialized = coordinator.directory.borrow().placement(region).is_some();
-            let is_destroyed = coordinator.buried.borrow().get(&region).is_some_and(|last| last.peer >= vote.peer);
+            let is_initialized = coordinator.region_map.borrow().placement(region).is_some();
+            let is_destroyed = coordinator.tombstones.borrow().get(&region).is_some_and(|last| last.peer >= vote.peer);
             if is_persisted && !is_initialized && !is_destroyed {
                 tracing::info!(%region, peer = %vote.peer, term = vote.term, "granted a vote as an uninitialized peer");
                 shard.outlet.send_raft(to, response);
@@ -58,15 +57,14 @@ impl Coordinator {
     }
 
     /// Persists `vote` in every shard of the node. Returns whether all shards succeeded.
-    //RENAME is_noted persist_vote
-    async fn is_noted(&self, vote: AbsentVote) -> bool {
+    async fn persist_vote(&self, vote: UninitializedVote) -> bool {
         let Ok(host) = self.host() else { return false };
         let request = |core: usize| {
             let (reply, receiver) = reply();
-            host.control(CoreId(core as u16), Control::NoteVote { vote, reply });
+            host.control(CoreId(core as u16), Control::RecordVote { vote, reply });
             receiver
         };
-        let responses: Vec<_> = (0..host.node.mail.len()).map(request).collect();
+        let responses: Vec<_> = (0..host.node.mailboxes.len()).map(request).collect();
         for response in responses {
             if response.wait().await != Some(true) {
                 return false;

@@ -21,44 +21,38 @@ use super::worker::GcWorkerError;
 /// The timeout of one RPC.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of attempts per RPC. With pauses of up to a second, they outlast an election.
-//RENAME TRIES ATTEMPTS_MAX
-const TRIES: u32 = 20;
+const ATTEMPTS_MAX: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The number of locks per scan. With 8 KiB keys and the secondaries of async commits, a page takes a few megabytes.
 const PAGE_LOCKS: u32 = 256;
 /// The number of consecutive scans without progress after which a region's locks count as unresolvable.
-//RENAME SAME_PAGES STALLED_SCANS_MAX
-const SAME_PAGES: u32 = 5;
+const STALLED_SCANS_MAX: u32 = 5;
 
 /// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Fate TxnStatus
-enum Fate {
+enum TxnStatus {
     Committed(u64),
     RolledBack,
 }
 
-impl Fate {
+impl TxnStatus {
     /// Returns the value for `ResolveLockRequest.commit_version`.
     fn commit_version(self) -> u64 {
         match self {
-            Fate::Committed(ts) => ts,
-            Fate::RolledBack => 0,
+            TxnStatus::Committed(ts) => ts,
+            TxnStatus::RolledBack => 0,
         }
     }
 }
 
 /// The result of CheckTxnStatus.
-//RENAME Told PrimaryStatus
-enum Told {
-    //RENAME Fate Decided
-    Fate(Fate),
+enum PrimaryStatus {
+    Decided(TxnStatus),
     /// The transaction uses async commit, so its secondaries decide.
     Async(Box<kv::LockInfo>),
     /// The key that the lock names as its primary is not the primary.
-    //RENAME NoPrimary Mismatch
-    NoPrimary,
+    Mismatch,
 }
 
 /// The reason why one attempt of an RPC failed. All of these errors are retried.
@@ -78,43 +72,39 @@ fn is_pessimistic(lock: &kv::LockInfo) -> bool {
     lock.lock_type() == kv::Op::PessimisticLock
 }
 
-//RENAME unsettled unresolved
-fn unsettled(start_ts: u64, reason: &dyn std::fmt::Debug) -> GcWorkerError {
-    GcWorkerError::Unsettled { start_ts, reason: format!("{reason:?}") }
+fn unresolved(start_ts: u64, reason: &dyn std::fmt::Debug) -> GcWorkerError {
+    GcWorkerError::Unresolved { start_ts, reason: format!("{reason:?}") }
 }
 
 /// Converts a key error in a response into a failure.
 fn check(start_ts: u64, error: Option<kv::KeyError>) -> Result<(), GcWorkerError> {
-    error.map_or(Ok(()), |error| Err(unsettled(start_ts, &error)))
+    error.map_or(Ok(()), |error| Err(unresolved(start_ts, &error)))
 }
 
-//RENAME Settler LockResolver
-pub(super) struct Settler {
+pub(super) struct LockResolver {
     pd: PdClient,
     outlet: Rc<dyn Outlet>,
     api: ApiMode,
 }
 
-impl Settler {
-    pub(super) fn new(pd: PdClient, outlet: Rc<dyn Outlet>, api: ApiMode) -> Settler {
-        Settler { pd, outlet, api }
+impl LockResolver {
+    pub(super) fn new(pd: PdClient, outlet: Rc<dyn Outlet>, api: ApiMode) -> LockResolver {
+        LockResolver { pd, outlet, api }
     }
 
     /// Resolves all locks with a start timestamp up to `safe_point`. Returns their number.
     ///
     /// # Errors
     /// Returns [`GcWorkerError`] if some locks may remain.
-    //RENAME settle_all resolve_all
-    pub(super) async fn settle_all(&self, safe_point: u64) -> Result<u64, GcWorkerError> {
-        self.settle_range(b"", b"", safe_point).await
+    pub(super) async fn resolve_all(&self, safe_point: u64) -> Result<u64, GcWorkerError> {
+        self.resolve_range(b"", b"", safe_point).await
     }
 
     /// Like [`Self::resolve_all`], for the encoded keys `[start, end)`. An empty `end` is unbounded.
     ///
     /// # Errors
     /// Returns [`GcWorkerError`] if some locks may remain.
-    //RENAME settle_range resolve_range
-    pub(super) async fn settle_range(&self, start: &[u8], end: &[u8], safe_point: u64) -> Result<u64, GcWorkerError> {
+    pub(super) async fn resolve_range(&self, start: &[u8], end: &[u8], safe_point: u64) -> Result<u64, GcWorkerError> {
         let user_key = |bound: &[u8]| if bound.is_empty() { Ok(Bytes::new()) } else { key::decode(bound) };
         let request = kv::ScanLockRequest {
             max_version: safe_point,
@@ -125,7 +115,7 @@ impl Settler {
         };
         let (mut at, mut resolved) = (Bytes::copy_from_slice(start), 0);
         loop {
-            let (region_end, count) = self.settle_region(&at, &request).await?;
+            let (region_end, count) = self.resolve_region(&at, &request).await?;
             resolved += count;
             if region_end.is_empty() || (!end.is_empty() && region_end[..] >= *end) {
                 return Ok(resolved);
@@ -135,16 +125,15 @@ impl Settler {
     }
 
     /// Resolves the locks that `request` finds in the region of the encoded key `at`. Returns the end key and count.
-    //RENAME settle_region resolve_region
-    async fn settle_region(&self, at: &Bytes, request: &kv::ScanLockRequest) -> Result<(Bytes, u64), GcWorkerError> {
+    async fn resolve_region(&self, at: &Bytes, request: &kv::ScanLockRequest) -> Result<(Bytes, u64), GcWorkerError> {
         let (mut resolved, mut first, mut stalled_scans) = (0, None, 0);
         loop {
             let (response, end) = self.call_at(at, request).await?;
             if let Some(error) = response.error {
                 // One of the locks is being written.
                 stalled_scans += 1;
-                if stalled_scans >= SAME_PAGES {
-                    return Err(unsettled(0, &error));
+                if stalled_scans >= STALLED_SCANS_MAX {
+                    return Err(unresolved(0, &error));
                 }
                 executor::sleep(PAUSE_MAX).await;
                 continue;
@@ -154,8 +143,8 @@ impl Settler {
             // The shared locks of one key may fill many pages.
             let lock_id = Some((lock.key.clone(), lock.lock_version));
             stalled_scans = if lock_id == first { stalled_scans + 1 } else { 0 };
-            if stalled_scans >= SAME_PAGES {
-                return Err(unsettled(lock.lock_version, lock));
+            if stalled_scans >= STALLED_SCANS_MAX {
+                return Err(unresolved(lock.lock_version, lock));
             }
             first = lock_id;
             resolved += found.len() as u64;
@@ -164,25 +153,24 @@ impl Settler {
                 txns.entry((lock.lock_version, is_pessimistic(&lock))).or_default().push(lock);
             }
             for locks in txns.values() {
-                self.settle(locks).await?;
+                self.resolve_txn(locks).await?;
             }
         }
     }
 
     /// Resolves locks of one transaction in one region. Either all of them are pessimistic or none is.
-    //RENAME settle resolve_txn
-    async fn settle(&self, locks: &[kv::LockInfo]) -> Result<(), GcWorkerError> {
+    async fn resolve_txn(&self, locks: &[kv::LockInfo]) -> Result<(), GcWorkerError> {
         let lock = &locks[0];
-        let status = match self.ask(lock, false).await? {
-            Told::Fate(status) => status,
-            Told::NoPrimary if is_pessimistic(lock) => Fate::RolledBack,
-            Told::NoPrimary => return Err(unsettled(lock.lock_version, lock)),
-            Told::Async(primary) => match self.ask_secondaries(&primary).await? {
+        let status = match self.check_txn_status(lock, false).await? {
+            PrimaryStatus::Decided(status) => status,
+            PrimaryStatus::Mismatch if is_pessimistic(lock) => TxnStatus::RolledBack,
+            PrimaryStatus::Mismatch => return Err(unresolved(lock.lock_version, lock)),
+            PrimaryStatus::Async(primary) => match self.check_secondaries(&primary).await? {
                 Some(status) => status,
                 // Fall back to two-phase commit.
-                None => match self.ask(lock, true).await? {
-                    Told::Fate(status) => status,
-                    _ => return Err(unsettled(lock.lock_version, lock)),
+                None => match self.check_txn_status(lock, true).await? {
+                    PrimaryStatus::Decided(status) => status,
+                    _ => return Err(unresolved(lock.lock_version, lock)),
                 },
             },
         };
@@ -201,8 +189,11 @@ impl Settler {
     }
 
     /// Checks the primary of `lock`, and rolls the transaction back if it is undecided.
-    //RENAME ask check_txn_status
-    async fn ask(&self, lock: &kv::LockInfo, force_sync_commit: bool) -> Result<Told, GcWorkerError> {
+    async fn check_txn_status(
+        &self,
+        lock: &kv::LockInfo,
+        force_sync_commit: bool,
+    ) -> Result<PrimaryStatus, GcWorkerError> {
         let request = kv::CheckTxnStatusRequest {
             primary_key: lock.primary_lock.clone(),
             lock_ts: lock.lock_version,
@@ -215,21 +206,24 @@ impl Settler {
         };
         let response = self.call(&lock.primary_lock, &request).await?;
         if response.error.as_ref().is_some_and(|error| error.primary_mismatch.is_some()) {
-            return Ok(Told::NoPrimary);
+            return Ok(PrimaryStatus::Mismatch);
         }
         check(lock.lock_version, response.error)?;
         match response.lock_info {
-            Some(primary) if primary.use_async_commit && !force_sync_commit => Ok(Told::Async(Box::new(primary))),
-            _ if response.lock_ttl > 0 => Err(unsettled(lock.lock_version, &"the primary is still locked")),
-            _ if response.commit_version > 0 => Ok(Told::Fate(Fate::Committed(response.commit_version))),
-            _ => Ok(Told::Fate(Fate::RolledBack)),
+            Some(primary) if primary.use_async_commit && !force_sync_commit => {
+                Ok(PrimaryStatus::Async(Box::new(primary)))
+            }
+            _ if response.lock_ttl > 0 => Err(unresolved(lock.lock_version, &"the primary is still locked")),
+            _ if response.commit_version > 0 => {
+                Ok(PrimaryStatus::Decided(TxnStatus::Committed(response.commit_version)))
+            }
+            _ => Ok(PrimaryStatus::Decided(TxnStatus::RolledBack)),
         }
     }
 
     /// Checks the secondaries of an async commit, which also prevents late prewrites of missing ones. Returns `None` if
     /// a secondary was not written with async commit.
-    //RENAME ask_secondaries check_secondaries
-    async fn ask_secondaries(&self, primary: &kv::LockInfo) -> Result<Option<Fate>, GcWorkerError> {
+    async fn check_secondaries(&self, primary: &kv::LockInfo) -> Result<Option<TxnStatus>, GcWorkerError> {
         let mut commit_ts = primary.min_commit_ts;
         for key in &primary.secondaries {
             let request = kv::CheckSecondaryLocksRequest {
@@ -242,11 +236,11 @@ impl Settler {
             match response.locks.first() {
                 Some(lock) if lock.use_async_commit => commit_ts = commit_ts.max(lock.min_commit_ts),
                 Some(_) => return Ok(None),
-                None if response.commit_ts > 0 => return Ok(Some(Fate::Committed(response.commit_ts))),
-                None => return Ok(Some(Fate::RolledBack)),
+                None if response.commit_ts > 0 => return Ok(Some(TxnStatus::Committed(response.commit_ts))),
+                None => return Ok(Some(TxnStatus::RolledBack)),
             }
         }
-        Ok(Some(Fate::Committed(commit_ts)))
+        Ok(Some(TxnStatus::Committed(commit_ts)))
     }
 
     /// Sends `command` to the leader of the key's region, with retries.
@@ -257,7 +251,7 @@ impl Settler {
     /// Like [`Self::call`], for an encoded key. Also returns the region's end key.
     async fn call_at<C: RegionCommand>(&self, at: &Bytes, command: &C) -> Result<(C::Answer, Bytes), GcWorkerError> {
         let (mut pause, mut last) = (PAUSE_MIN, AttemptError::NoLeader);
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             match self.attempt(at, command).await? {
                 Ok(response) => return Ok(response),
                 Err(error) => last = error,
@@ -265,7 +259,7 @@ impl Settler {
             executor::sleep(pause).await;
             pause = (2 * pause).min(PAUSE_MAX);
         }
-        Err(GcWorkerError::Unanswered { key: at.escape_ascii().to_string(), last })
+        Err(GcWorkerError::RetriesExhausted { key: at.escape_ascii().to_string(), last })
     }
 
     async fn attempt<C: RegionCommand>(

@@ -19,11 +19,11 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     let mut known = None;
     loop {
-        match ask(&pd, node.config.api).await {
+        match fetch(&pd, node.config.api).await {
             Ok(safe_points) if known.as_ref() != Some(&safe_points) => {
                 known = Some(safe_points.clone());
                 tracing::info!(safe_point = safe_points.cluster, "updated the GC safe point");
-                for core in 0..host.node.mail.len() {
+                for core in 0..host.node.mailboxes.len() {
                     host.control(CoreId(core as u16), Control::SafePoint(safe_points.clone()));
                 }
             }
@@ -32,14 +32,13 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         }
         // Add jitter, so that nodes that started together do not poll and run GC at the same time.
         let percent = executor::with_rng(|rng| rng.range(80, 121));
-        executor::sleep(node.config.shard.gc.poll * percent as u32 / 100).await;
+        executor::sleep(node.config.shard.gc.poll_interval * percent as u32 / 100).await;
     }
 }
 
 /// Fetches the safe point of the cluster and of each keyspace that has its own. A keyspace created between the two
 /// requests has only data above the cluster's safe point.
-//RENAME ask fetch
-async fn ask(pd: &PdClient, api: ApiMode) -> Result<SafePoints, PdClientError> {
+async fn fetch(pd: &PdClient, api: ApiMode) -> Result<SafePoints, PdClientError> {
     let cluster = pd.gc_safe_point().await?;
     let keyspaces = if api == ApiMode::V2 { pd.keyspace_safe_points().await? } else { Vec::new() };
     Ok(SafePoints { cluster, keyspaces: keyspaces.into_iter().collect() })

@@ -19,14 +19,13 @@ use pd_client::{PdClient, PdClientError};
 use proto::rpc::Status;
 use shard::ApiMode;
 
-use super::resolve_locks::{AttemptError, Settler};
+use super::resolve_locks::{AttemptError, LockResolver};
 use crate::coordinator::Coordinator;
 
 /// The longest interval between two rounds, the same as TiDB's.
 const PERIOD_MAX: Duration = Duration::from_secs(600);
 /// How long clients may cache a safe point (`GcStateCacheInterval` in client-go).
-//RENAME CLIENTS_KNOW CLIENT_CACHE_TTL
-const CLIENTS_KNOW: Duration = Duration::from_secs(100);
+const CLIENT_CACHE_TTL: Duration = Duration::from_secs(100);
 
 /// The reason why a round failed. The next round starts from the beginning.
 #[derive(Debug, thiserror::Error)]
@@ -38,11 +37,9 @@ pub(super) enum GcWorkerError {
     #[error("a range bound is not an encoded key: {0}")]
     Bound(#[from] mvcc::ReadError),
     #[error("failed to reach the leader for key {key}: {last}")]
-    //RENAME Unanswered RetriesExhausted
-    Unanswered { key: String, last: AttemptError },
+    RetriesExhausted { key: String, last: AttemptError },
     #[error("failed to resolve the locks of transaction {start_ts}: {reason}")]
-    //RENAME Unsettled Unresolved
-    Unsettled { start_ts: u64, reason: String },
+    Unresolved { start_ts: u64, reason: String },
 }
 
 /// Periodically advances the safe point to `life_time` ago. Does nothing if that is zero or under API V1 with TTL.
@@ -52,7 +49,7 @@ pub(crate) async fn run(coordinator: Rc<Coordinator>, api: ApiMode, life_time: D
     if life_time.is_zero() || api == ApiMode::V1Ttl {
         return;
     }
-    let resolver = Settler::new(pd.clone(), outlet, api);
+    let resolver = LockResolver::new(pd.clone(), outlet, api);
     loop {
         let percent = executor::with_rng(|rng| rng.range(80, 121));
         executor::sleep((life_time / 6).min(PERIOD_MAX) * percent as u32 / 100).await;
@@ -67,7 +64,7 @@ pub(crate) async fn run(coordinator: Rc<Coordinator>, api: ApiMode, life_time: D
 
 /// Runs one round. A scope is the cluster or a keyspace with its own safe point. Each scope advances independently, and
 /// a failure in one does not stop the others.
-async fn round(pd: &PdClient, resolver: &Settler, api: ApiMode, life_time: Duration) -> Result<(), GcWorkerError> {
+async fn round(pd: &PdClient, resolver: &LockResolver, api: ApiMode, life_time: Duration) -> Result<(), GcWorkerError> {
     if pd.has_tidb().await? {
         return Ok(());
     }
@@ -79,7 +76,7 @@ async fn round(pd: &PdClient, resolver: &Settler, api: ApiMode, life_time: Durat
     let scopes = std::iter::once((None, cluster)).chain(independent.iter().map(|&(id, current)| (Some(id), current)));
     let mut advancing = Vec::new();
     for (keyspace, current) in scopes.filter(|(_, current)| *current < target) {
-        match announce(pd, keyspace, current, target).await {
+        match advance_txn_safe_point(pd, keyspace, current, target).await {
             Ok(safe_point) => advancing.extend(safe_point.map(|safe_point| (keyspace, safe_point))),
             Err(error) => tracing::warn!(%error, keyspace, "failed to advance the txn safe point"),
         }
@@ -87,10 +84,10 @@ async fn round(pd: &PdClient, resolver: &Settler, api: ApiMode, life_time: Durat
     if advancing.is_empty() {
         return Ok(());
     }
-    executor::sleep(CLIENTS_KNOW.min(life_time / 10)).await;
+    executor::sleep(CLIENT_CACHE_TTL.min(life_time / 10)).await;
     for (keyspace, safe_point) in advancing {
         let advance = async {
-            let resolved = settle(resolver, keyspace, &independent, safe_point).await?;
+            let resolved = resolve_scope(resolver, keyspace, &independent, safe_point).await?;
             pd.update_gc_safe_point(keyspace, safe_point).await?;
             Ok::<_, GcWorkerError>(resolved)
         };
@@ -103,8 +100,7 @@ async fn round(pd: &PdClient, resolver: &Settler, api: ApiMode, life_time: Durat
 }
 
 /// Advances a scope's txn safe point towards `target`. Publishes and returns it if above the GC safe point `current`.
-//RENAME announce advance_txn_safe_point
-async fn announce(
+async fn advance_txn_safe_point(
     pd: &PdClient,
     keyspace: Option<u32>,
     current: u64,
@@ -119,27 +115,26 @@ async fn announce(
 }
 
 /// Resolves the locks of `keyspace`, or for `None` the locks outside the `independent` keyspaces (sorted by id).
-//RENAME settle resolve_scope
-async fn settle(
-    resolver: &Settler,
+async fn resolve_scope(
+    resolver: &LockResolver,
     keyspace: Option<u32>,
     independent: &[(u32, u64)],
     safe_point: u64,
 ) -> Result<u64, GcWorkerError> {
     if let Some(id) = keyspace {
         let [_, _, start, end] = base::keyspace::bounds(id);
-        return resolver.settle_range(&start, &end, safe_point).await;
+        return resolver.resolve_range(&start, &end, safe_point).await;
     }
     if independent.is_empty() {
-        return resolver.settle_all(safe_point).await;
+        return resolver.resolve_all(safe_point).await;
     }
     let (mut from, mut resolved) = (Vec::new(), 0);
     for (id, _) in independent {
         let [_, _, start, end] = base::keyspace::bounds(*id);
         if from < start {
-            resolved += resolver.settle_range(&from, &start, safe_point).await?;
+            resolved += resolver.resolve_range(&from, &start, safe_point).await?;
         }
         from = end;
     }
-    Ok(resolved + resolver.settle_range(&from, b"", safe_point).await?)
+    Ok(resolved + resolver.resolve_range(&from, b"", safe_point).await?)
 }

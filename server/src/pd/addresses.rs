@@ -93,8 +93,7 @@ mod tests {
 
     const STORE: StoreId = StoreId(4);
 
-    //RENAME at store_at
-    async fn at(address: &'static str) -> Option<metapb::Store> {
+    async fn store_at(address: &'static str) -> Option<metapb::Store> {
         Some(metapb::Store { id: STORE.0, address: address.into(), ..Default::default() })
     }
 
@@ -106,19 +105,19 @@ mod tests {
             let addresses = Rc::new(StoreAddresses::default());
             let cache = || addresses.clone();
             assert_eq!(cache().find(STORE, Lookup::Cached, ready(None)).await, None);
-            assert_eq!(cache().find(STORE, Lookup::Cached, at("a:1")).await.as_deref(), Some("a:1"));
+            assert_eq!(cache().find(STORE, Lookup::Cached, store_at("a:1")).await.as_deref(), Some("a:1"));
             assert_eq!(
-                cache().find(STORE, Lookup::Cached, at("b:1")).await.as_deref(),
+                cache().find(STORE, Lookup::Cached, store_at("b:1")).await.as_deref(),
                 Some("a:1"),
                 "PD is not queried"
             );
             assert_eq!(cache().find(STORE, Lookup::Fresh, ready(None)).await.as_deref(), Some("a:1"));
             assert_eq!(cache().find(STORE, Lookup::Fresh, pending()).await.as_deref(), Some("a:1"));
-            assert_eq!(cache().find(STORE, Lookup::Fresh, at("")).await.as_deref(), Some("a:1"));
-            assert_eq!(cache().find(STORE, Lookup::Fresh, at("b:1")).await.as_deref(), Some("b:1"));
+            assert_eq!(cache().find(STORE, Lookup::Fresh, store_at("")).await.as_deref(), Some("a:1"));
+            assert_eq!(cache().find(STORE, Lookup::Fresh, store_at("b:1")).await.as_deref(), Some("b:1"));
             let late = async {
                 executor::sleep(2 * REFRESH_WAIT).await;
-                at("c:1").await
+                store_at("c:1").await
             };
             assert_eq!(cache().find(STORE, Lookup::Fresh, late).await.as_deref(), Some("b:1"));
             executor::sleep(2 * REFRESH_WAIT).await;

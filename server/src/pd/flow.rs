@@ -16,15 +16,14 @@ const SECONDS_MAX: u64 = 600;
 
 /// Flow that has not been reported yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-//RENAME Pot PendingFlow
-struct Pot {
+struct PendingFlow {
     bytes: u64,
     keys: u64,
     /// The period over which the remainder is spread.
     seconds: u64,
 }
 
-impl Pot {
+impl PendingFlow {
     /// Adds flow that was counted over `seconds`.
     fn add(&mut self, bytes: u64, keys: u64, seconds: u64) {
         self.bytes += bytes;
@@ -33,14 +32,13 @@ impl Pot {
     }
 
     /// Removes and returns the bytes and keys that fall into the next `seconds`.
-    //RENAME pay take
-    fn pay(&mut self, seconds: u64) -> (u64, u64) {
+    fn take(&mut self, seconds: u64) -> (u64, u64) {
         let left = self.seconds.saturating_sub(seconds);
         // The product may overflow 64 bits.
         let keep = |sum: u64| u64::try_from(u128::from(sum) * u128::from(left) / u128::from(self.seconds.max(1)));
         let (bytes, keys) = (keep(self.bytes).unwrap_or(0), keep(self.keys).unwrap_or(0));
         let reported = (self.bytes - bytes, self.keys - keys);
-        *self = Pot { bytes, keys, seconds: left };
+        *self = PendingFlow { bytes, keys, seconds: left };
         reported
     }
 
@@ -51,37 +49,32 @@ impl Pot {
 
 /// The flow of the whole store, and the read flow of each region. Bounded by the number of recent local leaders.
 #[derive(Default)]
-//RENAME Traffic FlowStats
-pub(crate) struct Traffic(RefCell<Pots>);
+pub(crate) struct FlowStats(RefCell<Flows>);
 
 #[derive(Default)]
-//RENAME Pots Flows
-struct Pots {
-    writes: Pot,
-    reads: Pot,
-    //RENAME reads_of region_reads
-    reads_of: BTreeMap<u64, Pot>,
+struct Flows {
+    writes: PendingFlow,
+    reads: PendingFlow,
+    region_reads: BTreeMap<u64, PendingFlow>,
 }
 
-impl Traffic {
+impl FlowStats {
     /// Records the `(bytes, keys)` that a region's leader wrote and read over `seconds`.
-    //RENAME note record
-    pub(crate) fn note(&self, region: u64, written: (u64, u64), read: (u64, u64), seconds: u64) {
+    pub(crate) fn record(&self, region: u64, written: (u64, u64), read: (u64, u64), seconds: u64) {
         let mut flows = self.0.borrow_mut();
         flows.writes.add(written.0, written.1, seconds);
         flows.reads.add(read.0, read.1, seconds);
         if read != (0, 0) {
-            flows.reads_of.entry(region).or_default().add(read.0, read.1, seconds);
+            flows.region_reads.entry(region).or_default().add(read.0, read.1, seconds);
         }
     }
 
     /// Fills in the flow of a store heartbeat that covers `seconds`.
-    //RENAME pay drain_into
-    pub(crate) fn pay(&self, stats: &mut pdpb::StoreStats, seconds: u64) {
+    pub(crate) fn drain_into(&self, stats: &mut pdpb::StoreStats, seconds: u64) {
         let mut flows = self.0.borrow_mut();
-        (stats.bytes_written, stats.keys_written) = flows.writes.pay(seconds);
-        (stats.bytes_read, stats.keys_read) = flows.reads.pay(seconds);
-        let reported = flows.reads_of.iter_mut().map(|(region, flow)| (*region, flow.pay(seconds)));
+        (stats.bytes_written, stats.keys_written) = flows.writes.take(seconds);
+        (stats.bytes_read, stats.keys_read) = flows.reads.take(seconds);
+        let reported = flows.region_reads.iter_mut().map(|(region, flow)| (*region, flow.take(seconds)));
         let mut peers: Vec<pdpb::PeerStat> = reported
             .map(|(region_id, (read_bytes, read_keys))| pdpb::PeerStat {
                 region_id,
@@ -93,7 +86,7 @@ impl Traffic {
         peers.sort_by_key(|peer| std::cmp::Reverse(peer.read_bytes));
         peers.truncate(READ_PEERS_MAX);
         stats.peer_stats = peers;
-        flows.reads_of.retain(|_, flow| !flow.is_empty());
+        flows.region_reads.retain(|_, flow| !flow.is_empty());
     }
 }
 
@@ -103,44 +96,44 @@ mod tests {
 
     #[test]
     fn one_minute_of_reads_is_reported_in_six_equal_parts() {
-        let flow = Traffic::default();
-        flow.note(7, (0, 0), (6000, 60), 60);
+        let flow = FlowStats::default();
+        flow.record(7, (0, 0), (6000, 60), 60);
         for _ in 0..6 {
             let mut stats = pdpb::StoreStats::default();
-            flow.pay(&mut stats, 10);
+            flow.drain_into(&mut stats, 10);
             assert_eq!((stats.bytes_read, stats.keys_read), (1000, 10));
             assert_eq!((stats.peer_stats[0].region_id, stats.peer_stats[0].read_bytes), (7, 1000));
         }
         let mut stats = pdpb::StoreStats::default();
-        flow.pay(&mut stats, 10);
+        flow.drain_into(&mut stats, 10);
         assert_eq!((stats.bytes_read, stats.peer_stats.len()), (0, 0));
     }
 
     #[test]
     fn no_flow_is_lost_with_irregular_intervals() {
-        let flow = Traffic::default();
+        let flow = FlowStats::default();
         let (mut recorded, mut reported) = (0, 0);
         for round in 1..100 {
-            flow.note(round % 5, (round * 1001, round), (0, 0), round % 7 + 1);
+            flow.record(round % 5, (round * 1001, round), (0, 0), round % 7 + 1);
             recorded += round * 1001;
             let mut stats = pdpb::StoreStats::default();
-            flow.pay(&mut stats, round % 3 + 1);
+            flow.drain_into(&mut stats, round % 3 + 1);
             reported += stats.bytes_written;
             assert!(stats.peer_stats.is_empty(), "nothing was read");
         }
         let mut stats = pdpb::StoreStats::default();
-        flow.pay(&mut stats, 100);
+        flow.drain_into(&mut stats, 100);
         assert_eq!(reported + stats.bytes_written, recorded);
     }
 
     #[test]
     fn only_the_hottest_regions_are_reported() {
-        let flow = Traffic::default();
+        let flow = FlowStats::default();
         for region in 0..2000 {
-            flow.note(region, (0, 0), (region + 1, 1), 1);
+            flow.record(region, (0, 0), (region + 1, 1), 1);
         }
         let mut stats = pdpb::StoreStats::default();
-        flow.pay(&mut stats, 1);
+        flow.drain_into(&mut stats, 1);
         assert_eq!(stats.peer_stats.len(), READ_PEERS_MAX);
         assert_eq!(stats.peer_stats[0].region_id, 1999);
         assert!(stats.peer_stats.iter().all(|peer| peer.region_id >= 1500));

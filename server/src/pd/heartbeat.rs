@@ -17,10 +17,8 @@ use crate::disk_monitor::{self, Space};
 /// A term below that of any leader.
 const FIRST_TERM: u64 = 1;
 /// A store's slow score ranges from 1 to 100. PD treats 80 or more as slow.
-//RENAME HEALTHY HEALTHY_SCORE
-const HEALTHY: u64 = 1;
-//RENAME SLOW SLOW_SCORE
-const SLOW: u64 = 100;
+const HEALTHY_SCORE: u64 = 1;
+const SLOW_SCORE: u64 = 100;
 
 impl Coordinator {
     /// Forwards a leader's report to PD as a region heartbeat.
@@ -28,10 +26,10 @@ impl Coordinator {
         // PD divides by the interval.
         let now = executor::unix_time().seconds().max(report.counted_since + 1);
         let (written, read) = ((report.bytes_written, report.keys_written), (report.bytes_read, report.keys_read));
-        self.traffic.note(report.region.id, written, read, now - report.counted_since);
+        self.flow.record(report.region.id, written, read, now - report.counted_since);
         let region = RegionId(report.region.id);
         if report.approximate_bytes > 0 {
-            self.directory.borrow_mut().note(region, report.approximate_bytes);
+            self.region_map.borrow_mut().set_size(region, report.approximate_bytes);
         }
         let Ok(pd) = self.pd() else { return };
         // Until the store is registered, its first region may still lose the bootstrap race.
@@ -93,41 +91,45 @@ impl Coordinator {
     fn split_is_unreported(&self, region: &metapb::Region) -> bool {
         let version = region.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
         let id = RegionId(region.id);
-        let known = self.directory.borrow().placement(id).is_some_and(|placement| placement.version >= version);
-        !known || self.splits.borrow().iter().any(|(_, regions)| regions.iter().any(|other| other.id == region.id))
+        let known = self.region_map.borrow().placement(id).is_some_and(|placement| placement.version >= version);
+        !known
+            || self
+                .unreported_splits
+                .borrow()
+                .iter()
+                .any(|(_, regions)| regions.iter().any(|other| other.id == region.id))
     }
 
     fn store_stats(&self, store: u64, started: u64, interval: (u64, u64), space: Space) -> pdpb::StoreStats {
-        let region_map = self.directory.borrow();
+        let region_map = self.region_map.borrow();
         let Space { capacity, available } = space;
         let host = self.host();
         let is_slow = host.as_ref().is_ok_and(|host| host.node.stalls.load(Ordering::Relaxed) > 0);
         let used_size = host.as_ref().map_or(0, |host| host.node.storage.file_bytes());
         let is_full = host.is_ok_and(|host| host.node.disk.usage() > DiskUsage::Normal);
         // A busy store gets no new replicas or leaders. Upstream PD does not check `is_stopping` everywhere.
-        let is_busy = is_slow || is_full || self.is_leaving.get();
+        let is_busy = is_slow || is_full || self.is_stopping.get();
         let mut stats = pdpb::StoreStats {
             store_id: store,
             capacity,
             available,
             used_size,
             region_count: u32::try_from(region_map.routes().count()).unwrap_or(u32::MAX),
-            receiving_snap_count: self.snapshots_under_way(),
+            receiving_snap_count: self.receiving_snapshot_count(),
             start_time: u32::try_from(started).unwrap_or(0),
             interval: Some(pdpb::TimeInterval { start_timestamp: interval.0, end_timestamp: interval.1 }),
             is_busy,
-            slow_score: if is_slow { SLOW } else { HEALTHY },
-            is_stopping: self.is_leaving.get(),
+            slow_score: if is_slow { SLOW_SCORE } else { HEALTHY_SCORE },
+            is_stopping: self.is_stopping.get(),
             ..Default::default()
         };
-        self.traffic.pay(&mut stats, interval.1 - interval.0);
+        self.flow.drain_into(&mut stats, interval.1 - interval.0);
         stats
     }
 
     /// Reports to PD that the node is stopping, so that PD transfers no leaders to it.
-    //RENAME say_goodbye report_stopping
-    pub(crate) fn say_goodbye(&self) {
-        self.is_leaving.set(true);
+    pub(crate) fn report_stopping(&self) {
+        self.is_stopping.set(true);
         self.wake_store_heartbeat.notify();
     }
 }
@@ -135,15 +137,15 @@ impl Coordinator {
 /// Reports splits to PD in order. After each report, it requests heartbeats from the leaders on the split's core.
 pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
     loop {
-        let next = coordinator.splits.borrow().front().cloned();
+        let next = coordinator.unreported_splits.borrow().front().cloned();
         let (Some((shard, regions)), Ok(pd), Ok(host)) = (next, coordinator.pd(), coordinator.host()) else {
-            coordinator.wake_reporter.notified().await;
+            coordinator.wake_split_reporter.notified().await;
             continue;
         };
         if let Err(error) = pd.report_batch_split(regions.clone()).await {
             tracing::debug!(%error, "failed to report a split; heartbeats will update PD");
         }
-        coordinator.splits.borrow_mut().pop_front();
+        coordinator.unreported_splits.borrow_mut().pop_front();
         // Ids increase, so the parent has the lowest.
         if let Some(parent) = regions.iter().map(|region| region.id).min() {
             let children = regions.into_iter().filter(|region| region.id != parent);
@@ -177,14 +179,13 @@ pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinato
 pub(crate) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
     loop {
         executor::sleep(node.config.region_heartbeat).await;
-        ask_for_reports(&host);
+        request_reports(&host);
     }
 }
 
 /// Requests a report for each leader on each core.
-//RENAME ask_for_reports request_reports
-pub(crate) fn ask_for_reports(host: &CoreHost) {
-    for core in 0..host.node.mail.len() {
+pub(crate) fn request_reports(host: &CoreHost) {
+    for core in 0..host.node.mailboxes.len() {
         host.control(CoreId(core as u16), Control::Report);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::RegionId;
 use mvcc::txn::TimeStamp;
 use pd_client::{PdClient, PdClientError};
-use shard::{Control, CoreHost, Resolved};
+use shard::{Control, CoreHost, ResolvedTimestamps};
 
 use crate::coordinator::Coordinator;
 
@@ -24,9 +24,9 @@ pub(crate) async fn advance(coordinator: Rc<Coordinator>, pause: Duration) {
 
 async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
     let fresh = TimeStamp(pd.timestamps(1).await?);
-    let Some(per_core) = host.ask_all(|reply| Control::Resolve { fresh, reply }).await else { return Ok(()) };
-    let resolved: Resolved = per_core.into_iter().flatten().collect();
-    let min_ts = least(coordinator.directory.borrow().versions(), &resolved, fresh);
+    let Some(per_core) = host.request_all(|reply| Control::Resolve { fresh, reply }).await else { return Ok(()) };
+    let resolved: ResolvedTimestamps = per_core.into_iter().flatten().collect();
+    let min_ts = min_resolved_ts(coordinator.region_map.borrow().versions(), &resolved, fresh);
     match min_ts {
         Some(min_ts) => pd.report_min_resolved_ts(host.node.store.0, min_ts.0).await,
         None => Ok(()),
@@ -35,10 +35,9 @@ async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Res
 
 /// Returns the minimum resolved timestamp of `regions`, or `None` if one is unknown: a region may have been created,
 /// migrated, split or merged during the round. PD never lowers a reported value, so a partial minimum is unsafe.
-//RENAME least min_resolved_ts
-fn least(
+fn min_resolved_ts(
     mut regions: impl Iterator<Item = (RegionId, u64)>,
-    resolved: &Resolved,
+    resolved: &ResolvedTimestamps,
     fresh: TimeStamp,
 ) -> Option<TimeStamp> {
     regions.try_fold(fresh, |min_ts, region| Some(min_ts.min(*resolved.get(&region)?)))
@@ -51,8 +50,8 @@ mod tests {
     #[test]
     fn minimum_requires_every_region_at_its_current_version() {
         let (one, two) = ((RegionId(1), 5), (RegionId(2), 5));
-        let resolved = Resolved::from([(one, TimeStamp(30)), (two, TimeStamp(20))]);
-        let min_of = |regions: &[(RegionId, u64)]| least(regions.iter().copied(), &resolved, TimeStamp(40));
+        let resolved = ResolvedTimestamps::from([(one, TimeStamp(30)), (two, TimeStamp(20))]);
+        let min_of = |regions: &[(RegionId, u64)]| min_resolved_ts(regions.iter().copied(), &resolved, TimeStamp(40));
         assert_eq!(min_of(&[]), Some(TimeStamp(40)));
         assert_eq!(min_of(&[one, two]), Some(TimeStamp(20)));
         assert_eq!(min_of(&[one, (RegionId(2), 6)]), None, "region 2 has merged");

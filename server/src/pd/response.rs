@@ -12,9 +12,9 @@ use pd_client::PdEvent;
 use proto::pdpb::RegionHeartbeatResponse;
 use proto::{pdpb, raft_cmdpb};
 use shard::Control;
-use shard::orders::{Order, SplitOrder};
+use shard::orders::{Operator, SplitOperator};
 
-use super::heartbeat::ask_for_reports;
+use super::heartbeat::request_reports;
 use crate::NodeError;
 use crate::coordinator::Coordinator;
 
@@ -22,8 +22,7 @@ use crate::coordinator::Coordinator;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// PD rejected a heartbeat. The header holds the error.
-    //RENAME Refusal Rejection
-    Refusal,
+    Rejection,
     ChangePeer,
     TransferLeader,
     SplitRegion,
@@ -36,7 +35,7 @@ enum Kind {
 
 impl Kind {
     const ALL: [(Kind, &'static str); 8] = [
-        (Kind::Refusal, "refusal"),
+        (Kind::Rejection, "refusal"),
         (Kind::ChangePeer, "change_peer"),
         (Kind::TransferLeader, "transfer_leader"),
         (Kind::SplitRegion, "split_region"),
@@ -49,7 +48,7 @@ impl Kind {
     fn of(response: &RegionHeartbeatResponse) -> Kind {
         let is_rejected = response.header.as_ref().is_some_and(|header| header.error.is_some());
         let candidates = [
-            (is_rejected, Kind::Refusal),
+            (is_rejected, Kind::Rejection),
             (response.change_peer.is_some() || response.change_peer_v2.is_some(), Kind::ChangePeer),
             (response.transfer_leader.is_some(), Kind::TransferLeader),
             (response.split_region.is_some(), Kind::SplitRegion),
@@ -63,18 +62,16 @@ impl Kind {
 
 /// Counters of the stream.
 #[derive(Debug, Default)]
-//RENAME PdEvents PdStreamMetrics
-pub(crate) struct PdEvents {
+pub(crate) struct PdStreamMetrics {
     /// The number of times that the stream was opened.
     streams_total: Cell<u64>,
     /// Responses by kind, in the order of [`Kind::ALL`].
-    //RENAME orders_total responses_total
-    orders_total: [Cell<u64>; 8],
+    responses_total: [Cell<u64>; 8],
     /// Operators of unsupported kinds.
     ignored_total: Cell<u64>,
 }
 
-impl PdEvents {
+impl PdStreamMetrics {
     fn count(cell: &Cell<u64>) {
         cell.set(cell.get() + 1);
     }
@@ -84,7 +81,7 @@ impl PdEvents {
         // Writing to a string cannot fail.
         let _ = writeln!(out, "basalt_pd_streams_total{{core=\"0\"}} {}", self.streams_total.get());
         let _ = writeln!(out, "basalt_pd_orders_ignored_total{{core=\"0\"}} {}", self.ignored_total.get());
-        for ((_, name), counter) in Kind::ALL.iter().zip(&self.orders_total) {
+        for ((_, name), counter) in Kind::ALL.iter().zip(&self.responses_total) {
             let _ = writeln!(out, "basalt_pd_orders_total{{core=\"0\",kind=\"{name}\"}} {}", counter.get());
         }
     }
@@ -99,27 +96,25 @@ impl Coordinator {
         self.pd()?.listen(move |event| {
             let Some(coordinator) = coordinator.upgrade() else { return };
             match event {
-                PdEvent::Connected => coordinator.report_everything(),
-                PdEvent::Order(response) => coordinator.take_order(response),
+                PdEvent::Connected => coordinator.on_pd_connected(),
+                PdEvent::Operator(response) => coordinator.handle_pd_response(response),
             }
         });
         Ok(())
     }
 
-    //RENAME report_everything on_pd_connected
-    fn report_everything(&self) {
-        PdEvents::count(&self.pd_events.streams_total);
+    fn on_pd_connected(&self) {
+        PdStreamMetrics::count(&self.pd_metrics.streams_total);
         if let Ok(host) = self.host() {
-            ask_for_reports(&host);
+            request_reports(&host);
         }
         self.wake_store_heartbeat.notify();
     }
 
-    //RENAME take_order handle_pd_response
-    fn take_order(&self, response: RegionHeartbeatResponse) {
+    fn handle_pd_response(&self, response: RegionHeartbeatResponse) {
         let kind = Kind::of(&response);
         let index = Kind::ALL.iter().position(|(other, _)| *other == kind).expect("every kind is in the table");
-        PdEvents::count(&self.pd_events.orders_total[index]);
+        PdStreamMetrics::count(&self.pd_metrics.responses_total[index]);
         let region = RegionId(response.region_id);
         let epoch = response.region_epoch.unwrap_or_default();
         match (kind, response.split_region) {
@@ -131,36 +126,38 @@ impl Coordinator {
                 };
                 let changes_v2 = response.change_peer_v2.map(|changes| changes.changes);
                 let changes = changes_v2.unwrap_or_else(|| response.change_peer.into_iter().collect());
-                self.order(region, Order::Peers { region, epoch, changes: changes.into_iter().map(change).collect() });
+                self.send_operator(
+                    region,
+                    Operator::ChangePeers { region, epoch, changes: changes.into_iter().map(change).collect() },
+                );
             }
             (Kind::TransferLeader, _) => {
                 let transfer = response.transfer_leader.unwrap_or_default();
                 let to = transfer.peer.iter().chain(&transfer.peers).map(|peer| PeerId(peer.id)).collect();
-                self.order(region, Order::Transfer { region, to });
+                self.send_operator(region, Operator::TransferLeader { region, to });
             }
-            (Kind::Refusal, _) => {
+            (Kind::Rejection, _) => {
                 let error = response.header.and_then(|header| header.error).unwrap_or_default();
                 tracing::debug!(region = response.region_id, error = error.message, "PD rejected a region heartbeat");
             }
             (Kind::SplitRegion, Some(split)) => {
                 let policy = split.policy();
-                self.order(region, Order::Split(SplitOrder { region, epoch, policy, keys: split.keys }));
+                self.send_operator(region, Operator::Split(SplitOperator { region, epoch, policy, keys: split.keys }));
             }
             (Kind::Merge, _) => {
                 let target = response.merge.and_then(|merge| merge.target).unwrap_or_default();
-                self.order(region, Order::Merge { region, epoch, target: Box::new(target) });
+                self.send_operator(region, Operator::Merge { region, epoch, target: Box::new(target) });
             }
             (kind, _) => {
-                PdEvents::count(&self.pd_events.ignored_total);
+                PdStreamMetrics::count(&self.pd_metrics.ignored_total);
                 tracing::debug!(%region, ?kind, "ignoring an unsupported operator");
             }
         }
     }
 
-    //RENAME order send_operator
-    fn order(&self, region: RegionId, operator: Order) {
+    fn send_operator(&self, region: RegionId, operator: Operator) {
         if let Ok(host) = self.host() {
-            host.control(host.route(region), Control::Order(operator));
+            host.control(host.route(region), Control::Operator(operator));
         }
     }
 }
@@ -181,6 +178,6 @@ mod tests {
         response.change_peer_v2 = Some(pdpb::ChangePeerV2::default());
         assert_eq!(Kind::of(&response), Kind::ChangePeer);
         response.header = Some(pdpb::ResponseHeader { error: Some(pdpb::Error::default()), ..Default::default() });
-        assert_eq!(Kind::of(&response), Kind::Refusal);
+        assert_eq!(Kind::of(&response), Kind::Rejection);
     }
 }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::fmt::Write as _;
 
 use base::CoreId;
-use engine::rocks::with_calls;
+use engine::rocks::with_call_counts;
 use executor::LogFault;
 use net::NetMetrics;
 use service::TikvService;
@@ -15,7 +15,7 @@ use super::Status;
 impl Status {
     pub(super) async fn metrics(&self) -> String {
         let mut out = String::new();
-        for core in 0..self.host.node.mail.len() {
+        for core in 0..self.host.node.mailboxes.len() {
             let (place, answer) = reply();
             self.host.control(CoreId(core as u16), Control::Metrics { reply: place });
             out.push_str(&answer.wait().await.unwrap_or_default());
@@ -122,13 +122,13 @@ pub(crate) fn metrics_text(host: &CoreHost, net: &NetMetrics, service: &TikvServ
         for (name, value) in storage_metrics(&shard) {
             line(name, &label, value);
         }
-        let garbage = shard.engine.garbage();
+        let garbage = shard.engine.gc_context();
         line("basalt_shard_gc_safe_point", &label, garbage.safe_point());
         line("basalt_shard_gc_filtered_total", &label, garbage.dropped_total());
-        line("basalt_shard_gc_handed_over_total", &label, garbage.handed_over_total());
+        line("basalt_shard_gc_handed_over_total", &label, garbage.deferred_keys_total());
     }
     core_lines(&mut line);
-    with_calls(|calls| {
+    with_call_counts(|calls| {
         line("basalt_core_engine_gets_total", "", calls.gets_total.get());
         line("basalt_core_engine_iterators_total", "", calls.iterators_total.get());
         line("basalt_core_engine_seeks_total", "", calls.seeks_total.get());

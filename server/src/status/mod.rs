@@ -78,7 +78,7 @@ impl HttpHandler for Status {
             }
             match request.path.as_str() {
                 "/metrics" => HttpResponse::text(200, status.metrics().await),
-                "/consistency" => status.compare(&request.query).await,
+                "/consistency" => status.compute_hash(&request.query).await,
                 "/region" => status.region(&request.query).await,
                 "/status" => HttpResponse::json(200, to_json(&status.report().await)),
                 "/ready" => HttpResponse::text(200, fault_notice().unwrap_or_default()),
@@ -103,25 +103,22 @@ fn to_json(value: &impl serde::Serialize) -> String {
 }
 
 /// Returns the numeric query parameter `name`.
-//RENAME named query_number
-fn named(query: &str, name: &str) -> Option<u64> {
+fn query_number(query: &str, name: &str) -> Option<u64> {
     query.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
 }
 
-//RENAME named_region query_region
-fn named_region(query: &str) -> Option<RegionId> {
-    named(query, "region").map(RegionId)
+fn query_region(query: &str) -> Option<RegionId> {
+    query_number(query, "region").map(RegionId)
 }
 
-//RENAME which_region missing_region
-fn which_region() -> HttpResponse {
+fn missing_region() -> HttpResponse {
     HttpResponse::text(400, "missing or invalid region parameter; use ?region=ID\n")
 }
 
 impl Status {
     async fn report(&self) -> StatusReport {
         let mut shards = Vec::new();
-        for core in 0..self.host.node.mail.len() {
+        for core in 0..self.host.node.mailboxes.len() {
             let (sender, response) = reply();
             self.host.control(CoreId(core as u16), Control::Describe { reply: sender });
             shards.extend(response.wait().await.unwrap_or_default());
@@ -141,11 +138,10 @@ impl Status {
 
     /// Handles `/consistency?region=ID`: makes all replicas of a locally led region compute a hash, and returns its log
     /// index. With `safe_point=TS`, the hash excludes garbage at that safe point, in which replicas may differ.
-    //RENAME compare compute_hash
-    async fn compare(&self, query: &str) -> HttpResponse {
-        let Some(region) = named_region(query) else { return which_region() };
+    async fn compute_hash(&self, query: &str) -> HttpResponse {
+        let Some(region) = query_region(query) else { return missing_region() };
         let (sender, response) = reply();
-        let safe_point = named(query, "safe_point").unwrap_or(0);
+        let safe_point = query_number(query, "safe_point").unwrap_or(0);
         let control = Control::ComputeHash { region, safe_point, reply: sender };
         self.host.control(self.host.route(region), control);
         match response.wait().await.unwrap_or_else(|| Err("the node is shutting down".into())) {
@@ -156,7 +152,7 @@ impl Status {
 
     /// Handles `/region?region=ID`: describes one local region.
     async fn region(&self, query: &str) -> HttpResponse {
-        let Some(region) = named_region(query) else { return which_region() };
+        let Some(region) = query_region(query) else { return missing_region() };
         let (sender, response) = reply();
         self.host.control(self.host.route(region), Control::Describe { reply: sender });
         let shards = response.wait().await.unwrap_or_default();

@@ -17,8 +17,8 @@ pub(super) fn page(report: &StatusReport) -> String {
                 shard.core,
                 shard.shard,
                 region.id,
-                short(&region.start_key, "first"),
-                short(&region.end_key, "last"),
+                abbreviate(&region.start_key, "first"),
+                abbreviate(&region.end_key, "last"),
                 region.epoch,
                 if region.leader { "leader" } else { "follower" },
                 region.applied_index,
@@ -59,8 +59,7 @@ pub(super) fn page(report: &StatusReport) -> String {
     )
 }
 
-//RENAME short abbreviate
-fn short(key: &str, empty: &str) -> String {
+fn abbreviate(key: &str, empty: &str) -> String {
     match key.len() {
         0 => format!("({empty})"),
         1..=40 => key.to_string(),

@@ -41,8 +41,8 @@ impl TikvService {
         let (tracker, region) = (&shared_read.request.tracker, RegionId(shared_read.read.region.id));
         let served = responses.iter().flatten().count();
         let shared = served.saturating_sub(1) as u64;
-        shared_read.shard.note_read(region, tracker.keys, tracker.bytes);
-        shared_read.shard.note_shared(region, shared);
+        shared_read.shard.record_read(region, tracker.keys, tracker.bytes);
+        shared_read.shard.record_shared_reads(region, shared);
         self.metrics.shared_reads.update(|before| before + shared);
         self.metrics.observe(tag::RAW_GET, served, tracker, executor::now());
         responses

@@ -28,7 +28,7 @@ use crate::metrics::count;
 use crate::response::encode_region_error;
 use crate::router::region_of;
 use crate::{TikvService, command, errors, undetermined};
-use shard::{Answered, RegionError};
+use shard::{RegionError, RemoteResponse};
 
 /// Maximum number of commands in flight per stream.
 const IN_FLIGHT_MAX: usize = 4096;
@@ -256,19 +256,19 @@ fn start_remote(stream: &Rc<Stream>, core: base::CoreId, command: Command, arriv
             finish(&stream, sent, result, arrived);
         }
     };
-    if stream.service.host.ask(core, (command.tag, command.body.clone()), arrived, None, on_response).is_err() {
+    if stream.service.host.forward(core, (command.tag, command.body.clone()), arrived, None, on_response).is_err() {
         retry(stream, command, arrived);
     }
 }
 
-fn finish(stream: &Rc<Stream>, command: Command, result: Answered, arrived: Instant) {
+fn finish(stream: &Rc<Stream>, command: Command, result: RemoteResponse, arrived: Instant) {
     match result {
-        Answered::Bytes(body) => stream.respond(command.id, command.tag, body),
-        Answered::Undetermined => {
+        RemoteResponse::Bytes(body) => stream.respond(command.id, command.tag, body),
+        RemoteResponse::Undetermined => {
             stream.respond_with_result(command.id, command.tag, undetermined::response(command.tag))
         }
-        Answered::Malformed(_) => respond_malformed(stream, &command),
-        Answered::Moving(_) => retry(stream, command, arrived),
+        RemoteResponse::Malformed(_) => respond_malformed(stream, &command),
+        RemoteResponse::InTransition(_) => retry(stream, command, arrived),
     }
 }
 

@@ -14,10 +14,10 @@ use proto::shallow::tag;
 use crate::command;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
-use shard::{Answered, ApiMode, RegionError, RegionRead};
+use shard::{ApiMode, RegionError, RegionRead, RemoteResponse};
 
 /// Serves an encoded raw or `SplitRegion` request on this core.
-pub(crate) fn execute(request: Request, tag: u32, body: Bytes) -> LocalFuture<Answered> {
+pub(crate) fn execute(request: Request, tag: u32, body: Bytes) -> LocalFuture<RemoteResponse> {
     match tag {
         tag::RAW_GET => request.serve(tag, body, async |r, m: kv::RawGetRequest| r.get(m).await),
         tag::RAW_BATCH_GET => request.serve(tag, body, async |r, m| r.batch_get(m).await),
@@ -33,7 +33,7 @@ pub(crate) fn execute(request: Request, tag: u32, body: Bytes) -> LocalFuture<An
         command::RAW_COMPARE_AND_SWAP => request.serve(tag, body, async |r, m| r.compare_and_swap(m).await),
         command::RAW_CHECKSUM => request.serve(tag, body, async |r, m| r.checksum(m).await),
         command::SPLIT_REGION => request.serve(tag, body, async |r, m| r.split_region(m).await),
-        other => Box::pin(std::future::ready(Answered::Malformed(format!("command {other} is not supported")))),
+        other => Box::pin(std::future::ready(RemoteResponse::Malformed(format!("command {other} is not supported")))),
     }
 }
 

@@ -25,7 +25,7 @@ impl Request {
             return self.leader_snapshot(context).await;
         }
         let shard = self.shard(context)?;
-        let read = shard.read_at_any_peer(context).await?;
+        let read = shard.replica_read(context).await?;
         self.tracker.snapshot = executor::now();
         Ok((shard, read))
     }
@@ -33,7 +33,7 @@ impl Request {
     fn record_read(&mut self, shard: &Shard, read: &RegionRead, keys: u64, bytes: u64) {
         self.tracker.keys += keys;
         self.tracker.bytes += bytes;
-        shard.note_read(RegionId(read.region.id), keys, bytes);
+        shard.record_read(RegionId(read.region.id), keys, bytes);
     }
 
     pub(super) async fn get(&mut self, message: kv::RawGetRequest) -> Outcome<kv::RawGetResponse> {
@@ -250,7 +250,7 @@ impl Request {
 pub(crate) fn cache_row(shard: &Shard, read: &RegionRead, reader: RawReader, key: &[u8], found: &RawValue) {
     if reader.cf == Cf::Default {
         let row = Row { value: found.value.clone(), time: found.expires };
-        shard.keep_row(read, KeyKind::Raw, &reader.mode.prefix(key), &row);
+        shard.cache_row(read, KeyKind::Raw, &reader.mode.prefix(key), &row);
     }
 }
 

@@ -12,7 +12,7 @@ use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
 use engine::RegionView;
-use shard::{PlantedFault, RegionError};
+use shard::{InjectedBug, RegionError};
 
 /// Locks per batch in a command that covers a whole region.
 const LOCKS_PER_BATCH: usize = 256;
@@ -21,8 +21,8 @@ impl Request {
     pub(super) async fn kv_prewrite(&mut self, mut message: kv::PrewriteRequest) -> Outcome<kv::PrewriteResponse> {
         self.inject_into_prewrite(&mut message);
         let ignores_max_ts = match self.injected_bug_in(&message.context) {
-            Some(PlantedFault::OnePcBelowReads) => message.try_one_pc,
-            Some(PlantedFault::AsyncCommitBelowReads) => !message.try_one_pc,
+            Some(InjectedBug::OnePcBelowReads) => message.try_one_pc,
+            Some(InjectedBug::AsyncCommitBelowReads) => !message.try_one_pc,
             _ => false,
         };
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
@@ -51,7 +51,7 @@ impl Request {
 
     pub(super) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
         let job = Job { commits: true, ..Job::finishing(message.context.clone(), message.keys.clone()) };
-        let changes_ts = self.has_bug(&job.context, PlantedFault::CommitAtAnotherTs);
+        let changes_ts = self.has_bug(&job.context, InjectedBug::CommitAtAnotherTs);
         self.command(job, move |reader| {
             let outcome = command::commit(reader, &message);
             match fault::expired_min_commit_ts(&outcome).filter(|_| changes_ts) {
@@ -68,7 +68,7 @@ impl Request {
         // Raise `max_ts`, so that no later async commit or 1PC gets the timestamp of the rollback record.
         let reads_at = TimeStamp(message.start_version);
         let job = Job { reads_at, ..Job::finishing(message.context.clone(), vec![message.key.clone()]) };
-        let ignores_commit = self.has_bug(&job.context, PlantedFault::RollbackOfCommittedGranted);
+        let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedGranted);
         self.command(job, move |reader| match command::cleanup(reader, &message) {
             Ok(planned) if ignores_commit && planned.answer.commit_version > 0 => Ok(Planned::default()),
             outcome => outcome,
@@ -83,7 +83,7 @@ impl Request {
         // As in `kv_cleanup`.
         let reads_at = TimeStamp(message.start_version);
         let job = Job { reads_at, ..Job::finishing(message.context.clone(), message.keys.clone()) };
-        let ignores_commit = self.has_bug(&job.context, PlantedFault::RollbackOfCommittedGranted);
+        let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedGranted);
         self.command(job, move |reader| match command::batch_rollback(reader, &message) {
             Err(TxnError::Committed { .. }) if ignores_commit => Ok(Planned::default()),
             outcome => outcome,
@@ -104,13 +104,13 @@ impl Request {
         mut message: kv::CheckTxnStatusRequest,
     ) -> Outcome<kv::CheckTxnStatusResponse> {
         let bug = self.injected_bug_in(&message.context);
-        message.force_sync_commit |= bug == Some(PlantedFault::AsyncCommitTakenForOrdinary);
+        message.force_sync_commit |= bug == Some(InjectedBug::AsyncCommitTakenForOrdinary);
         let reads_at = command::check_txn_status_reads_at(&message);
         let job = Job { reads_at, ..Job::finishing(message.context.clone(), vec![message.primary_key.clone()]) };
         self.command(job, move |reader| {
             let mut planned = command::check_txn_status(reader, &message)?;
             let is_pushed = planned.answer.action() == kv::Action::MinCommitTsPushed;
-            if is_pushed && bug == Some(PlantedFault::PushForgotten) {
+            if is_pushed && bug == Some(InjectedBug::PushForgotten) {
                 planned.plan = Plan::default();
             }
             Ok(planned)
@@ -124,7 +124,7 @@ impl Request {
     ) -> Outcome<kv::CheckSecondaryLocksResponse> {
         let reads_at = TimeStamp(message.start_version);
         let job = Job { reads_at, ..Job::finishing(message.context.clone(), message.keys.clone()) };
-        let skips_rollback = self.has_bug(&job.context, PlantedFault::MissingSecondaryMayCome);
+        let skips_rollback = self.has_bug(&job.context, InjectedBug::MissingSecondaryMayCome);
         self.command(job, move |reader| {
             let mut planned = command::check_secondary_locks(reader, &message)?;
             if skips_rollback {
@@ -184,7 +184,7 @@ impl Request {
             let (shard, read) = self.leader_snapshot(&context).await?;
             let (start, end) = (&read.region.start_key, &read.region.end_key);
             let mut scan = LockScan::new(filter.clone(), &from, b"", start, end, LOCKS_PER_BATCH);
-            shard.look_beside(RegionId(read.region.id), |locks| scan.look_beside(locks))?;
+            shard.with_memory_locks(RegionId(read.region.id), |locks| scan.look_beside(locks))?;
             let found = self.run_scan(&read, scan, 0).await?.into_locks();
             drop(read);
             let mut keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
@@ -218,11 +218,11 @@ impl Request {
             return Ok(kv::DeleteRangeResponse::default());
         }
         let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-        let replaced = shard.look_beside(region, |locks| locks.replaced_by(&changes));
+        let replaced = shard.with_memory_locks(region, |locks| locks.replaced_by(&changes));
         let retry = self.unsafe_retry_policy(&context, shard.config.tick);
-        let done = shard.write_in(None, &context, changes, true, self.deadline, retry).await?;
-        shard.forget_locks(region, &replaced);
-        shard.note_erasure(region);
+        let done = shard.write_in_term(None, &context, changes, true, self.deadline, retry).await?;
+        shard.remove_memory_locks(region, &replaced);
+        shard.record_range_deletion(region);
         self.tracker.record_write(&done);
         Ok(kv::DeleteRangeResponse::default())
     }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
 use crate::TikvService;
-use shard::{Control, CoreHost, PlantedFault, RegionError, Shard, reply};
+use shard::{Control, CoreHost, InjectedBug, RegionError, Shard, reply};
 
 /// How long a transaction waits for PD. This covers a PD restart or leader transfer, which matters because some clients
 /// pass `ServerIsBusy` on to the application.
@@ -201,7 +201,7 @@ impl TikvService {
     /// Syncs `max_ts` after each invalidation, so that a region's first async commit need not wait for PD.
     pub async fn keep_max_ts_synced(self: Rc<Self>) {
         let (concurrency, host) = (&self.concurrency, &self.host);
-        if host.shards().iter().any(|shard| shard.config.is_planted(PlantedFault::MaxTsNotSynced)) {
+        if host.shards().iter().any(|shard| shard.config.is_injected(InjectedBug::MaxTsNotSynced)) {
             return;
         }
         loop {

@@ -6,30 +6,30 @@ use mvcc::{Cf, Modify};
 use proto::kvrpcpb::{self as kv, Context};
 
 use crate::request::Request;
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 impl Request {
-    pub(super) fn has_bug(&self, context: &Context, bug: PlantedFault) -> bool {
+    pub(super) fn has_bug(&self, context: &Context, bug: InjectedBug) -> bool {
         self.injected_bug(context) == Some(bug)
     }
 
     /// Returns the bug that is injected into the region's shard, if any.
-    pub(super) fn injected_bug(&self, context: &Context) -> Option<PlantedFault> {
+    pub(super) fn injected_bug(&self, context: &Context) -> Option<InjectedBug> {
         let shard = self.service.host.local(RegionId(context.region_id)).ok()?;
-        shard.config.planted
+        shard.config.injected_bug
     }
 
     /// Like `injected_bug`, for the optional context of a request.
-    pub(super) fn injected_bug_in(&self, context: &Option<Context>) -> Option<PlantedFault> {
+    pub(super) fn injected_bug_in(&self, context: &Option<Context>) -> Option<InjectedBug> {
         self.injected_bug(context.as_ref()?)
     }
 
     pub(super) fn inject_into_prewrite(&self, message: &mut kv::PrewriteRequest) {
         match self.injected_bug_in(&message.context) {
-            Some(PlantedFault::ConflictsUnseen) => message.skip_constraint_check = true,
-            Some(PlantedFault::LostLockUnseen) => message.pessimistic_actions.clear(),
-            Some(PlantedFault::SecondariesForgotten) => message.secondaries.clear(),
-            Some(PlantedFault::InsertUnchecked) => {
+            Some(InjectedBug::ConflictsUnseen) => message.skip_constraint_check = true,
+            Some(InjectedBug::LostLockUnseen) => message.pessimistic_actions.clear(),
+            Some(InjectedBug::SecondariesForgotten) => message.secondaries.clear(),
+            Some(InjectedBug::InsertUnchecked) => {
                 let inserts = message.mutations.iter_mut().filter(|mutation| mutation.op() == kv::Op::Insert);
                 inserts.for_each(|mutation| mutation.set_op(kv::Op::Put));
             }
@@ -39,19 +39,19 @@ impl Request {
 
     /// Turns the commits of a `ResolveLock` request into rollbacks.
     pub(super) fn inject_into_resolve_lock(&self, message: &mut kv::ResolveLockRequest) {
-        if self.injected_bug_in(&message.context) == Some(PlantedFault::ResolvedByWrongStatus) {
+        if self.injected_bug_in(&message.context) == Some(InjectedBug::ResolvedByWrongStatus) {
             message.commit_version = 0;
             message.txn_infos.iter_mut().for_each(|info| info.status = 0);
         }
     }
 }
 
-pub(super) fn inject_into_plan(bug: Option<PlantedFault>, plan: &mut Plan) {
+pub(super) fn inject_into_plan(bug: Option<InjectedBug>, plan: &mut Plan) {
     match bug {
-        Some(PlantedFault::RollbackForgotten) => {
+        Some(InjectedBug::RollbackForgotten) => {
             plan.changes.retain(|change| write_kind(change) != Some(WriteKind::Rollback))
         }
-        Some(PlantedFault::CommitLosesARecord) => {
+        Some(InjectedBug::CommitLosesARecord) => {
             let is_commit = |change: &Modify| write_kind(change).is_some_and(|kind| kind != WriteKind::Rollback);
             if plan.changes.iter().filter(|change| is_commit(change)).count() > 1
                 && let Some(last) = plan.changes.iter().rposition(is_commit)

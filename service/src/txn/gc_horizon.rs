@@ -36,7 +36,7 @@ fn check<K: AsRef<[u8]>>(
     if horizons.are_all_below(ts.0) {
         return Ok(());
     }
-    match ranges.into_iter().map(|(start, end)| lowest_ts(horizons.of(start.as_ref(), end.as_ref()))).max() {
+    match ranges.into_iter().map(|(start, end)| lowest_ts(horizons.max_in_range(start.as_ref(), end.as_ref()))).max() {
         Some(lowest) if lowest > ts.0 => Err(CommandError::Request(format!(
             "GC life time is shorter than transaction duration: timestamp {} is below {lowest}, up to which old versions of these \
              keys were removed; start a new transaction, or raise the GC life time",

@@ -39,7 +39,7 @@ use crate::request::Request;
 use crate::response::{CommandError, Outcome};
 use crate::{command, raw};
 use engine::{RegionView, Tier};
-use shard::{Answered, ApiMode, PlantedFault, RegionError, RegionRead};
+use shard::{ApiMode, InjectedBug, RegionError, RegionRead, RemoteResponse};
 
 /// Maximum length of an encoded key (TiKV's `storage.max-key-size`).
 const KEY_BYTES_MAX: usize = 8 << 10;
@@ -48,7 +48,7 @@ const KEY_BYTES_MAX: usize = 8 << 10;
 const STEPS_ON_CORE: u64 = 2048;
 
 /// Serves one encoded request on this core.
-pub(super) fn execute(r: Request, tag: u32, body: Bytes) -> LocalFuture<Answered> {
+pub(super) fn execute(r: Request, tag: u32, body: Bytes) -> LocalFuture<RemoteResponse> {
     match tag {
         tag::GET => r.serve(tag, body, async |r, m: kv::GetRequest| r.kv_get(m).await),
         tag::BATCH_GET => r.serve(tag, body, async |r, m| r.kv_batch_get(m).await),
@@ -170,7 +170,7 @@ impl Request {
             return Ok(read);
         }
         let read = self.leader_snapshot_at(context, options.ts).await?.1;
-        if !self.has_bug(context, PlantedFault::ReadsLeaveMaxTs) {
+        if !self.has_bug(context, InjectedBug::ReadsLeaveMaxTs) {
             service.concurrency.update_max_ts(options.ts);
         }
         Ok(read)
@@ -179,7 +179,7 @@ impl Request {
     /// Records how many entries a read visited for its results. GC starts with the regions that have most garbage.
     fn record_visited(&self, context: &Context, stepped: u64, found: u64) {
         if let Ok(shard) = self.service.host.local(RegionId(context.region_id)) {
-            shard.note_stepped(RegionId(context.region_id), stepped, found);
+            shard.record_scan(RegionId(context.region_id), stepped, found);
         }
     }
 
@@ -187,7 +187,7 @@ impl Request {
         self.tracker.keys += keys;
         self.tracker.bytes += bytes;
         if let Ok(shard) = self.service.host.local(RegionId(context.region_id)) {
-            shard.note_read(RegionId(context.region_id), keys, bytes);
+            shard.record_read(RegionId(context.region_id), keys, bytes);
         }
     }
 }

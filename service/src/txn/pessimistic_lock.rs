@@ -64,7 +64,7 @@ impl Request {
             let edges = Edges::report(&self.service.host, holders(&info).into_iter().map(wait), message.is_first_lock);
             let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
             let mut wake_up = pin!(handle.wait(edges).fuse());
-            let mut region_changed = pin!(shard.stands_otherwise(region, status).fuse());
+            let mut region_changed = pin!(shard.wait_for_status_change(region, status).fuse());
             let woken = futures_util::select_biased! {
                 woken = wake_up => woken?,
                 // The retry detects what happened to the region.

@@ -63,10 +63,10 @@ impl Request {
         message: kv::BroadcastTxnStatusRequest,
     ) -> Outcome<kv::BroadcastTxnStatusResponse> {
         let (service, statuses) = (&self.service, Arc::new(message.txn_status));
-        service.note_fates(&statuses);
-        let cores = (0..service.host.node.mail.len()).map(|core| CoreId(core as u16));
+        service.record_txn_statuses(&statuses);
+        let cores = (0..service.host.node.mailboxes.len()).map(|core| CoreId(core as u16));
         for other in cores.filter(|core| *core != service.host.core) {
-            service.host.hint(other, Control::TxnStatus(statuses.clone()));
+            service.host.control_lossy(other, Control::TxnStatus(statuses.clone()));
         }
         Ok(kv::BroadcastTxnStatusResponse::default())
     }

@@ -12,7 +12,7 @@ use proto::kvrpcpb::Context;
 
 use crate::request::Request;
 use crate::response::Outcome;
-use shard::{Latched, PlantedFault, RegionError, Retry};
+use shard::{InjectedBug, LatchGuard, RegionError, Retry};
 
 /// The changes of one command, and how to write them.
 pub(super) struct Proposal {
@@ -29,7 +29,7 @@ pub(super) struct Proposal {
     /// Whether the write may commit its transaction.
     pub(super) commits: bool,
     /// The latches of the keys, held until the write completes.
-    pub(super) latched: Latched,
+    pub(super) latched: LatchGuard,
 }
 
 impl Request {
@@ -47,20 +47,20 @@ impl Request {
             notify_waiters();
             return Ok(());
         }
-        let replaced = shard.look_beside(region, |locks| locks.replaced_by(&changes));
+        let replaced = shard.with_memory_locks(region, |locks| locks.replaced_by(&changes));
         // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go
         // batches commands and remembers a failed one, so it should try the next leader at once.
         let awaits_result = commits && self.deadline.is_some();
         let retry = if awaits_result { self.unsafe_retry_policy(&context, shard.config.tick) } else { Retry::Safe };
-        let writing = shard.begin_write_in(term, &context, changes, is_atomic, self.deadline, retry).await?;
+        let writing = shard.start_write(term, &context, changes, is_atomic, self.deadline, retry).await?;
         let replaced =
-            if shard.config.is_planted(PlantedFault::ReplacedLockRemembered) { Vec::new() } else { replaced };
+            if shard.config.is_injected(InjectedBug::ReplacedLockRemembered) { Vec::new() } else { replaced };
         let lock_shard = shard.clone();
         let completion = async move {
             let _latches = latched;
-            let done = writing.done().await;
+            let done = writing.wait().await;
             if matches!(done, Ok(_) | Err(RegionError::Undetermined)) {
-                lock_shard.forget_locks(region, &replaced);
+                lock_shard.remove_memory_locks(region, &replaced);
             }
             if done.is_ok() {
                 notify_waiters();
@@ -73,14 +73,14 @@ impl Request {
         }
         let mut completion = Box::pin(completion);
         let done = {
-            let mut proposed = pin!(shard.taken().fuse());
+            let mut proposed = pin!(shard.proposal_barrier().fuse());
             futures_util::select_biased! {
                 done = (&mut completion).fuse() => Some(done),
                 () = proposed => None,
             }
         };
         let done = match done {
-            None if shard.surely_applies(&context) => {
+            None if shard.will_apply(&context) => {
                 // Later commands on these keys wait for the latches.
                 executor::spawn_local(Class::Foreground, completion);
                 return Ok(());

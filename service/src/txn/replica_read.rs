@@ -22,7 +22,7 @@ use proto::tikvpb::TikvClient;
 
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
-use shard::{PlantedFault, RegionError, RegionRead, Shard};
+use shard::{InjectedBug, RegionError, RegionRead, Shard};
 
 /// How long a read waits for the leader's response.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,9 +36,9 @@ impl Request {
         ranges: Vec<kv::KeyRange>,
     ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
-        let Some(leader) = shard.leader_beside(context)? else { return Ok(None) };
-        let is_planted = |fault| shard.config.is_planted(fault);
-        let skips_read_index = is_planted(PlantedFault::ReplicaReadUnasked) || is_planted(PlantedFault::TxnReadUnasked);
+        let Some(leader) = shard.remote_leader(context)? else { return Ok(None) };
+        let is_planted = |fault| shard.config.is_injected(fault);
+        let skips_read_index = is_planted(InjectedBug::ReplicaReadUnasked) || is_planted(InjectedBug::TxnReadUnasked);
         let index =
             if skips_read_index { 0 } else { request_read_index(&shard, leader, context, options.ts, ranges).await? };
         Ok(Some(shard.read_applied(context, index, options.ts).await?))
@@ -51,7 +51,7 @@ impl Request {
         let service = self.service.clone();
         self.admit_read(&context, options.ts).await?;
         let (_, read) = self.leader_snapshot_at(&context, options.ts).await?;
-        if !self.has_bug(&context, PlantedFault::ReadsLeaveMaxTs) {
+        if !self.has_bug(&context, InjectedBug::ReadsLeaveMaxTs) {
             service.concurrency.update_max_ts(options.ts);
         }
         for range in &message.ranges {

@@ -27,7 +27,7 @@ use crate::request::Request;
 use crate::response::Outcome;
 use crate::scan::OldestLock;
 use crate::tracker::Tracker;
-use shard::{PlantedFault, RegionRead, Resolved, Shard};
+use shard::{InjectedBug, RegionRead, ResolvedTimestamps, Shard};
 
 /// Regions that are resolved together and share one RPC to each store. A batch takes a few hundred microseconds.
 const REGIONS_PER_BATCH: usize = 64;
@@ -39,7 +39,7 @@ impl TikvService {
     /// other peers. Returns a summary of all regions on this core.
     ///
     /// Each led region costs a lease check and a scan of its locks.
-    pub async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> Resolved {
+    pub async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> ResolvedTimestamps {
         self.concurrency.record_allocated(fresh);
         for shard in self.host.shards() {
             let regions: Vec<RegionId> = shard.region_ids();
@@ -55,7 +55,7 @@ impl TikvService {
                 executor::yield_now().await;
             }
         }
-        self.host.shards().iter().flat_map(|shard| shard.resolved()).collect()
+        self.host.shards().iter().flat_map(|shard| shard.resolved_timestamps()).collect()
     }
 
     /// Resolves one region. Returns the update and the stores to send it to, or `None` if this peer does not serve it.
@@ -70,7 +70,7 @@ impl TikvService {
             Request::new(self.clone(), None, Tracker::default()).oldest_lock(&context, fresh).await.ok()?;
         shard.set_resolved_ts(region, version, read.applied_index, ts).await.ok()?;
         let applied_index =
-            if shard.config.is_planted(PlantedFault::SafeBeforeApplied) { 0 } else { read.applied_index };
+            if shard.config.is_injected(InjectedBug::SafeBeforeApplied) { 0 } else { read.applied_index };
         let info = kv::LeaderInfo {
             region_id: region.0,
             peer_id: context.peer?.id,

@@ -15,7 +15,7 @@ use super::{check_length, encode_all, fault, is_storable, reader};
 use crate::request::Request;
 use crate::response::Outcome;
 use engine::RegionView;
-use shard::{PlantedFault, RegionError, Standing};
+use shard::{InjectedBug, RegionError, RegionStatus};
 
 /// How long a command retries while new invalidations keep `max_ts` unsynced.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ pub(super) struct Queued {
     pub(super) info: Box<kv::LockInfo>,
     pub(super) handle: WaitHandle,
     /// The region's status when the lock was read.
-    pub(super) status: Option<Standing>,
+    pub(super) status: Option<RegionStatus>,
 }
 
 impl Job {
@@ -141,9 +141,9 @@ impl Request {
         concurrency.validate_ts(host, reads_at).await?;
         let encoded = encode_all(&keys);
         let bug = self.injected_bug(&context);
-        let latched = if bug == Some(PlantedFault::TxnNoLatches) { &[] } else { &encoded[..] };
+        let latched = if bug == Some(InjectedBug::TxnNoLatches) { &[] } else { &encoded[..] };
         let latched = self.latch(&context, latched.iter().map(|key| &key[..])).await?;
-        let must_sync = calculates_commit_ts && bug != Some(PlantedFault::MaxTsNotSynced);
+        let must_sync = calculates_commit_ts && bug != Some(InjectedBug::MaxTsNotSynced);
         let region = RegionId(context.region_id);
         let work = Arc::new(work);
         let started = executor::now();
@@ -152,10 +152,10 @@ impl Request {
                 concurrency.sync(host, region).await?;
             }
             let (shard, read) = self.leader_snapshot(&context).await?;
-            let status = shard.standing(region);
+            let status = shard.region_status(region);
             concurrency.update_max_ts(reads_at);
             self.check_inside(&read, &encoded)?;
-            let locks = shard.look_beside(region, |locks| locks.of(&encoded));
+            let locks = shard.with_memory_locks(region, |locks| locks.of(&encoded));
             let work = work.clone();
             let execute = move |view: &RegionView| {
                 let reader = reader(view).beside(&locks);
@@ -187,12 +187,12 @@ impl Request {
         fault::inject_into_plan(bug, &mut plan);
         let Plan { mut changes, in_memory, released } = plan;
         changes.retain(is_storable);
-        let _guard = (bug != Some(PlantedFault::MemoryLocksUnheld)).then(|| concurrency.insert_locks(&in_memory));
+        let _guard = (bug != Some(InjectedBug::MemoryLocksUnheld)).then(|| concurrency.insert_locks(&in_memory));
         if !changes.is_empty() {
             let proposal = Proposal {
                 // Write only in the snapshot's term. Otherwise another leader may have written since the read.
-                term: (bug != Some(PlantedFault::TxnAcrossTerms)).then_some(read.term),
-                is_atomic: bug != Some(PlantedFault::TxnCutApart),
+                term: (bug != Some(InjectedBug::TxnAcrossTerms)).then_some(read.term),
+                is_atomic: bug != Some(InjectedBug::TxnCutApart),
                 context,
                 changes,
                 released,
@@ -211,7 +211,7 @@ impl Request {
         &self,
         info: Box<kv::LockInfo>,
         wait: WaitOptions,
-        status: Option<Standing>,
+        status: Option<RegionStatus>,
     ) -> Outcome<RunResult<A>> {
         let WaitOptions { start_ts, allows_conflict, until } = wait;
         let waiter = Waiter { start_ts, holders: holders(&info), allows_conflict, until };

@@ -26,7 +26,7 @@ use super::replica_read::request_read_index;
 use crate::TikvService;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
-use shard::{PlantedFault, RegionError, RegionRead, Shard};
+use shard::{InjectedBug, RegionError, RegionRead, Shard};
 
 /// Interval at which safe timestamps advance.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,14 +59,14 @@ impl Request {
     pub(super) async fn admit_read(&mut self, context: &Context, ts: TimeStamp) -> Outcome<()> {
         let service = self.service.clone();
         let (concurrency, host) = (&service.concurrency, &service.host);
-        if !context.stale_read || self.has_bug(context, PlantedFault::StaleReadRaisesMaxTs) {
+        if !context.stale_read || self.has_bug(context, InjectedBug::StaleReadRaisesMaxTs) {
             return Ok(concurrency.validate_ts(host, ts).await?);
         }
         let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
         if ts.is_max() || ts <= shard.safe_ts(region) {
             return Ok(());
         }
-        let is_leader = shard.leader_beside(context)?.is_none();
+        let is_leader = shard.remote_leader(context)?.is_none();
         let raises_nothing = is_leader && ts <= concurrency.max_ts();
         if raises_nothing || concurrency.allocated(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
             return Ok(());
@@ -84,7 +84,7 @@ impl Request {
     ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
         let region = RegionId(context.region_id);
-        let leader = shard.leader_beside(context);
+        let leader = shard.remote_leader(context);
         if matches!(leader, Ok(None)) {
             return Ok(None);
         }
@@ -102,9 +102,8 @@ impl Request {
 
 impl TikvService {
     /// Returns the lowest safe timestamp of this core's peers that overlap the encoded range `[start, end)`.
-    //RENAME least_safe_ts min_safe_ts
-    pub fn least_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
-        self.host.shards().iter().filter_map(|shard| shard.least_safe_ts(start, end)).min()
+    pub fn min_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+        self.host.shards().iter().filter_map(|shard| shard.min_safe_ts(start, end)).min()
     }
 
     /// Returns the regions of `leaders` whose peers on this core agree on the leader, term and epoch. Each such peer
@@ -114,7 +113,7 @@ impl TikvService {
         for leader in leaders {
             let region = RegionId(leader.region_id);
             let Ok(shard) = self.host.local(region) else { continue };
-            let Some(version) = shard.version_under(leader) else { continue };
+            let Some(version) = shard.version_if_following(leader) else { continue };
             confirmed.push(leader.region_id);
             if let Some(kv::ReadState { applied_index, safe_ts: ts @ 1.. }) = leader.read_state
                 && !TimeStamp(ts).is_max()
@@ -183,7 +182,7 @@ async fn advance_all(service: &Rc<TikvService>) -> bool {
 
 async fn advance_region(shard: &Rc<Shard>, region: RegionId, ts: TimeStamp) -> Outcome<()> {
     let Some((context, version)) = shard.context_of(region) else { return Ok(()) };
-    let Some(leader) = shard.leader_beside(&context)? else { return Ok(()) };
+    let Some(leader) = shard.remote_leader(&context)? else { return Ok(()) };
     let request_index = || request_read_index(shard, leader, &context, ts, vec![kv::KeyRange::default()]);
     let index = match request_index().await {
         // A busy region always has a commit in flight. Those that start after the first request commit above `ts`.

@@ -23,7 +23,7 @@ use mvcc::txn::{LockWaits, Released, TimeStamp, TxnError, Wait, Waiter, WaiterId
 use proto::{deadlock, kvrpcpb as kv};
 
 use crate::deadlock::entry_of;
-use shard::{Answer, Control, CoreHost, reply};
+use shard::{Control, CoreHost, ReplyReceiver, reply};
 
 /// Maximum number of waiting requests per core.
 const WAITERS_MAX: usize = 10_000;
@@ -192,7 +192,7 @@ struct Edge {
     id: u64,
     /// A transaction's first lock cannot close a cycle, because it holds nothing yet. It is reported only for listings.
     is_first: bool,
-    cycles: Answer<Vec<Wait>>,
+    cycles: ReplyReceiver<Vec<Wait>>,
     /// Whether the edge closed a cycle and was reported again to confirm it.
     is_confirmed: bool,
 }
@@ -204,16 +204,16 @@ impl Edge {
         Edge { host: host.clone(), wait, id, is_first, cycles, is_confirmed: false }
     }
 
-    fn send(host: &CoreHost, wait: &Wait, is_first: bool) -> (u64, Answer<Vec<Wait>>) {
+    fn send(host: &CoreHost, wait: &Wait, is_first: bool) -> (u64, ReplyReceiver<Vec<Wait>>) {
         let (sender, cycles) = reply();
-        let id = host.next_number();
+        let id = host.unique_id();
         let sender = Some(sender).filter(|_| !is_first);
-        host.control(CoreId(0), Control::Wait { name: id, wait: wait.clone(), refused: sender });
+        host.control(CoreId(0), Control::Wait { id, wait: wait.clone(), on_deadlock: sender });
         (id, cycles)
     }
 
     fn retract(&self) {
-        self.host.control(CoreId(0), Control::WaitEnded { txn: self.wait.txn, name: self.id });
+        self.host.control(CoreId(0), Control::WaitEnded { txn: self.wait.txn, id: self.id });
     }
 
     /// Points the edge at a new holder. A first lock does not report this: on a hot key it would cost a message per

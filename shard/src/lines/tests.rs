@@ -20,10 +20,8 @@ const STORE: StoreId = StoreId(2);
 const TICK: Duration = Duration::from_millis(100);
 const MIB: usize = 1 << 20;
 /// 25 Mbit/s and 640 kbit/s.
-//RENAME NARROW SLOW_LINK
-const NARROW: usize = 3 * MIB;
-//RENAME VERY_NARROW VERY_SLOW_LINK
-const VERY_NARROW: usize = 80 << 10;
+const SLOW_LINK: usize = 3 * MIB;
+const VERY_SLOW_LINK: usize = 80 << 10;
 
 /// The receiving store and its network.
 #[derive(Default)]
@@ -139,15 +137,14 @@ async fn serve(receiver: Rc<Receiver>) {
 
 /// The sending core.
 struct Sender {
-    //RENAME lines client
-    lines: Lines,
+    client: RaftClient,
     receiver: Rc<Receiver>,
     lost: Rc<Cell<usize>>,
 }
 
 impl Sender {
     fn send(&self, kind: MessageType, index: u64, bytes: usize) {
-        self.lines.send(STORE, message(kind, index, bytes));
+        self.client.send(STORE, message(kind, index, bytes));
     }
 
     /// Calls `each` on every tick until `count` appends have arrived. Returns the number of ticks.
@@ -188,9 +185,9 @@ fn simulate<T: 'static>(
         let lost = Rc::new(Cell::new(0));
         let counted = lost.clone();
         let resolve: Resolve = Rc::new(|_, _| Box::pin(std::future::ready(Some(ADDRESS.to_owned()))));
-        let on_unreachable: OnLost = Rc::new(move |_, _| counted.set(counted.get() + 1));
-        let client = Lines::new(ClusterId(1), resolve, on_unreachable, net::ChannelConfig::default(), &config);
-        test(Sender { lines: client, receiver, lost }).await
+        let on_unreachable: OnUnreachable = Rc::new(move |_, _| counted.set(counted.get() + 1));
+        let client = RaftClient::new(ClusterId(1), resolve, on_unreachable, net::ChannelConfig::default(), &config);
+        test(Sender { client, receiver, lost }).await
     };
     sim.block_on(from, test, Duration::from_secs(120)).expect("everything arrives")
 }
@@ -211,7 +208,7 @@ fn only_appends_wait_behind_a_large_entry() {
         MsgTimeoutNow,
     ];
     let overtaking = |injected_bug| {
-        simulate(ShardConfig { planted: injected_bug, ..Default::default() }, NARROW, async |sender| {
+        simulate(ShardConfig { injected_bug, ..Default::default() }, SLOW_LINK, async |sender| {
             sender.send(MsgAppend, 5, 6 * MIB);
             sender.send(MsgAppend, 6, 0);
             KINDS.into_iter().for_each(|kind| sender.send(kind, 0, 0));
@@ -220,12 +217,12 @@ fn only_appends_wait_behind_a_large_entry() {
         })
     };
     assert_eq!(overtaking(None), KINDS);
-    assert_eq!(overtaking(Some(PlantedFault::HeartbeatsBehindData)), []);
+    assert_eq!(overtaking(Some(InjectedBug::HeartbeatsBehindData)), []);
 }
 
 #[test]
 fn a_probe_is_not_repeated_while_it_is_in_flight() {
-    simulate(ShardConfig::default(), NARROW, async |sender| {
+    simulate(ShardConfig::default(), SLOW_LINK, async |sender| {
         let probe = || sender.send(MessageType::MsgAppend, 5, 6 * MIB);
         sender.ticks_until_appends(1, probe).await;
         executor::sleep(100 * TICK).await;
@@ -240,7 +237,7 @@ fn a_probe_is_not_repeated_while_it_is_in_flight() {
 #[test]
 fn a_full_data_queue_drops_appends_but_no_heartbeats() {
     let config = ShardConfig { raft_queue_bytes: 0, entry_max_bytes: MIB as u64, ..Default::default() };
-    simulate(config, NARROW, async |sender| {
+    simulate(config, SLOW_LINK, async |sender| {
         for index in 1..=10 {
             sender.send(MessageType::MsgAppend, index, MIB);
             sender.send(MessageType::MsgHeartbeat, 0, 0);
@@ -252,7 +249,7 @@ fn a_full_data_queue_drops_appends_but_no_heartbeats() {
 
 #[test]
 fn a_very_slow_connection_is_kept() {
-    simulate(ShardConfig::default(), VERY_NARROW, async |sender| {
+    simulate(ShardConfig::default(), VERY_SLOW_LINK, async |sender| {
         sender.send(MessageType::MsgAppend, 5, 4 * MIB);
         sender.ticks_until_appends(1, || sender.send(MessageType::MsgHeartbeat, 0, 0)).await;
         assert_eq!((sender.lost.get(), sender.receiver.connections.get()), (0, 2));
@@ -283,8 +280,8 @@ fn connections_that_hang_are_replaced() {
 
 #[test]
 fn a_slow_snapshot_arrives_and_delays_no_append() {
-    simulate(ShardConfig::default(), VERY_NARROW, async |sender| {
-        let channel = sender.lines.snapshot_channel(STORE).await.expect("an address");
+    simulate(ShardConfig::default(), VERY_SLOW_LINK, async |sender| {
+        let channel = sender.client.snapshot_channel(STORE).await.expect("an address");
         let (chunks, done) = tikvpb::TikvClient::new(channel).snapshot(CallContext::default()).await.expect("a call");
         chunks.send(&SnapshotChunk { data: vec![7; 3 * MIB].into(), ..Default::default() }).await.expect("a chunk");
         chunks.close();

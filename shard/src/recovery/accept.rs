@@ -20,9 +20,9 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use prost::Message as _;
 
-use super::{Found, LogConfig, OpenError, Recovering, Replay, find, log_failed, put_event};
+use super::{Loaded, LogConfig, OpenError, RecoveringPeer, Replay, load_shard, log_failed, put_event};
 use crate::apply::apply_split;
-use crate::chain::Chain;
+use crate::chain::ApplyHash;
 use crate::meta::PeerMeta;
 use crate::records::{EndRecord, SplitRecord};
 use engine::Engine;
@@ -30,13 +30,12 @@ use raftlog::{HardState, Lifecycle, LifecycleKind, LogEffect, Position, RaftLog,
 
 /// The corruption found in a shard, and what was accepted.
 #[derive(Clone, Debug, Default)]
-//RENAME DamageReport CorruptionReport
-pub struct DamageReport {
+pub struct CorruptionReport {
     /// Human-readable evidence of missing records. Empty if the log is intact, or if its corruption was accepted
     /// earlier and peers only wait to be replaced.
     pub evidence: Vec<String>,
     /// The peers that are closed, or were until the corruption was accepted.
-    pub regions: Vec<DamagedRegion>,
+    pub regions: Vec<CorruptRegion>,
     /// All peers that the engine or the log knows.
     pub peers: PeerSet,
 }
@@ -53,18 +52,16 @@ pub struct Acceptance {
 /// Peers with their regions.
 pub type PeerSet = BTreeSet<(RegionId, PeerId)>;
 
-impl DamageReport {
+impl CorruptionReport {
     /// Returns whether the shard has no corruption.
-    //RENAME is_whole is_intact
-    pub fn is_whole(&self) -> bool {
+    pub fn is_intact(&self) -> bool {
         self.evidence.is_empty() && self.regions.is_empty()
     }
 }
 
 /// A peer whose log lost records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME DamagedRegion CorruptRegion
-pub struct DamagedRegion {
+pub struct CorruptRegion {
     /// The region.
     pub region: RegionId,
     /// The local peer.
@@ -82,8 +79,7 @@ pub struct DamagedRegion {
 ///
 /// # Errors
 /// See [`OpenError`]. Partial progress is kept, and the call can be repeated.
-//RENAME examine inspect_corruption
-pub fn examine<'a>(
+pub fn inspect_corruption<'a>(
     id: ShardId,
     store: StoreId,
     engine: &'a Engine,
@@ -91,24 +87,24 @@ pub fn examine<'a>(
     snap_dir: &'a Path,
     log_config: LogConfig,
     accept: Option<&'a Acceptance>,
-) -> LocalBoxFuture<'a, Result<DamageReport, OpenError>> {
+) -> LocalBoxFuture<'a, Result<CorruptionReport, OpenError>> {
     Box::pin(async move {
-        let found = find(id, store, engine, log_dir, snap_dir, log_config, None).await?;
-        let Found { log, mut replay, lifecycle, last_logged, damage: corruption } = found;
-        let corrupt: BTreeMap<RegionId, PeerId> = replay.damaged_peers();
+        let found = load_shard(id, store, engine, log_dir, snap_dir, log_config, None).await?;
+        let Loaded { log, mut replay, lifecycle, last_logged, corruption } = found;
+        let corrupt: BTreeMap<RegionId, PeerId> = replay.corrupt_peers();
         let loaded = replay.peers.iter().map(|(region, peer)| (*region, peer.meta.peer_id()));
         // An uninitialized peer that has voted has only a hard state, and does not count.
         let logged = replay.logged.iter().filter(|(_, peer)| peer.truncated.index > 0);
         let logged = logged.map(|(region, peer)| (*region, peer.peer));
-        let mut report = DamageReport { peers: loaded.chain(logged).collect(), ..DamageReport::default() };
+        let mut report = CorruptionReport { peers: loaded.chain(logged).collect(), ..CorruptionReport::default() };
         for (&region, &peer) in &corrupt {
             let applied = replay.peers.get(&region).map_or(0, |peer| peer.meta.applied_index);
             let logged = replay.logged.get(&region).and_then(|peer| peer.hard_state).map_or(0, |state| state.commit);
             let committed = replay.peers.get(&region).map_or(logged, |peer| peer.hard_state.commit.max(logged));
-            report.regions.push(DamagedRegion { region, peer, committed, applied, is_accepted: false });
+            report.regions.push(CorruptRegion { region, peer, committed, applied, is_accepted: false });
         }
         if let Some(corruption) = &corruption {
-            report.evidence.clone_from(&corruption.what);
+            report.evidence.clone_from(&corruption.evidence);
         }
         let Some(Acceptance { elsewhere, shared }) = accept.filter(|_| corruption.is_some() || !corrupt.is_empty())
         else {
@@ -116,25 +112,25 @@ pub fn examine<'a>(
         };
         replay.accepting = true;
         replay.shared.clone_from(shared);
-        replay.damaged = true;
+        replay.is_corrupt = true;
         replay.run(lifecycle).await?;
         let last_event = replay.last_event.max(last_logged);
         put_event(&mut replay.batch, last_event);
         for (&region, &peer) in corrupt.iter().filter(|(region, _)| !replay.peers.contains_key(region)) {
             if !elsewhere.contains(&(region, peer)) {
-                PeerMeta::entomb_unknown(region, peer, store, &mut replay.batch);
+                PeerMeta::put_unknown_tombstone(region, peer, store, &mut replay.batch);
             }
         }
         replay.write().await?;
         replay.flush().await?;
         let failed = |error| log_failed(id, &error);
         if let Some(corruption) = &corruption {
-            log.accept_damage(corruption).await.map_err(failed)?;
+            log.accept_corruption(corruption).await.map_err(failed)?;
         }
-        append_marks(&log, &replay, &corrupt, last_event).map_err(failed)?;
+        log_acceptance(&log, &replay, &corrupt, last_event).map_err(failed)?;
         log.commit().await.map_err(failed)?;
         for region in &mut report.regions {
-            if let Some(peer) = replay.peers.get(&region.region).filter(|peer| is_open(peer, &replay, &corrupt)) {
+            if let Some(peer) = replay.peers.get(&region.region).filter(|peer| can_reopen(peer, &replay, &corrupt)) {
                 region.applied = peer.meta.applied_index;
                 region.is_accepted = true;
             }
@@ -144,21 +140,19 @@ pub fn examine<'a>(
 }
 
 /// Returns whether `peer` may serve again: it is the only replica, and the log does not belong to a newer peer.
-//RENAME is_open can_reopen
-fn is_open(peer: &Recovering, replay: &Replay<'_>, corrupt: &BTreeMap<RegionId, PeerId>) -> bool {
+fn can_reopen(peer: &RecoveringPeer, replay: &Replay<'_>, corrupt: &BTreeMap<RegionId, PeerId>) -> bool {
     let is_latest = corrupt.get(&peer.meta.region_id()).is_none_or(|logged| *logged <= peer.meta.peer_id());
-    peer.is_alone(&replay.shared) && is_latest
+    peer.is_only_replica(&replay.shared) && is_latest
 }
 
 /// Logs the new state of each reopened peer, and the removal of each peer that only the log knows.
-//RENAME append_marks log_acceptance
-fn append_marks(
+fn log_acceptance(
     log: &RaftLog,
     replay: &Replay<'_>,
     corrupt: &BTreeMap<RegionId, PeerId>,
     last_event: u64,
 ) -> Result<(), raftlog::LogError> {
-    for peer in replay.peers.values().filter(|peer| is_open(peer, replay, corrupt)) {
+    for peer in replay.peers.values().filter(|peer| can_reopen(peer, replay, corrupt)) {
         let (region, id) = (peer.meta.region_id(), peer.meta.peer_id());
         // Children of a split may be new to the log.
         if !corrupt.contains_key(&region) && log.peer(region).is_some() {
@@ -169,7 +163,7 @@ fn append_marks(
         let state = HardState { term: peer.hard_state.term.max(at.term) + 1, vote: 0, commit: at.index };
         log.append(Record::HardState { region, peer: id, state })?;
         log.append(Record::Truncated { region, peer: id, at })?;
-        log.append(Record::Damaged { region, peer: id, damaged: false })?;
+        log.append(Record::CorruptionMark { region, peer: id, is_corrupt: false })?;
     }
     let orphans = corrupt.iter().filter(|(region, _)| !replay.peers.contains_key(region));
     for (event, (&region, &peer)) in (last_event + 1..).zip(orphans) {
@@ -178,7 +172,7 @@ fn append_marks(
             region,
             peer,
             scope: Scope::default(),
-            kind: LifecycleKind::MovedAway,
+            kind: LifecycleKind::MigratedOut,
             effects: vec![LogEffect::End { region, peer }],
             payload: EndRecord::default().encode_to_vec().into(),
         }))?;
@@ -186,9 +180,8 @@ fn append_marks(
     Ok(())
 }
 
-impl Recovering {
-    //RENAME is_alone is_only_replica
-    fn is_alone(&self, shared: &[(Bytes, Bytes)]) -> bool {
+impl RecoveringPeer {
+    fn is_only_replica(&self, shared: &[(Bytes, Bytes)]) -> bool {
         let region = &self.meta.region;
         let overlaps =
             |(start, end): &(Bytes, Bytes)| base::keys::overlaps(&region.start_key, &region.end_key, start, end);
@@ -198,19 +191,17 @@ impl Recovering {
 
 impl Replay<'_> {
     /// Returns the peers whose log has lost records.
-    //RENAME damaged_peers corrupt_peers
-    fn damaged_peers(&self) -> BTreeMap<RegionId, PeerId> {
-        let loaded = self.peers.iter().filter(|(_, peer)| peer.damaged);
+    fn corrupt_peers(&self) -> BTreeMap<RegionId, PeerId> {
+        let loaded = self.peers.iter().filter(|(_, peer)| peer.is_corrupt);
         let loaded = loaded.map(|(&region, peer)| (region, peer.meta.peer_id()));
-        let logged = self.logged.iter().filter(|(_, peer)| peer.damaged);
+        let logged = self.logged.iter().filter(|(_, peer)| peer.is_corrupt);
         loaded.chain(logged.map(|(&region, peer)| (region, peer.peer))).collect()
     }
 
     /// Applies all remaining entries of single-replica regions. Splits need no lifecycle record, as a flush follows.
-    //RENAME take_what_is_there apply_remaining
-    pub(super) async fn take_what_is_there(&mut self) -> Result<(), OpenError> {
+    pub(super) async fn apply_remaining(&mut self) -> Result<(), OpenError> {
         let shared = self.shared.clone();
-        let has_entries = |peer: &Recovering| peer.is_alone(&shared) && !peer.entries.is_empty();
+        let has_entries = |peer: &RecoveringPeer| peer.is_only_replica(&shared) && !peer.entries.is_empty();
         while let Some(region) = self.peers.iter().find(|(_, peer)| has_entries(peer)).map(|(&region, _)| region) {
             self.replay_through(region, u64::MAX, 0).await?;
         }
@@ -218,23 +209,21 @@ impl Replay<'_> {
     }
 
     /// Redoes a split whose entry is lost. The region's missing entries before it stay lost.
-    //RENAME jump_to force_split
-    pub(super) fn jump_to(&mut self, region: RegionId, record: SplitRecord, event: u64) {
+    pub(super) fn force_split(&mut self, region: RegionId, record: SplitRecord, event: u64) {
         let Some(peer) = self.peers.get_mut(&region).filter(|peer| peer.meta.applied_index < record.index) else {
             return;
         };
         peer.entries.clear();
         peer.meta.applied_index = record.index;
         peer.meta.applied_term = peer.meta.applied_term.max(peer.hard_state.term);
-        peer.meta.chain = Chain::UNKNOWN;
+        peer.meta.apply_hash = ApplyHash::UNKNOWN;
         let children = apply_split(&mut peer.meta, record.regions, self.store, &mut self.batch);
-        self.bear(children, event);
+        self.add_children(children, event);
     }
 
     /// Erases the other peers that overlap `[start, end)`. A new peer in that range proves that they were removed.
-    //RENAME make_room erase_overlapping
-    pub(super) fn make_room(&mut self, region: RegionId, start: &[u8], end: &[u8]) {
-        let overlaps = |peer: &Recovering| {
+    pub(super) fn erase_overlapping(&mut self, region: RegionId, start: &[u8], end: &[u8]) {
+        let overlaps = |peer: &RecoveringPeer| {
             let other = &peer.meta.region;
             (end.is_empty() || other.start_key[..] < *end) && (other.end_key.is_empty() || *start < other.end_key[..])
         };

@@ -22,7 +22,7 @@ fn key(number: u32) -> Bytes {
 fn fill(engine: &Engine, byte: u8) {
     let mut batch = engine.batch();
     (0..KEYS).for_each(|number| batch.put(Cf::Default, &key(number), &[byte; 100]));
-    engine.write(batch, WriteMode::Helper).expect("written");
+    engine.write(batch, WriteMode::Blocking).expect("written");
     engine.flush().expect("flushed");
 }
 
@@ -60,11 +60,11 @@ fn corrupt_sst_is_dropped_after_its_range_is_replaced() {
 
         let mut batch = engine.batch();
         batch.delete_range(Cf::Default, b"z", b"{");
-        engine.write(batch, WriteMode::Helper).expect("written");
+        engine.write(batch, WriteMode::Blocking).expect("written");
         engine.flush().expect("flushed");
         let sst_path = dir.path().join("snapshot.default");
         let entries = (0..KEYS / 2).map(|number| (key(number), Bytes::from_static(b"new")));
-        engine.build_table(Cf::Default, &sst_path, entries).expect("built");
+        engine.build_sst(Cf::Default, &sst_path, entries).expect("built");
         engine.ingest(Cf::Default, &[sst_path]).expect("ingested over the corrupt file");
         let before = engine.snapshot();
         engine.drop_sst_files(&[file.number]).expect("dropped");

@@ -17,16 +17,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::{CoreId, Instant, RegionId, ShardId};
-use shard::RegionWork;
-use shard::spread::{Spread, SpreadConfig};
+use shard::RegionLoad;
+use shard::spread::{BalanceConfig, BalancePolicy};
 
-//RENAME Scene Interpreter
-struct Scene {
-    //RENAME spread policy
-    spread: Spread,
+struct Interpreter {
+    policy: BalancePolicy,
     now: Instant,
-    //RENAME bound pinned
-    bound: BTreeSet<RegionId>,
+    pinned: BTreeSet<RegionId>,
 }
 
 fn number(text: &str) -> u64 {
@@ -43,43 +40,41 @@ fn shard(text: &str) -> ShardId {
 }
 
 /// Parses `shard:region=load`.
-//RENAME work parse_load
-fn work(word: &str) -> RegionWork {
+fn parse_load(word: &str) -> RegionLoad {
     let (location, load) = word.split_once('=').unwrap_or_else(|| panic!("{word} has no ="));
     let (shard_id, region) = location.split_once(':').unwrap_or_else(|| panic!("{word} has no :"));
-    RegionWork { shard: shard(shard_id), region: RegionId(number(region)), work: number(load) }
+    RegionLoad { shard: shard(shard_id), region: RegionId(number(region)), load: number(load) }
 }
 
-//RENAME node new_policy
-fn node(words: &[&str]) -> Spread {
+fn new_policy(words: &[&str]) -> BalancePolicy {
     let cores = setting(words, "cores", 2);
-    let config = SpreadConfig {
-        beat: Duration::from_secs(1),
-        beats: 3,
-        above_percent: 130,
-        work_min: setting(words, "min", 100),
-        rest: Duration::from_secs(100),
+    let config = BalanceConfig {
+        interval: Duration::from_secs(1),
+        rounds: 3,
+        overload_percent: 130,
+        load_min: setting(words, "min", 100),
+        cooldown: Duration::from_secs(100),
     };
     let shards = 0..setting(words, "shards", cores);
-    Spread::new(config, shards.map(|shard| (ShardId(shard as u32), CoreId((shard % cores) as u16))))
+    BalancePolicy::new(config, shards.map(|shard| (ShardId(shard as u32), CoreId((shard % cores) as u16))))
 }
 
-impl Scene {
+impl Interpreter {
     fn run(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words.as_slice() {
             ["node", settings @ ..] => {
-                self.spread = node(settings);
+                self.policy = new_policy(settings);
                 "ok".into()
             }
             ["pin", regions @ ..] => {
-                self.bound = regions.iter().map(|region| RegionId(number(region))).collect();
+                self.pinned = regions.iter().map(|region| RegionId(number(region))).collect();
                 "ok".into()
             }
             ["sample", loads @ ..] => {
                 self.now = self.now + Duration::from_secs(1);
-                let loads: Vec<RegionWork> = loads.iter().map(|word| work(word)).collect();
-                match self.spread.beat(self.now, &loads, |region| !self.bound.contains(&region)) {
+                let loads: Vec<RegionLoad> = loads.iter().map(|word| parse_load(word)).collect();
+                match self.policy.run_round(self.now, &loads, |region| !self.pinned.contains(&region)) {
                     Some(proposal) => format!("region {} to shard {}", proposal.region.0, proposal.target.0),
                     None => "no migration".into(),
                 }
@@ -90,11 +85,11 @@ impl Scene {
             }
             ["cost", region, settings @ ..] => {
                 let target = ShardId(setting(settings, "to", 0) as u32);
-                let cost = self.spread.price(self.now, RegionId(number(region)), target);
+                let cost = self.policy.migration_cost(self.now, RegionId(number(region)), target);
                 cost.map_or("not allowed".into(), |cost| cost.to_string())
             }
             ["migrated", region] => {
-                self.spread.moves(self.now, RegionId(number(region)));
+                self.policy.record_migration(self.now, RegionId(number(region)));
                 "ok".into()
             }
             other => panic!("unknown command: {other:?}"),
@@ -113,7 +108,8 @@ fn scripts_produce_the_expected_output() {
         let text = std::fs::read_to_string(&path).expect("a script");
         let (commands, expected) =
             text.split_once("\n---\n").unwrap_or_else(|| panic!("{} has no ---", path.display()));
-        let mut interpreter = Scene { spread: Spread::default(), now: Instant(1_000_000_000), bound: BTreeSet::new() };
+        let mut interpreter =
+            Interpreter { policy: BalancePolicy::default(), now: Instant(1_000_000_000), pinned: BTreeSet::new() };
         let mut got = String::new();
         for line in commands.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             writeln!(got, "{}", interpreter.run(line)).expect("a string");

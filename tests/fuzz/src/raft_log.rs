@@ -64,20 +64,20 @@ async fn check(disk: &MemoryDisk, engine: &EngineState) -> bool {
             assert_eq!(entries.len(), peer.entries.len());
         }
     }
-    let is_usable = match &recovered.damage {
-        Some(damage) => log.accept_damage(damage).await.is_ok(),
+    let is_usable = match &recovered.corruption {
+        Some(damage) => log.accept_corruption(damage).await.is_ok(),
         None => true,
     };
     // Maintenance copies records forward, so the second open reads what the encoder made of the decoded records.
     if is_usable
-        && log.maintain().await.is_ok()
+        && log.purge().await.is_ok()
         && let Ok((_, reopened)) = open(disk, engine).await
-        && recovered.damage.is_none()
+        && recovered.corruption.is_none()
     {
-        assert!(reopened.incarnation > recovered.incarnation || reopened.damage.is_some());
+        assert!(reopened.incarnation > recovered.incarnation || reopened.corruption.is_some());
         assert!(reopened.last_event >= recovered.last_event);
     }
-    recovered.damage.is_none() && !recovered.peers.is_empty()
+    recovered.corruption.is_none() && !recovered.peers.is_empty()
 }
 
 fn engine_state(block: &Block<'_>) -> EngineState {
@@ -166,7 +166,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         entries(9, 7, &[b"e", b"f"]),
         Record::Truncated { region, peer, at: Position { index: 7, term: 6 } },
         event(2, LifecycleKind::Split, vec![start(RegionId(3))]),
-        Record::Damaged { region, peer, damaged: false },
+        Record::CorruptionMark { region, peer, is_corrupt: false },
         event(3, LifecycleKind::Destroyed, vec![LogEffect::End { region: RegionId(3), peer }]),
     ];
     for options in [0, PAYLOAD_ONLY] {
@@ -195,7 +195,7 @@ fn seed(records: &[Record], records_per_commit: usize, is_maintained: bool, opti
             log.commit().await.expect("the disk does not fail");
         }
         if is_maintained {
-            log.maintain().await.expect("the disk does not fail");
+            log.purge().await.expect("the disk does not fail");
         }
     });
     let mut input = Vec::new();

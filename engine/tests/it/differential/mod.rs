@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use base::Prng;
 use engine::Engine;
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use model::Model;
 use script::{Coverage, Script};
 
@@ -46,15 +46,15 @@ fn sim_engine_matches_the_model() {
     let mut coverage = Coverage::default();
     for seed in SIM_SEEDS {
         let reporter = SeedReporter(seed);
-        let disk = TwinDisk::new();
+        let disk = SimEngineDisk::new();
         let mut model = Model::default();
         for generation in 0..GENERATIONS {
             let mut prng = Prng::new(generation_seed(seed, generation));
-            let faults = TwinFaults::arbitrary(&mut prng);
-            let engine = TwinEngine::open(&disk, prng.next_u64(), faults).expect("the disk is free");
+            let faults = SimEngineFaults::arbitrary(&mut prng);
+            let engine = SimEngine::open(&disk, prng.next_u64(), faults).expect("the disk is free");
             run_generation(&engine.clone().into(), &mut model, Path::new("/sim"), &mut coverage, seed, generation);
             engine.kill();
-            assert!(Engine::Twin(engine).get(mvcc::Cf::Default, b"z", engine::Tier::Disk).is_err());
+            assert!(Engine::Sim(engine).get(mvcc::Cf::Default, b"z", engine::Tier::Disk).is_err());
         }
         std::mem::forget(reporter);
     }

@@ -88,7 +88,7 @@ impl<'a> Script<'a> {
             Ok(()) => {}
             Err(WriteError::Incomplete(batch)) => {
                 self.coverage.incomplete += 1;
-                self.engine.write(batch, WriteMode::Helper).expect("a healthy engine");
+                self.engine.write(batch, WriteMode::Blocking).expect("a healthy engine");
             }
             Err(error) => panic!("{error}"),
         }
@@ -218,7 +218,7 @@ impl<'a> Script<'a> {
                 Ok(None) => break,
                 Err(ReadError::NotCached) => {
                     self.coverage.not_cached += 1;
-                    cursor = view.clone().at(Tier::Disk).cursor(cf, b"", b"").expect("cursors open");
+                    cursor = view.clone().with_tier(Tier::Disk).cursor(cf, b"", b"").expect("cursors open");
                     if let Some((last, _)) = found.pop() {
                         let sought = if forward { cursor.seek(&last) } else { cursor.seek_for_prev(&last) };
                         sought.expect("a healthy engine");
@@ -247,7 +247,7 @@ impl<'a> Script<'a> {
             self.sst_count += 1;
             let path = self.dir.join(format!("table-{}", self.sst_count));
             let bytes = entries.iter().map(|(key, value)| (Bytes::from(key.clone()), Bytes::from(value.clone())));
-            let info = self.engine.build_table(cf, &path, bytes.collect::<Vec<_>>()).expect("ascending entries");
+            let info = self.engine.build_sst(cf, &path, bytes.collect::<Vec<_>>()).expect("ascending entries");
             assert_eq!(info.entries, entries.len() as u64);
             // One call per SST, so that the model need not know how one call orders overlapping SSTs.
             self.engine.ingest(cf, std::slice::from_ref(&path)).expect("a healthy engine");

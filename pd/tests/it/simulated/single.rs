@@ -259,12 +259,12 @@ fn a_quiet_stream_of_heartbeats_shows_life_every_minute() {
         let client = PdClient::connect(&[ADDRESS.to_owned()], ChannelConfig::default()).await.expect("a leader");
         client.listen(move |event| match event {
             PdEvent::Connected => {}
-            PdEvent::Order(order)
+            PdEvent::Operator(order)
                 if order.region_id == 0 && order.header.as_ref().is_some_and(|h| h.error.is_none()) =>
             {
                 seen.set(seen.get() + 1);
             }
-            PdEvent::Order(_) => wrong.set(wrong.get() + 1),
+            PdEvent::Operator(_) => wrong.set(wrong.get() + 1),
         });
         std::future::pending::<()>().await;
     });

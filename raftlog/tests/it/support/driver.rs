@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::{PeerId, Prng, RegionId, ShardId};
 use bytes::Bytes;
 use raftlog::{
-    EngineState, HardState, Lifecycle, LifecycleKind, LogConfig, LogEffect, LogEntry, LogError, Maintained, Position,
+    EngineState, HardState, Lifecycle, LifecycleKind, LogConfig, LogEffect, LogEntry, LogError, Position, PurgeStats,
     RaftLog, Record, Recovered, Scope,
 };
 
@@ -64,10 +64,8 @@ pub(crate) struct Driver {
 pub(crate) struct Coverage {
     pub restarts: u64,
     pub segments_freed: u64,
-    //RENAME segments_copied segments_rewritten
-    pub segments_copied: u64,
-    //RENAME blocks_cut blocks_discarded
-    pub blocks_cut: u64,
+    pub segments_rewritten: u64,
+    pub blocks_discarded: u64,
     pub unacknowledged_lost: u64,
     pub unacknowledged_kept: u64,
 }
@@ -76,8 +74,8 @@ impl Coverage {
     pub(crate) fn add(&mut self, other: Coverage) {
         self.restarts += other.restarts;
         self.segments_freed += other.segments_freed;
-        self.segments_copied += other.segments_copied;
-        self.blocks_cut += other.blocks_cut;
+        self.segments_rewritten += other.segments_rewritten;
+        self.blocks_discarded += other.blocks_discarded;
         self.unacknowledged_lost += other.unacknowledged_lost;
         self.unacknowledged_kept += other.unacknowledged_kept;
     }
@@ -93,7 +91,7 @@ impl Driver {
         let engine = EngineState::default();
         let (log, recovered) =
             block_on(RaftLog::open_on(disk.clone(), SHARD, config.clone(), &engine)).expect("an empty disk");
-        assert!(recovered.peers.is_empty() && recovered.damage.is_none());
+        assert!(recovered.peers.is_empty() && recovered.corruption.is_none());
         Driver {
             config,
             disk,
@@ -257,19 +255,18 @@ impl Driver {
     pub(crate) fn commit(&mut self, purge: bool) -> bool {
         let log = &self.log;
         let done = if purge {
-            let (commit, stats) = block_on_both(log.commit(), log.maintain());
+            let (commit, stats) = block_on_both(log.commit(), log.purge());
             commit.and(stats)
         } else {
-            block_on(log.commit()).map(|_| Maintained::default())
+            block_on(log.commit()).map(|_| PurgeStats::default())
         };
         let done = done.map(|stats| self.record_purge(stats));
         self.acknowledge(done)
     }
 
     /// Purges the log. Returns false if power was lost.
-    //RENAME maintain purge
-    pub(crate) fn maintain(&mut self) -> bool {
-        match block_on(self.log.maintain()) {
+    pub(crate) fn purge(&mut self) -> bool {
+        match block_on(self.log.purge()) {
             Ok(stats) => {
                 self.record_purge(stats);
                 true
@@ -278,9 +275,9 @@ impl Driver {
         }
     }
 
-    fn record_purge(&mut self, stats: Maintained) {
+    fn record_purge(&mut self, stats: PurgeStats) {
         self.coverage.segments_freed += stats.segments_freed;
-        self.coverage.segments_copied += stats.segments_copied;
+        self.coverage.segments_rewritten += stats.segments_rewritten;
     }
 
     pub(crate) fn acknowledge(&mut self, done: Result<(), LogError>) -> bool {
@@ -308,12 +305,12 @@ impl Driver {
         };
         let opening = RaftLog::open_on(self.disk.clone(), SHARD, self.config.clone(), &self.engine);
         let (log, recovered) = block_on(opening).expect("the log opens");
-        assert_eq!(recovered.damage, None, "{survival:?}");
+        assert_eq!(recovered.corruption, None, "{survival:?}");
         self.log = log;
         self.advance_model(&recovered);
         self.report_flush();
         self.coverage.restarts += 1;
-        self.coverage.blocks_cut += recovered.stats.blocks_cut;
+        self.coverage.blocks_discarded += recovered.stats.blocks_discarded;
         recovered
     }
 

@@ -14,8 +14,7 @@ pub(crate) struct ModelPeer {
     pub hard_state: Option<HardState>,
     pub truncated: Position,
     pub entries: BTreeMap<u64, LogEntry>,
-    //RENAME damaged is_corrupt
-    pub damaged: bool,
+    pub is_corrupt: bool,
 }
 
 impl ModelPeer {
@@ -59,8 +58,8 @@ impl Model {
                     slot.entries = slot.entries.split_off(&(at.index + 1));
                 }
             }
-            Record::Damaged { region, peer, damaged: is_corrupt } => {
-                self.peer(*region, *peer).damaged = *is_corrupt;
+            Record::CorruptionMark { region, peer, is_corrupt } => {
+                self.peer(*region, *peer).is_corrupt = *is_corrupt;
             }
             Record::Lifecycle(lifecycle) => {
                 self.lifecycle.insert(lifecycle.event, lifecycle.clone());
@@ -105,7 +104,7 @@ impl Model {
                 && found.hard_state == hard_state
                 && found.first_index == first
                 && found.entries == entries
-                && found.damaged == expected_peer.damaged
+                && found.is_corrupt == expected_peer.is_corrupt
                 && found.truncated.index >= expected_peer.truncated.index
                 && found.truncated.index < first;
             if !same {

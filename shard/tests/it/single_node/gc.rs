@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base::{Prng, RegionId, ShardId, StoreId};
 use bytes::Bytes;
-use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use engine::{Engine, RegionView, Tier};
 use executor::sim::{Sim, SimConfig, SimNode};
 use mvcc::txn::{ReadOptions, Reader, TimeStamp, WriteKind, WriteRecord, get, key};
@@ -17,7 +17,7 @@ use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
 use raftlog::LogConfig;
 use shard::directory::Tombstone;
-use shard::{GcConfig, Outlet, PlantedFault, RegionReport, Shard, ShardConfig, living_data, open, stored_data};
+use shard::{GcConfig, InjectedBug, Outlet, RegionReport, Shard, ShardConfig, live_data, open, stored_data};
 
 const STORE: StoreId = StoreId(1);
 const REGION: RegionId = RegionId(2);
@@ -25,17 +25,16 @@ const KEYS: u64 = 12;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// An outlet for a shard that runs without a node.
-//RENAME Alone NullOutlet
-struct Alone;
+struct NullOutlet;
 
-impl Outlet for Alone {
+impl Outlet for NullOutlet {
     fn report(&self, _: RegionReport) {}
     fn split(&self, _: ShardId, _: bool, _: Vec<metapb::Region>, _: u64) {}
     fn split_due(&self, _: ShardId, _: metapb::Region, _: Vec<Vec<u8>>) {}
     fn failed(&self, _: ShardId, why: String) {
         panic!("{why}");
     }
-    fn ended(&self, _: ShardId, _: RegionId, _: Tombstone) {}
+    fn peer_destroyed(&self, _: ShardId, _: RegionId, _: Tombstone) {}
 }
 
 pub(super) fn region() -> metapb::Region {
@@ -55,63 +54,57 @@ pub(super) fn context() -> kvrpcpb::Context {
 pub(super) async fn start(engine: Engine, config: ShardConfig, seed: u64) -> Rc<Shard> {
     let log = LogConfig { segment_bytes: 64 << 10, ..LogConfig::default() };
     let (log_dir, snap_dir) = (Path::new("/log"), Path::new("/snap"));
-    let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, Rc::new(Alone), seed).await;
+    let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, Rc::new(NullOutlet), seed).await;
     opened.expect("open the shard").start(&[]).await.expect("start the shard")
 }
 
 /// The expected state, which is kept across restarts.
 #[derive(Default)]
-//RENAME Truth Model
-struct Truth {
+struct Model {
     // Committed values by key and commit timestamp. `None` is a delete.
     versions: BTreeMap<Bytes, BTreeMap<u64, Option<Bytes>>>,
     /// A write that was not acknowledged.
     pending: Option<(Bytes, u64, Option<Bytes>)>,
     now: u64,
     safe_point: u64,
-    //RENAME lives runs
-    lives: u64,
+    runs: u64,
     deleted: u64,
     dropped: u64,
 }
 
-//RENAME World Harness
-struct World {
+struct Harness {
     seed: u64,
     sim: Sim,
     node: SimNode,
-    disk: TwinDisk,
-    engine: Option<TwinEngine>,
+    disk: SimEngineDisk,
+    engine: Option<SimEngine>,
     prng: Prng,
-    //RENAME planted bug
-    planted: Option<PlantedFault>,
-    //RENAME truth model
-    truth: Rc<RefCell<Truth>>,
+    bug: Option<InjectedBug>,
+    model: Rc<RefCell<Model>>,
 }
 
-impl World {
-    fn new(seed: u64, bug: Option<PlantedFault>) -> World {
+impl Harness {
+    fn new(seed: u64, bug: Option<InjectedBug>) -> Harness {
         let mut prng = Prng::new(seed);
         let sim = Sim::new(prng.next_u64(), SimConfig::arbitrary(&mut prng));
         let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
-        let model = Rc::new(RefCell::new(Truth { now: 10, ..Truth::default() }));
-        World { seed, sim, node, disk: TwinDisk::new(), engine: None, prng, planted: bug, truth: model }
+        let model = Rc::new(RefCell::new(Model { now: 10, ..Model::default() }));
+        Harness { seed, sim, node, disk: SimEngineDisk::new(), engine: None, prng, bug, model }
     }
 
     /// Starts the shard, runs a workload and kills the node. Only the `last` run is guaranteed to finish.
-    //RENAME live run_once
-    fn live(&mut self, last: bool) {
-        let faults = TwinFaults::arbitrary(&mut self.prng);
+    fn run_once(&mut self, last: bool) {
+        let faults = SimEngineFaults::arbitrary(&mut self.prng);
         let engine =
-            TwinEngine::open(&self.disk, self.prng.next_u64(), faults).expect("no other engine has the disk open");
+            SimEngine::open(&self.disk, self.prng.next_u64(), faults).expect("no other engine has the disk open");
         self.engine = Some(engine.clone());
         let finished = Rc::new(RefCell::new(false));
-        let run = Life {
-            what: format!("seed {}", self.seed),
+        let run = ShardRun {
+            label: format!("seed {}", self.seed),
             engine: engine.into(),
             prng: self.prng.fork(),
-            planted: self.planted,
-            truth: self.truth.clone(),
+            bug: self.bug,
+            model: self.model.clone(),
             shard: None,
         };
         let done = finished.clone();
@@ -124,7 +117,7 @@ impl World {
         self.sim.run_until(duration, || *finished.borrow());
         assert!(!last || *finished.borrow(), "seed {}: the last run hangs", self.seed);
         let engine_handle = self.engine.take().expect("just opened");
-        self.truth.borrow_mut().dropped += Engine::Twin(engine_handle.clone()).garbage().dropped_total();
+        self.model.borrow_mut().dropped += Engine::Sim(engine_handle.clone()).gc_context().dropped_total();
         self.sim.kill(self.node);
         engine_handle.kill();
         self.sim.run_for(Duration::from_millis(100));
@@ -132,23 +125,19 @@ impl World {
 }
 
 /// One run of the shard, from its start to a crash.
-//RENAME Life ShardRun
-struct Life {
-    //RENAME what label
-    what: String,
+struct ShardRun {
+    label: String,
     engine: Engine,
     prng: Prng,
-    //RENAME planted bug
-    planted: Option<PlantedFault>,
-    //RENAME truth model
-    truth: Rc<RefCell<Truth>>,
+    bug: Option<InjectedBug>,
+    model: Rc<RefCell<Model>>,
     shard: Option<Rc<Shard>>,
 }
 
-impl Life {
+impl ShardRun {
     async fn run(mut self, last: bool) {
         let config = ShardConfig {
-            planted: self.planted,
+            injected_bug: self.bug,
             flush_at_bytes: 64 << 10,
             gc: GcConfig { bytes_per_second: 0, ..GcConfig::default() },
             ..ShardConfig::default()
@@ -161,26 +150,26 @@ impl Life {
         while shard.region(&context()).is_err() {
             executor::sleep(Duration::from_millis(5)).await;
         }
-        self.truth.borrow_mut().lives += 1;
-        self.settle();
+        self.model.borrow_mut().runs += 1;
+        self.resolve_pending_write();
         self.check_all();
-        shard.raise_safe_point(self.truth.borrow().safe_point);
+        shard.raise_safe_point(self.model.borrow().safe_point);
         for _ in 0..if last { 20 } else { 400 } {
             match self.prng.below(8) {
                 0..=4 => self.write(&shard).await,
                 5 if self.prng.one_in(4) => {
                     let ts = {
-                        let mut model = self.truth.borrow_mut();
+                        let mut model = self.model.borrow_mut();
                         model.safe_point = self.prng.range(model.safe_point, model.now + 1);
                         model.safe_point
                     };
                     shard.raise_safe_point(ts);
                 }
                 6 => executor::sleep(Duration::from_millis(self.prng.below(40))).await,
-                _ => self.check_some(),
+                _ => self.check_random_read(),
             }
         }
-        self.truth.borrow_mut().deleted += shard.metrics.gc_deleted_total.get();
+        self.model.borrow_mut().deleted += shard.metrics.gc_deleted_total.get();
         if last {
             self.wait_until_clean(&shard).await;
         }
@@ -192,7 +181,7 @@ impl Life {
         let name = Bytes::from(format!("key-{:02}", self.prng.below(KEYS)));
         let encoded = key::encode(&name);
         let (start_ts, commit_ts) = {
-            let mut model = self.truth.borrow_mut();
+            let mut model = self.model.borrow_mut();
             model.now += 2;
             (model.now - 1, model.now)
         };
@@ -210,19 +199,18 @@ impl Life {
         }
         if kind.is_data() {
             let new_value = (kind == WriteKind::Put).then_some(value);
-            self.truth.borrow_mut().pending = Some((name, commit_ts, new_value));
+            self.model.borrow_mut().pending = Some((name, commit_ts, new_value));
         }
         shard.write(&context(), changes, true, None).await.expect("the peer is the leader");
-        let mut model = self.truth.borrow_mut();
+        let mut model = self.model.borrow_mut();
         if let Some((name, commit_ts, new_value)) = model.pending.take() {
             model.versions.entry(name).or_default().insert(commit_ts, new_value);
         }
     }
 
     /// Determines whether the previous run's unacknowledged write took effect, and updates the model.
-    //RENAME settle resolve_pending_write
-    fn settle(&self) {
-        let mut model = self.truth.borrow_mut();
+    fn resolve_pending_write(&self) {
+        let mut model = self.model.borrow_mut();
         let Some((name, commit_ts, new_value)) = model.pending.take() else { return };
         let write_key = base::keys::data_key(&key::versioned(&key::encode(&name), TimeStamp(commit_ts)));
         if self.engine.get(Cf::Write, &write_key, Tier::Disk).expect("readable").is_some() {
@@ -230,18 +218,17 @@ impl Life {
         }
     }
 
-    //RENAME check_some check_random_read
-    fn check_some(&mut self) {
+    fn check_random_read(&mut self) {
         let name = Bytes::from(format!("key-{:02}", self.prng.below(KEYS)));
         let ts = {
-            let model = self.truth.borrow();
+            let model = self.model.borrow();
             self.prng.range(model.safe_point, model.now + 2)
         };
         self.check(&name, ts);
     }
 
     fn check_all(&self) {
-        let (safe_point, now) = (self.truth.borrow().safe_point, self.truth.borrow().now);
+        let (safe_point, now) = (self.model.borrow().safe_point, self.model.borrow().now);
         for number in 0..KEYS {
             let name = Bytes::from(format!("key-{number:02}"));
             (safe_point..=now + 1).step_by(7).chain([safe_point, now, u64::MAX]).for_each(|ts| self.check(&name, ts));
@@ -252,17 +239,17 @@ impl Life {
         let view = RegionView::new(self.engine.snapshot(), Tier::Disk, Bytes::new(), Bytes::new());
         let options = ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() };
         let found = get(&Reader::new(&view), name, &options).expect("readable");
-        let model = self.truth.borrow();
+        let model = self.model.borrow();
         let versions = model.versions.get(name);
         let newest = versions.and_then(|versions| versions.range(..=ts).next_back());
         let expected = newest.and_then(|(_, value)| value.clone());
-        assert_eq!(found, expected, "{}: {name:?} at {ts}, safe point {}", self.what, model.safe_point);
+        assert_eq!(found, expected, "{}: {name:?} at {ts}, safe point {}", self.label, model.safe_point);
     }
 
     /// Raises the safe point to the present and waits until all garbage is collected.
     async fn wait_until_clean(&self, shard: &Rc<Shard>) {
         let safe_point = {
-            let mut model = self.truth.borrow_mut();
+            let mut model = self.model.borrow_mut();
             model.safe_point = model.now;
             model.now
         };
@@ -270,25 +257,24 @@ impl Life {
         let started = executor::now();
         loop {
             let all = stored_data(&self.engine, b"z", b"{").expect("readable");
-            if all == living_data(&self.engine, b"z", b"{", safe_point).expect("readable") {
+            if all == live_data(&self.engine, b"z", b"{", safe_point).expect("readable") {
                 return;
             }
-            assert!(executor::now().since(started) < LIMIT / 2, "{}: garbage was not collected", self.what);
+            assert!(executor::now().since(started) < LIMIT / 2, "{}: garbage was not collected", self.label);
             executor::sleep(Duration::from_millis(100)).await;
         }
     }
 }
 
 /// Runs the shard six times. Returns the numbers of versions removed by the GC worker and by the compaction filter.
-//RENAME tell run_scenario
-fn tell(seed: u64, bug: Option<PlantedFault>) -> (u64, u64) {
-    let mut harness = World::new(seed, bug);
+fn run_scenario(seed: u64, bug: Option<InjectedBug>) -> (u64, u64) {
+    let mut harness = Harness::new(seed, bug);
     for _ in 0..5 {
-        harness.live(false);
+        harness.run_once(false);
     }
-    harness.live(true);
-    let model = harness.truth.borrow();
-    assert!(model.lives > 1, "seed {seed}: only {} runs", model.lives);
+    harness.run_once(true);
+    let model = harness.model.borrow();
+    assert!(model.runs > 1, "seed {seed}: only {} runs", model.runs);
     (model.deleted, model.dropped)
 }
 
@@ -296,7 +282,7 @@ fn tell(seed: u64, bug: Option<PlantedFault>) -> (u64, u64) {
 fn gc_keeps_visible_versions_and_eventually_removes_garbage() {
     let (mut deleted, mut dropped) = (0, 0);
     for seed in 0..60 {
-        let (by_shard, by_engine) = tell(seed, None);
+        let (by_shard, by_engine) = run_scenario(seed, None);
         deleted += by_shard;
         dropped += by_engine;
     }
@@ -307,7 +293,7 @@ fn gc_keeps_visible_versions_and_eventually_removes_garbage() {
 #[test]
 fn injected_bug_that_drops_live_versions_is_caught() {
     let found = (0..10).filter(|seed| {
-        let scenario = std::panic::AssertUnwindSafe(|| tell(*seed, Some(PlantedFault::GcDropsLive)));
+        let scenario = std::panic::AssertUnwindSafe(|| run_scenario(*seed, Some(InjectedBug::GcDropsLive)));
         std::panic::catch_unwind(scenario).is_err()
     });
     let found = found.count();
@@ -318,8 +304,8 @@ fn injected_bug_that_drops_live_versions_is_caught() {
 fn region_whose_reads_skip_the_most_versions_is_collected_first() {
     const NAMES: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
     let scenario = async |read_region: usize| {
-        let engine = TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default())
-            .map(Engine::Twin)
+        let engine = SimEngine::open(&SimEngineDisk::new(), 1, SimEngineFaults::default())
+            .map(Engine::Sim)
             .expect("no other engine has the disk open");
         let shard = start(engine.clone(), ShardConfig::default(), 1).await;
         let write_key = |index: usize, ts| key::versioned(&key::encode(NAMES[index]), TimeStamp(ts));
@@ -334,7 +320,7 @@ fn region_whose_reads_skip_the_most_versions_is_collected_first() {
             let context = kvrpcpb::Context { region_id: id, ..context() };
             shard.write(&context, versions.into(), true, None).await.expect("the peer is the leader");
         }
-        shard.note_stepped(RegionId(10 + read_region as u64), 100, 1);
+        shard.record_scan(RegionId(10 + read_region as u64), 100, 1);
         shard.raise_safe_point(30);
         while shard.metrics.gc_deleted_total.get() == 0 {
             executor::sleep(Duration::from_micros(1)).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base::{CoreId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
-use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use executor::LogSync;
 use executor::sim::{Sim, SimConfig, SimDisk, SimNode};
 use futures_util::future::join_all;
@@ -25,10 +25,9 @@ const VALUE: usize = 16 << 10;
 const LOG: &str = "/data/log";
 const LIMIT: Duration = Duration::from_secs(3600);
 
-//RENAME Alone NullOutlet
-struct Alone;
+struct NullOutlet;
 
-impl Outlet for Alone {
+impl Outlet for NullOutlet {
     fn report(&self, _: RegionReport) {}
     fn split(&self, _: ShardId, _: bool, _: Vec<metapb::Region>, _: u64) {}
     fn split_due(&self, _: ShardId, _: metapb::Region, _: Vec<Vec<u8>>) {}
@@ -40,14 +39,15 @@ impl Outlet for Alone {
 struct Machine {
     sim: Sim,
     node: SimNode,
-    disk: TwinDisk,
-    engine: Option<TwinEngine>,
+    disk: SimEngineDisk,
+    engine: Option<SimEngine>,
 }
 
 impl Machine {
     /// Opens the shard, and recovers it after a crash.
     fn open(&mut self) -> Opened {
-        let engine = TwinEngine::open(&self.disk, 1, TwinFaults::default()).expect("no other engine has the disk open");
+        let engine =
+            SimEngine::open(&self.disk, 1, SimEngineFaults::default()).expect("no other engine has the disk open");
         self.engine = Some(engine.clone());
         let config = ShardConfig { replay_cap_bytes: CAP, flush_at_bytes: CAP / 2, ..ShardConfig::default() };
         let log = LogConfig {
@@ -58,10 +58,10 @@ impl Machine {
         };
         let opening = async move {
             let (log_dir, snap_dir) = (Path::new(LOG), Path::new("/data/snap"));
-            open(ShardId(0), StoreId(1), engine.into(), log_dir, snap_dir, config, log, Rc::new(Alone), 1).await
+            open(ShardId(0), StoreId(1), engine.into(), log_dir, snap_dir, config, log, Rc::new(NullOutlet), 1).await
         };
         let opened = self.sim.block_on(self.node, opening, LIMIT).expect("in time").expect("open the shard");
-        assert_eq!(opened.damage, None);
+        assert_eq!(opened.corruption, None);
         opened
     }
 
@@ -109,8 +109,7 @@ fn states(shard: &Shard) -> BTreeMap<u64, HardState> {
 }
 
 /// Returns the term and vote of each region.
-//RENAME promises terms_and_votes
-fn promises(states: &BTreeMap<u64, HardState>) -> BTreeMap<u64, (u64, u64)> {
+fn terms_and_votes(states: &BTreeMap<u64, HardState>) -> BTreeMap<u64, (u64, u64)> {
     states.iter().map(|(region, state)| (*region, (state.term, state.vote))).collect()
 }
 
@@ -185,7 +184,7 @@ async fn write_hot(shard: Rc<Shard>, disk: SimDisk) -> u64 {
 fn idle_regions_keep_their_hard_state_while_the_log_stays_small() {
     let sim = Sim::new(1, SimConfig::default());
     let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
-    let mut machine = Machine { sim, node, disk: TwinDisk::new(), engine: None };
+    let mut machine = Machine { sim, node, disk: SimEngineDisk::new(), engine: None };
     let opened = machine.open();
     let shard = machine.start(opened);
     machine.run(split_all(shard.clone()));
@@ -221,7 +220,7 @@ fn idle_regions_keep_their_hard_state_while_the_log_stays_small() {
     println!("{} entries were replayed", opened.replayed);
     assert!(opened.replayed * VALUE as u64 <= CAP + CAP / 4, "{} entries to replay", opened.replayed);
     let after = states(&opened.shard);
-    assert_eq!(promises(&after), promises(&before), "an idle peer lost its term or vote");
+    assert_eq!(terms_and_votes(&after), terms_and_votes(&before), "an idle peer lost its term or vote");
     // Recovery treats every entry that the engine has applied as committed.
     assert!(before.iter().all(|(region, state)| after[region].commit >= state.commit));
     let shard = machine.start(opened);

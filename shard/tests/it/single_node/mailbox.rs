@@ -9,17 +9,16 @@ use base::{CoreId, Prng, RegionId, ShardId, StoreId};
 use executor::sim::{Sim, SimConfig};
 use executor::{Class, mailbox};
 use proto::raft_serverpb::RaftMessage;
-use shard::{Answered, Control, CoreHost, CoreMail};
+use shard::{Control, CoreHost, CoreMessage, RemoteResponse};
 
-//RENAME LETTERS MESSAGES
-const LETTERS: u64 = 300;
+const MESSAGES: u64 = 300;
 const OTHER: CoreId = CoreId(1);
 
 /// Returns the sequence numbers that the test put into a message.
-fn numbers(message: CoreMail) -> Vec<u64> {
+fn numbers(message: CoreMessage) -> Vec<u64> {
     match message {
-        CoreMail::Replies(replies) => replies.iter().map(|(token, _)| *token).collect(),
-        CoreMail::Control(control) => match *control {
+        CoreMessage::Replies(replies) => replies.iter().map(|(token, _)| *token).collect(),
+        CoreMessage::Control(control) => match *control {
             Control::SafePoint(number) => vec![number.cluster],
             Control::Raft(message) => vec![message.region_id],
             _ => unreachable!("the test sends no such message"),
@@ -32,11 +31,11 @@ fn numbers(message: CoreMail) -> Vec<u64> {
 async fn exchange(mut prng: Prng) -> Vec<u64> {
     let (own, _own_receiver) = mailbox(1);
     let (sender, mut receiver) = mailbox(prng.range(1, 5) as usize);
-    let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::single_node::node(StoreId(1), vec![own, sender]));
+    let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::single_node::node_shared(StoreId(1), vec![own, sender]));
     let arrived: Rc<RefCell<Vec<u64>>> = Rc::default();
     let (received, mut pauses) = (arrived.clone(), prng.fork());
     let reader = executor::spawn_local(Class::Foreground, async move {
-        while received.borrow().last() != Some(&LETTERS) {
+        while received.borrow().last() != Some(&MESSAGES) {
             let message = receiver.recv().await.expect("the host has a sender");
             received.borrow_mut().extend(numbers(message));
             if pauses.one_in(3) {
@@ -44,13 +43,13 @@ async fn exchange(mut prng: Prng) -> Vec<u64> {
             }
         }
     });
-    for number in 1..=LETTERS {
+    for number in 1..=MESSAGES {
         match prng.below(3) {
             0 => {
                 host.update_routes(&[(RegionId(number), Some(ShardId(1)))]);
                 host.deliver(Box::new(RaftMessage { region_id: number, ..Default::default() }));
             }
-            1 => host.reply(OTHER, number, Answered::Moving(RegionId(1))),
+            1 => host.reply(OTHER, number, RemoteResponse::InTransition(RegionId(1))),
             _ => host.control(OTHER, Control::SafePoint(number.into())),
         }
         if prng.one_in(2) {
@@ -67,8 +66,9 @@ fn requests_are_batched_and_rejected_when_the_mailbox_is_full() {
     let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
     let test = async {
         let ((own, _own_receiver), (sender, mut receiver)) = (mailbox(1), mailbox(1));
-        let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::single_node::node(StoreId(1), vec![own, sender]));
-        let send_request = || host.ask(OTHER, Default::default(), executor::now(), None, drop);
+        let host: Rc<CoreHost> =
+            CoreHost::new(CoreId(0), crate::single_node::node_shared(StoreId(1), vec![own, sender]));
+        let send_request = || host.forward(OTHER, Default::default(), executor::now(), None, drop);
         for count in [3, 2] {
             (0..count).for_each(|_| send_request().expect("no message is queued"));
             executor::sleep(Duration::from_secs(1)).await;
@@ -76,7 +76,7 @@ fn requests_are_batched_and_rejected_when_the_mailbox_is_full() {
         assert!(send_request().is_err(), "the second batch still waits for mailbox space");
         for count in [3, 2] {
             assert!(
-                matches!(receiver.recv().await, Some(CoreMail::Requests { requests, .. }) if requests.len() == count)
+                matches!(receiver.recv().await, Some(CoreMessage::Requests { requests, .. }) if requests.len() == count)
             );
         }
     };
@@ -90,7 +90,7 @@ fn messages_from_one_core_arrive_in_order() {
         let sim = Sim::new(seed, SimConfig::arbitrary(&mut prng));
         let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
         let exchanged = sim.block_on(node, exchange(prng), Duration::from_secs(10));
-        assert_eq!(exchanged, Some((1..=LETTERS).collect()), "seed {seed}");
+        assert_eq!(exchanged, Some((1..=MESSAGES).collect()), "seed {seed}");
     }
 }
 
@@ -101,7 +101,8 @@ fn raft_messages_are_queued_up_to_a_limit_and_then_dropped() {
     let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
     let test = async {
         let ((own, _own_receiver), (sender, mut receiver)) = (mailbox(1), mailbox(2));
-        let host: Rc<CoreHost> = CoreHost::new(CoreId(0), crate::single_node::node(StoreId(1), vec![own, sender]));
+        let host: Rc<CoreHost> =
+            CoreHost::new(CoreId(0), crate::single_node::node_shared(StoreId(1), vec![own, sender]));
         host.update_routes(&[(RegionId(1), Some(ShardId(1)))]);
         (0..5 * BURST).for_each(|_| host.deliver(Box::new(RaftMessage { region_id: 1, ..Default::default() })));
         host.control(OTHER, Control::SafePoint(2.into()));

@@ -10,15 +10,14 @@ use std::sync::Arc;
 
 use base::{ClusterId, StoreId, TokenBucket};
 use executor::MailSender;
-use shard::{ApiMode, CoreMail, NodeShared};
+use shard::{ApiMode, CoreMessage, NodeShared};
 
 /// Returns the shared state of a node whose cores have these mailboxes.
-//RENAME node node_shared
-fn node(store: StoreId, mailboxes: Vec<MailSender<CoreMail>>) -> Arc<NodeShared> {
+fn node_shared(store: StoreId, mailboxes: Vec<MailSender<CoreMessage>>) -> Arc<NodeShared> {
     Arc::new(NodeShared {
         cluster: ClusterId(1),
         store,
-        mail: mailboxes,
+        mailboxes,
         api: ApiMode::V1,
         disk: Default::default(),
         storage: Default::default(),

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use engine::{EncodedBatch, Engine, EngineError, EngineHook, SafePoints, WriteError, WriteMode};
 use executor::Class;
 use executor::sim::{Sim, SimConfig};
@@ -15,16 +15,17 @@ use mvcc::raw::RawMode;
 use mvcc::txn::key;
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
-use shard::records::{ApplyingRecord, HomeRecord};
+use shard::records::{ApplyingRecord, PeerRecord};
 use shard::{Shard, ShardConfig, stored_data};
 
 use super::gc::{context, region, start};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-//RENAME twin sim_engine
-fn twin() -> Engine {
-    TwinEngine::open(&TwinDisk::new(), 1, TwinFaults::default()).expect("no other engine has the disk open").into()
+fn sim_engine() -> Engine {
+    SimEngine::open(&SimEngineDisk::new(), 1, SimEngineFaults::default())
+        .expect("no other engine has the disk open")
+        .into()
 }
 
 fn run(test: impl Future<Output = ()> + 'static) {
@@ -70,14 +71,14 @@ impl EngineHook for Limited {
 #[test]
 fn other_regions_are_written_while_a_snapshot_is_ingested() {
     run(async {
-        let limited = Arc::new(Limited { engine: twin(), left: AtomicU32::new(u32::MAX) });
+        let limited = Arc::new(Limited { engine: sim_engine(), left: AtomicU32::new(u32::MAX) });
         let engine = Engine::Hooked(limited.clone());
         let shard = start(engine.clone(), ShardConfig::default(), 1).await;
         create(&shard, 10, "a".into(), "b".into()).await;
         let entries = [(Bytes::from("zc"), Bytes::from("ingested"))];
-        engine.build_table(Cf::Default, Path::new("/snap/1.default"), entries).expect("built");
+        engine.build_sst(Cf::Default, Path::new("/snap/1.default"), entries).expect("built");
         let arriving = metapb::Region { id: 11, start_key: "b".into(), ..region() };
-        let home = HomeRecord {
+        let home = PeerRecord {
             region: Some(arriving),
             peer_id: 3,
             term: 6,
@@ -85,7 +86,7 @@ fn other_regions_are_written_while_a_snapshot_is_ingested() {
             applied_term: 6,
             ..Default::default()
         };
-        let record = ApplyingRecord { home: Some(home), files: vec!["1.default".into()], pairs: Vec::new() };
+        let record = ApplyingRecord { peer: Some(home), files: vec!["1.default".into()], pairs: Vec::new() };
         // The flush before the record succeeds, and the ingest then waits.
         limited.left.store(1, Ordering::Relaxed);
         let ingesting = shard.clone();
@@ -104,7 +105,7 @@ fn other_regions_are_written_while_a_snapshot_is_ingested() {
 #[test]
 fn raw_versions_are_collected_at_their_keyspace_safe_point() {
     run(async {
-        let engine = twin();
+        let engine = sim_engine();
         let shard = start(engine.clone(), ShardConfig { versioned_raw_keys: true, ..ShardConfig::default() }, 1).await;
         for id in 0..3_u8 {
             let (region, name) = (10 + u64::from(id), [b'r', 0, 0, id, b'k']);

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use basalt_tests::sim::{Fault, Focus, OLD_SEEDS, Plan, Report, STORIES, World, planted};
 use clap::Parser;
-use shard::PlantedFault;
+use shard::InjectedBug;
 use tracing_subscriber::filter::LevelFilter;
 
 /// As the nodes have it.
@@ -53,10 +53,10 @@ struct Args {
     scenario: Option<Fault>,
     /// A mistake that is made on purpose, in runs that are about it.
     #[arg(long)]
-    plant: Option<PlantedFault>,
+    plant: Option<InjectedBug>,
     /// The story of a mistake, without it.
     #[arg(long, conflicts_with = "plant")]
-    story: Option<PlantedFault>,
+    story: Option<InjectedBug>,
     /// All of them, one after the other.
     #[arg(long)]
     planted: bool,
@@ -191,7 +191,7 @@ fn work(args: &Args, next: &AtomicU64, end: u64, sums: &Mutex<Sums>) {
 /// Prints for each mistake how many seeds find it, and the first ones.
 fn plant(args: &Args) {
     std::panic::set_hook(Box::new(|_| {}));
-    let faults = PlantedFault::ALL.into_iter().filter(|fault| args.plant.is_none_or(|only| only == *fault));
+    let faults = InjectedBug::ALL.into_iter().filter(|fault| args.plant.is_none_or(|only| only == *fault));
     let mut is_missed = false;
     for fault in faults {
         let finds = planted::finder(fault, args.scenario);

@@ -75,7 +75,7 @@ impl World {
         let cfs: &[Cf] = if is_killed { &[Cf::Default; 2] } else { &[Cf::Default, Cf::Raft] };
         let mut corrupted = 0;
         for engine in self.nodes[at].twins.engines() {
-            let Engine::Twin(twin) = engine else { continue };
+            let Engine::Sim(twin) = engine else { continue };
             corrupted += cfs.iter().filter(|cf| twin.corrupt(**cf, &mut self.prng)).count() as u64;
         }
         if is_killed {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base::StoreId;
 use proto::metapb::{Peer, PeerRole, Region};
-use server::examine_node;
+use server::check_node_logs;
 
 use super::orders;
 use super::pd_group::PD_ENDPOINTS;
@@ -176,7 +176,7 @@ impl World {
             let (folder, source, log, reported) = (folder.clone(), source.clone(), log.clone(), reported.clone());
             let known = known.clone();
             Box::pin(async move {
-                let reports = match examine_node(&folder, source, &log, Some(&known)).await {
+                let reports = match check_node_logs(&folder, source, &log, Some(&known)).await {
                     Ok(reports) => reports,
                     Err(error) => panic!("damage cannot be accepted: {error}"),
                 };

@@ -27,7 +27,7 @@ mod world;
 use std::time::Duration;
 
 use base::Prng;
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 pub use faults::{Fault, OLD_SEEDS};
 pub use stories::STORIES;
@@ -71,7 +71,7 @@ pub struct Plan {
     /// Nothing but this fault, if there is one.
     pub only: Option<Fault>,
     /// A mistake that the node makes on purpose, which the run must find.
-    pub planted: Option<PlantedFault>,
+    pub planted: Option<InjectedBug>,
 }
 
 impl Default for Plan {

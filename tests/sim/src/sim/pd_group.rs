@@ -9,7 +9,7 @@ use executor::sim::{Sim, SimNode};
 use futures_util::FutureExt as _;
 use pd::{PdConfig, PdError, PdServer};
 use proto::etcdserverpb;
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 use super::world::{RECOVERY_LIMIT, World};
 use super::{Focus, orders};
@@ -100,8 +100,8 @@ impl World {
             join: if generation == 0 { Vec::new() } else { self.pd_addresses() },
             max_replicas: self.replicas as u32,
             faults: pd::raft::Faults {
-                bound_not_persisted: self.plan.planted == Some(PlantedFault::TimestampsFromClock),
-                leads_with_stalled_disk: self.plan.planted == Some(PlantedFault::PdLeadsWithStalledDisk),
+                bound_not_persisted: self.plan.planted == Some(InjectedBug::TimestampsFromClock),
+                leads_with_stalled_disk: self.plan.planted == Some(InjectedBug::PdLeadsWithStalledDisk),
                 ..Default::default()
             },
             schedule: pd::schedule::ScheduleConfig {

@@ -3,13 +3,13 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 use super::{Fault, Focus, Plan, STORIES, World};
 
 /// A run that is about what `fault` breaks.
-pub fn plan(fault: PlantedFault) -> Plan {
-    use PlantedFault as F;
+pub fn plan(fault: InjectedBug) -> Plan {
+    use InjectedBug as F;
     let (nodes, focus) = match fault {
         // One more than replicas.
         F::HardStateRecycled
@@ -71,29 +71,29 @@ pub fn plan(fault: PlantedFault) -> Plan {
 }
 
 /// Whether a mistake shows with transactions only.
-pub fn is_of_transactions(fault: PlantedFault) -> bool {
-    use PlantedFault as F;
+pub fn is_of_transactions(fault: InjectedBug) -> bool {
+    use InjectedBug as F;
     (F::ReadsLeaveMaxTs..=F::SafeBeforeApplied).contains(&fault)
         || matches!(fault, F::StaleReadRaisesMaxTs | F::MaxTsInvalidatedPerCore)
 }
 
 /// The fault of several steps that leads to what `fault` breaks, where chance alone takes too many seeds.
-fn scenario(fault: PlantedFault) -> Option<Fault> {
+fn scenario(fault: InjectedBug) -> Option<Fault> {
     match fault {
-        PlantedFault::VoteAtOnce => Some(Fault::RestartBehindCut),
-        PlantedFault::VoteBeforePersist => Some(Fault::LoseVote),
-        PlantedFault::LeaseTooLong => Some(Fault::CutUntilReplaced),
-        PlantedFault::SwapAcrossTerms => Some(Fault::ThereAndBack),
-        PlantedFault::LeaseFromReceipt => Some(Fault::LateAnswers),
-        PlantedFault::TransferKeepsLease => Some(Fault::HandOverBehindSlowLink),
-        PlantedFault::UndecidedWriteRetried => Some(Fault::FrozenFollowers),
+        InjectedBug::VoteAtOnce => Some(Fault::RestartBehindCut),
+        InjectedBug::VoteBeforePersist => Some(Fault::LoseVote),
+        InjectedBug::LeaseTooLong => Some(Fault::CutUntilReplaced),
+        InjectedBug::SwapAcrossTerms => Some(Fault::ThereAndBack),
+        InjectedBug::LeaseFromReceipt => Some(Fault::LateAnswers),
+        InjectedBug::TransferKeepsLease => Some(Fault::HandOverBehindSlowLink),
+        InjectedBug::UndecidedWriteRetried => Some(Fault::FrozenFollowers),
         _ => None,
     }
 }
 
 /// Tells of a seed whether its run finds `fault`: it panics, as a run must that finds something, and does not without it. `only`:
 /// with nothing but this fault, in place of what leads to the mistake.
-pub fn finder(fault: PlantedFault, only: Option<Fault>) -> impl Fn(u64) -> bool + Sync {
+pub fn finder(fault: InjectedBug, only: Option<Fault>) -> impl Fn(u64) -> bool + Sync {
     let plan = plan(fault);
     let plan = Plan { only: only.or(plan.only), ..plan };
     let run = if STORIES.contains(&fault) { World::tell } else { run };
@@ -101,6 +101,6 @@ pub fn finder(fault: PlantedFault, only: Option<Fault>) -> impl Fn(u64) -> bool 
     move |seed| fails(seed, plan) && !fails(seed, Plan { planted: None, ..plan })
 }
 
-fn run(world: World, _: PlantedFault) {
+fn run(world: World, _: InjectedBug) {
     world.run();
 }

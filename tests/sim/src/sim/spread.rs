@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
-use shard::spread::SpreadConfig;
+use shard::spread::BalanceConfig;
 use shard::stored_peers;
 
 use super::workload::count;
@@ -33,14 +33,14 @@ struct Place {
 
 impl World {
     /// Makes a dozen regions on a node of two cores, which spreads them by number, and reads four that lie on one core.
-    /// Answers with how many of these are on either core in the end. `beat`: as [`SpreadConfig::beat`].
+    /// Answers with how many of these are on either core in the end. `beat`: as [`BalanceConfig::beat`].
     ///
     /// # Panics
     /// If the regions are not spread by number before, a read fails, or what is spread once does not stay so.
     pub fn read_hot_regions_of_one_core(mut self, beat: Duration) -> [usize; 2] {
         let config = &mut self.nodes[0].config;
         config.cores = 2;
-        config.spread = SpreadConfig { beat, work_min: 20, ..SpreadConfig::default() };
+        config.balance = BalanceConfig { interval: beat, load_min: 20, ..BalanceConfig::default() };
         // 20 and 10 keys.
         config.shard.region_max_bytes = 280;
         config.shard.region_split_bytes = 140;
@@ -102,8 +102,8 @@ impl World {
             for (engine, twin) in view.engines.iter().enumerate() {
                 for peer in stored_peers(twin, view.store).unwrap_or_default() {
                     let held = homes.entry(RegionId(peer.region.id)).or_default();
-                    if held.start.is_empty() || held.move_number < peer.move_number {
-                        *held = Place { engine, move_number: peer.move_number, start: peer.region.start_key };
+                    if held.start.is_empty() || held.move_number < peer.migration_number {
+                        *held = Place { engine, move_number: peer.migration_number, start: peer.region.start_key };
                     }
                 }
             }

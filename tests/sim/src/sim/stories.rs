@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::sim::TwinFaults;
+use engine::sim::SimEngineFaults;
 use proto::metapb;
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 use super::lead::Lead;
 use super::world::{RECOVERY_LIMIT, World};
@@ -17,27 +17,27 @@ use super::{orders, watch};
 use crate::client::Fate;
 
 /// The mistakes that have a story.
-pub const STORIES: [PlantedFault; 20] = [
-    PlantedFault::LeaseByOneClock,
-    PlantedFault::HardStateRecycled,
-    PlantedFault::SplitBeforeRecord,
-    PlantedFault::EngineBeforeRecord,
-    PlantedFault::EndWithoutFlush,
-    PlantedFault::EndKeepsData,
-    PlantedFault::ReplayPastEnd,
-    PlantedFault::NoRedo,
-    PlantedFault::GcDropsLive,
-    PlantedFault::MaxTsNotSynced,
-    PlantedFault::TxnAcrossTerms,
-    PlantedFault::TxnCutApart,
-    PlantedFault::MissingSecondaryMayCome,
-    PlantedFault::ReadBeforeWritten,
-    PlantedFault::ReplacedLockRemembered,
-    PlantedFault::SafeBeforeApplied,
-    PlantedFault::StaleReadRaisesMaxTs,
-    PlantedFault::PdLeadsWithStalledDisk,
-    PlantedFault::MaxTsInvalidatedPerCore,
-    PlantedFault::HeartbeatsBehindData,
+pub const STORIES: [InjectedBug; 20] = [
+    InjectedBug::LeaseByOneClock,
+    InjectedBug::HardStateRecycled,
+    InjectedBug::SplitBeforeRecord,
+    InjectedBug::EngineBeforeRecord,
+    InjectedBug::EndWithoutFlush,
+    InjectedBug::EndKeepsData,
+    InjectedBug::ReplayPastEnd,
+    InjectedBug::NoRedo,
+    InjectedBug::GcDropsLive,
+    InjectedBug::MaxTsNotSynced,
+    InjectedBug::TxnAcrossTerms,
+    InjectedBug::TxnCutApart,
+    InjectedBug::MissingSecondaryMayCome,
+    InjectedBug::ReadBeforeWritten,
+    InjectedBug::ReplacedLockRemembered,
+    InjectedBug::SafeBeforeApplied,
+    InjectedBug::StaleReadRaisesMaxTs,
+    InjectedBug::PdLeadsWithStalledDisk,
+    InjectedBug::MaxTsInvalidatedPerCore,
+    InjectedBug::HeartbeatsBehindData,
 ];
 
 /// Events of one story that are cut short.
@@ -57,33 +57,33 @@ impl World {
     ///
     /// # Panics
     /// If the mistake was made, or has no story.
-    pub fn tell(mut self, mistake: PlantedFault) {
+    pub fn tell(mut self, mistake: InjectedBug) {
         self.replicas = 3;
         for node in &mut self.nodes {
             node.config.shard.region_max_keys = u64::MAX;
             node.config.shard.region_max_bytes = u64::MAX;
             // Larger ones are applied by helpers, which some stories have hang.
-            node.config.shard.entry_cut_bytes = if mistake == PlantedFault::TxnCutApart { 100 } else { 32 << 10 };
-            if mistake == PlantedFault::SafeBeforeApplied {
-                node.config.shard.resolve_every = SOON;
+            node.config.shard.entry_cut_bytes = if mistake == InjectedBug::TxnCutApart { 100 } else { 32 << 10 };
+            if mistake == InjectedBug::SafeBeforeApplied {
+                node.config.shard.advance_ts_interval = SOON;
             }
         }
         match mistake {
-            PlantedFault::LeaseByOneClock => self.suspend_a_leader(),
-            PlantedFault::HardStateRecycled => self.recycle_a_vote(),
-            PlantedFault::SplitBeforeRecord
-            | PlantedFault::EngineBeforeRecord
-            | PlantedFault::EndWithoutFlush
-            | PlantedFault::EndKeepsData
-            | PlantedFault::ReplayPastEnd
-            | PlantedFault::NoRedo => self.cut_events_short(),
-            PlantedFault::PdLeadsWithStalledDisk => self.stall_the_pd_leader(),
-            PlantedFault::HeartbeatsBehindData => self.write_over_narrow_links(),
+            InjectedBug::LeaseByOneClock => self.suspend_a_leader(),
+            InjectedBug::HardStateRecycled => self.recycle_a_vote(),
+            InjectedBug::SplitBeforeRecord
+            | InjectedBug::EngineBeforeRecord
+            | InjectedBug::EndWithoutFlush
+            | InjectedBug::EndKeepsData
+            | InjectedBug::ReplayPastEnd
+            | InjectedBug::NoRedo => self.cut_events_short(),
+            InjectedBug::PdLeadsWithStalledDisk => self.stall_the_pd_leader(),
+            InjectedBug::HeartbeatsBehindData => self.write_over_narrow_links(),
             _ => self.tell_of_transactions(mistake),
         }
     }
 
-    pub(super) fn have_engines(&self, change: impl Fn(TwinFaults) -> TwinFaults) {
+    pub(super) fn have_engines(&self, change: impl Fn(SimEngineFaults) -> SimEngineFaults) {
         self.nodes.iter().for_each(|node| node.twins.have(&change));
     }
 
@@ -116,7 +116,7 @@ impl World {
             }
             self.wait_until_whole();
             // They do it when they like: what is only in memory is lost, or all of it is there.
-            self.have_engines(|faults| TwinFaults { flush_one_in: 2, ..faults });
+            self.have_engines(|faults| SimEngineFaults { flush_one_in: 2, ..faults });
             let (order, at) = self.draw_event(&key);
             self.begin_event(&order, at);
             let disk = self.sim.disk(self.nodes[at].sim);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use executor::sim::SimDisk;
 use server::DiskConfig;
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 use super::pd_group::PD_ENDPOINTS;
 use super::watch;
@@ -141,8 +141,8 @@ impl World {
         for node in &mut self.nodes {
             node.config.shard.halts_on_divergence = false;
         }
-        let fault = if leads { PlantedFault::LeadOtherwise } else { PlantedFault::ApplyOtherwise };
-        self.nodes[WRONG].config.shard.planted = Some(fault);
+        let fault = if leads { InjectedBug::LeadOtherwise } else { InjectedBug::ApplyOtherwise };
+        self.nodes[WRONG].config.shard.injected_bug = Some(fault);
         let client = self.begin_story();
         let lead = self.hot_lead().unwrap_or_else(|| panic!("seed {}: nobody leads", self.seed));
         if leads != (lead.at == WRONG) {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{PeerId, Prng, RegionId, ShardId};
 use engine::Engine;
-use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use executor::sim::{Sim, SimNode};
 use executor::{Io, IoKind};
 use server::{EngineSource, Node, NodeConfig, run_core};
@@ -22,25 +22,25 @@ pub(super) struct TwinSource {
 
 #[derive(Default)]
 struct Twins {
-    disks: BTreeMap<ShardId, TwinDisk>,
-    open: Vec<TwinEngine>,
+    disks: BTreeMap<ShardId, SimEngineDisk>,
+    open: Vec<SimEngine>,
     lives: u64,
     seed: u64,
-    faults: TwinFaults,
+    faults: SimEngineFaults,
 }
 
 impl TwinSource {
     /// With `misses`, many reads are not answered from memory.
     pub(super) fn new(prng: &mut Prng, leaders: &Arc<Mutex<Leaders>>, misses: bool) -> TwinSource {
         let source = TwinSource { leaders: leaders.clone(), ..TwinSource::default() };
-        let faults = TwinFaults {
+        let faults = SimEngineFaults {
             // These close the shard, which ends the node: they are faults of their own.
             flush_fails_one_in: 0,
             background_error_one_in: 0,
-            ..TwinFaults::arbitrary(prng)
+            ..SimEngineFaults::arbitrary(prng)
         };
         let often = prng.range(2, 8);
-        let faults = if misses { TwinFaults { not_cached_one_in: often, ..faults } } else { faults };
+        let faults = if misses { SimEngineFaults { not_cached_one_in: often, ..faults } } else { faults };
         source.with(|twins| {
             twins.seed = prng.next_u64();
             twins.faults = faults;
@@ -55,12 +55,12 @@ impl TwinSource {
     /// Ends the engines as the end of their process does.
     pub(super) fn kill(&self) {
         let open = self.with(|twins| std::mem::take(&mut twins.open));
-        open.iter().for_each(TwinEngine::kill);
+        open.iter().for_each(SimEngine::kill);
     }
 
     /// From now on one write in so many finds that the engine has failed.
     pub(super) fn fail(&self, one_in: u64) {
-        self.have(&|faults| TwinFaults { background_error_one_in: one_in, ..faults });
+        self.have(&|faults| SimEngineFaults { background_error_one_in: one_in, ..faults });
     }
 
     /// With true, no flush has room.
@@ -69,20 +69,20 @@ impl TwinSource {
     }
 
     /// Changes what befalls the engines of the node's present life.
-    pub(super) fn have(&self, change: &dyn Fn(TwinFaults) -> TwinFaults) {
+    pub(super) fn have(&self, change: &dyn Fn(SimEngineFaults) -> SimEngineFaults) {
         let (engines, faults) = self.with(|twins| (twins.open.clone(), twins.faults));
         engines.iter().for_each(|engine| engine.set_faults(change(faults)));
     }
 
     /// Whether a durable value on any of the disks begins with `start`.
     pub(super) fn holds_value(&self, start: &[u8]) -> bool {
-        let disks: Vec<TwinDisk> = self.with(|twins| twins.disks.values().cloned().collect());
-        disks.iter().any(|disk| disk.holds_value(start))
+        let disks: Vec<SimEngineDisk> = self.with(|twins| twins.disks.values().cloned().collect());
+        disks.iter().any(|disk| disk.has_value_with_prefix(start))
     }
 
     /// The engines of the node's present life.
     pub(super) fn engines(&self) -> Vec<Engine> {
-        self.with(|twins| twins.open.iter().cloned().map(Engine::Twin).collect())
+        self.with(|twins| twins.open.iter().cloned().map(Engine::Sim).collect())
     }
 
     /// How many own this, the caller included.
@@ -105,13 +105,13 @@ impl EngineSource for TwinSource {
             twins.lives += 1;
             let seed = base::hash::fold(twins.seed, twins.lives);
             let disk = twins.disks.entry(shard).or_default();
-            let engine = TwinEngine::open(disk, seed, twins.faults).map_err(|error| error.to_string())?;
+            let engine = SimEngine::open(disk, seed, twins.faults).map_err(|error| error.to_string())?;
             twins.open.push(engine.clone());
             Ok(engine.into())
         })
     }
 
-    fn leads(&self, region: RegionId, peer: PeerId, term: u64) {
+    fn on_leader(&self, region: RegionId, peer: PeerId, term: u64) {
         self.leaders.lock().unwrap_or_else(PoisonError::into_inner).note(region, peer, term);
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use base::{PeerId, RegionId, StoreId};
 use engine::{Engine, data_range};
 use proto::metapb;
-use shard::{StoredPair, StoredPeer, living_data, stored_peers};
+use shard::{StoredPair, StoredPeer, live_data, stored_peers};
 
 use super::world::Member;
 
@@ -137,7 +137,7 @@ impl NodeView {
                 places[at + 1..].iter().take_while(|b| a.end_key.is_empty() || b.peer.region.start_key < a.end_key);
             for second in later {
                 let b = &second.peer.region;
-                let is_move = a.id == b.id && first.peer.move_number != second.peer.move_number;
+                let is_move = a.id == b.id && first.peer.migration_number != second.peer.migration_number;
                 if !is_move && base::keys::overlaps(&a.start_key, &a.end_key, &b.start_key, &b.end_key) {
                     return Err(format!("store {} has peers of {} and {}", self.store, describe(a), describe(b)));
                 }
@@ -169,14 +169,14 @@ pub(super) fn compare(nodes: &[NodeView]) -> Result<(u64, u64), String> {
     }
     check_cover(&regions)?;
     let engines = || nodes.iter().flat_map(|node| &node.engines);
-    let safe_point = engines().map(|engine| engine.garbage().safe_point()).max().unwrap_or(0);
+    let safe_point = engines().map(|engine| engine.gc_context().safe_point()).max().unwrap_or(0);
     let mut pairs = 0;
     for places in regions.values() {
         pairs += compare_region(places, safe_point)?;
     }
     let mut held = 0;
     for engine in engines() {
-        held += living_data(engine, base::keys::DATA_MIN, base::keys::DATA_MAX, safe_point)?.len();
+        held += live_data(engine, base::keys::DATA_MIN, base::keys::DATA_MAX, safe_point)?.len();
     }
     if held != pairs {
         let outside = nodes.iter().map(|node| outside(node, safe_point)).collect::<Result<Vec<_>, _>>()?.concat();
@@ -195,7 +195,7 @@ fn outside(node: &NodeView, safe_point: u64) -> Result<String, String> {
                 .map(|region| data_range(&region.start_key, &region.end_key))
                 .any(|(start, end)| key >= &start[..] && key < &end[..])
         };
-        let all = living_data(engine, base::keys::DATA_MIN, base::keys::DATA_MAX, safe_point)?;
+        let all = live_data(engine, base::keys::DATA_MIN, base::keys::DATA_MAX, safe_point)?;
         let mut strange = all.iter().filter(|(_, key, _)| !is_inside(key));
         if let Some((cf, key, value)) = strange.next() {
             let (store, more, bytes) = (node.store, strange.count(), value.len());
@@ -227,7 +227,7 @@ fn compare_region(places: &[Place<'_>], safe_point: u64) -> Result<usize, String
         return Err(format!("{} has {} members and {} peers", describe(region), region.peers.len(), places.len()));
     }
     let (start, end) = data_range(&region.start_key, &region.end_key);
-    let expected = living_data(first.engine, &start, &end, safe_point)?;
+    let expected = live_data(first.engine, &start, &end, safe_point)?;
     for place in &places[1..] {
         if place.peer.region != *region {
             return Err(format!("{} is {} on store {}", describe(region), describe(&place.peer.region), place.store));
@@ -241,7 +241,7 @@ fn compare_region(places: &[Place<'_>], safe_point: u64) -> Result<usize, String
                 place.store
             ));
         }
-        let held = living_data(place.engine, &start, &end, safe_point)?;
+        let held = live_data(place.engine, &start, &end, safe_point)?;
         if held != expected {
             let key = first_difference(&expected, &held);
             return Err(format!("{} differs on stores {} and {}: {key}", describe(region), first.store, place.store));

@@ -13,9 +13,9 @@ use base::{Instant, Prng, RegionId, StoreId};
 use executor::sim::{Link, Sim, SimConfig, SimNode};
 use executor::{Io, IoKind};
 use pd_client::PdOptions;
-use server::{DiskConfig, MAILBOX_LETTERS, Node, NodeConfig, NodeReady, run_core};
-use shard::spread::SpreadConfig;
-use shard::{ApiMode, LineFaults, PlantedFault, ShardConfig, SnapshotConfig};
+use server::{DEFAULT_MAILBOX_CAPACITY, DiskConfig, Node, NodeConfig, NodeReady, run_core};
+use shard::spread::BalanceConfig;
+use shard::{ApiMode, InjectedBug, MessageFaults, ShardConfig, SnapshotConfig};
 
 use super::durable::{Disks, NodeDisks};
 use super::hot::{self, Habit};
@@ -103,27 +103,27 @@ impl World {
         let misses = plan.focus == Focus::Leaders;
         let twins = TwinSource::new(&mut prng, &leaders, misses);
         let mut config = node_config(&mut prng);
-        config.shard.line_faults = config.shard.line_faults.filter(|_| !is_quiet);
+        config.shard.message_faults = config.shard.message_faults.filter(|_| !is_quiet);
         if plan.focus == Focus::Leaders {
-            config.shard.line_faults = config.shard.line_faults.map(|_| LATE);
+            config.shard.message_faults = config.shard.message_faults.map(|_| LATE);
             // Entries are applied beside the turn if they are larger: a leader whose helpers hang would stand still.
             config.shard.entry_cut_bytes = 32 << 10;
         }
         if !is_quiet {
             odd_timing(&mut config, plan.focus, &mut prng);
             config.snapshots = odd_snapshots(seed);
-            config.shard.row_bytes = odd_rows(seed);
-            config.shard.copy_ahead_bytes = odd_moves(seed);
+            config.shard.row_cache_bytes = odd_rows(seed);
+            config.shard.precopy_bytes = odd_moves(seed);
             config.shard.replay_batch_bytes = odd_replay(seed);
-            config.mailbox_letters = odd_mail(seed);
+            config.mailbox_capacity = odd_mail(seed);
             config.pd_options = odd_pd_options(seed);
         }
         // A round raises `max_ts`, which would hide the mistakes that calm stories are about.
-        config.shard.resolve_every = if is_quiet { Duration::ZERO } else { odd_rounds(seed, plan.txn) };
+        config.shard.advance_ts_interval = if is_quiet { Duration::ZERO } else { odd_rounds(seed, plan.txn) };
         if plan.only == Some(Fault::RestartBehindCut) {
             // A start takes the same time whatever the ticks are: longer ones leave a lease the time to outlive it. Messages
             // that come late let the moment pass.
-            config.shard.line_faults = None;
+            config.shard.message_faults = None;
             config.shard.tick = Duration::from_millis(150);
             config.shard.raft.election_ticks = 12;
         }
@@ -133,18 +133,18 @@ impl World {
             _ => None,
         };
         if let Some(by) = collects {
-            config.shard.gc.poll = Duration::from_millis(500);
-            config.shard.gc.life = if by == RaisedBy::Nodes { BEHIND } else { Duration::ZERO };
+            config.shard.gc.poll_interval = Duration::from_millis(500);
+            config.shard.gc.life_time = if by == RaisedBy::Nodes { BEHIND } else { Duration::ZERO };
         }
         config.shard.raft.halts_on_loss = true;
-        config.shard.leader_missing = Duration::from_millis(prng.range(2000, 20_000));
-        config.shard.planted = plan.planted;
+        config.shard.leader_missing_timeout = Duration::from_millis(prng.range(2000, 20_000));
+        config.shard.injected_bug = plan.planted;
         config.shard.merges = plan.merges;
         if !is_quiet && prng.one_in(2) {
-            config.spread = odd_spread(&mut prng);
+            config.balance = odd_spread(&mut prng);
         }
-        config.log.planted_no_sync = plan.planted == Some(PlantedFault::NoSync);
-        config.log.planted_forget_states = plan.planted == Some(PlantedFault::HardStateRecycled);
+        config.log.injected_no_sync = plan.planted == Some(InjectedBug::NoSync);
+        config.log.injected_lost_hard_states = plan.planted == Some(InjectedBug::HardStateRecycled);
         let mut nodes = vec![Member { sim: node, twins, config: config.clone(), serves: Arc::default() }];
         for number in 1..plan.nodes {
             let ip = IpAddr::V4(Ipv4Addr::new(10, 0, 1, number as u8));
@@ -606,12 +606,12 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         status_listen: SocketAddr::new(NODE_IP, 20180),
         pd: Vec::new(),
         pd_options: PdOptions::default(),
-        joins: false,
+        join_only: false,
         data_dir: PathBuf::from("/node"),
         // A reserve file takes memory here: the stories about full disks ask for it.
         disk: DiskConfig { reserve_bytes: Some(0), ..DiskConfig::default() },
         cores: 1,
-        mailbox_letters: MAILBOX_LETTERS,
+        mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
         api: ApiMode::V1,
         labels: Vec::new(),
         shard: ShardConfig {
@@ -628,7 +628,7 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
             flush_age: Duration::from_millis(prng.range(500, 60_000)),
             entry_cut_bytes: prng.range(100, 4096) as usize,
             halts_on_divergence: true,
-            line_faults: line_faults(prng),
+            message_faults: line_faults(prng),
             ..Default::default()
         },
         snapshots: SnapshotConfig::default(),
@@ -643,7 +643,7 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         store_heartbeat: Duration::from_secs(10),
         config_json: "{}".into(),
         memory_budget: Default::default(),
-        spread: Default::default(),
+        balance: Default::default(),
         seed: 0,
     }
 }
@@ -694,7 +694,7 @@ fn odd_rounds(seed: u64, txn: bool) -> Duration {
 
 /// Mailboxes that are often full, now and then, or never. Drawn apart, too.
 fn odd_mail(seed: u64) -> usize {
-    [2, 20, MAILBOX_LETTERS][Prng::new(base::hash::fold(seed, 0x3A11)).below(3) as usize]
+    [2, 20, DEFAULT_MAILBOX_CAPACITY][Prng::new(base::hash::fold(seed, 0x3A11)).below(3) as usize]
 }
 
 /// PD's members are refreshed often, so that an operator need not wait long between two changes. Drawn apart, too.
@@ -704,24 +704,24 @@ fn odd_pd_options(seed: u64) -> PdOptions {
 }
 
 /// Regions that change their cores often.
-fn odd_spread(prng: &mut Prng) -> SpreadConfig {
-    SpreadConfig {
-        beat: Duration::from_millis(prng.range(100, 2000)),
-        beats: prng.range(1, 4) as u32,
-        above_percent: prng.range(101, 140),
-        work_min: prng.range(1, 100),
-        rest: Duration::from_millis(prng.range(500, 20_000)),
+fn odd_spread(prng: &mut Prng) -> BalanceConfig {
+    BalanceConfig {
+        interval: Duration::from_millis(prng.range(100, 2000)),
+        rounds: prng.range(1, 4) as u32,
+        overload_percent: prng.range(101, 140),
+        load_min: prng.range(1, 100),
+        cooldown: Duration::from_millis(prng.range(500, 20_000)),
     }
 }
 
 /// Messages that come late: what they say may not be true any more.
-const LATE: LineFaults =
-    LineFaults { lose_one_in: 100, duplicate_one_in: 100, delay_one_in: 3, delay_max: Duration::from_millis(1500) };
+const LATE: MessageFaults =
+    MessageFaults { lose_one_in: 100, duplicate_one_in: 100, delay_one_in: 3, delay_max: Duration::from_millis(1500) };
 
 /// In half of the runs raft messages are lost, doubled and late, more than connections that break make them.
-fn line_faults(prng: &mut Prng) -> Option<LineFaults> {
+fn line_faults(prng: &mut Prng) -> Option<MessageFaults> {
     let mut rate = || [0, 10, 100, 1000][prng.below(4) as usize];
     let (lose_one_in, duplicate_one_in, delay_one_in) = (rate(), rate(), rate());
     let delay_max = Duration::from_millis(prng.range(1, 2000));
-    prng.one_in(2).then_some(LineFaults { lose_one_in, duplicate_one_in, delay_one_in, delay_max })
+    prng.one_in(2).then_some(MessageFaults { lose_one_in, duplicate_one_in, delay_one_in, delay_max })
 }

@@ -13,7 +13,7 @@ use executor::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use executor::sim::{Sim, SimConfig, SimNode};
 use proto::pdpb;
 use proto::rpc::CallContext;
-use server::{MAILBOX_LETTERS, NodeConfig};
+use server::{DEFAULT_MAILBOX_CAPACITY, NodeConfig};
 use shard::{ApiMode, ShardConfig};
 
 const PD: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 2379);
@@ -153,11 +153,11 @@ fn config(cores: usize) -> NodeConfig {
         status_listen: STATUS,
         pd: vec![PD.to_string()],
         pd_options: Default::default(),
-        joins: false,
+        join_only: false,
         data_dir: PathBuf::from("/node"),
         disk: Default::default(),
         cores,
-        mailbox_letters: MAILBOX_LETTERS,
+        mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
         api: ApiMode::V1,
         labels: Vec::new(),
         shard: ShardConfig::default(),
@@ -172,7 +172,7 @@ fn config(cores: usize) -> NodeConfig {
         store_heartbeat: HOUR,
         config_json: "{}".into(),
         memory_budget: Default::default(),
-        spread: Default::default(),
+        balance: Default::default(),
         seed: 1,
     }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use basalt_tests::sim::{Fault, Focus, Plan, Report, STORIES, World, planted, run};
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 /// Seeds that found a bug once; each line says which.
 const REGRESSIONS: [u64; 3] = [
@@ -229,7 +229,7 @@ const TRIES: usize = 24;
 /// Each mistake that can be planted is found by few seeds; `sim --planted --count 20` counts for all in how many.
 #[test]
 fn mistakes_that_are_planted_are_found() {
-    for fault in PlantedFault::ALL {
+    for fault in InjectedBug::ALL {
         let finds = planted::finder(fault, None);
         let first = (1..).take(TRIES).find(|seed| finds(*seed));
         let first = first.unwrap_or_else(|| panic!("no seed of {TRIES} finds {fault:?}"));

@@ -13,8 +13,7 @@ pub(crate) struct Steps {
     crash_before: u64,
     /// One in this many engine writes is accompanied by a flush. 0 means never.
     flush_one_in: u64,
-    //RENAME whims prng
-    whims: Mutex<Prng>,
+    prng: Mutex<Prng>,
     /// Callbacks that drop the engines.
     closers: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
 }
@@ -27,7 +26,7 @@ impl Steps {
             disk: AtomicU64::new(0),
             crash_before,
             flush_one_in,
-            whims: Mutex::new(Prng::new(seed)),
+            prng: Mutex::new(Prng::new(seed)),
             closers: Mutex::default(),
         })
     }
@@ -38,26 +37,23 @@ impl Steps {
     }
 
     /// Returns whether the run has reached its crash point.
-    //RENAME over has_crashed
-    pub(crate) fn over(&self) -> bool {
+    pub(crate) fn has_crashed(&self) -> bool {
         self.count() >= self.crash_before
     }
 
     /// Drops the engines as a process exit would, even if handles to them remain.
-    //RENAME end drop_engines
-    pub(crate) fn end(&self) {
+    pub(crate) fn drop_engines(&self) {
         let closers = std::mem::take(&mut *self.closers.lock().expect("no closer panics"));
         closers.into_iter().for_each(|close| close());
     }
 
     /// Records the number of disk writes and syncs in this run so far.
-    //RENAME note_disk set_disk_steps
-    pub(crate) fn note_disk(&self, steps: u64) {
+    pub(crate) fn set_disk_steps(&self, steps: u64) {
         self.disk.store(steps, Ordering::Relaxed);
     }
 
     fn step(&self) -> Result<(), EngineError> {
-        if self.over() {
+        if self.has_crashed() {
             return Err(EngineError::Closed);
         }
         self.engine.fetch_add(1, Ordering::Relaxed);
@@ -65,28 +61,26 @@ impl Steps {
     }
 
     /// Returns whether to flush along with the next write, and whether to flush before it.
-    //RENAME flushes draw_flush
-    fn flushes(&self) -> (bool, bool) {
-        let mut prng = self.whims.lock().expect("no call panics while it holds the PRNG");
+    fn draw_flush(&self) -> (bool, bool) {
+        let mut prng = self.prng.lock().expect("no call panics while it holds the PRNG");
         (prng.one_in(self.flush_one_in), prng.one_in(2))
     }
 }
 
 /// An engine hook that counts durable steps and fails them from the crash point on.
-//RENAME Killable CrashHook
-pub(crate) struct Killable {
+pub(crate) struct CrashHook {
     inner: Arc<Mutex<Option<Engine>>>,
     steps: Arc<Steps>,
 }
 
-impl Killable {
+impl CrashHook {
     /// Wraps `engine` in a hook that counts its steps in `steps`.
     pub(crate) fn wrap(engine: Engine, steps: Arc<Steps>) -> Engine {
         let inner = Arc::new(Mutex::new(Some(engine)));
         let slot = inner.clone();
         let close = move || drop(slot.lock().expect("no call panics while it holds the engine").take());
         steps.closers.lock().expect("no closer panics").push(Box::new(close));
-        Engine::Hooked(Arc::new(Killable { inner, steps }))
+        Engine::Hooked(Arc::new(CrashHook { inner, steps }))
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -95,14 +89,14 @@ impl Killable {
     }
 }
 
-impl EngineHook for Killable {
+impl EngineHook for CrashHook {
     fn engine(&self) -> Engine {
         let inner = self.inner.lock().expect("no call panics while it holds the engine");
         inner.clone().expect("nothing runs after the process is killed")
     }
 
     fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
-        let (flush, before) = self.steps.flushes();
+        let (flush, before) = self.steps.draw_flush();
         if flush && before {
             self.flush()?;
         }

@@ -37,14 +37,12 @@ async fn write(node: &RunningNode<SimBackend>, number: usize) -> Result<(), Regi
     node.shard(0).write(&context, vec![change], true, None).await.map(drop)
 }
 
-//RENAME holds has_key
-fn holds(node: &RunningNode<SimBackend>, number: usize) -> bool {
+fn has_key(node: &RunningNode<SimBackend>, number: usize) -> bool {
     let found = node.shard(0).engine.get(Cf::Default, &base::keys::data_key(&key(number)), Tier::Disk);
     found.is_ok_and(|value| value.is_some())
 }
 
-//RENAME pass run_ticks
-async fn pass(node: &RunningNode<SimBackend>) {
+async fn run_ticks(node: &RunningNode<SimBackend>) {
     for _ in 0..TICKS {
         node.host.shards().iter().for_each(|shard| shard.tick());
         executor::sleep(TICK).await;
@@ -52,11 +50,10 @@ async fn pass(node: &RunningNode<SimBackend>) {
 }
 
 /// Fills the disk. Writes succeed until the log reaches its replay cap and are then rejected. The region keeps serving.
-//RENAME fills fill_disk
-pub(crate) async fn fills(node: RunningNode<SimBackend>) -> Result<(), String> {
+pub(crate) async fn fill_disk(node: RunningNode<SimBackend>) -> Result<(), String> {
     let shard = node.shard(0);
     shard.create(region()).await.map_err(|error| error.to_string())?;
-    node.serve().await?;
+    node.wait_until_serving().await?;
     node.shared.backend.set_full(true);
     node.host.node.disk.set(DiskUsage::Exhausted);
     let mut written = 0;
@@ -71,29 +68,28 @@ pub(crate) async fn fills(node: RunningNode<SimBackend>) -> Result<(), String> {
     if rejection != (RegionError::DiskFull { stores: vec![STORE] }) || bytes < cap / 2 || bytes > 2 * cap {
         return Err(format!("{rejection} after {bytes} bytes"));
     }
-    pass(&node).await;
-    node.serve().await?;
+    run_ticks(&node).await;
+    node.wait_until_serving().await?;
     let refused = shard.metrics.flushes_refused_total.get();
-    if refused < 2 || !(0..written).all(|number| holds(&node, number)) {
+    if refused < 2 || !(0..written).all(|number| has_key(&node, number)) {
         return Err(format!("expected at least 2 failed flushes (got {refused}) and all {written} writes"));
     }
     Ok(())
 }
 
 /// Restarts on the full disk. The shard resumes flushing by itself once space is free.
-//RENAME empties free_disk
-pub(crate) async fn empties(node: RunningNode<SimBackend>) -> Result<(), String> {
-    node.serve().await?;
+pub(crate) async fn free_disk(node: RunningNode<SimBackend>) -> Result<(), String> {
+    node.wait_until_serving().await?;
     let shard = node.shard(0);
     let flushing = shard.clone();
     let flush = executor::spawn_local(Class::Background, async move { flushing.flush().await });
-    pass(&node).await;
-    node.serve().await?;
-    if flush.is_done() || !holds(&node, 0) {
+    run_ticks(&node).await;
+    node.wait_until_serving().await?;
+    if flush.is_done() || !has_key(&node, 0) {
         return Err("a flush succeeded on a full disk, or replay lost a write".into());
     }
     node.shared.backend.set_full(false);
-    pass(&node).await;
+    run_ticks(&node).await;
     if !flush.is_done() {
         return Err("the flush did not finish after space was freed".into());
     }

@@ -11,9 +11,9 @@ use prost::Message as _;
 use proto::{metapb, raft_serverpb};
 use raftstore::command::{CfName, Header, WriteOp, encode_write};
 use raftstore::eraftpb::{Entry, Message, MessageType};
-use shard::directory::MoveTicket;
-use shard::records::{ApplyingRecord, HomeRecord};
-use shard::{AbsentVote, MoveError, moves, note_vote, reply};
+use shard::directory::MigrationTicket;
+use shard::records::{ApplyingRecord, PeerRecord};
+use shard::{MigrationError, UninitializedVote, moves, record_vote, reply};
 
 use super::harness::{Backend, RunningNode, STORE};
 
@@ -38,13 +38,11 @@ fn region() -> metapb::Region {
     }
 }
 
-//RENAME letter from_leader
-fn letter(message: Message) -> Box<raft_serverpb::RaftMessage> {
-    letter_from(LEADER, TERM, message)
+fn from_leader(message: Message) -> Box<raft_serverpb::RaftMessage> {
+    raft_message(LEADER, TERM, message)
 }
 
-//RENAME letter_from raft_message
-fn letter_from(from: u64, term: u64, message: Message) -> Box<raft_serverpb::RaftMessage> {
+fn raft_message(from: u64, term: u64, message: Message) -> Box<raft_serverpb::RaftMessage> {
     let region = region();
     let message = Message { from, to: OWN.0, term, ..message };
     Box::new(raft_serverpb::RaftMessage {
@@ -58,7 +56,7 @@ fn letter_from(from: u64, term: u64, message: Message) -> Box<raft_serverpb::Raf
 }
 
 fn snapshot(index: u64, term: u64) -> ApplyingRecord {
-    let home = HomeRecord {
+    let home = PeerRecord {
         region: Some(region()),
         peer_id: OWN.0,
         term,
@@ -66,12 +64,11 @@ fn snapshot(index: u64, term: u64) -> ApplyingRecord {
         applied_term: term,
         ..Default::default()
     };
-    ApplyingRecord { home: Some(home), ..Default::default() }
+    ApplyingRecord { peer: Some(home), ..Default::default() }
 }
 
 /// Waits until the peer has applied up to `index`.
-//RENAME applies wait_applied
-async fn applies<S: Backend>(node: &RunningNode<S>, index: u64) -> Result<(), String> {
+async fn wait_applied<S: Backend>(node: &RunningNode<S>, index: u64) -> Result<(), String> {
     let started = executor::now();
     loop {
         let regions = node.shard(0).describe(base::CoreId(0)).regions;
@@ -88,12 +85,14 @@ async fn applies<S: Backend>(node: &RunningNode<S>, index: u64) -> Result<(), St
 
 /// Initializes the peer from a snapshot, appends entries, and installs a snapshot that ends amid them. The snapshot
 /// arrives in the same turn as the entries or, with `is_late`, after they are durable.
-//RENAME gets_a_snapshot install_snapshot_amid_entries
-pub(crate) async fn gets_a_snapshot<S: Backend>(node: RunningNode<S>, is_late: bool) -> Result<(), String> {
+pub(crate) async fn install_snapshot_amid_entries<S: Backend>(
+    node: RunningNode<S>,
+    is_late: bool,
+) -> Result<(), String> {
     let shard = node.shard(0);
     shard.ingest(snapshot(FIRST, TERM - 1)).await.map_err(|error| error.to_string())?;
-    applies(&node, FIRST).await?;
-    shard.push_raft(letter(Message {
+    wait_applied(&node, FIRST).await?;
+    shard.push_raft(from_leader(Message {
         msg_type: MessageType::MsgAppend as i32,
         index: FIRST,
         log_term: TERM - 1,
@@ -102,42 +101,38 @@ pub(crate) async fn gets_a_snapshot<S: Backend>(node: RunningNode<S>, is_late: b
         ..Message::default()
     }));
     if is_late {
-        applies(&node, FIRST + 1).await?;
+        wait_applied(&node, FIRST + 1).await?;
     }
     shard.ingest(snapshot(MIDDLE, TERM)).await.map_err(|error| error.to_string())?;
-    applies(&node, MIDDLE).await
+    wait_applied(&node, MIDDLE).await
 }
 
 /// After a restart, the leader commits all acknowledged entries, and the follower must apply them.
-//RENAME goes_on commit_acknowledged_entries
-pub(crate) async fn goes_on<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
-    applies(&node, MIDDLE).await?;
+pub(crate) async fn commit_acknowledged_entries<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+    wait_applied(&node, MIDDLE).await?;
     let heartbeat = Message { msg_type: MessageType::MsgHeartbeat as i32, commit: LAST, ..Message::default() };
-    node.shard(0).push_raft(letter(heartbeat));
-    applies(&node, LAST).await
+    node.shard(0).push_raft(from_leader(heartbeat));
+    wait_applied(&node, LAST).await
 }
 
 /// The delay of each blocking call while the engine is slow, and the longest that a follower may take to respond.
-//RENAME CALL BLOCKING_DELAY
-pub(crate) const CALL: Duration = Duration::from_secs(2);
-//RENAME SILENCE_MAX RESPONSE_TIME_MAX
-const SILENCE_MAX: Duration = Duration::from_millis(500);
+pub(crate) const BLOCKING_DELAY: Duration = Duration::from_secs(2);
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Ingests an adjacent region's SST, which takes several engine calls. Meanwhile the follower must acknowledge appends,
 /// and it must eventually apply the committed ones.
-//RENAME answers_while_files_come_in respond_during_ingest
-pub(crate) async fn answers_while_files_come_in<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+pub(crate) async fn respond_during_ingest<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
     let shard = node.shard(0);
     shard.ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
-    applies(&node, FIRST).await?;
+    wait_applied(&node, FIRST).await?;
     let name = format!("neighbour.{}", Cf::Default.name());
     let (engine, path) = (shard.engine.clone(), shard.snap_dir.join(&name));
     let entries = vec![(Bytes::from(base::keys::data_key(b"n")), Bytes::from_static(b"value"))];
-    let built = executor::blocking(Class::Background, move || engine.build_table(Cf::Default, &path, entries)).await;
+    let built = executor::blocking(Class::Background, move || engine.build_sst(Cf::Default, &path, entries)).await;
     built.map_err(|error| error.to_string())?;
     let mut record = snapshot(FIRST, TERM);
     record.files.push(name);
-    if let Some(neighbour) = record.home.as_mut().and_then(|home| home.region.as_mut()) {
+    if let Some(neighbour) = record.peer.as_mut().and_then(|home| home.region.as_mut()) {
         (neighbour.id, neighbour.start_key, neighbour.end_key) = (REGION.0 + 1, "m".into(), Bytes::new());
     }
     let ingesting = shard.clone();
@@ -146,7 +141,7 @@ pub(crate) async fn answers_while_files_come_in<S: Backend>(node: RunningNode<S>
     let (started, mut index, mut longest) = (executor::now(), FIRST, Duration::ZERO);
     while !ingest.is_done() {
         let (appended_at, sent) = (executor::now(), shard.metrics.raft_sent_total.get());
-        shard.push_raft(letter(Message {
+        shard.push_raft(from_leader(Message {
             msg_type: MessageType::MsgAppend as i32,
             index,
             log_term: TERM,
@@ -163,73 +158,69 @@ pub(crate) async fn answers_while_files_come_in<S: Backend>(node: RunningNode<S>
     }
     ingest.await.map_err(|error| error.to_string())?;
     let took = executor::now().since(started);
-    if took < 3 * CALL || longest > SILENCE_MAX {
+    if took < 3 * BLOCKING_DELAY || longest > RESPONSE_TIME_MAX {
         return Err(format!("the follower was silent for {longest:?} of {took:?}"));
     }
-    applies(&node, index - 1).await
+    wait_applied(&node, index - 1).await
 }
 
 /// The term in which the uninitialized peer votes, and its candidate.
-//RENAME VOTED VOTE_TERM
-const VOTED: u64 = TERM + 3;
+const VOTE_TERM: u64 = TERM + 3;
 const CANDIDATE: PeerId = PeerId(73);
 
 /// Returns whether the node grants a vote on behalf of the uninitialized peer.
-//RENAME votes request_vote
-async fn votes<S: Backend>(node: &RunningNode<S>, term: u64, candidate: PeerId) -> bool {
+async fn request_vote<S: Backend>(node: &RunningNode<S>, term: u64, candidate: PeerId) -> bool {
     let (reply, response) = reply();
-    note_vote(&node.host, AbsentVote { region: REGION, peer: OWN, term, candidate }, reply);
+    record_vote(&node.host, UninitializedVote { region: REGION, peer: OWN, term, candidate }, reply);
     response.wait().await == Some(true)
 }
 
 /// An uninitialized peer votes for only one candidate per term.
-//RENAME votes_before_it_is_here vote_while_uninitialized
-pub(crate) async fn votes_before_it_is_here<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+pub(crate) async fn vote_while_uninitialized<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
     let granted = [
-        votes(&node, VOTED, CANDIDATE).await,
-        votes(&node, VOTED, CANDIDATE).await,
-        votes(&node, VOTED, PeerId(LEADER)).await,
-        votes(&node, VOTED - 1, PeerId(LEADER)).await,
+        request_vote(&node, VOTE_TERM, CANDIDATE).await,
+        request_vote(&node, VOTE_TERM, CANDIDATE).await,
+        request_vote(&node, VOTE_TERM, PeerId(LEADER)).await,
+        request_vote(&node, VOTE_TERM - 1, PeerId(LEADER)).await,
     ];
     if granted == [true, true, false, false] { Ok(()) } else { Err(format!("{granted:?}")) }
 }
 
 /// After a restart, a snapshot from an older term initializes the peer. The peer must keep its earlier vote.
-//RENAME comes_with_its_vote keep_vote_after_initialization
-pub(crate) async fn comes_with_its_vote<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
-    if votes(&node, VOTED, PeerId(LEADER)).await {
+pub(crate) async fn keep_vote_after_initialization<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+    if request_vote(&node, VOTE_TERM, PeerId(LEADER)).await {
         return Err("the peer voted twice in a term".into());
     }
     node.shard(1).ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
     let state = node.shard(1).hard_state(REGION).map(|state| (state.term, PeerId(state.vote)));
-    if state != Some((VOTED, CANDIDATE)) {
+    if state != Some((VOTE_TERM, CANDIDATE)) {
         return Err(format!("the peer was initialized with {state:?}"));
     }
-    if votes(&node, VOTED + 1, PeerId(LEADER)).await {
+    if request_vote(&node, VOTE_TERM + 1, PeerId(LEADER)).await {
         return Err("the node voted on behalf of an initialized peer".into());
     }
     Ok(())
 }
 
 /// Starts migrating the peer from shard 0 to shard 1, even if its region has no leader.
-//RENAME moving start_migration
-fn moving<S: Backend>(node: &RunningNode<S>) -> Task<Result<(), MoveError>> {
-    let (host, ticket) =
-        (node.host.clone(), MoveTicket { region: REGION, source: ShardId(0), target: ShardId(1), move_number: 1 });
-    executor::spawn_local(Class::Background, async move { moves::move_away(&host, &ticket, true).await })
+fn start_migration<S: Backend>(node: &RunningNode<S>) -> Task<Result<(), MigrationError>> {
+    let (host, ticket) = (
+        node.host.clone(),
+        MigrationTicket { region: REGION, source: ShardId(0), target: ShardId(1), migration_number: 1 },
+    );
+    executor::spawn_local(Class::Background, async move { moves::migrate(&host, &ticket, true).await })
 }
 
 /// Appends an entry during a migration, after the pre-copy has reached the target shard. The entry must not be lost.
-//RENAME follows_while_it_is_copied append_during_precopy
-pub(crate) async fn follows_while_it_is_copied<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
+pub(crate) async fn append_during_precopy<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
     let old = raft_serverpb::KeyValue {
         key: [&[Cf::Default.index() as u8][..], &base::keys::data_key(b"kept")].concat().into(),
         value: "1".into(),
     };
     let data = ApplyingRecord { pairs: vec![old], ..snapshot(FIRST, TERM - 1) };
     node.shard(0).ingest(data).await.map_err(|error| error.to_string())?;
-    applies(&node, FIRST).await?;
-    let migration = moving(&node);
+    wait_applied(&node, FIRST).await?;
+    let migration = start_migration(&node);
     let is_copied = || {
         let copy = node.shard(1).engine.snapshot().get(Cf::Default, &base::keys::data_key(b"kept"), Tier::Disk);
         copy.is_ok_and(|value| value.is_some())
@@ -248,7 +239,7 @@ pub(crate) async fn follows_while_it_is_copied<S: Backend>(node: RunningNode<S>)
     };
     let new = WriteOp::Put { cf: CfName::Default, key: "late", value: "2" };
     let data = encode_write(&header, &[new]);
-    node.shard(0).push_raft(letter(Message {
+    node.shard(0).push_raft(from_leader(Message {
         msg_type: MessageType::MsgAppend as i32,
         index: FIRST,
         log_term: TERM - 1,
@@ -257,7 +248,7 @@ pub(crate) async fn follows_while_it_is_copied<S: Backend>(node: RunningNode<S>)
         ..Message::default()
     }));
     migration.await.map_err(|error| error.to_string())?;
-    let found = node.found()?;
+    let found = node.regions()?;
     let region = found.get(&REGION.0).ok_or("the region is gone")?;
     let data: Vec<_> = region.data[Cf::Default.index()].keys().map(|key| key.escape_ascii().to_string()).collect();
     if region.shard != 1 || data != ["kept", "late"] {
@@ -272,18 +263,17 @@ const ELECTION: Duration = Duration::from_millis(600);
 
 /// Migrates the peer `silence` after the leader's last heartbeat, then requests its vote. The peer must not vote before
 /// the lease expires, nor later than without the migration. Its new shard is not being ticked yet.
-//RENAME keeps_its_word_when_it_moves respect_lease_after_migration
-pub(crate) async fn keeps_its_word_when_it_moves<S: Backend>(
+pub(crate) async fn respect_lease_after_migration<S: Backend>(
     node: RunningNode<S>,
     silence: Duration,
 ) -> Result<(), String> {
     node.shard(0).ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
-    applies(&node, FIRST).await?;
+    wait_applied(&node, FIRST).await?;
     let last_heartbeat = executor::now();
     let heartbeat = Message { msg_type: MessageType::MsgHeartbeat as i32, commit: FIRST, ..Message::default() };
-    node.shard(0).push_raft(letter(heartbeat));
+    node.shard(0).push_raft(from_leader(heartbeat));
     executor::sleep(silence).await;
-    moving(&node).await.map_err(|error| error.to_string())?;
+    start_migration(&node).await.map_err(|error| error.to_string())?;
     let latest = executor::now().since(last_heartbeat).max(ELECTION) + Duration::from_millis(100);
     loop {
         let vote_request = Message {
@@ -292,7 +282,7 @@ pub(crate) async fn keeps_its_word_when_it_moves<S: Backend>(
             log_term: TERM,
             ..Message::default()
         };
-        node.shard(1).push_raft(letter_from(CANDIDATE.0, VOTED, vote_request));
+        node.shard(1).push_raft(raft_message(CANDIDATE.0, VOTE_TERM, vote_request));
         executor::sleep(Duration::from_millis(10)).await;
         let (vote, since) =
             (node.shard(1).hard_state(REGION).map(|state| state.vote), executor::now().since(last_heartbeat));

@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use base::{CoreId, Prng, RegionId, ShardId, StoreId};
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use engine::sim::{TwinDisk, TwinEngine, TwinFaults};
+use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use engine::{Engine, Tier};
 use executor::LogSync;
 use executor::sim::{Sim, SimConfig, SimNode};
 use mvcc::Cf;
 use proto::kvrpcpb;
 use raftlog::LogConfig;
-use shard::directory::{Claim, Directory, bury};
+use shard::directory::{Claim, RegionMap, merge_tombstones};
 use shard::{
-    Acceptance, Control, CoreHost, CoreMail, CoreOutlet, Lines, Opened, PlantedFault, Shard, ShardConfig, examine,
-    moves, open,
+    Acceptance, Control, CoreHost, CoreMessage, CoreOutlet, InjectedBug, Opened, RaftClient, Shard, ShardConfig,
+    inspect_corruption, moves, open,
 };
 
-use super::crash_points::{Killable, Steps};
+use super::crash_points::{CrashHook, Steps};
 use super::model::{Model, Region};
 
 pub(crate) const STORE: StoreId = StoreId(1);
@@ -31,8 +31,7 @@ pub(crate) const SHARDS: u32 = 2;
 /// The time limit for a region to start serving.
 const SERVE_LIMIT: Duration = Duration::from_secs(10);
 /// The time limit for a run. A run that exceeds it counts as hung.
-//RENAME LIFE_LIMIT RUN_LIMIT
-const LIFE_LIMIT: Duration = Duration::from_secs(120);
+const RUN_LIMIT: Duration = Duration::from_secs(120);
 
 /// The storage behind the engines, which outlives a run.
 pub(crate) trait Backend: 'static {
@@ -45,8 +44,8 @@ pub(crate) trait Backend: 'static {
 
 #[derive(Default)]
 pub(crate) struct SimBackend {
-    disks: RefCell<BTreeMap<ShardId, TwinDisk>>,
-    open: RefCell<Vec<TwinEngine>>,
+    disks: RefCell<BTreeMap<ShardId, SimEngineDisk>>,
+    open: RefCell<Vec<SimEngine>>,
 }
 
 impl SimBackend {
@@ -58,16 +57,16 @@ impl SimBackend {
 
 impl Backend for SimBackend {
     fn open(&self, shard: ShardId, seed: u64) -> Engine {
-        let faults = TwinFaults { incomplete_one_in: 10, not_cached_one_in: 4, ..TwinFaults::default() };
+        let faults = SimEngineFaults { incomplete_one_in: 10, not_cached_one_in: 4, ..SimEngineFaults::default() };
         let mut disks = self.disks.borrow_mut();
         let engine =
-            TwinEngine::open(disks.entry(shard).or_default(), seed, faults).expect("no other engine has the disk open");
+            SimEngine::open(disks.entry(shard).or_default(), seed, faults).expect("no other engine has the disk open");
         self.open.borrow_mut().push(engine.clone());
         engine.into()
     }
 
     fn kill(&self) {
-        self.open.take().iter().for_each(TwinEngine::kill);
+        self.open.take().iter().for_each(SimEngine::kill);
     }
 
     fn snap_dir(&self, shard: ShardId) -> PathBuf {
@@ -78,8 +77,7 @@ impl Backend for SimBackend {
 /// RocksDB in a temporary directory. Dropping its handles loses unflushed data, just as killing the process does. The
 /// engine's differential test verifies that with real processes.
 pub(crate) struct RocksBackend {
-    //RENAME folder dir
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     cache: BlockCache,
 }
 
@@ -90,21 +88,21 @@ impl RocksBackend {
         for shard in 0..SHARDS {
             std::fs::create_dir_all(dir.path().join(format!("snap-{shard}"))).expect("a directory");
         }
-        RocksBackend { folder: dir, cache: BlockCache::new(1 << 20) }
+        RocksBackend { dir, cache: BlockCache::new(1 << 20) }
     }
 }
 
 impl Backend for RocksBackend {
     fn open(&self, shard: ShardId, _seed: u64) -> Engine {
         let options = RocksOptions { memtable_bytes_max: 64 << 10, ..RocksOptions::default() };
-        let path = self.folder.path().join(format!("engine-{shard}"));
+        let path = self.dir.path().join(format!("engine-{shard}"));
         RocksEngine::open(&path, &self.cache, &options).expect("the database opens").into()
     }
 
     fn kill(&self) {}
 
     fn snap_dir(&self, shard: ShardId) -> PathBuf {
-        self.folder.path().join(format!("snap-{shard}"))
+        self.dir.path().join(format!("snap-{shard}"))
     }
 }
 
@@ -144,7 +142,7 @@ impl<S: Backend> Shared<S> {
 }
 
 impl<S: Backend> Harness<S> {
-    pub(crate) fn new(seed: u64, backend: S, bug: Option<PlantedFault>) -> Harness<S> {
+    pub(crate) fn new(seed: u64, backend: S, bug: Option<InjectedBug>) -> Harness<S> {
         let mut prng = Prng::new(seed);
         let sim = Sim::new(prng.next_u64(), SimConfig::arbitrary(&mut prng));
         let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
@@ -158,8 +156,8 @@ impl<S: Backend> Harness<S> {
         let config = ShardConfig {
             flush_at_bytes: [4 << 10, 64 << 10][prng.below(2) as usize],
             replay_cap_bytes: 128 << 10,
-            copy_ahead_bytes: [0, 1000, u64::MAX][(seed % 3) as usize],
-            planted: bug,
+            precopy_bytes: [0, 1000, u64::MAX][(seed % 3) as usize],
+            injected_bug: bug,
             ..ShardConfig::default()
         };
         let shared = Shared { backend, model: RefCell::new(Model::default()), config, log, events: RefCell::default() };
@@ -176,14 +174,12 @@ impl<S: Backend> Harness<S> {
     }
 
     /// Delays each later call on the blocking pool by `by`.
-    //RENAME slow_helpers slow_blocking_pool
-    pub(crate) fn slow_helpers(&self, by: Duration) {
+    pub(crate) fn slow_blocking_pool(&self, by: Duration) {
         self.sim.slow_helpers(self.node, by);
     }
 
     /// Corrupts the start of a random log block, which may or may not be acknowledged.
-    //RENAME spoil_a_block corrupt_log_block
-    pub(crate) fn spoil_a_block(&mut self) {
+    pub(crate) fn corrupt_log_block(&mut self) {
         let disk = self.sim.disk(self.node);
         let mut blocks = Vec::new();
         for (path, _) in disk.files().into_iter().filter(|(path, _)| path.to_string_lossy().starts_with("/log-")) {
@@ -197,22 +193,22 @@ impl<S: Backend> Harness<S> {
 
     /// Checks the logs offline and accepts any data loss, crashing before step `crash_before`. Returns whether a log
     /// was corrupt, or `None` if the run crashed.
-    //RENAME accept accept_data_loss
-    pub(crate) fn accept(&mut self, crash_before: u64) -> Result<Option<bool>, String> {
+    pub(crate) fn accept_data_loss(&mut self, crash_before: u64) -> Result<Option<bool>, String> {
         // The hard states in a lost block are lost too.
-        self.shared.model.borrow_mut().forget_promises();
+        self.shared.model.borrow_mut().clear_hard_states();
         let steps = Steps::new(crash_before, 0, self.prng.next_u64());
         let (shared, run_steps, seed) = (self.shared.clone(), steps.clone(), self.prng.next_u64());
         let outcome = self.run(&steps, async move {
             let open = |shard: ShardId| {
                 let engine = shared.backend.open(shard, seed ^ u64::from(shard.0));
-                (shard, Killable::wrap(engine, run_steps.clone()))
+                (shard, CrashHook::wrap(engine, run_steps.clone()))
             };
             let engines: Vec<_> = (0..SHARDS).map(ShardId).map(open).collect();
             let check = async |index: usize, accept: Option<&Acceptance>| {
                 let (shard, engine) = &engines[index];
                 let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), shared.backend.snap_dir(*shard));
-                let report = examine(*shard, STORE, engine, &log_dir, &snap_dir, shared.log.clone(), accept).await;
+                let report =
+                    inspect_corruption(*shard, STORE, engine, &log_dir, &snap_dir, shared.log.clone(), accept).await;
                 report.map_err(|error| error.to_string())
             };
             let mut is_corrupt = false;
@@ -221,12 +217,12 @@ impl<S: Backend> Harness<S> {
                 for other in (0..engines.len()).filter(|other| *other != index) {
                     accept.elsewhere.extend(check(other, None).await?.peers);
                 }
-                is_corrupt |= !check(index, Some(&accept)).await?.is_whole();
+                is_corrupt |= !check(index, Some(&accept)).await?.is_intact();
             }
             Ok(is_corrupt)
         });
         match outcome {
-            _ if steps.over() => Ok(None),
+            _ if steps.has_crashed() => Ok(None),
             Some(result) => result.map(Some),
             None => Err(format!("the log repair hangs after {} steps", steps.count())),
         }
@@ -234,15 +230,14 @@ impl<S: Backend> Harness<S> {
 
     /// Starts the node after a repair and resets the model to the surviving data. Returns false if regions overlap: one
     /// shard lost the destruction of a region whose range the other shard reuses, which only PD can resolve.
-    //RENAME give_up restart_after_repair
-    pub(crate) fn give_up(&mut self) -> Result<bool, String> {
+    pub(crate) fn restart_after_repair(&mut self) -> Result<bool, String> {
         let steps = Steps::new(u64::MAX, 0, self.prng.next_u64());
         let (shared, run_steps, seed) = (self.shared.clone(), steps.clone(), self.prng.next_u64());
         let outcome = self.run(&steps, async move {
             let node = RunningNode::start(shared.clone(), run_steps, seed).await?;
-            let found = node.found()?;
+            let found = node.regions()?;
             *shared.events.borrow_mut().entry("kept").or_default() += found.len() as u64;
-            shared.model.borrow_mut().give_up(&found)?;
+            shared.model.borrow_mut().reset_to(&found)?;
             let overlap = |a: &Region, b: &Region| {
                 let (a, b) = (&a.meta, &b.meta);
                 a.id != b.id && base::keys::overlaps(&a.start_key, &a.end_key, &b.start_key, &b.end_key)
@@ -266,16 +261,16 @@ impl<S: Backend> Harness<S> {
         let disk = self.sim.disk(self.node);
         let disk_steps = || disk.counters().writes_total + disk.counters().syncs_total;
         let before = disk_steps();
-        self.sim.run_until(LIFE_LIMIT, || {
-            steps.note_disk(disk_steps() - before);
-            steps.over() || outcome.borrow().is_some()
+        self.sim.run_until(RUN_LIMIT, || {
+            steps.set_disk_steps(disk_steps() - before);
+            steps.has_crashed() || outcome.borrow().is_some()
         });
         if self.prng.one_in(2) {
             self.sim.kill(self.node);
         } else {
             self.sim.kill_process(self.node);
         }
-        steps.end();
+        steps.drop_engines();
         self.shared.backend.kill();
         // A blocking call in progress may keep a database open until its scheduled completion.
         self.sim.run_for(Duration::from_millis(100));
@@ -283,26 +278,24 @@ impl<S: Backend> Harness<S> {
     }
 
     /// Starts the node and runs `scenario` on it, without waiting for its regions to have local leaders.
-    //RENAME tell run_scenario
-    pub(crate) fn tell<F>(&mut self, scenario: impl FnOnce(RunningNode<S>) -> F + 'static) -> Result<(), String>
+    pub(crate) fn run_scenario<F>(&mut self, scenario: impl FnOnce(RunningNode<S>) -> F + 'static) -> Result<(), String>
     where
         F: Future<Output = Result<(), String>>,
     {
         let steps = Steps::new(u64::MAX, 0, self.prng.next_u64());
         let (shared, run_steps, seed) = (self.shared.clone(), steps.clone(), self.prng.next_u64());
-        let task = async move { scenario(RunningNode::begin(shared, run_steps, seed).await?).await };
+        let task = async move { scenario(RunningNode::start_shards(shared, run_steps, seed).await?).await };
         self.run(&steps, task).unwrap_or_else(|| Err("the scenario hangs".into()))
     }
 
     /// Starts the node, checks it against the model, and follows `plan`. Returns the number of steps.
-    //RENAME live run_plan
-    pub(crate) fn live(&mut self, plan: Plan) -> Result<u64, String> {
+    pub(crate) fn run_plan(&mut self, plan: Plan) -> Result<u64, String> {
         let flush_one_in = [0, 4, 30][self.prng.below(3) as usize];
         let steps = Steps::new(plan.crash_before, flush_one_in, self.prng.next_u64());
-        let task = super::scenario::live(self.shared.clone(), steps.clone(), plan, self.prng.fork());
+        let task = super::scenario::run(self.shared.clone(), steps.clone(), plan, self.prng.fork());
         let outcome = self.run(&steps, task);
         match outcome {
-            _ if steps.over() => Ok(steps.count()),
+            _ if steps.has_crashed() => Ok(steps.count()),
             Some(result) => result.map(|()| steps.count()),
             None => Err(format!("the run hangs after {} steps", steps.count())),
         }
@@ -318,8 +311,11 @@ pub(crate) struct RunningNode<S: Backend> {
 
 impl<S: Backend> RunningNode<S> {
     /// Starts the node and checks it against the model.
-    //RENAME open start_and_check
-    pub(crate) async fn open(shared: Rc<Shared<S>>, steps: Arc<Steps>, seed: u64) -> Result<RunningNode<S>, String> {
+    pub(crate) async fn start_and_check(
+        shared: Rc<Shared<S>>,
+        steps: Arc<Steps>,
+        seed: u64,
+    ) -> Result<RunningNode<S>, String> {
         let node = RunningNode::start(shared, steps, seed).await?;
         node.check()?;
         Ok(node)
@@ -327,16 +323,15 @@ impl<S: Backend> RunningNode<S> {
 
     /// Starts the node and waits until every region serves.
     pub(crate) async fn start(shared: Rc<Shared<S>>, steps: Arc<Steps>, seed: u64) -> Result<RunningNode<S>, String> {
-        let node = RunningNode::begin(shared, steps, seed).await?;
-        node.serve().await?;
+        let node = RunningNode::start_shards(shared, steps, seed).await?;
+        node.wait_until_serving().await?;
         Ok(node)
     }
 
     /// Opens all shards, resolves their claims to regions, and starts them.
-    //RENAME begin start_shards
-    async fn begin(shared: Rc<Shared<S>>, steps: Arc<Steps>, seed: u64) -> Result<RunningNode<S>, String> {
+    async fn start_shards(shared: Rc<Shared<S>>, steps: Arc<Steps>, seed: u64) -> Result<RunningNode<S>, String> {
         let (sender, receiver) = executor::mailbox(1024);
-        let host = CoreHost::new(CoreId(0), crate::single_node::node(STORE, vec![sender]));
+        let host = CoreHost::new(CoreId(0), crate::single_node::node_shared(STORE, vec![sender]));
         let failure: Rc<RefCell<Option<String>>> = Rc::default();
         let outlet = {
             let failure = failure.clone();
@@ -347,21 +342,21 @@ impl<S: Backend> RunningNode<S> {
                 host: Rc::downgrade(&host),
                 on_failure,
                 on_leader: Rc::new(|_, _, _| {}),
-                lines: Lines::default(),
+                raft_client: RaftClient::default(),
             })
         };
         let mut opened = Vec::new();
         for shard in (0..SHARDS).map(ShardId) {
-            let engine = Killable::wrap(shared.backend.open(shard, seed ^ u64::from(shard.0)), steps.clone());
+            let engine = CrashHook::wrap(shared.backend.open(shard, seed ^ u64::from(shard.0)), steps.clone());
             let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), shared.backend.snap_dir(shard));
             let (config, log) = (shared.config.clone(), shared.log.clone());
             let result =
                 open(shard, STORE, engine.clone(), &log_dir, &snap_dir, config, log, outlet.clone(), seed).await;
             let shard = result.map_err(|error| error.to_string())?;
-            if let Some(damage) = &shard.damage {
+            if let Some(damage) = &shard.corruption {
                 return Err(format!("corrupt log: {damage:?}"));
             }
-            let left = engine.tables(&snap_dir).map_err(|error| error.to_string())?;
+            let left = engine.external_ssts(&snap_dir).map_err(|error| error.to_string())?;
             if !left.is_empty() {
                 return Err(format!("leftover snapshot SSTs: {left:?}"));
             }
@@ -369,18 +364,18 @@ impl<S: Backend> RunningNode<S> {
         }
         let claims: Vec<Claim> = opened.iter().flat_map(|shard| shard.claims.iter().cloned()).collect();
         let mut tombstones = BTreeMap::new();
-        opened.iter().for_each(|shard| bury(&mut tombstones, &shard.buried));
-        let (_, erase) = Directory::settle((0..SHARDS).map(ShardId), claims, &tombstones);
-        check_promises(&shared, &opened, &erase)?;
+        opened.iter().for_each(|shard| merge_tombstones(&mut tombstones, &shard.tombstones));
+        let (_, erase) = RegionMap::from_claims((0..SHARDS).map(ShardId), claims, &tombstones);
+        check_hard_states(&shared, &opened, &erase)?;
         let handler = {
             let host = host.clone();
             move |message| {
-                if let CoreMail::Control(control) = message {
-                    handle(&host, *control);
+                if let CoreMessage::Control(control) = message {
+                    handle_migration(&host, *control);
                 }
             }
         };
-        executor::spawn_local(executor::Class::Foreground, host.clone().read_mail(receiver, handler));
+        executor::spawn_local(executor::Class::Foreground, host.clone().run_mailbox(receiver, handler));
         for shard in opened {
             let id = shard.shard.id;
             let to_erase: Vec<RegionId> = erase.iter().filter(|(on, _)| *on == id).map(|(_, region)| *region).collect();
@@ -394,8 +389,7 @@ impl<S: Backend> RunningNode<S> {
     }
 
     /// Waits until every local region serves requests.
-    //RENAME serve wait_until_serving
-    pub(crate) async fn serve(&self) -> Result<(), String> {
+    pub(crate) async fn wait_until_serving(&self) -> Result<(), String> {
         let started = executor::now();
         loop {
             if let Some(why) = self.failure.borrow().clone() {
@@ -418,13 +412,12 @@ impl<S: Backend> RunningNode<S> {
 
     /// Checks the node's regions against the model.
     pub(crate) fn check(&self) -> Result<(), String> {
-        self.shared.model.borrow_mut().check(&self.found()?)?;
-        self.note_promises()
+        self.shared.model.borrow_mut().check(&self.regions()?)?;
+        self.record_hard_states()
     }
 
     /// Returns the node's regions with their data.
-    //RENAME found regions
-    pub(crate) fn found(&self) -> Result<BTreeMap<u64, Region>, String> {
+    pub(crate) fn regions(&self) -> Result<BTreeMap<u64, Region>, String> {
         let mut found = BTreeMap::new();
         for shard in self.host.shards() {
             for region in regions_of(&shard)? {
@@ -437,22 +430,20 @@ impl<S: Backend> RunningNode<S> {
     }
 
     /// Checks that no hard state has regressed, and records the current ones. All regions must be serving.
-    //RENAME note_promises record_hard_states
-    pub(crate) fn note_promises(&self) -> Result<(), String> {
+    pub(crate) fn record_hard_states(&self) -> Result<(), String> {
         let mut model = self.shared.model.borrow_mut();
         for shard in self.host.shards() {
             for region in shard.describe(CoreId(0)).regions {
                 let state = shard.hard_state(RegionId(region.id)).ok_or("a region has no hard state")?;
-                model.keeps(region.id, region.peer, state, true)?;
-                model.promise(region.id, region.peer, state);
+                model.check_hard_state(region.id, region.peer, state, true)?;
+                model.record_hard_state(region.id, region.peer, state);
             }
         }
         Ok(())
     }
 }
 
-//RENAME check_promises check_hard_states
-fn check_promises<S: Backend>(
+fn check_hard_states<S: Backend>(
     shared: &Shared<S>,
     opened: &[Opened],
     erase: &[(ShardId, RegionId)],
@@ -465,7 +456,7 @@ fn check_promises<S: Backend>(
                 continue;
             }
             let state = shard.hard_state(RegionId(region.id)).ok_or("a region has no hard state")?;
-            model.keeps(region.id, region.peer, state, false)?;
+            model.check_hard_state(region.id, region.peer, state, false)?;
         }
     }
     Ok(())
@@ -481,14 +472,13 @@ pub(crate) fn context(region: &proto::metapb::Region) -> kvrpcpb::Context {
     }
 }
 
-//RENAME handle handle_migration
-fn handle(host: &Rc<CoreHost>, control: Control) {
-    if let Control::MovePrepare { .. }
-    | Control::MoveCancel { .. }
-    | Control::MoveData { .. }
-    | Control::MoveFlush { .. }
-    | Control::MoveInstall { .. }
-    | Control::MoveActivate { .. } = control
+fn handle_migration(host: &Rc<CoreHost>, control: Control) {
+    if let Control::MigrationPrepare { .. }
+    | Control::MigrationCancel { .. }
+    | Control::MigrationData { .. }
+    | Control::MigrationFlush { .. }
+    | Control::MigrationInstall { .. }
+    | Control::MigrationActivate { .. } = control
     {
         moves::handle(host, control);
     }

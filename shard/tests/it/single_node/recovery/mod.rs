@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use base::hash::fold;
 use harness::{Backend, Harness, Plan, RocksBackend, SimBackend};
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 type EventCounts = BTreeMap<&'static str, u64>;
 
@@ -32,28 +32,27 @@ const OPS_AFTER: u64 = 4;
 const NEVER: u64 = u64::MAX;
 
 /// Runs the scenario of `seed`, crashes before step `crash_before`, and recovers. Returns the steps of the first run.
-//RENAME tell crash_and_recover
-fn tell<S: Backend>(
+fn crash_and_recover<S: Backend>(
     seed: u64,
     crash_before: u64,
     backend: S,
-    bug: Option<PlantedFault>,
+    bug: Option<InjectedBug>,
     events: &mut EventCounts,
 ) -> Result<u64, String> {
     let mut harness = Harness::new(seed, backend, bug);
-    let steps = harness.live(Plan { ops: OPS, crash_before, close: false })?;
+    let steps = harness.run_plan(Plan { ops: OPS, crash_before, close: false })?;
     if crash_before != NEVER {
         // The rest of the scenario depends on the crash point.
         let mut draw = fold(seed, crash_before);
         while draw % 2 == 1 {
             // Crash during recovery, too.
             draw = fold(draw, 1);
-            harness.live(Plan { ops: 1, crash_before: (draw >> 8) & 31, close: false })?;
+            harness.run_plan(Plan { ops: 1, crash_before: (draw >> 8) & 31, close: false })?;
         }
         let close = harness.draw(3) == 0;
-        harness.live(Plan { ops: OPS_AFTER, crash_before: NEVER, close })?;
+        harness.run_plan(Plan { ops: OPS_AFTER, crash_before: NEVER, close })?;
     }
-    harness.live(Plan { ops: 0, crash_before: NEVER, close: false })?;
+    harness.run_plan(Plan { ops: 0, crash_before: NEVER, close: false })?;
     for (event, count) in harness.events() {
         *events.entry(event).or_default() += count;
     }
@@ -61,9 +60,13 @@ fn tell<S: Backend>(
 }
 
 /// Like [`crash_and_recover`], but turns a panic into an error.
-//RENAME told crash_and_recover_catching
-fn told<S: Backend>(seed: u64, crash_before: u64, backend: S, bug: Option<PlantedFault>) -> Result<u64, String> {
-    let scenario = AssertUnwindSafe(|| tell(seed, crash_before, backend, bug, &mut EventCounts::new()));
+fn crash_and_recover_catching<S: Backend>(
+    seed: u64,
+    crash_before: u64,
+    backend: S,
+    bug: Option<InjectedBug>,
+) -> Result<u64, String> {
+    let scenario = AssertUnwindSafe(|| crash_and_recover(seed, crash_before, backend, bug, &mut EventCounts::new()));
     std::panic::catch_unwind(scenario).unwrap_or_else(|_| Err("a panic".into()))
 }
 
@@ -101,9 +104,9 @@ fn sim_engine_recovers_from_a_crash_at_every_step() {
     let mut crash_points = 0;
     // Seed 51 checks that a vote survives when a snapshot replaces the peer's data.
     for seed in (0..seeds(6)).chain([51]) {
-        let steps = must(tell(seed, NEVER, SimBackend::default(), None, &mut events), seed, NEVER);
+        let steps = must(crash_and_recover(seed, NEVER, SimBackend::default(), None, &mut events), seed, NEVER);
         for crash_before in 0..steps {
-            must(tell(seed, crash_before, SimBackend::default(), None, &mut events), seed, crash_before);
+            must(crash_and_recover(seed, crash_before, SimBackend::default(), None, &mut events), seed, crash_before);
         }
         crash_points += steps;
     }
@@ -116,10 +119,10 @@ fn sim_engine_recovers_from_a_crash_at_every_step() {
 fn sim_engine_recovers_from_random_crashes_in_many_scenarios() {
     let mut events = EventCounts::new();
     for seed in 1000..1000 + 10 * seeds(12) {
-        let steps = must(tell(seed, NEVER, SimBackend::default(), None, &mut events), seed, NEVER);
+        let steps = must(crash_and_recover(seed, NEVER, SimBackend::default(), None, &mut events), seed, NEVER);
         for draw in 0..6 {
             let crash_before = fold(seed, draw) % steps;
-            must(tell(seed, crash_before, SimBackend::default(), None, &mut events), seed, crash_before);
+            must(crash_and_recover(seed, crash_before, SimBackend::default(), None, &mut events), seed, crash_before);
         }
     }
     check_coverage(&events);
@@ -129,10 +132,10 @@ fn sim_engine_recovers_from_random_crashes_in_many_scenarios() {
 fn rocksdb_recovers_from_random_crashes() {
     let mut events = EventCounts::new();
     for seed in 0..seeds(9) {
-        let steps = must(tell(seed, NEVER, RocksBackend::new(), None, &mut events), seed, NEVER);
+        let steps = must(crash_and_recover(seed, NEVER, RocksBackend::new(), None, &mut events), seed, NEVER);
         for draw in 0..10 {
             let crash_before = fold(seed, draw) % steps;
-            must(tell(seed, crash_before, RocksBackend::new(), None, &mut events), seed, crash_before);
+            must(crash_and_recover(seed, crash_before, RocksBackend::new(), None, &mut events), seed, crash_before);
         }
     }
     check_coverage(&events);
@@ -145,27 +148,27 @@ fn surviving_regions_serve_after_log_repair() {
     let (mut corrupt, mut kept, mut overlapping) = (0, 0, 0);
     for seed in 0..40 * seeds(6) {
         let mut harness = Harness::new(seed, SimBackend::default(), None);
-        must(harness.live(Plan { ops: OPS, crash_before: NEVER, close: seed % 3 == 0 }), seed, NEVER);
-        harness.spoil_a_block();
+        must(harness.run_plan(Plan { ops: OPS, crash_before: NEVER, close: seed % 3 == 0 }), seed, NEVER);
+        harness.corrupt_log_block();
         let mut is_corrupt = false;
         if seed % 5 == 0 {
             // Starting with a corrupt log must not change anything on disk.
-            let opened = harness.live(Plan { ops: 0, crash_before: NEVER, close: false });
+            let opened = harness.run_plan(Plan { ops: 0, crash_before: NEVER, close: false });
             is_corrupt = opened.is_err_and(|why| why.contains("corrupt log"));
         }
         if seed % 2 == 0 {
             let crash_before = harness.draw(12);
-            is_corrupt |= must(harness.accept(crash_before), seed, crash_before).unwrap_or(false);
+            is_corrupt |= must(harness.accept_data_loss(crash_before), seed, crash_before).unwrap_or(false);
         }
-        is_corrupt |= must(harness.accept(NEVER), seed, NEVER).expect("the run does not crash");
-        if !must(harness.give_up(), seed, NEVER) {
+        is_corrupt |= must(harness.accept_data_loss(NEVER), seed, NEVER).expect("the run does not crash");
+        if !must(harness.restart_after_repair(), seed, NEVER) {
             overlapping += 1;
             continue;
         }
-        let again = must(harness.accept(NEVER), seed, NEVER).expect("the run does not crash");
+        let again = must(harness.accept_data_loss(NEVER), seed, NEVER).expect("the run does not crash");
         assert!(!again, "seed {seed}: the log is still corrupt after the repair");
-        must(harness.live(Plan { ops: OPS_AFTER, crash_before: NEVER, close: false }), seed, NEVER);
-        must(harness.live(Plan { ops: 0, crash_before: NEVER, close: false }), seed, NEVER);
+        must(harness.run_plan(Plan { ops: OPS_AFTER, crash_before: NEVER, close: false }), seed, NEVER);
+        must(harness.run_plan(Plan { ops: 0, crash_before: NEVER, close: false }), seed, NEVER);
         corrupt += u64::from(is_corrupt);
         kept += harness.events().get("kept").copied().unwrap_or(0);
     }
@@ -180,8 +183,8 @@ fn acknowledged_entries_survive_a_late_snapshot() {
     for seed in 0..8 {
         let mut harness = Harness::new(seed, SimBackend::default(), None);
         let is_late = seed % 2 == 0;
-        must(harness.tell(move |node| follower::gets_a_snapshot(node, is_late)), seed, NEVER);
-        must(harness.tell(follower::goes_on), seed, NEVER);
+        must(harness.run_scenario(move |node| follower::install_snapshot_amid_entries(node, is_late)), seed, NEVER);
+        must(harness.run_scenario(follower::commit_acknowledged_entries), seed, NEVER);
     }
 }
 
@@ -190,8 +193,8 @@ fn acknowledged_entries_survive_a_late_snapshot() {
 fn follower_responds_while_another_region_ingests_a_snapshot() {
     for seed in 0..4 {
         let mut harness = Harness::new(seed, SimBackend::default(), None);
-        harness.slow_helpers(follower::CALL);
-        must(harness.tell(follower::answers_while_files_come_in), seed, NEVER);
+        harness.slow_blocking_pool(follower::BLOCKING_DELAY);
+        must(harness.run_scenario(follower::respond_during_ingest), seed, NEVER);
     }
 }
 
@@ -200,8 +203,8 @@ fn follower_responds_while_another_region_ingests_a_snapshot() {
 fn shard_serves_while_the_disk_is_too_full_to_flush() {
     for seed in 0..8 {
         let mut harness = Harness::new(seed, SimBackend::default(), None);
-        must(harness.tell(disk_full::fills), seed, NEVER);
-        must(harness.tell(disk_full::empties), seed, NEVER);
+        must(harness.run_scenario(disk_full::fill_disk), seed, NEVER);
+        must(harness.run_scenario(disk_full::free_disk), seed, NEVER);
     }
 }
 
@@ -210,10 +213,14 @@ fn shard_serves_while_the_disk_is_too_full_to_flush() {
 fn migrating_follower_keeps_appending_and_respects_the_lease() {
     // These seeds pre-copy regions of any size.
     for seed in (0..30).step_by(3) {
-        must(Harness::new(seed, SimBackend::default(), None).tell(follower::follows_while_it_is_copied), seed, NEVER);
+        must(
+            Harness::new(seed, SimBackend::default(), None).run_scenario(follower::append_during_precopy),
+            seed,
+            NEVER,
+        );
         for silence in [0, 150, 420, 900].map(Duration::from_millis) {
             let mut harness = Harness::new(seed, SimBackend::default(), None);
-            must(harness.tell(move |node| follower::keeps_its_word_when_it_moves(node, silence)), seed, NEVER);
+            must(harness.run_scenario(move |node| follower::respect_lease_after_migration(node, silence)), seed, NEVER);
         }
     }
 }
@@ -224,38 +231,37 @@ fn migrating_follower_keeps_appending_and_respects_the_lease() {
 fn vote_of_an_uninitialized_peer_survives_its_initialization() {
     for seed in 0..4 {
         let mut harness = Harness::new(seed, SimBackend::default(), None);
-        must(harness.tell(follower::votes_before_it_is_here), seed, NEVER);
-        must(harness.tell(follower::comes_with_its_vote), seed, NEVER);
+        must(harness.run_scenario(follower::vote_while_uninitialized), seed, NEVER);
+        must(harness.run_scenario(follower::keep_vote_after_initialization), seed, NEVER);
     }
 }
 
 /// The injected bugs that affect a single shard and are visible to this test. The others need a whole cluster.
-//RENAME FAULTS BUGS
-const FAULTS: [PlantedFault; 10] = [
-    PlantedFault::AnswerBeforeLog,
-    PlantedFault::ForgetTail,
-    PlantedFault::ForgetSplit,
-    PlantedFault::SplitBeforeRecord,
-    PlantedFault::FlushUnfinished,
-    PlantedFault::EngineBeforeRecord,
-    PlantedFault::EndWithoutFlush,
-    PlantedFault::EndKeepsData,
-    PlantedFault::ReplayPastEnd,
-    PlantedFault::NoRedo,
+const BUGS: [InjectedBug; 10] = [
+    InjectedBug::AnswerBeforeLog,
+    InjectedBug::ForgetTail,
+    InjectedBug::ForgetSplit,
+    InjectedBug::SplitBeforeRecord,
+    InjectedBug::FlushUnfinished,
+    InjectedBug::EngineBeforeRecord,
+    InjectedBug::EndWithoutFlush,
+    InjectedBug::EndKeepsData,
+    InjectedBug::ReplayPastEnd,
+    InjectedBug::NoRedo,
 ];
 
 /// Validates the test itself: it must catch bugs injected into recovery and the Raft loop.
 #[test]
 fn every_injected_bug_is_caught() {
-    for bug in FAULTS {
+    for bug in BUGS {
         let caught = (0..3000).find_map(|seed| {
-            let steps = match told(seed, NEVER, SimBackend::default(), Some(bug)) {
+            let steps = match crash_and_recover_catching(seed, NEVER, SimBackend::default(), Some(bug)) {
                 Ok(steps) => steps,
                 Err(why) => return Some((seed, NEVER, why)),
             };
             (0..12).find_map(|draw| {
                 let crash_before = fold(seed, draw) % steps;
-                let why = told(seed, crash_before, SimBackend::default(), Some(bug)).err()?;
+                let why = crash_and_recover_catching(seed, crash_before, SimBackend::default(), Some(bug)).err()?;
                 Some((seed, crash_before, why))
             })
         });

@@ -32,8 +32,7 @@ impl Region {
     }
 
     /// Returns this region with `changes` applied.
-    //RENAME after with_changes
-    pub(crate) fn after(&self, changes: &[Modify]) -> Region {
+    pub(crate) fn with_changes(&self, changes: &[Modify]) -> Region {
         let mut region = self.clone();
         for change in changes {
             let cf_data = &mut region.data[change.cf().index()];
@@ -47,8 +46,7 @@ impl Region {
     }
 
     /// Returns this region's data in `[start, end)`.
-    //RENAME part data_in
-    pub(crate) fn part(&self, start: &[u8], end: &[u8]) -> Data {
+    pub(crate) fn data_in(&self, start: &[u8], end: &[u8]) -> Data {
         let mut data = self.data.clone();
         data.iter_mut().for_each(|cf_data| cf_data.retain(|key, _| base::keys::contains(start, end, key)));
         data
@@ -67,16 +65,13 @@ struct Pending {
 pub(crate) struct Model {
     pub(crate) regions: BTreeMap<u64, Region>,
     /// Regions that were destroyed, and possibly created again.
-    //RENAME ended destroyed
-    ended: BTreeSet<u64>,
+    destroyed: BTreeSet<u64>,
     /// The last observed hard state, by region and peer.
-    //RENAME promises hard_states
-    promises: BTreeMap<(u64, u64), HardState>,
+    hard_states: BTreeMap<(u64, u64), HardState>,
     pending: BTreeMap<u64, Pending>,
     last_id: u64,
     /// Every `(CF, key, value)` that was ever written.
-    //RENAME given written
-    given: BTreeSet<(usize, Vec<u8>, Vec<u8>)>,
+    written: BTreeSet<(usize, Vec<u8>, Vec<u8>)>,
 }
 
 impl Model {
@@ -87,20 +82,18 @@ impl Model {
     }
 
     /// Returns the regions that were destroyed and not created again.
-    //RENAME graves tombstones
-    pub(crate) fn graves(&self) -> impl Iterator<Item = u64> + '_ {
-        self.ended.iter().copied().filter(|id| !self.regions.contains_key(id))
+    pub(crate) fn tombstones(&self) -> impl Iterator<Item = u64> + '_ {
+        self.destroyed.iter().copied().filter(|id| !self.regions.contains_key(id))
     }
 
     /// Starts an operation that passes through `states`, from the current to the final one, and returns its id. Each
     /// state lists all affected regions that exist in it. Concurrent operations must affect disjoint regions.
-    //RENAME begin start_op
-    pub(crate) fn begin(&mut self, states: Vec<Vec<Region>>) -> u64 {
+    pub(crate) fn start_op(&mut self, states: Vec<Vec<Region>>) -> u64 {
         let regions: BTreeSet<u64> = states.iter().flatten().map(Region::id).collect();
         assert!(self.pending.values().all(|other| other.regions.is_disjoint(&regions)));
         for region in states.iter().flatten() {
             let pairs = region.data.iter().enumerate().flat_map(|(cf, data)| data.iter().map(move |pair| (cf, pair)));
-            self.given.extend(pairs.map(|(cf, (key, value))| (cf, key.clone(), value.clone())));
+            self.written.extend(pairs.map(|(cf, (key, value))| (cf, key.clone(), value.clone())));
         }
         let op_id = self.next_id();
         self.pending.insert(op_id, Pending { regions, states });
@@ -109,12 +102,11 @@ impl Model {
 
     /// Resets the model to the data that survived a log repair, and forgets destroyed regions and pending operations.
     /// Fails if a key has a value that was never written to it.
-    //RENAME give_up reset_to
-    pub(crate) fn give_up(&mut self, found: &BTreeMap<u64, Region>) -> Result<(), String> {
+    pub(crate) fn reset_to(&mut self, found: &BTreeMap<u64, Region>) -> Result<(), String> {
         for region in found.values() {
             for (cf, data) in region.data.iter().enumerate() {
                 let wrong =
-                    data.iter().find(|(key, value)| !self.given.contains(&(cf, (*key).clone(), (*value).clone())));
+                    data.iter().find(|(key, value)| !self.written.contains(&(cf, (*key).clone(), (*value).clone())));
                 if let Some((key, _)) = wrong {
                     return Err(format!(
                         "{} of region {} has a value that was never written",
@@ -126,7 +118,7 @@ impl Model {
         }
         self.regions.clone_from(found);
         self.pending.clear();
-        self.ended.clear();
+        self.destroyed.clear();
         Ok(())
     }
 
@@ -144,7 +136,7 @@ impl Model {
 
     fn set(&mut self, regions: &BTreeSet<u64>, current: Vec<Region>) {
         let before: Vec<u64> = regions.iter().filter(|id| self.regions.remove(id).is_some()).copied().collect();
-        self.ended.extend(before);
+        self.destroyed.extend(before);
         self.regions.extend(current.into_iter().map(|region| (region.id(), region)));
     }
 
@@ -168,21 +160,24 @@ impl Model {
     }
 
     /// Forgets all recorded hard states.
-    //RENAME forget_promises clear_hard_states
-    pub(crate) fn forget_promises(&mut self) {
-        self.promises.clear();
+    pub(crate) fn clear_hard_states(&mut self) {
+        self.hard_states.clear();
     }
 
     /// Records the hard state of a serving peer.
-    //RENAME promise record_hard_state
-    pub(crate) fn promise(&mut self, region: u64, peer: u64, state: HardState) {
-        self.promises.insert((region, peer), state);
+    pub(crate) fn record_hard_state(&mut self, region: u64, peer: u64, state: HardState) {
+        self.hard_states.insert((region, peer), state);
     }
 
     /// Checks that a peer's hard state has not regressed. The commit index is checked only if the peer `is_serving`.
-    //RENAME keeps check_hard_state
-    pub(crate) fn keeps(&self, region: u64, peer: u64, current: HardState, is_serving: bool) -> Result<(), String> {
-        let Some(before) = self.promises.get(&(region, peer)) else { return Ok(()) };
+    pub(crate) fn check_hard_state(
+        &self,
+        region: u64,
+        peer: u64,
+        current: HardState,
+        is_serving: bool,
+    ) -> Result<(), String> {
+        let Some(before) = self.hard_states.get(&(region, peer)) else { return Ok(()) };
         let kept = current.term > before.term
             || (current.term == before.term && (current.vote == before.vote || before.vote == 0));
         if kept && (!is_serving || current.commit >= before.commit) {

@@ -12,29 +12,28 @@ use futures_util::future::join_all;
 use mvcc::{Cf, Modify};
 use proto::raft_serverpb::KeyValue;
 use proto::{metapb, raft_cmdpb};
-use shard::directory::MoveTicket;
+use shard::directory::MigrationTicket;
 use shard::moves;
-use shard::records::{ApplyingRecord, HomeRecord};
-use shard::{Done, RegionError};
+use shard::records::{ApplyingRecord, PeerRecord};
+use shard::{RegionError, WriteResponse};
 
 use super::crash_points::Steps;
 use super::harness::{Backend, Plan, RunningNode, SHARDS, STORE, Shared, context};
 use super::model::{Data, Region};
 
 /// Starts the node, follows `plan`, and checks the node against the model before and after.
-//RENAME live run
-pub(crate) async fn live<S: Backend>(
+pub(crate) async fn run<S: Backend>(
     shared: Rc<Shared<S>>,
     steps: Arc<Steps>,
     plan: Plan,
     mut prng: Prng,
 ) -> Result<(), String> {
-    let node = RunningNode::open(shared.clone(), steps, prng.next_u64()).await?;
-    let mut workload = Script { node, prng, writing: BTreeMap::new() };
+    let node = RunningNode::start_and_check(shared.clone(), steps, prng.next_u64()).await?;
+    let mut workload = Workload { node, prng, writing: BTreeMap::new() };
     for _ in 0..plan.ops {
-        workload.act().await?;
-        workload.node.serve().await?;
-        workload.node.note_promises()?;
+        workload.random_op().await?;
+        workload.node.wait_until_serving().await?;
+        workload.node.record_hard_states()?;
     }
     workload.node.check()?;
     if plan.close {
@@ -46,21 +45,19 @@ pub(crate) async fn live<S: Backend>(
     Ok(())
 }
 
-//RENAME Script Workload
-struct Script<S: Backend> {
+struct Workload<S: Backend> {
     node: RunningNode<S>,
     prng: Prng,
     /// The write tasks in progress, by region.
     writing: BTreeMap<u64, executor::Task<Result<(), String>>>,
 }
 
-impl<S: Backend> Script<S> {
+impl<S: Backend> Workload<S> {
     /// Performs one random operation, often concurrently with writes to other regions.
-    //RENAME act random_op
-    async fn act(&mut self) -> Result<(), String> {
+    async fn random_op(&mut self) -> Result<(), String> {
         let roll = self.prng.below(100);
         if roll < 40 || self.prng.one_in(2) {
-            self.begin_writes();
+            self.start_writes();
         }
         match roll {
             _ if self.node.shared.model.borrow().regions.is_empty() => {
@@ -70,10 +67,10 @@ impl<S: Backend> Script<S> {
             0..40 => {}
             40..54 => self.split().await?,
             54..64 => self.destroy().await?,
-            64..76 => self.fill().await?,
+            64..76 => self.fill_gap().await?,
             76..82 => self.replace().await?,
-            82..91 => self.relocate().await?,
-            91..94 => self.raise_the_dead().await?,
+            82..91 => self.migrate().await?,
+            91..94 => self.recreate_destroyed_peer().await?,
             94..98 => self.flush().await?,
             // Long enough for the log to be sealed.
             _ => executor::sleep(Duration::from_millis(30)).await,
@@ -85,31 +82,29 @@ impl<S: Backend> Script<S> {
     }
 
     /// Picks a random region without writes in progress.
-    //RENAME quiet_region idle_region
-    fn quiet_region(&mut self) -> Option<Region> {
+    fn idle_region(&mut self) -> Option<Region> {
         let model = self.node.shared.model.borrow();
         let idle: Vec<&Region> = model.regions.values().filter(|r| !self.writing.contains_key(&r.id())).collect();
         self.prng.pick(&idle).map(|region| (*region).clone())
     }
 
     /// Starts writing a few entries to each of one to three regions, either concurrently or with pauses.
-    //RENAME begin_writes start_writes
-    fn begin_writes(&mut self) {
+    fn start_writes(&mut self) {
         for _ in 0..self.prng.range(1, 4) {
-            let Some(region) = self.quiet_region() else { return };
+            let Some(region) = self.idle_region() else { return };
             let mut states = vec![region.clone()];
             let mut batches = Vec::new();
             for _ in 0..self.prng.range(1, 6) {
                 let changes: Vec<Modify> = (0..self.prng.range(1, 5)).map(|_| self.change(&region)).collect();
-                states.push(states.last().expect("the initial state is present").after(&changes));
+                states.push(states.last().expect("the initial state is present").with_changes(&changes));
                 batches.push(changes);
             }
             let longest_pause = [0, 300, 3000][self.prng.below(3) as usize];
             let (shard, context, mut prng) = (self.node.shard(region.shard), context(&region.meta), self.prng.fork());
             let shared = self.node.shared.clone();
-            let op_id = shared.model.borrow_mut().begin(states.into_iter().map(|state| vec![state]).collect());
+            let op_id = shared.model.borrow_mut().start_op(states.into_iter().map(|state| vec![state]).collect());
             let writing = async move {
-                let acknowledge = |result: Result<Done, RegionError>| -> Result<(), String> {
+                let acknowledge = |result: Result<WriteResponse, RegionError>| -> Result<(), String> {
                     result.map_err(|error| format!("write: {error}"))?;
                     shared.model.borrow_mut().advance(op_id);
                     shared.record_event("write");
@@ -133,13 +128,11 @@ impl<S: Backend> Script<S> {
         }
     }
 
-    //RENAME begin start_op
-    fn begin(&self, before: Vec<Region>, after: Vec<Region>) -> u64 {
-        self.node.shared.model.borrow_mut().begin(vec![before, after])
+    fn start_op(&self, before: Vec<Region>, after: Vec<Region>) -> u64 {
+        self.node.shared.model.borrow_mut().start_op(vec![before, after])
     }
 
-    //RENAME done finish_op
-    fn done(&self, op_id: u64, event: &'static str) -> Result<(), String> {
+    fn finish_op(&self, op_id: u64, event: &'static str) -> Result<(), String> {
         self.node.shared.model.borrow_mut().advance(op_id);
         self.node.shared.record_event(event);
         Ok(())
@@ -190,7 +183,7 @@ impl<S: Backend> Script<S> {
 
     /// Splits a region into two or three.
     async fn split(&mut self) -> Result<(), String> {
-        let Some(parent) = self.quiet_region() else { return Ok(()) };
+        let Some(parent) = self.idle_region() else { return Ok(()) };
         let mut keys: Vec<Vec<u8>> = (0..self.prng.range(1, 3)).map(|_| self.key_in(&parent)).collect();
         keys.sort();
         keys.dedup();
@@ -211,9 +204,9 @@ impl<S: Backend> Script<S> {
             let mut child = Region { move_number: 0, ..rest.clone() };
             (child.meta.id, child.meta.peers) = (id, vec![peer]);
             child.meta.end_key = key.clone();
-            child.data = rest.part(&child.meta.start_key, &key);
+            child.data = rest.data_in(&child.meta.start_key, &key);
             rest.meta.start_key = key.clone();
-            rest.data = rest.part(&key, &rest.meta.end_key);
+            rest.data = rest.data_in(&key, &rest.meta.end_key);
             after.push(child);
             requests.push(raft_cmdpb::SplitRequest {
                 split_key: key,
@@ -224,13 +217,13 @@ impl<S: Backend> Script<S> {
         }
         after.push(rest);
         let (shard, meta) = (self.node.shard(parent.shard), parent.meta.clone());
-        let op_id = self.begin(vec![parent], after);
+        let op_id = self.start_op(vec![parent], after);
         shard.split(&meta, requests).await.map_err(|error| format!("split: {error}"))?;
-        self.done(op_id, "split")
+        self.finish_op(op_id, "split")
     }
 
     async fn destroy(&mut self) -> Result<(), String> {
-        let Some(region) = self.quiet_region() else { return Ok(()) };
+        let Some(region) = self.idle_region() else { return Ok(()) };
         let shard = self.node.shard(region.shard);
         let (id, peer) = (RegionId(region.id()), PeerId(region.peer()));
         if self.prng.one_in(4) {
@@ -240,9 +233,9 @@ impl<S: Backend> Script<S> {
                 return Err(format!("destroying the wrong peer of {id} returned: {error:?}"));
             }
         }
-        let op_id = self.begin(vec![region], vec![]);
+        let op_id = self.start_op(vec![region], vec![]);
         shard.destroy(id, peer).await.map_err(|error| format!("destroy: {error}"))?;
-        self.done(op_id, "destroy")
+        self.finish_op(op_id, "destroy")
     }
 
     /// Returns a random range that belongs to no region: a whole gap or part of one.
@@ -276,13 +269,12 @@ impl<S: Backend> Script<S> {
     }
 
     /// Creates a region in a gap, either with a new id or as a newer peer of a destroyed region.
-    //RENAME fill fill_gap
-    async fn fill(&mut self) -> Result<(), String> {
+    async fn fill_gap(&mut self) -> Result<(), String> {
         let Some((start, end)) = self.gap() else { return Ok(()) };
         if self.prng.one_in(4) {
             return self.create(start, end).await;
         }
-        let tombstones: Vec<u64> = self.node.shared.model.borrow().graves().collect();
+        let tombstones: Vec<u64> = self.node.shared.model.borrow().tombstones().collect();
         let id = if tombstones.is_empty() || self.prng.one_in(2) {
             self.node.shared.model.borrow_mut().next_id()
         } else {
@@ -311,14 +303,14 @@ impl<S: Backend> Script<S> {
         let id = self.node.shared.model.borrow_mut().next_id();
         let region = self.region(id, start, end);
         let (shard, meta) = (self.node.shard(region.shard), region.meta.clone());
-        let op_id = self.begin(vec![], vec![region]);
+        let op_id = self.start_op(vec![], vec![region]);
         shard.create(meta).await.map_err(|error| format!("create: {error}"))?;
-        self.done(op_id, "create")
+        self.finish_op(op_id, "create")
     }
 
     /// Replaces a peer's data with a newer snapshot, possibly with a smaller range.
     async fn replace(&mut self) -> Result<(), String> {
-        let Some(before) = self.quiet_region() else { return Ok(()) };
+        let Some(before) = self.idle_region() else { return Ok(()) };
         let shard = self.node.shard(before.shard);
         let descriptions = shard.describe(base::CoreId(0)).regions;
         let current = descriptions.iter().find(|r| r.id == before.id()).ok_or("the region is described")?;
@@ -375,11 +367,11 @@ impl<S: Backend> Script<S> {
                 .map(|(key, value)| (base::keys::data_key(key).into(), Bytes::copy_from_slice(value)))
                 .collect();
             let engine = shard.engine.clone();
-            let built = executor::blocking(Class::Background, move || engine.build_table(cf, &path, entries)).await;
+            let built = executor::blocking(Class::Background, move || engine.build_sst(cf, &path, entries)).await;
             built.map_err(|error| format!("build SST: {error}"))?;
             files.push(name);
         }
-        let home = HomeRecord {
+        let home = PeerRecord {
             region: Some(after.meta.clone()),
             peer_id: after.peer(),
             term,
@@ -388,49 +380,48 @@ impl<S: Backend> Script<S> {
             applied_term: term,
             ..Default::default()
         };
-        let record = ApplyingRecord { home: Some(home), files, pairs };
-        let op_id = self.begin(before.into_iter().collect(), vec![after]);
+        let record = ApplyingRecord { peer: Some(home), files, pairs };
+        let op_id = self.start_op(before.into_iter().collect(), vec![after]);
         shard.ingest(record).await.map_err(|error| format!("{event}: {error}"))?;
-        let left = shard.engine.tables(&shard.snap_dir).map_err(|error| error.to_string())?;
+        let left = shard.engine.external_ssts(&shard.snap_dir).map_err(|error| error.to_string())?;
         if !left.is_empty() {
             return Err(format!("leftover snapshot SSTs: {left:?}"));
         }
         if is_small {
             self.node.shared.record_event("inline snapshot");
         }
-        self.done(op_id, event)
+        self.finish_op(op_id, event)
     }
 
     /// Migrates a region to the other shard.
-    //RENAME relocate migrate
-    async fn relocate(&mut self) -> Result<(), String> {
-        let Some(before) = self.quiet_region() else { return Ok(()) };
+    async fn migrate(&mut self) -> Result<(), String> {
+        let Some(before) = self.idle_region() else { return Ok(()) };
         let mut after = before.clone();
         after.shard = (before.shard + 1) % SHARDS;
         after.move_number += 1;
-        let ticket = MoveTicket {
+        let ticket = MigrationTicket {
             region: RegionId(before.id()),
             source: ShardId(before.shard),
             target: ShardId(after.shard),
-            move_number: after.move_number,
+            migration_number: after.move_number,
         };
-        let op_id = self.begin(vec![before], vec![after]);
-        moves::move_away(&self.node.host, &ticket, true).await.map_err(|error| format!("migrate: {error}"))?;
-        self.done(op_id, "migrate")
+        let op_id = self.start_op(vec![before], vec![after]);
+        moves::migrate(&self.node.host, &ticket, true).await.map_err(|error| format!("migrate: {error}"))?;
+        self.finish_op(op_id, "migrate")
     }
 
     /// Checks that a destroyed peer cannot be created again.
-    //RENAME raise_the_dead recreate_destroyed_peer
-    async fn raise_the_dead(&mut self) -> Result<(), String> {
+    async fn recreate_destroyed_peer(&mut self) -> Result<(), String> {
         let Some((start, end)) = self.gap() else { return Ok(()) };
-        let tombstones: Vec<u64> = self.node.shared.model.borrow().graves().collect();
+        let tombstones: Vec<u64> = self.node.shared.model.borrow().tombstones().collect();
         if tombstones.is_empty() {
             return self.create(start, end).await;
         }
         let id = tombstones[self.prng.below(tombstones.len() as u64) as usize];
         let mut region = self.region(id, start, end);
         // Only the shard that destroyed the peer has its tombstone. In a real node, the coordinator covers the others.
-        let find_tombstone = |shard: u32| Some((self.node.shard(shard), self.node.shard(shard).buried(RegionId(id))?));
+        let find_tombstone =
+            |shard: u32| Some((self.node.shard(shard), self.node.shard(shard).tombstone_peer(RegionId(id))?));
         let (shard, peer) =
             (0..SHARDS).find_map(find_tombstone).ok_or_else(|| format!("no shard has a tombstone for region {id}"))?;
         region.meta.peers[0].id = peer.0;

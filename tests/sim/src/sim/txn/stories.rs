@@ -6,11 +6,11 @@ use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::sim::TwinFaults;
+use engine::sim::SimEngineFaults;
 use proto::command::RegionCommand;
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::PessimisticAction;
-use shard::PlantedFault;
+use shard::InjectedBug;
 
 use super::requests::{Lost, Mishaps, Requests, STALE_FROM};
 use crate::sim::pd_group::PD_ENDPOINTS;
@@ -30,20 +30,20 @@ type Pending<T> = Rc<RefCell<Option<Result<T, Lost>>>>;
 
 impl World {
     /// See [`World::tell`].
-    pub(in crate::sim) fn tell_of_transactions(&mut self, mistake: PlantedFault) {
+    pub(in crate::sim) fn tell_of_transactions(&mut self, mistake: InjectedBug) {
         self.begin_story();
         let requests = Requests::new(PD_ENDPOINTS, self.seed, Mishaps::default(), &Rc::default());
         match mistake {
-            PlantedFault::GcDropsLive => self.read_at_the_safe_point(&requests),
-            PlantedFault::MaxTsNotSynced => self.commit_behind_readers(&requests),
-            PlantedFault::TxnAcrossTerms => self.prewrite_across_terms(&requests),
-            PlantedFault::TxnCutApart => self.commit_much_at_once(&requests),
-            PlantedFault::MissingSecondaryMayCome => self.look_for_a_secondary(&requests),
-            PlantedFault::ReadBeforeWritten => self.read_at_replicas(&requests),
-            PlantedFault::ReplacedLockRemembered => self.lock_twice(&requests),
-            PlantedFault::SafeBeforeApplied => self.read_the_past_behind_a_slow_disk(&requests),
-            PlantedFault::StaleReadRaisesMaxTs => self.read_ahead_of_pd(&requests),
-            PlantedFault::MaxTsInvalidatedPerCore => self.elect_a_node_without_pd(&requests),
+            InjectedBug::GcDropsLive => self.read_at_the_safe_point(&requests),
+            InjectedBug::MaxTsNotSynced => self.commit_behind_readers(&requests),
+            InjectedBug::TxnAcrossTerms => self.prewrite_across_terms(&requests),
+            InjectedBug::TxnCutApart => self.commit_much_at_once(&requests),
+            InjectedBug::MissingSecondaryMayCome => self.look_for_a_secondary(&requests),
+            InjectedBug::ReadBeforeWritten => self.read_at_replicas(&requests),
+            InjectedBug::ReplacedLockRemembered => self.lock_twice(&requests),
+            InjectedBug::SafeBeforeApplied => self.read_the_past_behind_a_slow_disk(&requests),
+            InjectedBug::StaleReadRaisesMaxTs => self.read_ahead_of_pd(&requests),
+            InjectedBug::MaxTsInvalidatedPerCore => self.elect_a_node_without_pd(&requests),
             _ => panic!("{mistake:?} has no story"),
         }
     }
@@ -112,7 +112,7 @@ impl World {
 
     /// A prewrite looks at its key; before it writes, another node leads, takes a later transaction, and hands back.
     fn prewrite_across_terms(&mut self, requests: &Rc<Requests>) {
-        self.have_engines(|faults| TwinFaults { not_cached_one_in: 1, ..faults });
+        self.have_engines(|faults| SimEngineFaults { not_cached_one_in: 1, ..faults });
         for number in 0..TIMES {
             let (key, start_ts) = (key(number), self.timestamp(requests));
             let leader = self.hot_lead().map_or(0, |lead| lead.at);
@@ -178,7 +178,7 @@ impl World {
 
     /// Followers have applied what was committed, and their engines have yet to make room for it.
     fn read_at_replicas(&mut self, requests: &Rc<Requests>) {
-        self.have_engines(|faults| TwinFaults { incomplete_one_in: 2, ..faults });
+        self.have_engines(|faults| SimEngineFaults { incomplete_one_in: 2, ..faults });
         for number in 0..TIMES * 10 {
             let (key, start_ts, requests) = (key(number), self.timestamp(requests), requests.clone());
             let answers = self.told(async move {
