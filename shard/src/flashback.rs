@@ -138,7 +138,7 @@ impl Shard {
                 self.check_disk(peer, context)?;
                 command::EncodedWrite::new(&command::Header { flags: command::FLASHBACK, ..header(peer) }, ops)
             };
-            let receiver = self.propose(region, Proposal::Write { data, is_sound: false });
+            let receiver = self.propose(region, Proposal::Write { data, is_valid: false });
             done = receiver.await.map_err(|_| RegionError::Undetermined)??;
         }
         Ok(done)

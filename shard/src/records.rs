@@ -7,7 +7,7 @@ use proto::{metapb, raft_serverpb};
 pub use super::chain::ApplyHashRecord;
 use engine::HorizonRecord;
 
-/// The state from which a shard creates a peer whose data is in its engine. Payload of `Home` and `Created`.
+/// The state from which a shard creates a peer whose data is in its engine. Payload of `MigratedIn` and `Created`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PeerRecord {
     /// The region at the applied index.

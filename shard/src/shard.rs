@@ -673,7 +673,7 @@ impl Shard {
             self.check_write(term, peer, context)?;
             let header = header(peer);
             let is_valid = check_changes(&peer.meta, &header, ops).is_ok();
-            let data = Proposal::Write { data: command::EncodedWrite::new(&header, ops), is_valid: is_valid };
+            let data = Proposal::Write { data: command::EncodedWrite::new(&header, ops), is_valid };
             (data, is_valid.then(|| peer.meta.version()))
         };
         if data.len() as u64 > self.config.entry_max_bytes {
