@@ -1,16 +1,17 @@
-//! The clock that leases go by, and the one that timestamps and times to live go by.
+//! The lease clock, and the steady clock used for timestamps and TTLs.
 
 use base::{Instant, UnixTime};
 use std::time::Duration;
 
-/// A change of the wall clock against the monotonic one from which on it is a step. Slewing is allowed for besides.
+/// The smallest jump of the wall clock against the monotonic clock that counts as a step, on top of NTP slewing.
 const STEP_MIN: Duration = Duration::from_secs(1);
-/// While it is ahead of the wall clock, the steady clock loses one part in so many.
+/// While ahead of the wall clock, the steady clock runs slow by 1/`SLOWDOWN`.
 const SLOWDOWN: u32 = 20;
-/// The last part of a lead is given up at half speed: every leader begins up to this far ahead, at the durable bound.
+/// Within this offset the steady clock runs at half speed. Every leader starts up to this far ahead, at the TSO bound.
+//RENAME SHORT_LEAD SMALL_OFFSET
 const SHORT_LEAD: Duration = Duration::from_millis(crate::tso::WINDOW_MS);
 
-/// Time that also passes while the machine sleeps: a leader that wakes up must not take its lease for a fresh one.
+/// Returns the boot time clock, which also advances during suspend, so that a lease expires while the machine sleeps.
 pub(crate) fn lease_now() -> Instant {
     executor::clocks().boottime
 }
@@ -22,10 +23,10 @@ pub(crate) enum Step {
     Forward(Duration),
 }
 
-/// Wall-clock time that neither falls nor stands still.
+/// Wall-clock time that never goes backwards or stops.
 ///
-/// It follows the wall clock forwards at once. While it is ahead, it advances by the monotonic clock, slower, until the
-/// wall clock has caught up.
+/// It follows forward steps at once. While ahead of the wall clock, it advances more slowly than the monotonic clock
+/// until the wall clock has caught up.
 #[derive(Debug)]
 pub(crate) struct SteadyClock {
     time: UnixTime,
@@ -35,20 +36,20 @@ pub(crate) struct SteadyClock {
 }
 
 impl SteadyClock {
-    /// A clock that shows at least `floor`.
+    /// Creates a clock that starts at `floor` or `wall`, whichever is later.
     pub(crate) fn new(floor: UnixTime, monotonic: Instant, wall: UnixTime) -> SteadyClock {
         SteadyClock { time: floor.max(wall), wall, monotonic }
     }
 
-    /// Takes a reading of both clocks. Returns the wall clock's step since the last one, if any.
+    /// Updates the time from both clocks. Returns the wall clock's step since the last update, if any.
     pub(crate) fn advance(&mut self, monotonic: Instant, wall: UnixTime) -> Option<Step> {
         let elapsed = monotonic.since(self.monotonic);
         let now = since_epoch(wall);
-        let lead = (since_epoch(self.time) + elapsed).saturating_sub(now);
-        let gentle = elapsed.min(lead.saturating_sub(SHORT_LEAD) * SLOWDOWN);
-        let lead = lead.saturating_sub(gentle / SLOWDOWN + (elapsed - gentle) / 2);
+        let offset = (since_epoch(self.time) + elapsed).saturating_sub(now);
+        let gentle = elapsed.min(offset.saturating_sub(SHORT_LEAD) * SLOWDOWN);
+        let offset = offset.saturating_sub(gentle / SLOWDOWN + (elapsed - gentle) / 2);
         let expected = since_epoch(self.wall) + elapsed;
-        let time = UnixTime(u64::try_from((now + lead).as_nanos()).unwrap_or(u64::MAX));
+        let time = UnixTime(u64::try_from((now + offset).as_nanos()).unwrap_or(u64::MAX));
         *self = SteadyClock { time, wall, monotonic };
         let by = expected.abs_diff(now);
         // NTP slews by at most one part in two thousand.
@@ -59,17 +60,18 @@ impl SteadyClock {
         })
     }
 
-    /// Goes on from `floor`, if that is later.
+    /// Advances the clock to `floor`, if that is later.
     pub(crate) fn raise(&mut self, floor: UnixTime) {
         self.time = self.time.max(floor);
     }
 
-    /// The time at the last reading.
+    /// Returns the time at the last update.
     pub(crate) fn time(&self) -> UnixTime {
         self.time
     }
 
-    /// How far it was ahead of the wall clock then.
+    /// Returns how far this clock was ahead of the wall clock at the last update.
+    //RENAME lead offset
     pub(crate) fn lead(&self) -> Duration {
         since_epoch(self.time).saturating_sub(since_epoch(self.wall))
     }
@@ -100,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lead_of_a_new_leader_is_gone_in_twice_its_time() {
+    fn offset_of_a_new_leader_decays_at_half_speed() {
         let mut clock = SteadyClock::new(UnixTime(105 * SECOND), Instant(0), UnixTime(100 * SECOND));
         assert_eq!(read(&mut clock, 2, 102), (None, 106_000));
         assert_eq!(read(&mut clock, 10, 110), (None, 110_000));

@@ -1,4 +1,4 @@
-//! What a placement driver is told at its start.
+//! Configuration of a PD member.
 
 use crate::raft::Faults;
 use crate::schedule::ScheduleConfig;
@@ -7,49 +7,48 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The version that the placement driver announces. That of TiKV's release whose calls it serves, and no later one,
-/// so that duties of later protocols are not owed.
+/// The version that PD reports: the TiKV release whose RPCs it serves. Clients would expect more of a later one.
 pub const ANNOUNCED_VERSION: &str = "v8.1.0";
 
-/// What is announced where others name the commit that they were built from: nodes know us by it, and watch us more closely.
+/// The value reported as the Git hash. Nodes recognize Basalt's PD by it and then monitor it more closely.
 pub(crate) const ANNOUNCED_HASH: &str = "basalt";
 
 /// Configuration of one member. The names in parentheses are PD's keys.
 #[derive(Clone, Debug)]
 pub struct PdConfig {
-    /// Where to listen (`client-urls`); port 0 takes a free one.
+    /// The listen address (`client-urls`). Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// The URL that clients are told, `http://host:port`, with certificates `https://` (`advertise-client-urls`). Clients dial it, so it must be
-    /// reachable for them; by default it is the address that was bound, which must not be 0.0.0.0 then.
+    /// The URL advertised to clients: `http://host:port`, or `https://` with TLS (`advertise-client-urls`). Clients
+    /// must be able to reach it. It defaults to the bound address, which then must not be 0.0.0.0.
     pub advertise_url: Option<String>,
-    /// The folder of the journal (`data-dir`).
+    /// The directory of the journal (`data-dir`).
     pub data_dir: PathBuf,
     /// The member's name (`name`).
     pub name: String,
-    /// All members by name, with the URLs that clients and the others are told, this one among them
-    /// (`initial-cluster`). Empty: this member is the whole group. A folder belongs to the group that it began with, and
-    /// knows who its members are since; the URLs here are taken for newer than those that it knows.
+    /// The names and URLs of all initial members, including this one (`initial-cluster`); empty for a single member. A
+    /// data directory belongs to the group that it was bootstrapped in and tracks later membership changes. The URLs
+    /// given here override the persisted ones.
     pub initial_cluster: Vec<(String, String)>,
-    /// URLs of members of a running group (`join`): with an empty folder this member is added to it. A folder that is not
-    /// empty knows its group.
+    /// URLs of members of a running group (`join`). A member with an empty data directory joins that group; any other
+    /// member stays in its own.
     pub join: Vec<String>,
-    /// How long a tick of the group's clock is.
+    /// The Raft tick interval.
     pub raft_tick: Duration,
-    /// Ticks without a leader before a member votes for another. A lease lasts for nine tenths of one less. Members
-    /// campaign after two ticks more at the earliest, and before twice as many: with 50 ms and 8, a dead leader has a
-    /// successor in 0.5 to 0.8 s, and one that stands still for 0.4 s is replaced.
+    /// Ticks without a leader before a member grants a vote. A lease lasts 0.9 × (ticks − 1). Members campaign after at
+    /// least two more ticks and before twice as many. With 50 ms and 8 ticks, a dead leader is replaced in 0.5 to 0.8
+    /// s, and so is one that pauses for 0.4 s.
     pub raft_election_ticks: u32,
-    /// Replicas that a region should have (`replication.max-replicas`), unless it was set otherwise over HTTP since.
+    /// The number of replicas per region (`replication.max-replicas`). A value set over HTTP overrides it.
     pub max_replicas: u32,
-    /// What the scheduling goes by, unless it was set otherwise over HTTP since (`schedule`, `replication`).
+    /// Scheduling settings (`schedule`, `replication`). Values set over HTTP override them.
     pub schedule: ScheduleConfig,
-    /// Most bytes of keys and values that clients may keep here (`quota-backend-bytes`). They live in memory.
+    /// The maximum size of the keys and values that clients store in PD's memory (`quota-backend-bytes`).
     pub quota_backend_bytes: usize,
-    /// How the journal is kept.
+    /// Journal settings.
     pub journal: JournalConfig,
-    /// Bounds of the server, and its certificates: with them the port speaks TLS alone.
+    /// Server limits and certificates. With certificates the port accepts only TLS.
     pub server: net::ServerConfig,
-    /// Mistakes that are made on purpose. For tests.
+    /// Injected bugs, for tests.
     pub faults: Faults,
 }
 

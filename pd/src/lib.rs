@@ -1,28 +1,28 @@
-//! The placement driver: timestamps, the cluster's region directory, ids, safe points and keyspaces, on one port that
-//! speaks gRPC (PD's services and the part of etcd's that stock clients call) and HTTP/1.1.
+//! The placement driver (PD): timestamps, the region directory, ids, safe points and keyspaces. One port serves gRPC
+//! (PD's services and the subset of etcd's API that stock clients use) and HTTP/1.1.
 //!
 //! ```text
-//!     gRPC, HTTP       member            who answers: this member, its leader's core, or another member
+//!     gRPC, HTTP       member            routes a request: local, to the leader's services, or forwarded
 //!        │                │
-//!        │          service, http         what callers may ask a leader, and with which words they are refused
+//!        │          service, http         the leader's request handlers and their errors
 //!        │      ┌─────────┼───────────┬────────┐
 //!        │    state   directory   schedule   tso   pure: commands in, changes out
 //!        │      │ changes
-//!        │     raft                                pure: one member's part in the group of 1, 3 or 5
-//!        └── storage                               one journal; nobody is answered before a majority has it
+//!        │     raft                                pure: one member's Raft state machine
+//!        └── storage                               one journal; responses wait until a quorum has written
 //! ```
 //!
-//! - [`raft`] makes one log of the changes of all leaders, and says who may answer.
-//! - [`state`] is what must survive: an ordered map with etcd's revisions ([`kv`]), under PD's keys.
-//! - [`directory`] is what the leaders' heartbeats tell; only region descriptions are kept, lazily.
-//! - [`schedule`] says where replicas and leaders should be, and what leaders are asked for to bring them there.
-//! - [`tso`] gives timestamps from memory below a bound that is durable.
+//! - [`raft`] replicates the leader's changes and decides which member may serve.
+//! - [`state`] is the durable state: an ordered map with etcd's revisions ([`kv`]), using PD's key layout.
+//! - [`directory`] is built from region heartbeats. Only region metadata is persisted, lazily.
+//! - [`schedule`] places replicas and leaders by sending operators to region leaders.
+//! - [`tso`] allocates timestamps in memory, below a durable upper bound.
 //! - [`storage`] is the file journal of a member's log and state.
 //!
-//! What leads is made anew with each term: a core begins with what the group has committed, and is gone with its term. So
-//! nothing that was not committed can be seen later, and regions and stores are heard of again.
+//! The leader's state is rebuilt from the committed state in each term and dropped when the term ends. Uncommitted
+//! changes therefore never survive a term, and region and store status is learned again from heartbeats.
 //!
-//! It never: decodes a key, reads a clock outside of the executor, or tells what is not durable.
+//! This crate never decodes a key, reads a clock except through the executor, or exposes a change that is not durable.
 
 mod clock;
 mod config;

@@ -1,38 +1,38 @@
-//! Counters of the placement driver, and their Prometheus form.
+//! PD's counters and their Prometheus text format.
 
 use std::cell::Cell;
 use std::fmt::Write;
 
-/// Counters of one member. Plain cells: it lives on one core.
+/// The counters of one member. They are plain cells, because a member runs on one core.
 #[derive(Debug, Default)]
 pub struct PdMetrics {
-    /// Timestamps given out.
+    /// Timestamps allocated.
     pub tso_timestamps_total: Cell<u64>,
-    /// Requests for timestamps that were answered.
+    /// TSO requests served.
     pub tso_requests_total: Cell<u64>,
-    /// Requests for timestamps that failed.
+    /// TSO requests that failed.
     pub tso_failures_total: Cell<u64>,
-    /// Bounds of timestamps that became durable.
+    /// TSO upper bounds persisted.
     pub tso_bounds_total: Cell<u64>,
-    /// Region heartbeats taken.
+    /// Region heartbeats accepted.
     pub region_heartbeats_total: Cell<u64>,
-    /// Region heartbeats refused.
+    /// Region heartbeats rejected.
     pub region_heartbeats_refused_total: Cell<u64>,
-    /// Store heartbeats taken.
+    /// Store heartbeats accepted.
     pub store_heartbeats_total: Cell<u64>,
     /// Records written to the journal.
     pub journal_records_total: Cell<u64>,
-    /// Bytes of changes in them.
+    /// Payload bytes in those records.
     pub journal_bytes_total: Cell<u64>,
     /// Images written.
     pub journal_images_total: Cell<u64>,
-    /// Writes of the journal that stalled.
+    /// Journal writes that stalled.
     pub journal_stalls_total: Cell<u64>,
-    /// Times that this member gave up its leadership because of a stall.
+    /// Leader transfers caused by a stalled disk.
     pub stall_transfers_total: Cell<u64>,
-    /// Steps of the wall clock backwards while this member led.
+    /// Backward steps of the wall clock while this member was the leader.
     pub clock_steps_backward_total: Cell<u64>,
-    /// The same forwards.
+    /// Forward steps of the wall clock while this member was the leader.
     pub clock_steps_forward_total: Cell<u64>,
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn add(counter: &Cell<u64>, by: u64) {
 }
 
 impl PdMetrics {
-    /// The counters, and the `gauges` besides, as Prometheus reads them.
+    /// Renders the counters and `gauges` in the Prometheus text format.
     pub(crate) fn to_prometheus(&self, gauges: &[(&str, u64)]) -> String {
         let counters = [
             ("pd_tso_timestamps_total", &self.tso_timestamps_total),

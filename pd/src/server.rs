@@ -1,4 +1,4 @@
-//! One member of the placement driver: its journal, its port, its tasks.
+//! Start-up and shutdown of a PD member.
 
 use crate::config::PdConfig;
 use crate::member::{
@@ -21,62 +21,64 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Wait after an error of accept, which is most often a lack of descriptors.
+/// The delay after an accept error, which usually means that file descriptors have run out.
 const ACCEPT_ERROR_WAIT: Duration = Duration::from_millis(50);
-/// How long calls may go on after the order to stop.
+/// How long in-flight requests may run after shutdown starts.
 const DRAIN_TIME: Duration = Duration::from_millis(500);
 
-/// Bytes of applied entries that stay in the log for members that lag: a quarter of what a journal's file takes.
+/// Bytes of applied entries kept for lagging members: a quarter of a journal file.
 const KEEP_BYTES: usize = 1 << 20;
 
-/// Why a placement driver does not start, or stops by itself.
+/// The reason a PD member fails to start or stops running.
 #[derive(Debug, thiserror::Error)]
 pub enum PdError {
-    /// The data folder is not to be had.
-    #[error("cannot use the data folder {path}")]
+    /// The data directory cannot be created or locked.
+    #[error("failed to open the data directory {path}")]
+    //RENAME Folder DataDir
     Folder {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
     /// The journal cannot be read or written.
-    #[error("the journal failed")]
+    #[error("failed to read or write the journal")]
     Journal(#[from] JournalError),
-    /// The journal is whole but makes no sense.
-    #[error("the journal's state cannot be used")]
+    /// The journal is intact, but the state in it is invalid.
+    #[error("the state in the journal is invalid")]
     State(#[from] LoadError),
-    /// The journal's log makes no sense.
-    #[error("the journal's log cannot be used")]
+    /// The Raft state in the journal is invalid.
+    #[error("the Raft log in the journal is invalid")]
+    //RENAME Stored PersistentState
     Stored(#[from] StoredError),
-    /// The member cannot take part in its group.
-    #[error("the member cannot take part in its group")]
+    /// The Raft state machine failed.
+    #[error("the member's Raft state machine failed")]
     Node(#[from] NodeError),
-    /// There is no such group, or the folder is of another one.
+    /// The group configuration is invalid or does not match the data directory.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The group that was to be joined does not take this member, or cannot be asked.
+    /// The group to join rejected this member or is unreachable.
     #[error("cannot join the group: {0}")]
     Join(proto::rpc::Status),
-    /// The member was removed while it ran.
-    #[error("this member was removed from its group, and serves no more")]
+    /// The member was removed while running.
+    #[error("this member was removed from its group and has stopped serving")]
     Removed,
-    /// The port is not to be had.
-    #[error("cannot listen on {addr}")]
+    /// The listen address cannot be bound.
+    #[error("failed to listen on {addr}")]
     Listen {
         /// The address.
         addr: SocketAddr,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// Clients could not dial what they would be told.
-    #[error("{0} is no address that clients can dial: set advertise-client-urls")]
+    /// The advertised URL has an empty or unspecified host.
+    #[error("clients cannot connect to {0}; set --advertise-url")]
     Advertise(String),
 }
 
-/// A running member. Dropping it ends its tasks; [`PdServer::stop`] does so in order.
+/// A running member. Dropping it cancels its tasks; [`PdServer::stop`] shuts it down gracefully.
 #[derive(Debug)]
 pub struct PdServer {
     addr: SocketAddr,
@@ -101,23 +103,23 @@ impl std::fmt::Debug for Inner {
 }
 
 impl PdServer {
-    /// Reads the journal, binds the port and serves on the current core. When this returns, clients can connect; a member
-    /// that is alone leads then, others may still look for a leader, or, when the group is new, for the other first members:
-    /// it begins when all of them are there. One that turns out to have lost its folder ends: see [`PdServer::failed`].
+    /// Reads the journal, binds the port and serves on the current core. Clients can connect once this returns. A sole
+    /// voter is the leader by then. Other members may still be electing one or, in a new group, waiting for all initial
+    /// members. A member found to have lost its data stops later; see [`PdServer::failed`].
     ///
     /// # Errors
-    /// [`PdError`] for a folder, a journal, a group or a port that is not to be had.
+    /// [`PdError`] if the data directory, the journal, the group or the port is unusable.
     pub async fn start(config: PdConfig) -> Result<PdServer, PdError> {
-        let folder = |source| PdError::Folder { path: config.data_dir.clone(), source };
-        executor::fs::create_dir_all(&config.data_dir).await.map_err(folder)?;
-        let lock = executor::fs::lock_dir(&config.data_dir).await.map_err(folder)?;
-        let (journal, opened) = FileJournal::open(&config.data_dir, config.journal.clone()).await?;
+        let dir_error = |source| PdError::Folder { path: config.data_dir.clone(), source };
+        executor::fs::create_dir_all(&config.data_dir).await.map_err(dir_error)?;
+        let lock = executor::fs::lock_dir(&config.data_dir).await.map_err(dir_error)?;
+        let (journal, recovered) = FileJournal::open(&config.data_dir, config.journal.clone()).await?;
 
         let listen = |source| PdError::Listen { addr: config.listen, source };
         let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
         let addr = listener.local_addr().map_err(listen)?;
         let url = advertised(&config, addr)?;
-        let (known, stored) = load(&config, &opened, &url).await?;
+        let (local, persisted) = load(&config, &recovered, &url).await?;
         let node_config = NodeConfig {
             tick: config.raft_tick,
             raft: raftstore::RaftConfig {
@@ -129,24 +131,24 @@ impl PdServer {
             seed: executor::with_rng(base::Prng::next_u64),
             faults: config.faults,
         };
-        let node = Node::new(node_config, stored)?;
+        let node = Node::new(node_config, persisted)?;
         let is_alone = node.is_sole_voter();
         let server_config = config.server.clone();
-        let member = Rc::new(Member::new(config, known, node, journal));
+        let member = Rc::new(Member::new(config, local, node, journal));
 
         let health = Health::new();
         let router = member.routes(Router::new().add(health.service()));
         let metrics = Rc::new(NetMetrics::default());
-        let front = Rc::new(Front { member: Rc::clone(&member), net: Rc::clone(&metrics) });
-        let server = Server::new(Rc::new(router), Some(front), server_config, Rc::clone(&metrics));
+        let http_handler = Rc::new(Front { member: Rc::clone(&member), net: Rc::clone(&metrics) });
+        let server = Server::new(Rc::new(router), Some(http_handler), server_config, Rc::clone(&metrics));
         let accept = executor::spawn_local(Class::Foreground, accept(listener, server.clone()));
         let run = executor::spawn_local(Class::Foreground, Rc::clone(&member).run());
-        let announcing = Rc::clone(&member);
-        let announce = executor::spawn_local(Class::Background, async move {
-            announcing.found().await;
-            announcing.announce().await;
+        let publishing = Rc::clone(&member);
+        let publish = executor::spawn_local(Class::Background, async move {
+            publishing.found().await;
+            publishing.announce().await;
         });
-        let tasks = vec![accept, announce];
+        let tasks = vec![accept, publish];
         let inner = Inner { member, server, health, metrics, run: Some(run), tasks, _lock: lock };
         let mut server = PdServer { addr, url, inner };
         if is_alone {
@@ -155,44 +157,44 @@ impl PdServer {
         if server.inner.member.is_over() {
             return Err(server.failed().await);
         }
-        tracing::info!(cluster_id = %server.cluster_id(), %addr, url = server.url, "the placement driver serves");
+        tracing::info!(cluster_id = %server.cluster_id(), %addr, url = server.url, "PD is serving");
         Ok(server)
     }
 
-    /// The address that was bound.
+    /// Returns the bound address.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// The URL that clients are told.
+    /// Returns the URL advertised to clients.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// The cluster's id; 0 while the members of a new group have not agreed on one.
+    /// Returns the cluster id, or 0 until a new group has committed one.
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.member.cluster_id()
     }
 
-    /// Whether this member leads and serves.
+    /// Returns whether this member is serving as the leader.
     pub fn is_leader(&self) -> bool {
         self.inner.member.serving().is_some()
     }
 
-    /// Counters of the member.
+    /// Returns the member's counters.
     pub fn metrics(&self) -> &Rc<PdMetrics> {
         &self.inner.member.metrics
     }
 
-    /// Counters of the port.
+    /// Returns the network counters.
     pub fn net_metrics(&self) -> &Rc<NetMetrics> {
         &self.inner.metrics
     }
 
-    /// Waits until the member cannot go on; it can serve nothing then and should stop.
+    /// Waits until the member fails. It cannot serve afterwards and should be stopped.
     ///
     /// # Errors
-    /// Always: why not.
+    /// Always returns the cause of the failure.
     pub async fn failed(&mut self) -> PdError {
         self.inner.member.until_over().await;
         match self.inner.run.take() {
@@ -204,11 +206,11 @@ impl PdServer {
         }
     }
 
-    /// Stops in order: leadership is handed over if there is somebody to take it; no new calls, those under way get a
-    /// moment, what has changed becomes durable.
+    /// Stops gracefully: transfers leadership if possible, rejects new requests, drains those in flight, and persists
+    /// pending changes.
     ///
     /// # Errors
-    /// [`PdError`] if it does not.
+    /// [`PdError`] if the pending changes cannot be persisted.
     pub async fn stop(mut self) -> Result<(), PdError> {
         self.inner.health.set("", Serving::No);
         self.inner.member.hand_over(None).await;
@@ -219,7 +221,7 @@ impl PdServer {
                 executor::sleep(Duration::from_millis(5)).await;
             }
         };
-        // Streams that clients keep open end with the connections' tasks below.
+        // Streams that clients keep open are cancelled with the connection tasks below.
         let _ = executor::timeout(DRAIN_TIME, idle).await;
         for task in self.inner.tasks.drain(..) {
             task.cancel();
@@ -231,7 +233,7 @@ impl PdServer {
     }
 }
 
-/// Serves until the process is asked to stop, or the journal fails.
+/// Serves until the process receives a shutdown signal or the member fails.
 ///
 /// # Errors
 /// [`PdError`], as [`PdServer::start`] and [`PdServer::failed`].
@@ -239,7 +241,7 @@ pub async fn run(config: PdConfig) -> Result<(), PdError> {
     run_with(config, |_| {}).await
 }
 
-/// As [`run`]; `ready` is called when clients can connect.
+/// Like [`run`], but calls `ready` once clients can connect.
 ///
 /// # Errors
 /// [`PdError`], as [`PdServer::start`] and [`PdServer::failed`].
@@ -262,7 +264,7 @@ pub async fn run_with(config: PdConfig, ready: impl FnOnce(&PdServer)) -> Result
 }
 
 async fn accept(listener: TcpListener, server: Server) {
-    // The connections end with this task.
+    // Cancelling this task cancels the connections too.
     let connections: RefCell<Vec<Task<()>>> = RefCell::default();
     let _abort = Abort(&connections);
     loop {
@@ -284,7 +286,7 @@ async fn serve(server: Server, stream: TcpStream) {
     server.serve(stream).await;
 }
 
-/// Ends the tasks when it is dropped.
+/// Cancels the tasks on drop.
 struct Abort<'a>(&'a RefCell<Vec<Task<()>>>);
 
 impl Drop for Abort<'_> {
@@ -304,42 +306,43 @@ impl From<RunError> for PdError {
     }
 }
 
-/// What the folder keeps, or a new member begins with, and what the configuration says beside.
-async fn load(config: &PdConfig, opened: &Opened, url: &str) -> Result<(Known, Stored), PdError> {
-    if let Some((path, offset)) = &opened.cut {
-        tracing::warn!(path = %path.display(), offset, "the journal's last record was torn; nobody was told of it");
+/// Loads or creates the persistent state, and collects the member URLs known from other sources.
+async fn load(config: &PdConfig, recovered: &Opened, url: &str) -> Result<(Known, Stored), PdError> {
+    if let Some((path, offset)) = &recovered.cut {
+        tracing::warn!(path = %path.display(), offset, "discarded a torn, unacknowledged record at the end of the journal");
     }
     let initial = (config.initial_cluster.len() > 1).then(|| Initial::named(config)).transpose()?;
-    let is_new = opened.image.is_none() && opened.records.is_empty();
-    let stored = if is_new && !config.join.is_empty() {
+    let is_new = recovered.image.is_none() && recovered.records.is_empty();
+    let persisted = if is_new && !config.join.is_empty() {
         join(config, url).await.map_err(PdError::Join)?
-    } else if is_new || opened.is_first_version {
-        begin(config, opened, url, initial.as_ref())?
+    } else if is_new || recovered.is_first_version {
+        begin(config, recovered, url, initial.as_ref())?
     } else {
-        resume(opened, initial.as_ref())?
+        resume(recovered, initial.as_ref())?
     };
-    let at_start = |id: u64| stored.roster.find(id).map(|member| member.url.clone()).unwrap_or_default();
-    let told = initial.iter().flat_map(|initial| &initial.members);
+    let at_start = |id: u64| persisted.roster.find(id).map(|member| member.url.clone()).unwrap_or_default();
+    let configured = initial.iter().flat_map(|initial| &initial.members);
     let mut hints: BTreeMap<u64, (String, String)> =
-        told.map(|(id, _, url)| (*id, (url.clone(), at_start(*id)))).collect();
-    // The log may not have come to where the first members say where they are, neither here nor in the snapshot that comes.
-    let is_silent = |member: &MemberRecord| member.id != stored.own_id && member.url.is_empty();
-    let heard = if stored.roster.members().iter().any(is_silent) {
-        where_they_are(config, url, &stored.roster).await
+        configured.map(|(id, _, url)| (*id, (url.clone(), at_start(*id)))).collect();
+    // The initial members may not have published their URLs yet, either in the local log or in the coming snapshot.
+    let lacks_url = |member: &MemberRecord| member.id != persisted.own_id && member.url.is_empty();
+    let discovered = if persisted.roster.members().iter().any(lacks_url) {
+        where_they_are(config, url, &persisted.roster).await
     } else {
-        stored.roster.members().iter().map(|member| (member.id, member.url.clone())).collect()
+        persisted.roster.members().iter().map(|member| (member.id, member.url.clone())).collect()
     };
-    for (id, url) in heard.into_iter().filter(|(_, url)| !url.is_empty()) {
+    for (id, url) in discovered.into_iter().filter(|(_, url)| !url.is_empty()) {
         hints.entry(id).or_insert((url, String::new()));
     }
-    let known = Known { own_id: stored.own_id, name: config.name.clone(), url: url.to_owned(), hints };
-    Ok((known, stored))
+    let local = Known { own_id: persisted.own_id, name: config.name.clone(), url: url.to_owned(), hints };
+    Ok((local, persisted))
 }
 
-/// A new group, or that of a folder of the first version, which had no group.
-fn begin(config: &PdConfig, opened: &Opened, url: &str, initial: Option<&Initial>) -> Result<Stored, PdError> {
-    let is_new = opened.image.is_none() && opened.records.is_empty();
-    let load = || State::load(opened.image.iter().chain(&opened.records));
+/// Creates the state of a new group, or upgrades a version 1 data directory, which had no group.
+//RENAME begin bootstrap
+fn begin(config: &PdConfig, recovered: &Opened, url: &str, initial: Option<&Initial>) -> Result<Stored, PdError> {
+    let is_new = recovered.image.is_none() && recovered.records.is_empty();
+    let load = || State::load(recovered.image.iter().chain(&recovered.records));
     let alone = |cluster_id: ClusterId| {
         let id = number_alone(cluster_id);
         let (name, url) = (config.name.clone(), url.to_owned());
@@ -352,30 +355,31 @@ fn begin(config: &PdConfig, opened: &Opened, url: &str, initial: Option<&Initial
         return Ok(Stored::founding(initial.own_id, initial.roster()));
     }
     let state = if is_new { State::create(new_cluster_id()) } else { load()? };
-    let roster = alone(state.cluster_id());
-    Ok(Stored::first(state, roster.group, roster))
+    let membership = alone(state.cluster_id());
+    Ok(Stored::first(state, membership.group, membership))
 }
 
-/// What a folder keeps. The flags of a first start say the same at every later one, whoever the members are by then.
-fn resume(opened: &Opened, initial: Option<&Initial>) -> Result<Stored, PdError> {
-    let mut stored = Stored::read(opened.image.as_ref(), &opened.records)?;
-    if stored.roster.group == 0 {
-        stored.roster.group = number_of_old(&stored.roster, stored.state.cluster_id());
+/// Loads an existing data directory. The flags of the first start stay valid after membership changes.
+fn resume(recovered: &Opened, initial: Option<&Initial>) -> Result<Stored, PdError> {
+    let mut persisted = Stored::read(recovered.image.as_ref(), &recovered.records)?;
+    if persisted.roster.group == 0 {
+        persisted.roster.group = number_of_old(&persisted.roster, persisted.state.cluster_id());
     }
     if let Some(initial) = initial {
-        initial.check(stored.own_id, &stored.roster)?;
+        initial.check(persisted.own_id, &persisted.roster)?;
     }
-    if stored.stage == Stage::Out {
+    if persisted.stage == Stage::Out {
         return Err(GroupError::Removed.into());
     }
-    let is_known = |member: &MemberRecord| member.id == stored.own_id || !member.url.is_empty();
-    if initial.is_none() && !stored.roster.members().iter().all(is_known) {
-        let members = names(&stored.roster);
-        tracing::warn!(members, "the folder does not say where all members are: initial-cluster may have to be set");
+    let has_url = |member: &MemberRecord| member.id == persisted.own_id || !member.url.is_empty();
+    if initial.is_none() && !persisted.roster.members().iter().all(has_url) {
+        let members = names(&persisted.roster);
+        tracing::warn!(members, "the data directory lacks the URLs of some PD members; set --initial-cluster");
     }
-    Ok(stored)
+    Ok(persisted)
 }
 
+//RENAME advertised advertised_url
 fn advertised(config: &PdConfig, addr: SocketAddr) -> Result<String, PdError> {
     let named = config.initial_cluster.iter().find(|(name, _)| *name == config.name).map(|(_, url)| url);
     let url = match config.advertise_url.as_ref().or(named) {

@@ -1,29 +1,29 @@
-//! The timestamp oracle: pure, fed with the clock, asked for timestamps.
+//! The timestamp oracle (TSO). It does no I/O; the caller supplies the time.
 //!
-//! A timestamp is `physical << 18 | logical`, physical being milliseconds since the epoch. They are given out from
-//! memory below a durable upper bound, [`WINDOW_MS`] ahead: after a crash the next process starts at the bound, so
-//! that none is given twice, whatever the clock does meanwhile.
+//! A timestamp is `physical << 18 | logical`, where physical is milliseconds since the Unix epoch. Timestamps are
+//! allocated in memory below a durable upper bound that is [`WINDOW_MS`] ahead. After a crash the next leader starts at
+//! the bound, so no timestamp is allocated twice, whatever the clock does.
 //!
 //! ```text
-//!      given out        may be given out            never without a save
+//!      allocated        may be allocated            needs a new bound
 //! ──────────────────┬──────────────────────────┬───────────────────────────▶ physical
 //!               physical                    durable
 //! ```
 //!
-//! Source: `compat/2-pd.md` 2.4; the scheme is Percolator's (OSDI 2010, 2.3).
+//! The scheme is Percolator's (OSDI 2010, section 2.3).
 
 /// Bits of a timestamp's logical part.
 pub const LOGICAL_BITS: u32 = 18;
-/// Logical parts are below this.
+/// The exclusive upper limit of the logical part.
 pub const LOGICAL_END: u64 = 1 << LOGICAL_BITS;
 /// How far ahead of physical the durable bound is set.
 pub const WINDOW_MS: u64 = 5_000;
-/// With less than this left of the window, a new bound is saved in the background. So a busy leader writes, and
-/// finds out about a stalled disk, at least every one and a half seconds.
+/// A new bound is saved in the background when less than this remains of the window. A busy leader therefore writes,
+/// and detects a stalled disk, at least every 1.5 s.
 const RENEW_MS: u64 = 3_500;
 /// A save that takes longer than this widens the window.
 const SLOW_SAVE_MS: u64 = 500;
-/// The most by which it does: the next leader begins that much further ahead of the clock.
+/// The maximum widening of the window. The next leader starts that much further ahead of the clock.
 const MARGIN_MS_MAX: u64 = 20_000;
 
 /// A batch of timestamps: `logical - count + 1 ..= logical` at one physical value.
@@ -36,44 +36,48 @@ pub struct Timestamp {
 }
 
 impl Timestamp {
-    /// The timestamp as one number.
+    /// Returns the timestamp as one integer.
     pub fn compose(self) -> u64 {
         self.physical << LOGICAL_BITS | self.logical
     }
 }
 
-/// Why no timestamps can be had right now.
+/// The reason an allocation has to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME NotNow AllocError
 pub enum NotNow {
-    /// The logical space of this physical value is used up: ask again after the next [`Oracle::tick`].
+    /// The logical range of this millisecond is exhausted. Retry after the next [`Oracle::tick`].
+    //RENAME NextTick LogicalExhausted
     NextTick,
-    /// A bound must become durable first: see [`Oracle::wanted_bound`].
+    /// A new upper bound must be persisted first; see [`Oracle::wanted_bound`].
+    //RENAME Bound BoundReached
     Bound,
 }
 
-/// The oracle.
+/// Allocates strictly increasing timestamps.
 #[derive(Debug)]
 pub struct Oracle {
     physical: u64,
     logical: u64,
-    /// Physical values below it may be given out.
+    /// The durable upper bound, exclusive, of the physical part.
     durable: u64,
-    /// What it shall become; equal to `durable` when nothing is wanted.
+    /// The bound to persist next; equal to `durable` if none is needed.
     wanted: u64,
-    /// A request did not fit: the next tick moves on even if the clock does not.
+    /// An allocation did not fit, so the next tick advances physical even if the clock has not moved.
     exhausted: bool,
-    /// The clock has passed the bound: what could be given out would be of the past.
+    /// The clock has passed the bound, so any timestamp below the bound would be in the past.
+    //RENAME behind is_past_bound
     behind: bool,
-    /// The least that physical follows, wherever the clock is.
+    /// The minimum value that ticks assume for the clock.
     floor: u64,
-    /// How much wider the window is because saves are slow.
+    /// The widening of the window because of slow saves, in milliseconds.
     margin: u64,
 }
 
 impl Oracle {
-    /// Starts above `durable`, the bound that the last process saved (0 if there was none).
+    /// Resumes above `durable`, the bound saved by the previous leader, or 0.
     ///
-    /// Nothing is given out before a higher bound is durable.
+    /// No timestamp is allocated until a higher bound is durable.
     pub fn resume(durable: u64) -> Oracle {
         Oracle {
             physical: durable,
@@ -87,8 +91,8 @@ impl Oracle {
         }
     }
 
-    /// Looks at the clock: `now_ms` in milliseconds since the epoch. Physical follows it forwards, never backwards;
-    /// when half of the logical space is used while the clock stands still, it moves on by itself.
+    /// Advances physical to `now_ms` (milliseconds since the epoch), never backwards. If the clock has not advanced and
+    /// half of the logical range is used, physical advances by one.
     pub fn tick(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.floor);
         let next = if now_ms > self.physical {
@@ -109,36 +113,38 @@ impl Oracle {
         }
     }
 
-    /// From the next tick on nothing is given out below `physical`, though the clock may take long to get there.
+    /// Makes `physical` the minimum of all allocations from the next tick on, even if the clock is far behind it.
     pub fn raise(&mut self, physical: u64) {
         self.floor = self.floor.max(physical);
     }
 
-    /// The bound that should become durable, if one is wanted. Tell [`Oracle::saved`] when it is.
+    /// Returns the bound to persist, if a new one is needed. Call [`Oracle::saved`] when it is durable.
     pub fn wanted_bound(&self) -> Option<u64> {
         (self.wanted > self.durable).then_some(self.wanted)
     }
 
-    /// The last save took this long. On a slow disk bounds are set further ahead, or they would be used up when they
-    /// are durable.
+    /// Records the duration of the last save. A slow disk widens the window, so that a bound is not used up by the time
+    /// it is durable.
+    //RENAME save_took record_save_duration
     pub fn save_took(&mut self, millis: u64) {
         let margin = millis.saturating_mul(2).clamp(self.margin, MARGIN_MS_MAX);
         self.margin = if millis > SLOW_SAVE_MS { margin } else { 0 };
     }
 
-    /// A bound is durable.
+    /// Records that `bound` is durable.
     pub fn saved(&mut self, bound: u64) {
         self.durable = self.durable.max(bound);
-        // Ticks during the save have asked for a little more; that can wait for the next one.
+        // Ticks during the save raised `wanted` slightly; that can wait for the next save.
         if self.wanted < self.durable || self.physical + RENEW_MS + self.margin < self.durable {
             self.wanted = self.durable;
         }
     }
 
-    /// Takes `count` timestamps, at least one.
+    /// Allocates `count` timestamps. `count` must be positive.
     ///
     /// # Errors
-    /// [`NotNow`] when the caller has to wait for a tick, or for a bound to be saved (and then tick).
+    /// [`AllocError`] if the caller must wait for a tick, or for a save followed by a tick.
+    //RENAME take allocate
     pub fn take(&mut self, count: u32) -> Result<Timestamp, NotNow> {
         assert!(count > 0, "the caller refuses a count of zero");
         let logical = self.logical + u64::from(count);
@@ -157,11 +163,12 @@ mod tests {
     use super::*;
     use base::Prng;
 
-    /// A process with its disk: the bound survives, the oracle does not.
+    /// An oracle with a disk: the bound survives a restart, the oracle does not.
     struct Model {
         oracle: Oracle,
         disk: u64,
         last: u64,
+        //RENAME given batches
         given: u64,
     }
 
@@ -178,19 +185,20 @@ mod tests {
             }
         }
 
+        //RENAME take allocate
         fn take(&mut self, count: u32) -> Option<Timestamp> {
-            let given = self.oracle.take(count).ok()?;
-            assert!(given.logical < LOGICAL_END && given.physical < self.disk);
-            let first = given.compose() - u64::from(count) + 1;
+            let timestamp = self.oracle.take(count).ok()?;
+            assert!(timestamp.logical < LOGICAL_END && timestamp.physical < self.disk);
+            let first = timestamp.compose() - u64::from(count) + 1;
             assert!(first > self.last, "{first} after {}", self.last);
-            self.last = given.compose();
+            self.last = timestamp.compose();
             self.given += 1;
-            Some(given)
+            Some(timestamp)
         }
     }
 
     #[test]
-    fn nothing_is_given_before_a_bound_is_durable() {
+    fn nothing_is_allocated_before_a_bound_is_durable() {
         let mut oracle = Oracle::resume(0);
         assert_eq!(oracle.take(1), Err(NotNow::Bound));
         oracle.tick(1_000);
@@ -204,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_pause_no_timestamp_of_the_past_is_given() {
+    fn no_past_timestamp_is_allocated_after_a_pause() {
         let mut model = Model::new();
         model.oracle.tick(1_000);
         model.save();
@@ -214,11 +222,11 @@ mod tests {
         assert_eq!(model.oracle.take(1), Err(NotNow::Bound));
         model.save();
         model.oracle.tick(60_000);
-        assert_eq!(model.take(1).map(|given| given.physical), Some(60_000));
+        assert_eq!(model.take(1).map(|timestamp| timestamp.physical), Some(60_000));
     }
 
     #[test]
-    fn above_where_it_was_raised_to_it_goes_on() {
+    fn allocation_continues_above_a_raised_floor() {
         let mut model = Model::new();
         model.oracle.tick(1_000);
         model.save();
@@ -226,17 +234,17 @@ mod tests {
         assert!(model.take(1).is_some());
         model.oracle.raise(90_000);
         model.oracle.tick(1_000);
-        assert_eq!(model.oracle.take(1), Err(NotNow::Bound), "not before that is durable");
+        assert_eq!(model.oracle.take(1), Err(NotNow::Bound), "the raised bound is not durable yet");
         model.save();
         for now in [1_000, 1_050, 89_000] {
             model.oracle.tick(now);
-            assert_eq!(model.take(1).map(|given| given.physical), Some(90_000));
+            assert_eq!(model.take(1).map(|timestamp| timestamp.physical), Some(90_000));
         }
         model.oracle = Oracle::resume(model.disk);
         model.oracle.tick(2_000);
         model.save();
         model.oracle.tick(2_000);
-        assert!(model.take(1).is_some_and(|given| given.physical > 90_000));
+        assert!(model.take(1).is_some_and(|timestamp| timestamp.physical > 90_000));
     }
 
     #[test]
@@ -276,7 +284,7 @@ mod tests {
                     0..=1 => model.oracle = Oracle::resume(model.disk),
                     2 => clock += prng.below(40_000) as i64 - 20_000,
                     3 => clock += prng.below(4_000_000) as i64 - 2_000_000,
-                    // A save that is still under way when the process dies may or may not have reached the disk.
+                    // A save in flight during a crash may or may not have reached the disk.
                     4 => {
                         if let Some(bound) = model.oracle.wanted_bound() {
                             model.disk = bound;
@@ -290,7 +298,7 @@ mod tests {
                     _ => drop(model.take(1 + prng.below(50_000) as u32)),
                 }
             }
-            assert!(model.given > 50, "seed {seed} gave out {} batches", model.given);
+            assert!(model.given > 50, "seed {seed} allocated {} batches", model.given);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! How the first members of a group begin: together, so that one that comes later with an empty folder is known to have had
-//! data. [`Stage`] says why that holds.
+//! Bootstrap of a new group. All initial members start together, so a member that later starts with an empty data
+//! directory is known to have lost its data. [`Stage`] gives the argument.
 //!
-//! A quorum of them would do for raft, and would not do here: of three, two that have never heard of the third cannot tell
-//! whether it is late, or has committed something with the one of them whose disk was replaced since.
+//! A quorum is not enough. Two of three members that cannot reach the third cannot tell whether it is late, or has
+//! committed entries with one of them whose disk was replaced since.
 
 use super::Member;
 use super::conf_change::stage_from_wire;
@@ -15,18 +15,21 @@ use proto::rpc::CallContext;
 use std::future::pending;
 use std::time::Duration;
 
-/// How long another member may take to say how far it has come.
+/// The timeout for querying another member's stage.
+//RENAME ASK_LIMIT QUERY_TIMEOUT
 const ASK_LIMIT: Duration = Duration::from_secs(1);
-/// The wait before all are asked again.
+//RENAME PAUSE POLL_INTERVAL
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often it is said who is waited for.
+/// The interval between warnings about missing members.
+//RENAME SAY_AGAIN WARN_INTERVAL
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 
 impl Member {
-    /// Returns when this member takes part in its group: at once, unless the group is new. A member that must not take part,
-    /// since it has lost what it had, ends instead.
+    /// Returns when this member is active: at once, unless the group is new. Never returns if the member has lost its
+    /// data; the Raft loop then exits.
+    //RENAME found bootstrap
     pub(crate) async fn found(&self) {
-        let mut say_at = executor::now() + PAUSE * 20;
+        let mut warn_at = executor::now() + PAUSE * 20;
         loop {
             let own = self.node.borrow().stage();
             if matches!(own, Stage::Begun | Stage::Out) {
@@ -34,32 +37,33 @@ impl Member {
             }
             let others: Vec<MemberInfo> = self.group().others().cloned().collect();
             let stages = join_all(others.iter().map(|other| self.stage_of(other.id))).await;
-            let all = |fits: fn(Stage) -> bool| stages.iter().all(|stage| stage.is_some_and(fits));
-            let has_begun = stages.contains(&Some(Stage::Begun));
+            let all = |predicate: fn(Stage) -> bool| stages.iter().all(|stage| stage.is_some_and(predicate));
+            let any_active = stages.contains(&Some(Stage::Begun));
             match own {
-                Stage::Asking if has_begun => {
+                Stage::Asking if any_active => {
                     self.lost_data.set(true);
                     self.wake.notify();
                     return pending().await;
                 }
                 Stage::Asking if all(|_| true) => self.node.borrow_mut().make_ready(),
-                Stage::Ready if has_begun || all(|stage| stage == Stage::Ready) => self.node.borrow_mut().begin(),
-                _ => self.say_who_is_missing(&mut say_at, &others, &stages),
+                Stage::Ready if any_active || all(|stage| stage == Stage::Ready) => self.node.borrow_mut().begin(),
+                _ => self.say_who_is_missing(&mut warn_at, &others, &stages),
             }
             self.wake.notify();
             executor::sleep(PAUSE).await;
         }
     }
 
-    /// How far another member has come; `None` if it does not say so, or somebody else answers in its place.
+    /// Returns another member's stage, or `None` if it is unreachable or a different member responds at its URL.
     async fn stage_of(&self, other: u64) -> Option<Stage> {
         let channel = self.lines.channel(other)?;
         let cx = CallContext::with_deadline(executor::now() + ASK_LIMIT);
-        let call = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
-        let answer = MembersClient::new(channel).change(cx, &call).await.ok()?;
-        (answer.group == self.group().number && answer.id == other).then(|| stage_from_wire(answer.stage))
+        let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
+        let response = MembersClient::new(channel).change(cx, &request).await.ok()?;
+        (response.group == self.group().number && response.id == other).then(|| stage_from_wire(response.stage))
     }
 
+    //RENAME say_who_is_missing warn_about_missing_members
     fn say_who_is_missing(&self, at: &mut Instant, others: &[MemberInfo], stages: &[Option<Stage>]) {
         if executor::now() < *at {
             return;
@@ -67,6 +71,6 @@ impl Member {
         *at = executor::now() + SAY_AGAIN;
         let missing = others.iter().zip(stages).filter(|(_, stage)| stage.is_none());
         let missing: Vec<String> = missing.map(|(other, _)| format!("{} at {}", other.name, other.url)).collect();
-        tracing::warn!(missing = missing.join(", "), "a new group begins when all of its first members are there");
+        tracing::warn!(missing = missing.join(", "), "waiting for all initial members to bootstrap the PD group");
     }
 }

@@ -1,8 +1,7 @@
-//! Changes of the members of a running group: `memberpb.Members.Change`, behind which etcd's `Cluster`, the REST paths and
-//! `--join` stand as well.
+//! Membership changes: `memberpb.Members.Change`, which also backs etcd's `Cluster` service, the REST API and `--join`.
 //!
-//! Any member takes a call; the leader carries it out. A member is added as a learner, gets the state, and votes when it has
-//! caught up. One that leads and is to be removed hands over first, and its successor removes it.
+//! Any member accepts a request and forwards it to the leader. A new member starts as a learner, receives a snapshot,
+//! and is promoted once it has caught up. A leader that is to be removed transfers leadership first.
 
 use super::Member;
 use super::group::names;
@@ -15,34 +14,41 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a change may take: an election, and a little.
+/// The timeout of a change, which leaves time for an election.
+//RENAME CHANGE_LIMIT CHANGE_TIMEOUT
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
-/// The wait before a change is tried again that could not be begun.
+//RENAME PAUSE RETRY_INTERVAL
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often a member looks whether the group knows its name and URL.
+/// How often a member checks that the membership has its name and URL.
+//RENAME ANNOUNCE_PAUSE PUBLISH_INTERVAL
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(200);
-/// How long another member may take to say whether this one is of its group.
+/// The timeout of a request that is tried on each other member in turn.
+//RENAME ASK_LIMIT QUERY_TIMEOUT
 const ASK_LIMIT: Duration = Duration::from_secs(1);
-/// A voter that was not heard for so long does not count when another is to be removed.
+/// A voter silent for this long does not count towards the quorum that must remain after a removal.
+//RENAME ACTIVE ACTIVE_TIMEOUT
 const ACTIVE: Duration = Duration::from_secs(2);
 
-/// Changes that somebody waits for, with what became of them.
+/// The proposed changes that have a waiter, with their outcomes.
 #[derive(Default)]
+//RENAME Changes PendingChanges
 pub(super) struct Changes {
     last: u64,
     waiting: BTreeMap<u64, Option<Changed>>,
 }
 
-/// What became of a change that was proposed.
 #[derive(Clone, Debug)]
+//RENAME Changed ChangeOutcome
 enum Changed {
     Done(Result<(), ChangeError>),
-    /// It was not begun, or has given way.
+    /// The change was not proposed, or was overwritten.
+    //RENAME Not Dropped
     Not,
 }
 
 impl Changes {
-    /// The next change, waited for as long as what is returned lives.
+    /// Registers a new change until the returned guard is dropped.
+    //RENAME begin register
     fn begin(changes: &RefCell<Changes>) -> Waiting<'_> {
         let mut all = changes.borrow_mut();
         all.last += 1;
@@ -55,6 +61,7 @@ impl Changes {
         self.set(number, Changed::Done(outcome));
     }
 
+    //RENAME not_begun dropped
     pub(super) fn not_begun(&mut self, number: u64) {
         self.set(number, Changed::Not);
     }
@@ -66,7 +73,8 @@ impl Changes {
     }
 }
 
-/// Somebody who waits for a change. A call that is given up by its caller waits no more.
+/// Unregisters a change on drop, so that a cancelled request leaves no entry.
+//RENAME Waiting ChangeWaiter
 struct Waiting<'a> {
     changes: &'a RefCell<Changes>,
     number: u64,
@@ -84,41 +92,43 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Why a step was not done.
+/// The reason an attempt failed.
+//RENAME Step AttemptError
 enum Step {
-    /// It may be done later, or elsewhere.
+    /// A later attempt, possibly on another member, may succeed.
+    //RENAME Again Retry
     Again,
-    /// It will not be done.
+    /// The error is final.
     Refused(Status),
 }
 
 impl Member {
-    /// Carries a change out, here or at the leader.
+    /// Executes a change on the leader, forwarding it if necessary.
     ///
     /// # Errors
-    /// With etcd's codes and words: NOT_FOUND for a stranger, FAILED_PRECONDITION for what the group's rules do not allow,
-    /// UNAVAILABLE if nobody led for too long. The change may have been made then.
-    pub(crate) async fn change_members(&self, call: MemberCall) -> Result<MemberAnswer, Status> {
-        if call.action() == MemberAction::Tell {
+    /// Uses etcd's codes and messages: NOT_FOUND for an unknown member, FAILED_PRECONDITION for an invalid change, and
+    /// UNAVAILABLE on a timeout, in which case the change may have been applied.
+    pub(crate) async fn change_members(&self, request: MemberCall) -> Result<MemberAnswer, Status> {
+        if request.action() == MemberAction::Tell {
             return self.member_answer(self.own_id());
         }
         let deadline = executor::now() + CHANGE_LIMIT;
-        let mut begun = false;
+        let mut proposed = false;
         while !self.is_over() {
             let leader = self.leader().map(|leader| leader.id);
             match leader {
-                Some(id) if id == self.own_id() => match self.change_here(&call, &mut begun).await {
+                Some(id) if id == self.own_id() => match self.change_here(&request, &mut proposed).await {
                     Ok(id) => return self.member_answer(id),
                     Err(Step::Refused(status)) => return Err(status),
                     Err(Step::Again) => {}
                 },
-                _ if call.hops > 1 => return Err(Status::unavailable("not leader")),
+                _ if request.hops > 1 => return Err(Status::unavailable("not leader")),
                 Some(id) => {
-                    if let Some(answer) = self.pass_on(id, &call, deadline).await {
-                        return answer;
+                    if let Some(response) = self.pass_on(id, &request, deadline).await {
+                        return response;
                     }
                 }
-                None if call.hops > 0 => return Err(Status::unavailable("no leader")),
+                None if request.hops > 0 => return Err(Status::unavailable("no leader")),
                 None => {}
             }
             if executor::now() >= deadline {
@@ -129,97 +139,99 @@ impl Member {
         Err(Status::unavailable("server not started"))
     }
 
-    /// Another member's answer; `None` if it says that it cannot answer now.
-    async fn pass_on(&self, to: u64, call: &MemberCall, deadline: Instant) -> Option<Result<MemberAnswer, Status>> {
+    /// Forwards a request. Returns `None` if the target is unavailable.
+    //RENAME pass_on forward_change
+    async fn pass_on(&self, to: u64, request: &MemberCall, deadline: Instant) -> Option<Result<MemberAnswer, Status>> {
         let channel = self.lines.channel(to)?;
-        let call = MemberCall { hops: call.hops + 1, ..call.clone() };
-        match MembersClient::new(channel).change(CallContext::with_deadline(deadline), &call).await {
+        let request = MemberCall { hops: request.hops + 1, ..request.clone() };
+        match MembersClient::new(channel).change(CallContext::with_deadline(deadline), &request).await {
             Err(status) if status.code == Code::Unavailable => None,
-            answer => Some(answer),
+            response => Some(response),
         }
     }
 
-    /// This member leads. The id of whom the call was about.
-    async fn change_here(&self, call: &MemberCall, begun: &mut bool) -> Result<u64, Step> {
-        let roster = self.node.borrow().roster().clone();
-        match call.action() {
-            MemberAction::Tell => Ok(call.id),
+    /// Executes a change as the leader. Returns the id of the affected member.
+    //RENAME change_here change_as_leader
+    async fn change_here(&self, request: &MemberCall, proposed: &mut bool) -> Result<u64, Step> {
+        let membership = self.node.borrow().roster().clone();
+        match request.action() {
+            MemberAction::Tell => Ok(request.id),
             MemberAction::Join => {
-                let at = |member: &&MemberRecord| bare(&member.url) == bare(&call.url);
-                if let Some(old) = roster.members().iter().find(at).filter(|old| old.role != MemberRole::Voter) {
-                    // Whoever it was has nothing that counts; with another number nothing of it is mistaken for the new one's.
+                let at = |member: &&MemberRecord| bare(&member.url) == bare(&request.url);
+                if let Some(old) = membership.members().iter().find(at).filter(|old| old.role != MemberRole::Voter) {
+                    // A learner's state is expendable. A new id keeps the new member from inheriting its progress.
                     self.propose(&MemberChange::Remove { id: old.id }).await?;
                 }
-                self.add(call, true).await
+                self.add(request, true).await
             }
-            MemberAction::Learn => self.add(call, false).await,
-            MemberAction::Add => self.add(call, true).await,
+            MemberAction::Learn => self.add(request, false).await,
+            MemberAction::Add => self.add(request, true).await,
             MemberAction::Promote => {
-                let is_learner = roster.find(call.id).is_some_and(|member| member.role != MemberRole::Voter);
-                if is_learner && !self.node.borrow().has_caught_up(call.id) {
+                let is_learner = membership.find(request.id).is_some_and(|member| member.role != MemberRole::Voter);
+                if is_learner && !self.node.borrow().has_caught_up(request.id) {
                     let text = "etcdserver: can only promote a learner member which is in sync with leader";
                     return Err(Step::Refused(Status::failed_precondition(text)));
                 }
-                self.propose(&MemberChange::Promote { id: call.id }).await.map(|()| call.id)
+                self.propose(&MemberChange::Promote { id: request.id }).await.map(|()| request.id)
             }
-            MemberAction::Remove if *begun && roster.was_removed(call.id) => Ok(call.id),
-            MemberAction::Remove => self.remove(&roster, call.id, begun).await,
+            MemberAction::Remove if *proposed && membership.was_removed(request.id) => Ok(request.id),
+            MemberAction::Remove => self.remove(&membership, request.id, proposed).await,
             MemberAction::Describe => {
-                let name = if call.name.is_empty() {
-                    roster.find(call.id).map(|member| member.name.clone()).unwrap_or_default()
+                let name = if request.name.is_empty() {
+                    membership.find(request.id).map(|member| member.name.clone()).unwrap_or_default()
                 } else {
-                    call.name.clone()
+                    request.name.clone()
                 };
-                let change = MemberChange::Describe { id: call.id, name, url: call.url.clone() };
-                self.propose(&change).await.map(|()| call.id)
+                let change = MemberChange::Describe { id: request.id, name, url: request.url.clone() };
+                self.propose(&change).await.map(|()| request.id)
             }
         }
     }
 
-    async fn add(&self, call: &MemberCall, joining: bool) -> Result<u64, Step> {
-        if bare(&call.url).is_empty() {
+    async fn add(&self, request: &MemberCall, joining: bool) -> Result<u64, Step> {
+        if bare(&request.url).is_empty() {
             return Err(Step::Refused(Status::invalid_argument("a member needs a URL")));
         }
         let id = executor::with_rng(base::Prng::next_u64) | 1;
-        let change = MemberChange::Add { id, name: call.name.clone(), url: call.url.clone(), joining };
+        let change = MemberChange::Add { id, name: request.name.clone(), url: request.url.clone(), joining };
         self.propose(&change).await.map(|()| id)
     }
 
-    async fn remove(&self, roster: &Roster, id: u64, begun: &mut bool) -> Result<u64, Step> {
-        if roster.find(id).is_some_and(|member| member.role == MemberRole::Voter) && !roster.is_sole_voter(id) {
-            let left: Vec<u64> = roster.voters().filter(|voter| *voter != id).collect();
+    async fn remove(&self, membership: &Roster, id: u64, proposed: &mut bool) -> Result<u64, Step> {
+        if membership.find(id).is_some_and(|member| member.role == MemberRole::Voter) && !membership.is_sole_voter(id) {
+            let remaining: Vec<u64> = membership.voters().filter(|voter| *voter != id).collect();
             let now = lease_now();
             let node = self.node.borrow();
             let is_active =
                 |voter: &&u64| **voter == self.own_id() || node.heard(**voter).is_some_and(|at| now.since(at) < ACTIVE);
-            if left.iter().filter(is_active).count() <= left.len() / 2 {
+            if remaining.iter().filter(is_active).count() <= remaining.len() / 2 {
                 let text = "etcdserver: re-configuration failed due to not enough started members";
                 return Err(Step::Refused(Status::failed_precondition(text)));
             }
         }
-        if id == self.own_id() && !roster.is_sole_voter(id) {
+        if id == self.own_id() && !membership.is_sole_voter(id) {
             self.hand_over(None).await;
             return Err(Step::Again);
         }
-        *begun = true;
+        *proposed = true;
         self.propose(&MemberChange::Remove { id }).await.map(|()| id)
     }
 
-    /// Proposes a change and waits for what becomes of it.
+    /// Proposes a change and waits for its outcome.
     async fn propose(&self, change: &MemberChange) -> Result<(), Step> {
         let Some(term) = self.serving().map(|term| term.number) else { return Err(Step::Again) };
-        let waiting = Changes::begin(&self.changes);
-        self.node.borrow_mut().propose_change(waiting.number, change);
+        let waiter = Changes::begin(&self.changes);
+        self.node.borrow_mut().propose_change(waiter.number, change);
         self.wake.notify();
         let outcome = self.changed.wait(|| {
-            let known = waiting.outcome();
-            let is_over = || self.is_over() || self.node.borrow().leads() != Some(term);
-            known.or_else(|| is_over().then_some(Changed::Not))
+            let known = waiter.outcome();
+            let is_stale = || self.is_over() || self.node.borrow().leads() != Some(term);
+            known.or_else(|| is_stale().then_some(Changed::Not))
         });
         let outcome = executor::timeout(CHANGE_LIMIT, outcome).await;
         match outcome {
             Ok(Changed::Done(Ok(()))) => {
-                tracing::info!(?change, members = names(self.node.borrow().roster()), "the members have changed");
+                tracing::info!(?change, members = names(self.node.borrow().roster()), "PD membership changed");
                 Ok(())
             }
             Ok(Changed::Done(Err(error))) => Err(Step::Refused(to_status(&error))),
@@ -228,17 +240,19 @@ impl Member {
         }
     }
 
-    /// After each tick of a leader: the learner that was to become a voter, and has caught up, does.
+    /// Promotes a joining learner that has caught up. Called after each tick.
+    //RENAME promote_who_has_caught_up promote_caught_up_learner
     pub(super) fn promote_who_has_caught_up(&self) {
         let mut node = self.node.borrow_mut();
         if let Some(id) = node.ready_to_vote() {
-            // What becomes of it shows in the roster.
+            // There is no waiter: the outcome shows in the membership.
             node.propose_change(0, &MemberChange::Promote { id });
         }
     }
 
-    /// Tells the group this member's name and URL until it knows them. If nobody leads who is heard, asks whether this one
-    /// is a member still: nothing is sent to one that was removed, and a learner would wait for ever.
+    /// Publishes this member's name and URL whenever the membership differs from them. Without contact to a leader it
+    /// also checks whether it was removed: a removed member receives no messages, and a learner would wait forever.
+    //RENAME announce publish_attributes
     pub(crate) async fn announce(&self) {
         loop {
             if self.is_lonely() || self.node.borrow().is_leaving() {
@@ -249,20 +263,20 @@ impl Member {
             if let Some(record) = known
                 && (record.name != own.name || record.url != own.url)
             {
-                let call = MemberCall {
+                let request = MemberCall {
                     action: MemberAction::Describe.into(),
                     id: own.own_id,
                     name: own.name.clone(),
                     url: own.url.clone(),
                     hops: 0,
                 };
-                let told = match self.leader() {
-                    Some(_) => self.change_members(call).await.map(drop),
-                    // The leader may know it by another URL only, and is not heard then.
-                    None => self.ask_anybody(&call).await,
+                let published = match self.leader() {
+                    Some(_) => self.change_members(request).await.map(drop),
+                    // A leader that knows only the old URL cannot reach this member.
+                    None => self.ask_anybody(&request).await,
                 };
-                if let Err(status) = told {
-                    tracing::warn!(%status, name = own.name, url = own.url, "the group does not take this name and URL");
+                if let Err(status) = published {
+                    tracing::warn!(%status, name = own.name, url = own.url, "failed to publish this member's name and URL");
                     executor::sleep(CHANGE_LIMIT).await;
                 }
             }
@@ -270,48 +284,52 @@ impl Member {
         }
     }
 
-    /// Has any other member see to a change; nothing if none of them can.
-    async fn ask_anybody(&self, call: &MemberCall) -> Result<(), Status> {
+    /// Forwards a change to the first available member. Returns `Ok` if none is available.
+    //RENAME ask_anybody forward_to_any
+    async fn ask_anybody(&self, request: &MemberCall) -> Result<(), Status> {
         let others: Vec<u64> = self.group().others().map(|other| other.id).collect();
         for other in others {
-            if let Some(answer) = self.pass_on(other, call, executor::now() + ASK_LIMIT).await {
-                return answer.map(drop);
+            if let Some(response) = self.pass_on(other, request, executor::now() + ASK_LIMIT).await {
+                return response.map(drop);
             }
         }
         Ok(())
     }
 
+    //RENAME is_lonely lacks_leader_contact
     fn is_lonely(&self) -> bool {
         let (now, node) = (lease_now(), self.node.borrow());
-        let is_heard = |id| id == self.own_id() || node.heard(id).is_some_and(|at| now.since(at) < ACTIVE);
-        !node.leader().is_some_and(is_heard)
+        let is_responsive = |id| id == self.own_id() || node.heard(id).is_some_and(|at| now.since(at) < ACTIVE);
+        !node.leader().is_some_and(is_responsive)
     }
 
+    //RENAME ask_whether_removed check_removed
     async fn ask_whether_removed(&self) {
         let others: Vec<u64> = self.group().others().map(|other| other.id).collect();
         for channel in others.into_iter().filter_map(|other| self.lines.channel(other)) {
             let cx = CallContext::with_deadline(executor::now() + ASK_LIMIT);
-            let call = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
-            let answer = MembersClient::new(channel).change(cx, &call).await;
+            let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
+            let response = MembersClient::new(channel).change(cx, &request).await;
             let own = self.group().number;
-            if answer.is_ok_and(|answer| answer.group == own && answer.removed.contains(&self.own_id())) {
+            if response.is_ok_and(|response| response.group == own && response.removed.contains(&self.own_id())) {
                 return self.lines.tell_removed();
             }
         }
     }
 
+    //RENAME member_answer member_response
     fn member_answer(&self, id: u64) -> Result<MemberAnswer, Status> {
         let cluster_id = self.cluster_id().0;
         let group = self.group();
         let node = self.node.borrow();
-        // URLs as this member knows them: those of members that have not announced themselves yet are in its flags.
+        // Use the locally known URLs: those not yet published come from the flags.
         let mut members: Vec<memberpb::MemberRecord> = node.roster().members().iter().map(to_wire).collect();
         for member in &mut members {
             if let Some(info) = group.find(member.id) {
                 member.url.clone_from(&info.url);
             }
         }
-        // Only what this member will not forget: who reads of itself here is gone for good.
+        // Report only durable removals: a member that finds its id in the list exits permanently.
         let removed = node.removed().to_vec();
         let stage = stage_to_wire(node.stage());
         Ok(MemberAnswer { group: group.number, cluster_id, id, members, removed, stage })
@@ -334,7 +352,7 @@ fn stage_to_wire(stage: Stage) -> u32 {
     }
 }
 
-/// What is not known is taken for a member that has begun: members of former versions say nothing.
+/// Maps unknown values to active. Older versions omit the field.
 pub(super) fn stage_from_wire(stage: u32) -> Stage {
     match stage {
         1 => Stage::Asking,
@@ -352,7 +370,7 @@ pub(super) fn to_wire(record: &MemberRecord) -> memberpb::MemberRecord {
     }
 }
 
-/// `None` for a role of a later version.
+/// Returns `None` for a role that only a newer version knows.
 pub(crate) fn from_wire(record: &memberpb::MemberRecord) -> Option<MemberRecord> {
     let role = MemberRole::from_number(u8::try_from(record.role).ok()?)?;
     Some(MemberRecord { id: record.id, role, name: record.name.clone(), url: record.url.clone() })
@@ -363,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_that_is_given_up_leaves_nothing() {
+    fn cancelled_request_leaves_no_entry() {
         let changes = RefCell::new(Changes::default());
         let (first, second) = (Changes::begin(&changes), Changes::begin(&changes));
         changes.borrow_mut().done(first.number, Ok(()));

@@ -1,9 +1,9 @@
-//! In front of every service: who answers a call.
+//! Decides which member handles a gRPC request.
 //!
 //! ```text
-//!   `pd-forwarded-host` names another member  ─▶ that one, whatever it says
-//!   about the members themselves              ─▶ any member
-//!   everything else                           ─▶ the leader's services, for as long as it leads; elsewhere "not leader"
+//!   `pd-forwarded-host` names another member  ─▶ forwarded to that member
+//!   GetMembers and GetClusterInfo             ─▶ any member
+//!   everything else                           ─▶ the leader's services; "not leader" on other members
 //! ```
 
 use super::Member;
@@ -15,19 +15,21 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::OnceLock;
 
-/// Names the member that a call is meant for.
+/// Metadata that names the member to forward a request to.
 const FORWARDED_HOST: &str = "pd-forwarded-host";
 
-/// Of everything that members serve.
+/// The paths of all served methods.
 static PATHS: OnceLock<net::Paths> = OnceLock::new();
 
-/// One service of a member.
+/// Dispatches the requests of one service.
+//RENAME Gate Dispatcher
 pub(super) struct Gate {
     name: &'static str,
     member: Rc<Member>,
 }
 
-/// A gate for each service.
+/// Returns a dispatcher for each service.
+//RENAME gates dispatchers
 pub(super) fn gates(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
     let mut names: Vec<&'static str> = SERVICES.iter().map(|(name, _)| *name).collect();
     names.dedup();
@@ -41,20 +43,22 @@ impl Gate {
     }
 }
 
-/// A call's way to another member.
+/// The target of a forwarded request.
+//RENAME Elsewhere Forward
 struct Elsewhere {
     channel: net::Channel,
     path: &'static str,
     cx: CallContext,
 }
 
-/// Where a call goes that names a host: `None` for one that stays.
+/// Returns where to forward a request, or `None` to handle it locally.
+//RENAME elsewhere forward_target
 fn elsewhere(member: &Member, name: &'static str, method: &str, cx: &CallContext) -> Result<Option<Elsewhere>, Status> {
     let Some(host) = cx.metadata.get_str(FORWARDED_HOST).filter(|host| !host.is_empty()) else { return Ok(None) };
     let group = member.group();
     let target = group.at(host);
     let target =
-        target.ok_or_else(|| Status::unavailable(format!("not leader: {host} is no member of this cluster")))?;
+        target.ok_or_else(|| Status::unavailable(format!("not leader: {host} is not a member of this cluster")))?;
     let Some(channel) = member.lines.channel(target.id) else { return Ok(None) };
     let path = PATHS.get_or_init(|| net::Paths::new(SERVICES)).find(name, method);
     let path = path.ok_or_else(|| Status::no_method(name, method))?;
@@ -73,20 +77,20 @@ impl Service for Gate {
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
         match elsewhere(&self.member, self.name, method, &cx) {
             Err(status) => return rpc::refuse(status),
-            Ok(Some(there)) => return there.channel.unary(there.path, there.cx, request),
+            Ok(Some(target)) => return target.channel.unary(target.path, target.cx, request),
             Ok(None) => {}
         }
-        if let Some(answer) = self.member.answer(self.name, method) {
-            return answer;
+        if let Some(response) = self.member.answer(self.name, method) {
+            return response;
         }
         let Some(term) = self.member.serving() else { return rpc::refuse(not_leader()) };
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
         let work = service.unary(method, cx, request);
         Box::pin(async move {
-            let mut over = pin!(term.core.line.until_closed().fuse());
+            let mut closed = pin!(term.core.line.until_closed().fuse());
             futures_util::select_biased! {
-                answer = work.fuse() => answer,
-                _ = over => Err(not_leader()),
+                response = work.fuse() => response,
+                _ = closed => Err(not_leader()),
             }
         })
     }
@@ -100,9 +104,9 @@ impl Service for Gate {
     ) -> LocalFuture<Result<(), Status>> {
         match elsewhere(&self.member, self.name, method, &cx) {
             Err(status) => return rpc::refuse(status),
-            Ok(Some(there)) => {
+            Ok(Some(target)) => {
                 return Box::pin(async move {
-                    let streams = there.channel.stream(there.path, there.cx).await?;
+                    let streams = target.channel.stream(target.path, target.cx).await?;
                     net::relay(streams, inbound, outbound).await
                 });
             }
@@ -112,10 +116,10 @@ impl Service for Gate {
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
         let work = service.stream(method, cx, inbound, outbound);
         Box::pin(async move {
-            let mut over = pin!(term.core.line.until_closed().fuse());
+            let mut closed = pin!(term.core.line.until_closed().fuse());
             futures_util::select_biased! {
-                ended = work.fuse() => ended,
-                _ = over => Err(not_leader()),
+                result = work.fuse() => result,
+                _ = closed => Err(not_leader()),
             }
         })
     }

@@ -1,4 +1,4 @@
-//! Who the members are.
+//! A member's view of the group: the replicated membership combined with its own configuration.
 
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION, PdConfig};
 use crate::raft::{MemberRecord, MemberRole, Roster, bare};
@@ -6,83 +6,88 @@ use base::{ClusterId, hash};
 use proto::{etcdserverpb, pdpb};
 use std::collections::BTreeMap;
 
-/// One member, as it is told to clients.
+/// A member as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberInfo {
     pub(crate) id: u64,
     pub(crate) role: MemberRole,
-    /// Empty for one that has never started.
+    /// Empty until the member's first start.
     pub(crate) name: String,
-    /// `http://host:port`, for clients and for the other members alike.
+    /// `http://host:port`, used by both clients and other members.
     pub(crate) url: String,
 }
 
-/// The members, this one among them unless it was removed.
+/// The members, including this one unless it was removed.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) own_id: u64,
     own: MemberInfo,
-    /// By their names.
+    /// Sorted by name.
     pub(crate) members: Vec<MemberInfo>,
-    /// The same for all members, and for no other group.
+    //RENAME number id
     pub(crate) number: u64,
 }
 
-/// What a member knows beside the roster: itself, and what its flags say of the others.
+/// This member's identity, and the URLs of other members that it knows from outside the log.
 #[derive(Clone, Debug)]
+//RENAME Known LocalInfo
 pub(crate) struct Known {
     pub(crate) own_id: u64,
     pub(crate) name: String,
     pub(crate) url: String,
-    /// URLs of the initial cluster by member, each with what the roster said at the start: the flags are newer than that,
-    /// and older than what it says since.
+    /// For each member, a URL hint and the membership's URL at start-up. The hint applies until the latter changes.
+    //RENAME hints url_hints
     pub(crate) hints: BTreeMap<u64, (String, String)>,
 }
 
-/// Why there is no such group.
+/// The reason a member cannot start in the configured group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    /// The member does not name itself.
-    #[error("the initial cluster has no member of the name {0}")]
+    /// This member's name is missing from the initial cluster.
+    #[error("the initial cluster has no member named {0}; check --name and --initial-cluster")]
     NotAMember(String),
-    /// Names and URLs are to be told apart.
+    /// Two initial members have the same name.
     #[error("the initial cluster names {0} twice")]
+    //RENAME Twice DuplicateName
     Twice(String),
-    /// Two members bear each other out in nothing that one alone does not.
-    #[error("a group has 1, 3 or 5 members, not {0}")]
+    /// The number of initial members is unsupported. An even number tolerates no more failures than one member fewer.
+    #[error("the initial cluster must have 1, 3 or 5 members, not {0}")]
     Size(usize),
-    /// The member was removed, and its numbers are of no use any more.
-    #[error("this member was removed from its group: to join again it needs an empty data folder")]
+    /// The member was removed, and its id cannot be reused.
+    #[error("this member was removed from its group; to rejoin, start it with an empty data directory and --join")]
     Removed,
-    /// The folder is empty, and other members say that it was not.
+    /// The data directory is empty, but the group was bootstrapped with this member.
     #[error(
-        "this member has lost its data: its group began with it, and may rely on what it had; remove it from the group, then start it with --join"
+        "this member has lost its data: its data directory is empty but the group is already bootstrapped; remove it from the group, then start it with --join"
     )]
     LostData,
-    /// The folder is of another group.
-    #[error("the data folder belongs to a group of {stored}, not of {given}")]
+    /// The data directory belongs to another group or member.
+    #[error("the data directory belongs to a group of {stored}, not of {given}")]
     OtherGroup {
-        /// The members that the folder names.
+        /// The member names in the data directory.
         stored: String,
-        /// Those that the configuration names.
+        /// The member names in the configuration.
         given: String,
     },
 }
 
-/// The group that a configuration names, before any of its members has started.
+/// The initial group, as configured by `initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+//RENAME Initial InitialCluster
 pub(crate) struct Initial {
     pub(crate) own_id: u64,
+    //RENAME number group_id
     pub(crate) number: u64,
-    /// Ids, names and URLs, by name.
+    /// Ids, names and URLs, sorted by name.
     pub(crate) members: Vec<(u64, String, String)>,
 }
 
 impl Initial {
-    /// The group that the configuration names, each id made of the names.
+    /// Builds the initial group from the configuration. All ids are derived from the member names.
     ///
     /// # Errors
-    /// [`GroupError`] if that makes no group.
+    /// [`GroupError`] if the configuration is invalid.
+    //RENAME named from_config
     pub(crate) fn named(config: &PdConfig) -> Result<Initial, GroupError> {
         let mut names: Vec<&str> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
         names.sort_unstable();
@@ -92,18 +97,19 @@ impl Initial {
         if !matches!(names.len(), 1 | 3 | 5) {
             return Err(GroupError::Size(names.len()));
         }
-        let number = number_of(&names);
-        let id_of = |name: &str| hash::fold_bytes(number, name.as_bytes()) | 1;
+        let group_id = number_of(&names);
+        let id_of = |name: &str| hash::fold_bytes(group_id, name.as_bytes()) | 1;
         let member = |(name, url): &(String, String)| (id_of(name), name.clone(), full(url, config));
         let mut members: Vec<_> = config.initial_cluster.iter().map(member).collect();
         members.sort_unstable_by(|a, b| a.1.cmp(&b.1));
         if !names.contains(&config.name.as_str()) {
             return Err(GroupError::NotAMember(config.name.clone()));
         }
-        Ok(Initial { own_id: id_of(&config.name), number, members })
+        Ok(Initial { own_id: id_of(&config.name), number: group_id, members })
     }
 
-    /// All of them vote. Their URLs are told by each of them when there is a leader.
+    /// Returns the initial membership, all voters. Each member publishes its URL once there is a leader.
+    //RENAME roster membership
     pub(crate) fn roster(&self) -> Roster {
         let voter = |(id, name, _): &(u64, String, String)| MemberRecord {
             id: *id,
@@ -114,7 +120,7 @@ impl Initial {
         Roster::new(self.number, self.members.iter().map(voter).collect(), Vec::new())
     }
 
-    /// Refuses the folder of another group, or of another of its members.
+    /// Rejects the data directory of another group or another member.
     ///
     /// # Errors
     /// [`GroupError::OtherGroup`].
@@ -127,38 +133,41 @@ impl Initial {
     }
 }
 
-/// The names of a roster's members.
-pub(crate) fn names(roster: &Roster) -> String {
-    let mut names: Vec<&str> = roster.members().iter().map(|member| member.name.as_str()).collect();
+/// Returns the sorted member names, separated by commas.
+//RENAME names member_names
+pub(crate) fn names(membership: &Roster) -> String {
+    let mut names: Vec<&str> = membership.members().iter().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
     names.join(", ")
 }
 
-/// The number of a group that began with these names.
+//RENAME number_of group_id_from_names
 fn number_of(sorted_names: &[&str]) -> u64 {
     sorted_names.iter().fold(0x5044_4752, |hash, name| hash::fold_bytes(hash, name.as_bytes()))
 }
 
-/// The number of a group that began with one member, which is also that member's id. It comes from the cluster's.
+/// Derives the id of a group bootstrapped with one member from the cluster id. It is also that member's id.
+//RENAME number_alone single_member_group_id
 pub(crate) fn number_alone(cluster_id: ClusterId) -> u64 {
     hash::mix64(cluster_id.0) | 1
 }
 
-/// The number of a group whose folder is of before members could change.
-pub(crate) fn number_of_old(roster: &Roster, cluster_id: ClusterId) -> u64 {
-    if roster.members().len() == 1 {
+/// Derives the group id for a data directory that predates conf changes and stores none.
+//RENAME number_of_old legacy_group_id
+pub(crate) fn number_of_old(membership: &Roster, cluster_id: ClusterId) -> u64 {
+    if membership.members().len() == 1 {
         return number_alone(cluster_id);
     }
-    let mut names: Vec<&str> = roster.members().iter().map(|member| member.name.as_str()).collect();
+    let mut names: Vec<&str> = membership.members().iter().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
     number_of(&names)
 }
 
 impl Known {
-    /// The group as the roster and this member's own knowledge make it.
-    pub(crate) fn group(&self, roster: &Roster) -> Group {
+    /// Combines the replicated membership with the local information.
+    pub(crate) fn group(&self, membership: &Roster) -> Group {
         let url = |record: &MemberRecord| match self.hints.get(&record.id) {
-            Some((hint, then)) if *then == record.url => hint.clone(),
+            Some((hint, url_at_start)) if *url_at_start == record.url => hint.clone(),
             _ => record.url.clone(),
         };
         let info = |record: &MemberRecord| {
@@ -167,14 +176,14 @@ impl Known {
             let url = if is_own { self.url.clone() } else { url(record) };
             MemberInfo { id: record.id, role: record.role, name, url }
         };
-        let mut members: Vec<MemberInfo> = roster.members().iter().map(info).collect();
+        let mut members: Vec<MemberInfo> = membership.members().iter().map(info).collect();
         members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         let own = members.iter().find(|member| member.id == self.own_id).cloned();
-        let out = || {
+        let removed = || {
             let (name, url) = (self.name.clone(), self.url.clone());
             MemberInfo { id: self.own_id, role: MemberRole::Learner, name, url }
         };
-        Group { own_id: self.own_id, own: own.unwrap_or_else(out), members, number: roster.group }
+        Group { own_id: self.own_id, own: own.unwrap_or_else(removed), members, number: membership.group }
     }
 }
 
@@ -187,7 +196,8 @@ impl Group {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// The member that a URL, with or without a scheme, belongs to.
+    /// Returns the member with this URL. The scheme is optional.
+    //RENAME at find_by_url
     pub(crate) fn at(&self, url: &str) -> Option<&MemberInfo> {
         self.members.iter().find(|member| bare(&member.url) == bare(url))
     }
@@ -198,7 +208,7 @@ impl Group {
 }
 
 impl MemberInfo {
-    /// As GetMembers tells it. There is no peer port; etcd clients want the field filled.
+    /// Converts to the form of GetMembers. There is no peer port, but etcd clients expect `peer_urls` to be set.
     pub(crate) fn to_pd(&self) -> pdpb::Member {
         pdpb::Member {
             name: self.name.clone(),
@@ -211,7 +221,7 @@ impl MemberInfo {
         }
     }
 
-    /// As etcd's MemberList tells it.
+    /// Converts to the form of etcd's MemberList.
     pub(crate) fn to_etcd(&self) -> etcdserverpb::Member {
         etcdserverpb::Member {
             id: self.id,
@@ -222,18 +232,19 @@ impl MemberInfo {
         }
     }
 
-    /// Nobody may be sent to a member that has never started.
+    /// Returns no URL for a member that has never started, so that clients do not try it.
     pub(crate) fn client_urls(&self) -> Vec<String> {
         if self.name.is_empty() { Vec::new() } else { vec![self.url.clone()] }
     }
 }
 
-/// A URL with a scheme: its own, or that of `config`'s port.
+/// Adds the scheme of this member's port to a URL that lacks one.
+//RENAME full with_scheme
 pub(crate) fn full(url: &str, config: &PdConfig) -> String {
     if url.contains("://") { url.trim_end_matches('/').to_owned() } else { format!("{}://{url}", scheme(config)) }
 }
 
-/// Stock clients dial by the scheme, and those that do not mind it take either.
+/// Returns the scheme to advertise. Some stock clients choose TLS by it; the others accept either.
 pub(crate) fn scheme(config: &PdConfig) -> &'static str {
     if config.server.tls.is_some() { "https" } else { "http" }
 }
@@ -249,13 +260,14 @@ mod tests {
         PdConfig { name: name.to_owned(), initial_cluster, ..PdConfig::default() }
     }
 
+    //RENAME known local_info
     fn known(initial: &Initial, name: &str, url: &str) -> Known {
         let hints = initial.members.iter().map(|(id, _, url)| (*id, (url.clone(), String::new()))).collect();
         Known { own_id: initial.own_id, name: name.into(), url: url.into(), hints }
     }
 
     #[test]
-    fn every_member_comes_to_the_same_group() {
+    fn all_members_derive_the_same_group() {
         let a = Initial::named(&config("a", &["a", "b", "c"])).expect("a group");
         let b = Initial::named(&config("b", &["c", "a", "b"])).expect("a group");
         assert_eq!((a.number, a.roster()), (b.number, b.roster()));
@@ -266,19 +278,19 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_says_after_the_start_is_newer_than_the_flags() {
+    fn url_update_after_start_overrides_the_flags() {
         let initial = Initial::named(&config("a", &["a", "b", "c"])).expect("a group");
-        let (known, mut roster) = (known(&initial, "a", "http://x:1"), initial.roster());
+        let (local, mut membership) = (known(&initial, "a", "http://x:1"), initial.roster());
         let id = initial.members[1].0;
-        let url = |roster: &Roster| known.group(roster).find(id).map(|member| member.url.clone());
-        assert_eq!(url(&roster).as_deref(), Some("http://10.0.0.1:2379"));
+        let url = |membership: &Roster| local.group(membership).find(id).map(|member| member.url.clone());
+        assert_eq!(url(&membership).as_deref(), Some("http://10.0.0.1:2379"));
         let moved = MemberChange::Describe { id, name: "b".into(), url: "http://10.0.0.9:2379".into() };
-        roster.apply(&moved).expect("a member");
-        assert_eq!(url(&roster).as_deref(), Some("http://10.0.0.9:2379"));
+        membership.apply(&moved).expect("a member");
+        assert_eq!(url(&membership).as_deref(), Some("http://10.0.0.9:2379"));
     }
 
     #[test]
-    fn what_is_no_group_is_refused_by_name() {
+    fn invalid_groups_are_rejected() {
         let named = |name: &str, members: &[&str]| Initial::named(&config(name, members)).err();
         assert_eq!(named("d", &["a", "b", "c"]), Some(GroupError::NotAMember("d".into())));
         assert_eq!(named("a", &["a", "b", "a"]), Some(GroupError::Twice("a".into())));
@@ -291,13 +303,13 @@ mod tests {
     }
 
     #[test]
-    fn folders_of_before_members_could_change_keep_their_group() {
+    fn legacy_data_directories_keep_their_group_id() {
         let initial = Initial::named(&config("a", &["a", "b", "c"])).expect("a group");
-        let mut roster = initial.roster();
-        roster.group = 0;
-        assert_eq!(number_of_old(&roster, ClusterId(5)), initial.number);
+        let mut membership = initial.roster();
+        membership.group = 0;
+        assert_eq!(number_of_old(&membership, ClusterId(5)), initial.number);
         let alone = MemberRecord { id: 3, role: MemberRole::Voter, name: "pd".into(), url: String::new() };
-        let roster = Roster::new(0, vec![alone], Vec::new());
-        assert_eq!(number_of_old(&roster, ClusterId(5)), number_alone(ClusterId(5)));
+        let membership = Roster::new(0, vec![alone], Vec::new());
+        assert_eq!(number_of_old(&membership, ClusterId(5)), number_alone(ClusterId(5)));
     }
 }

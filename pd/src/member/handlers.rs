@@ -1,4 +1,4 @@
-//! What the other members call: `memberpb.Members`.
+//! The handlers of `memberpb.Members`, which members call on each other.
 
 use super::Member;
 use super::conf_change::from_wire;
@@ -15,18 +15,18 @@ use raftstore::LogPosition;
 use raftstore::eraftpb::Message;
 use std::rc::Rc;
 
-/// Largest snapshot: the state lives in memory, so this is far above what one may be.
+/// The maximum snapshot size. The state is held in memory, so real snapshots are far smaller.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 
 /// Handles `memberpb.Members`.
 pub(super) struct MembersHandler(pub(super) Rc<Member>);
 
 impl MembersHandler {
-    /// Who is of the group is asked of nobody but the group's number: a member may hear of a new one from itself first.
+    /// Checks the group id, not the membership: a new member may send messages before its addition is applied here.
     fn check(&self, group: u64, from: u64, to: u64) -> Result<(), Status> {
         let own = self.0.group();
         if group != own.number || to != own.own_id || from == to {
-            return Err(Status::failed_precondition("not of this group"));
+            return Err(Status::failed_precondition("the sender or recipient is not a member of this PD group"));
         }
         if self.0.node.borrow().has_removed(from) {
             return Err(Status::failed_precondition(REMOVED));
@@ -34,6 +34,7 @@ impl MembersHandler {
         Ok(())
     }
 
+    //RENAME take_messages receive_messages
     async fn take_messages(&self, mut request: Inbound<RaftBatch>, from: &mut Option<u64>) -> Result<RaftDone, Status> {
         while let Some(batch) = request.next().await? {
             self.check(batch.group, batch.from, batch.to)?;
@@ -41,9 +42,9 @@ impl MembersHandler {
             for message in batch.messages {
                 let bytes = message.len();
                 let message = Message::decode(message)
-                    .map_err(|error| Status::invalid_argument(format!("a raft message: {error}")))?;
+                    .map_err(|error| Status::invalid_argument(format!("failed to decode a Raft message: {error}")))?;
                 if message.from != batch.from {
-                    return Err(Status::invalid_argument("a raft message in another member's name"));
+                    return Err(Status::invalid_argument("the Raft message's sender differs from the batch's"));
                 }
                 self.0.arrived(message, bytes);
             }
@@ -56,36 +57,36 @@ impl Members for MembersHandler {
     async fn raft(&self, _cx: CallContext, request: Inbound<RaftBatch>) -> Result<RaftDone, Status> {
         let mut from = None;
         let outcome = self.take_messages(request, &mut from).await;
-        // A process that dies closes its connections at once: nobody is to be sent to it.
+        // A dead process closes its connections at once. Stop referring clients to it.
         from.into_iter().for_each(|from| self.0.node.borrow_mut().lost(from));
         outcome
     }
 
     async fn snapshot(&self, _cx: CallContext, mut request: Inbound<SnapshotChunk>) -> Result<SnapshotDone, Status> {
         let Some(first) = request.next().await? else {
-            return Err(Status::invalid_argument("a snapshot without its head"));
+            return Err(Status::invalid_argument("the snapshot has no header"));
         };
-        let head = first.head.ok_or_else(|| Status::invalid_argument("a snapshot without its head"))?;
+        let head = first.head.ok_or_else(|| Status::invalid_argument("the snapshot has no header"))?;
         self.check(head.group, head.from, head.to)?;
         if head.length > SNAPSHOT_BYTES_MAX {
             return Err(Status::resource_exhausted("the snapshot is too large"));
         }
         let members = head.members.iter().map(from_wire).collect::<Option<Vec<_>>>();
-        let members = members.ok_or_else(|| Status::invalid_argument("a member's role is not known"))?;
-        let roster = Roster::new(head.group, members, head.removed);
+        let members = members.ok_or_else(|| Status::invalid_argument("the snapshot has an unknown member role"))?;
+        let membership = Roster::new(head.group, members, head.removed);
         let mut data = BytesMut::from(&first.data[..]);
         while let Some(chunk) = request.next().await? {
             if (data.len() + chunk.data.len()) as u64 > head.length {
-                return Err(Status::invalid_argument("the snapshot is longer than its head says"));
+                return Err(Status::invalid_argument("the snapshot is longer than its header states"));
             }
             data.extend_from_slice(&chunk.data);
         }
         let data = data.freeze();
         if data.len() as u64 != head.length || crc32c::crc32c(&data) != head.crc32c {
-            return Err(Status::invalid_argument("the snapshot is not what its head says"));
+            return Err(Status::invalid_argument("the snapshot's length or checksum does not match its header"));
         }
         let position = LogPosition { index: head.index, term: head.log_term };
-        self.0.snapshot_arrived(Snapshot { from: head.from, term: head.term, position, roster, data });
+        self.0.snapshot_arrived(Snapshot { from: head.from, term: head.term, position, roster: membership, data });
         Ok(SnapshotDone {})
     }
 
@@ -95,7 +96,7 @@ impl Members for MembersHandler {
 
     async fn http(&self, cx: CallContext, call: HttpCall) -> Result<HttpAnswer, Status> {
         if call.group != self.0.group().number {
-            return Err(Status::failed_precondition("not of this group"));
+            return Err(Status::failed_precondition("the sender is not a member of this PD group"));
         }
         let request = HttpRequest {
             method: call.method,
@@ -105,7 +106,7 @@ impl Members for MembersHandler {
             body: call.body,
             peer: cx.peer,
         };
-        let answer = super::http::answer_here(&self.0, &request).await;
-        Ok(HttpAnswer { status: answer.status.into(), content_type: answer.content_type, body: answer.body })
+        let response = super::http::answer_here(&self.0, &request).await;
+        Ok(HttpAnswer { status: response.status.into(), content_type: response.content_type, body: response.body })
     }
 }

@@ -1,4 +1,4 @@
-//! The REST paths of any member: what it answers itself, and the rest from the leader.
+//! The REST entry point of every member. It serves the member-level paths and forwards the rest to the leader.
 
 use super::Member;
 use super::group::{MemberInfo, full};
@@ -13,15 +13,16 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long the leader may take for a request that came here.
+//RENAME LEADER_LIMIT FORWARD_TIMEOUT
 const LEADER_LIMIT: Duration = Duration::from_secs(30);
-/// A member that was not heard for so long counts as not healthy.
+/// A member silent for this long is reported as unhealthy.
+//RENAME HEALTHY HEALTH_TIMEOUT
 const HEALTHY: Duration = Duration::from_secs(2);
 
-/// Answers the REST paths.
+/// Handles REST requests.
+//RENAME Front RestHandler
 pub(crate) struct Front {
     pub(crate) member: Rc<Member>,
-    /// Counters of the port.
     pub(crate) net: Rc<NetMetrics>,
 }
 
@@ -41,7 +42,8 @@ impl HttpHandler for Front {
     }
 }
 
-/// Whether every member answers this by itself.
+/// Returns whether every member serves this request without forwarding it.
+//RENAME is_own is_local
 fn is_own(request: &HttpRequest) -> bool {
     let path = request.path.trim_end_matches('/');
     let own = ["/members", "/leader", "/version", "/status", "/ping"];
@@ -51,10 +53,10 @@ fn is_own(request: &HttpRequest) -> bool {
         || request.method == "GET" && (in_v1 || matches!(path, "/pd/api/v2/members" | "/health" | "/version"))
 }
 
-/// The leader's answer to a request.
+//RENAME ask_leader forward_to_leader
 async fn ask_leader(member: &Member, leader: u64, request: HttpRequest) -> HttpResponse {
     let Some(channel) = member.lines.channel(leader) else { return no_leader() };
-    let call = HttpCall {
+    let forwarded = HttpCall {
         group: member.group().number,
         method: request.method,
         path: request.path,
@@ -62,16 +64,17 @@ async fn ask_leader(member: &Member, leader: u64, request: HttpRequest) -> HttpR
         body: request.body,
     };
     let cx = CallContext::with_deadline(executor::now() + LEADER_LIMIT);
-    match MembersClient::new(channel).http(cx, &call).await {
-        Ok(answer) => {
-            let status = u16::try_from(answer.status).unwrap_or(500);
-            HttpResponse { status, content_type: answer.content_type, body: answer.body }
+    match MembersClient::new(channel).http(cx, &forwarded).await {
+        Ok(response) => {
+            let status = u16::try_from(response.status).unwrap_or(500);
+            HttpResponse { status, content_type: response.content_type, body: response.body }
         }
-        Err(status) => error(503, &format!("the leader cannot be asked: {status}")),
+        Err(status) => error(503, &format!("failed to forward the request to the leader: {status}")),
     }
 }
 
-/// This member's answer, which is an error where only a leader could say more.
+/// Handles a request on this member. Paths that need the leader fail on a follower.
+//RENAME answer_here handle_locally
 pub(super) async fn answer_here(member: &Rc<Member>, request: &HttpRequest) -> HttpResponse {
     if member.is_over() {
         return HttpResponse::text(503, "server not started");
@@ -116,41 +119,43 @@ pub(super) async fn answer_here(member: &Rc<Member>, request: &HttpRequest) -> H
     }
 }
 
-/// Lets a member in that has not started yet: `{"url": …}`, and `"learner": true` for one that is not to vote.
+/// Adds a member that has not started yet. The body is `{"url": …}`, plus `"learner": true` for a permanent learner.
 async fn add(member: &Member, request: &HttpRequest) -> HttpResponse {
     let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
     let Some(url) = body["url"].as_str() else { return error(400, "the member's url is missing") };
     let action = if body["learner"] == true { MemberAction::Learn } else { MemberAction::Add };
     let call = MemberCall { action: action.into(), url: full(url, &member.config), ..MemberCall::default() };
     match member.change_members(call).await {
-        Ok(answer) => json_of(&json!({ "member_id": answer.id, "peer_urls": [full(url, &member.config)] })),
+        Ok(response) => json_of(&json!({ "member_id": response.id, "peer_urls": [full(url, &member.config)] })),
         Err(status) => refusal(&status),
     }
 }
 
+//RENAME refusal error_response
 fn refusal(status: &Status) -> HttpResponse {
-    let number = match status.code {
+    let http_status = match status.code {
         Code::NotFound => 404,
         Code::Unavailable => 503,
         Code::InvalidArgument => 400,
         _ => 500,
     };
-    error(number, &status.message)
+    error(http_status, &status.message)
 }
 
-/// Removes the member that `is_it` finds; `word` is how the caller named it.
-async fn remove(member: &Member, is_it: impl Fn(&MemberInfo) -> bool, word: &str) -> HttpResponse {
-    let Some(id) = member.group().members.iter().find(|info| is_it(info)).map(|info| info.id) else {
-        return error(404, &format!("not found, pd: {word}"));
+/// Removes the member that `matches` selects. `name_or_id` identifies it in the response.
+async fn remove(member: &Member, matches: impl Fn(&MemberInfo) -> bool, name_or_id: &str) -> HttpResponse {
+    let Some(id) = member.group().members.iter().find(|info| matches(info)).map(|info| info.id) else {
+        return error(404, &format!("not found, pd: {name_or_id}"));
     };
     let call = MemberCall { action: MemberAction::Remove.into(), id, ..MemberCall::default() };
     match member.change_members(call).await {
-        Ok(_) => json_of(&json!(format!("removed, pd: {word}"))),
-        Err(status) if status.code == Code::NotFound => error(404, &format!("not found, pd: {word}")),
+        Ok(_) => json_of(&json!(format!("removed, pd: {name_or_id}"))),
+        Err(status) if status.code == Code::NotFound => error(404, &format!("not found, pd: {name_or_id}")),
         Err(status) => refusal(&status),
     }
 }
 
+//RENAME hand_over transfer_leader
 async fn hand_over(member: &Member, name: Option<&str>) -> HttpResponse {
     if member.serving().is_none() {
         return no_leader();
@@ -168,8 +173,8 @@ async fn hand_over(member: &Member, name: Option<&str>) -> HttpResponse {
         None => None,
     };
     if member.hand_over(to).await {
-        let what = if name.is_some() { "transfer" } else { "resign" };
-        json_of(&json!(format!("The {what} command is submitted.")))
+        let command = if name.is_some() { "transfer" } else { "resign" };
+        json_of(&json!(format!("The {command} command is submitted.")))
     } else {
         error(500, "no valid pd to transfer leader to")
     }
@@ -179,7 +184,7 @@ fn json_of(value: &Value) -> HttpResponse {
     HttpResponse::json(200, value.to_string())
 }
 
-/// PD answers errors with a JSON string.
+/// Returns an error in PD's format, a JSON string.
 fn error(status: u16, text: &str) -> HttpResponse {
     HttpResponse::json(status, Value::from(text).to_string())
 }
@@ -217,13 +222,13 @@ fn members(member: &Member) -> Value {
     })
 }
 
-/// A leader hears of all members; without one each member knows of itself alone.
+/// Reports the health of each member. Only the leader is in contact with all of them.
 fn health(member: &Member) -> Value {
     let now = lease_now();
     let node = member.node.borrow();
     let is_healthy = |id: u64| {
-        let heard = || node.heard(id).is_some_and(|heard| now.since(heard) < HEALTHY);
-        if id == member.own_id() { node.leader().is_some() } else { heard() }
+        let contacted = || node.heard(id).is_some_and(|contacted| now.since(contacted) < HEALTHY);
+        if id == member.own_id() { node.leader().is_some() } else { contacted() }
     };
     let one = |info: &MemberInfo| {
         json!({

@@ -1,4 +1,4 @@
-//! How a member with an empty folder comes into a running group.
+//! Joining a running group with an empty data directory.
 
 use super::conf_change::from_wire;
 use super::group::full;
@@ -9,20 +9,23 @@ use proto::memberpb::{MemberAction, MemberAnswer, MemberCall, MembersClient};
 use proto::rpc::{CallContext, Code, Status};
 use std::time::Duration;
 
-/// How long the group is asked, and how long one member may take to answer.
+/// The timeouts for the whole join and for one request.
+//RENAME JOIN_LIMIT JOIN_TIMEOUT
 const JOIN_LIMIT: Duration = Duration::from_secs(30);
+//RENAME CALL_LIMIT REQUEST_TIMEOUT
 const CALL_LIMIT: Duration = Duration::from_secs(12);
-/// The same for a question that needs no leader.
+/// The timeout for a query that needs no leader.
+//RENAME TELL_LIMIT QUERY_TIMEOUT
 const TELL_LIMIT: Duration = Duration::from_secs(1);
-/// The wait before all members are asked again.
+//RENAME PAUSE RETRY_INTERVAL
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Has the group add this member, whose port is at `url`.
+/// Requests that the group add this member, which listens at `url`.
 ///
 /// # Errors
-/// The group's refusal, or why it could not be asked.
+/// The group's rejection, or the last error if it stays unreachable.
 pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<Stored, Status> {
-    let call = MemberCall {
+    let request = MemberCall {
         action: MemberAction::Join.into(),
         id: 0,
         name: config.name.clone(),
@@ -31,14 +34,15 @@ pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<Stored, Status>
     };
     let deadline = executor::now() + JOIN_LIMIT;
     loop {
-        let mut last = Status::unavailable("no URL of a member was given");
-        // Its own port listens, and answers nobody yet.
+        let mut last = Status::unavailable("--join names no other member");
+        // Skip this member's own URL: the port is bound but not yet served.
         for member in config.join.iter().filter(|member| bare(member) != bare(url)) {
-            match ask(config, member, &call, CALL_LIMIT).await {
-                Ok(answer) => {
-                    let members = answer.members.iter().map(from_wire).collect::<Option<Vec<_>>>();
-                    let members = members.ok_or_else(|| Status::internal("the group is of a later version"))?;
-                    return Ok(Stored::joining(answer.id, Roster::new(answer.group, members, answer.removed)));
+            match ask(config, member, &request, CALL_LIMIT).await {
+                Ok(response) => {
+                    let members = response.members.iter().map(from_wire).collect::<Option<Vec<_>>>();
+                    let members = members
+                        .ok_or_else(|| Status::internal("the group runs a newer version; upgrade this member"))?;
+                    return Ok(Stored::joining(response.id, Roster::new(response.group, members, response.removed)));
                 }
                 Err(status) if matches!(status.code, Code::Unavailable | Code::DeadlineExceeded) => last = status,
                 Err(status) => return Err(status),
@@ -51,19 +55,21 @@ pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<Stored, Status>
     }
 }
 
-async fn ask(config: &PdConfig, member: &str, call: &MemberCall, limit: Duration) -> Result<MemberAnswer, Status> {
+//RENAME ask send_request
+async fn ask(config: &PdConfig, member: &str, request: &MemberCall, timeout: Duration) -> Result<MemberAnswer, Status> {
     let channels = ChannelConfig { tls: config.server.tls.clone(), ..ChannelConfig::default() };
     let client = MembersClient::new(Channel::new(full(member, config), channels));
-    client.change(CallContext::with_deadline(executor::now() + limit), call).await
+    client.change(CallContext::with_deadline(executor::now() + timeout), request).await
 }
 
-/// Where the members of a group are, as far as those say so that this one was to ask when it joined.
-pub(crate) async fn where_they_are(config: &PdConfig, url: &str, roster: &Roster) -> Vec<(u64, String)> {
-    let call = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
+/// Fetches the members' URLs from the first member in `config.join` that responds.
+//RENAME where_they_are fetch_member_urls
+pub(crate) async fn where_they_are(config: &PdConfig, url: &str, membership: &Roster) -> Vec<(u64, String)> {
+    let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
     for member in config.join.iter().filter(|member| bare(member) != bare(url)) {
-        match ask(config, member, &call, TELL_LIMIT).await {
-            Ok(answer) if answer.group == roster.group => {
-                return answer.members.into_iter().map(|member| (member.id, member.url)).collect();
+        match ask(config, member, &request, TELL_LIMIT).await {
+            Ok(response) if response.group == membership.group => {
+                return response.members.into_iter().map(|member| (member.id, member.url)).collect();
             }
             _ => {}
         }

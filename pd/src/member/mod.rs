@@ -1,15 +1,15 @@
-//! One member: its part in the group, and around it the disk, the other members, and those who call.
+//! A PD member: connects the Raft state machine to the journal, the other members and the clients.
 //!
 //! ```text
-//!   gate, front     who answers: this member, its leader's core, another member
+//!   dispatch, http     route a request: local, to the leader's services, or forwarded
 //!      │
-//!    Term           services and core of the term that this member leads; gone with it
-//!      │ line of changes
-//!    run            the loop: what comes in goes to the node, what the node wants is carried out
-//!      ├── journal  one write under way at a time
-//!      └── lines, handlers    messages to and from the other members
-//!   change, join    who the members are
-//!   founding        how the first ones begin
+//!    Term              the leader's services and state; dropped when the term ends
+//!      │ proposal queue
+//!    raft_loop         feeds inputs to the Raft node and handles its outputs
+//!      ├── journal     one write in flight at a time
+//!      └── raft_client, handlers    messages to and from the other members
+//!   conf_change, join  membership changes
+//!   bootstrap          the start of a new group
 //! ```
 
 mod bootstrap;
@@ -51,54 +51,57 @@ use std::rc::Rc;
 use std::time::Duration;
 use term::Term;
 
-/// Bytes of messages that have come and were not looked at. More are lost.
+/// The maximum size of unprocessed incoming messages. Further ones are dropped.
 const INBOX_BYTES_MAX: usize = 64 << 20;
-/// How long a leader that was asked to hand over is waited for.
+/// How long a leader transfer waits for the new leader.
 const TRANSFER_WAIT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// One member of the PD group.
 pub(crate) struct Member {
     pub(crate) config: PdConfig,
-    /// What it knows beside the roster.
+    //RENAME known local
     known: Known,
-    /// The members, and of which version of the roster that is.
+    /// The group, and the membership version that it was built from.
     group: RefCell<(u64, Rc<Group>)>,
     changes: RefCell<Changes>,
     pub(crate) metrics: Rc<PdMetrics>,
     pub(crate) started: UnixTime,
     node: RefCell<Node>,
     journal: FileJournal,
+    //RENAME lines raft_client
     lines: Lines,
     inbox: RefCell<VecDeque<Message>>,
     inbox_bytes: Cell<usize>,
     snapshot: RefCell<Option<Snapshot>>,
-    /// The term that this member leads.
+    /// Set while this member is the leader.
     term: RefCell<Option<Rc<Term>>>,
+    //RENAME right lease_state
     right: Rc<Cell<Right>>,
     wake: Rc<Notify>,
     stopping: Cell<bool>,
+    //RENAME over stopped
     over: Cell<bool>,
-    /// The others know this member from before, and its folder is empty.
+    /// The data directory is empty, but the group was bootstrapped with this member.
     lost_data: Cell<bool>,
-    /// A stall of the disk was logged, and its end was not.
+    /// A disk stall was logged and has not ended yet.
     stalled: Cell<bool>,
-    /// This member begins or ceases to serve.
+    /// Raised when the leader, the membership or the serving state changes, or a conf change completes.
     changed: Signal,
 }
 
 impl Member {
-    /// A member over what its folder holds. Nothing happens before [`Member::run`].
-    pub(crate) fn new(config: PdConfig, known: Known, node: Node, journal: FileJournal) -> Member {
+    /// Creates a member. It is idle until [`Member::run`].
+    pub(crate) fn new(config: PdConfig, local: Known, node: Node, journal: FileJournal) -> Member {
         let wake = Rc::new(Notify::new());
-        let group = known.group(node.roster());
-        let lines = Lines::new(&group, config.server.tls.as_ref(), Rc::clone(&wake));
-        lines.update(&group);
+        let group = local.group(node.roster());
+        let raft_client = Lines::new(&group, config.server.tls.as_ref(), Rc::clone(&wake));
+        raft_client.update(&group);
         Member {
             metrics: Rc::new(PdMetrics::default()),
             started: executor::unix_time(),
-            lines,
+            lines: raft_client,
             config,
-            known,
+            known: local,
             group: RefCell::new((node.roster_version(), Rc::new(group))),
             changes: RefCell::default(),
             node: RefCell::new(node),
@@ -128,17 +131,17 @@ impl Member {
             .add(Rc::new(MembersService::new(members)))
     }
 
-    /// This member's number.
     pub(crate) fn own_id(&self) -> u64 {
         self.known.own_id
     }
 
-    /// Who the members are.
+    /// Returns the current view of the group.
     pub(crate) fn group(&self) -> Rc<Group> {
         Rc::clone(&self.group.borrow().1)
     }
 
-    /// The roster may have changed.
+    /// Updates the group and the connections if the membership has changed.
+    //RENAME follow_roster sync_membership
     fn follow_roster(&self) {
         let node = self.node.borrow();
         if node.roster_version() == self.group.borrow().0 {
@@ -151,33 +154,36 @@ impl Member {
         self.changed.raise();
     }
 
-    /// The cluster's id; 0 while the group has not agreed on one.
+    /// Returns the cluster id, or 0 until the group has committed one.
     pub(crate) fn cluster_id(&self) -> ClusterId {
         self.node.borrow().state().cluster_id()
     }
 
-    /// The term that this member leads, if it may serve right now.
+    /// Returns the current term if this member is the leader and may serve.
     pub(crate) fn serving(&self) -> Option<Rc<Term>> {
         let term = self.term.borrow().clone()?;
         (term.is_ready() && term.core.is_serving()).then_some(term)
     }
 
-    /// Waits until this member serves, or never will.
+    /// Waits until this member serves or stops.
     pub(crate) async fn until_serving(&self) {
         self.changed.wait(|| (self.serving().is_some() || self.is_over()).then_some(())).await;
     }
 
-    /// Whether the member has ended, or is about to.
+    /// Returns whether the member has stopped or is stopping.
+    //RENAME is_over is_stopping
     pub(crate) fn is_over(&self) -> bool {
         self.over.get() || self.stopping.get()
     }
 
-    /// Waits until [`Member::run`] has ended.
+    /// Waits until [`Member::run`] has returned.
+    //RENAME until_over until_stopped
     pub(crate) async fn until_over(&self) {
         self.changed.wait(|| self.over.get().then_some(())).await;
     }
 
-    /// A message of another member.
+    /// Queues a Raft message from another member, or drops it if the inbox is full.
+    //RENAME arrived enqueue_message
     fn arrived(&self, message: Message, bytes: usize) {
         if self.inbox_bytes.get() + bytes <= INBOX_BYTES_MAX {
             self.inbox_bytes.set(self.inbox_bytes.get() + bytes);
@@ -186,29 +192,31 @@ impl Member {
         }
     }
 
-    /// A snapshot has come, whole. The newest is kept.
+    /// Queues a complete snapshot, replacing any queued one.
+    //RENAME snapshot_arrived enqueue_snapshot
     fn snapshot_arrived(&self, snapshot: Snapshot) {
         *self.snapshot.borrow_mut() = Some(snapshot);
         self.wake.notify();
     }
 
-    /// Hands leadership to the member of that id, or to any other, and waits until this one leads no more. False if it
-    /// does not lead, or there is nobody to lead instead.
+    /// Transfers leadership to `to`, or to any other voter, and waits for the new leader. Returns false if this member
+    /// is not the leader or there is no transferee.
+    //RENAME hand_over transfer_leader
     pub(crate) async fn hand_over(&self, to: Option<u64>) -> bool {
-        let begun = self.node.borrow_mut().transfer(lease_now(), to);
-        if begun {
+        let started = self.node.borrow_mut().transfer(lease_now(), to);
+        if started {
             self.right.set(Right::Never);
             self.end_term();
             self.wake.notify();
             let own = self.own_id();
             let other = || self.node.borrow().leader().is_some_and(|leader| leader != own).then_some(());
-            // Whoever does not come to lead is heard of by the group's next leader.
+            // If the transfer times out, the next election settles the leadership.
             let _ = executor::timeout(TRANSFER_WAIT, self.changed.wait(other)).await;
         }
-        begun
+        started
     }
 
-    /// Lets [`Member::run`] return when what has changed is durable.
+    /// Makes [`Member::run`] return once the pending changes are durable.
     pub(crate) fn stop(&self) {
         self.stopping.set(true);
         if let Some(term) = &*self.term.borrow() {

@@ -1,6 +1,6 @@
-//! Lines to the other members: a stream of raft messages to each, and snapshots beside it.
+//! Raft connections to the other members: one message stream each, plus separate snapshot streams.
 //!
-//! Raft bears loss: what does not fit, or was under way when a stream broke, is lost.
+//! Raft tolerates loss, so messages are dropped when a queue is full or a stream breaks.
 
 use super::conf_change::to_wire;
 use super::group::{Group, MemberInfo};
@@ -18,41 +18,46 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Bytes of messages that wait for one member.
+/// The maximum size of the messages queued for one member.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// Bytes that leave in one piece, unless a single message has more.
+/// The target size of a batch. Its last message may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
-/// The wait before a stream is opened again.
+//RENAME PAUSE RECONNECT_DELAY
 const PAUSE: Duration = Duration::from_millis(50);
-/// Bytes of a snapshot in one chunk.
+/// The size of a snapshot chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-/// How long a snapshot may take.
+//RENAME SNAPSHOT_LIMIT SNAPSHOT_TIMEOUT
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(120);
-/// The wait before the next one to the same member: the leader hears of this one's arrival by raft.
+/// The delay before another snapshot to the same member, which leaves time for its Raft response to arrive.
+//RENAME SNAPSHOT_PAUSE SNAPSHOT_INTERVAL
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
 
-/// The lines of one member. Dropping them ends their streams.
+/// A member's outgoing Raft connections. Dropping it closes their streams.
+//RENAME Lines RaftClient
 pub(crate) struct Lines {
+    //RENAME lines connections
     lines: RefCell<BTreeMap<u64, Rc<Line>>>,
     snapshots: RefCell<Vec<Task<()>>>,
     tls: Option<net::Tls>,
     group: u64,
     own_id: u64,
+    //RENAME told removal
     told: Rc<Told>,
 }
 
-/// What the lines were told by the others.
+/// Tells the Raft loop that another member has confirmed this member's removal.
 #[derive(Default)]
+//RENAME Told RemovalNotice
 pub(crate) struct Told {
-    /// This member was removed.
     pub(crate) removed: Cell<bool>,
-    /// Something was told.
+    /// Wakes the Raft loop.
     pub(crate) wake: Rc<Notify>,
 }
 
-/// What a member answers to one that was removed.
+/// The error message sent to a removed member. The receiver matches on the exact text.
 pub(super) const REMOVED: &str = "this member was removed from the group";
 
+//RENAME Line Connection
 struct Line {
     to: u64,
     url: String,
@@ -60,12 +65,12 @@ struct Line {
     queue: RefCell<VecDeque<Bytes>>,
     bytes: Cell<usize>,
     wake: Notify,
-    /// A snapshot is on its way.
+    //RENAME snapshot is_sending_snapshot
     snapshot: Cell<bool>,
     task: RefCell<Option<Task<()>>>,
 }
 
-/// A channel to a member. A broken connection is found within two seconds, though nobody says that it broke.
+/// Creates a channel to a member. Keepalives detect a silently broken connection within two seconds.
 fn channel_to(member: &MemberInfo, tls: Option<&net::Tls>) -> Channel {
     let config = ChannelConfig {
         tls: tls.cloned(),
@@ -80,7 +85,7 @@ fn channel_to(member: &MemberInfo, tls: Option<&net::Tls>) -> Channel {
 }
 
 impl Lines {
-    /// No lines yet. They will have the certificates of this member's port.
+    /// Creates a client without connections. `tls` holds the certificates of this member's port.
     pub(crate) fn new(group: &Group, tls: Option<&net::Tls>, wake: Rc<Notify>) -> Lines {
         Lines {
             lines: RefCell::default(),
@@ -92,19 +97,19 @@ impl Lines {
         }
     }
 
-    /// Lines to all others of `group`, and to nobody else. Nothing is sent before the first message.
+    /// Keeps exactly one connection to each other member of `group`. Streams are opened by the first message.
     pub(crate) fn update(&self, group: &Group) {
-        let mut lines = self.lines.borrow_mut();
-        lines.retain(|id, line| {
-            let stays = group.find(*id).is_some_and(|member| member.url == line.url);
+        let mut connections = self.lines.borrow_mut();
+        connections.retain(|id, connection| {
+            let stays = group.find(*id).is_some_and(|member| member.url == connection.url);
             if !stays {
-                line.end();
+                connection.end();
             }
             stays
         });
         for member in group.others().filter(|member| !member.url.is_empty()) {
-            lines.entry(member.id).or_insert_with(|| {
-                let line = Rc::new(Line {
+            connections.entry(member.id).or_insert_with(|| {
+                let connection = Rc::new(Line {
                     to: member.id,
                     url: member.url.clone(),
                     channel: channel_to(member, self.tls.as_ref()),
@@ -114,57 +119,59 @@ impl Lines {
                     snapshot: Cell::new(false),
                     task: RefCell::new(None),
                 });
-                let run = run(Rc::clone(&line), self.group, self.own_id, Rc::clone(&self.told));
-                *line.task.borrow_mut() = Some(executor::spawn_local(Class::Foreground, run));
-                line
+                let run = run(Rc::clone(&connection), self.group, self.own_id, Rc::clone(&self.told));
+                *connection.task.borrow_mut() = Some(executor::spawn_local(Class::Foreground, run));
+                connection
             });
         }
     }
 
-    /// Whether another member said that this one was removed.
+    /// Returns whether another member has confirmed this member's removal.
+    //RENAME told_removed is_removal_confirmed
     pub(crate) fn told_removed(&self) -> bool {
         self.told.removed.get()
     }
 
-    /// Another member says that this one was removed.
+    /// Records that another member has confirmed this member's removal.
+    //RENAME tell_removed confirm_removal
     pub(crate) fn tell_removed(&self) {
         self.told.removed.set(true);
         self.told.wake.notify();
     }
 
-    /// The channel to a member; `None` to itself and to strangers.
+    /// Returns the channel to a member, or `None` for this member and unknown ones.
     pub(crate) fn channel(&self, member: u64) -> Option<Channel> {
-        self.lines.borrow().get(&member).map(|line| line.channel.clone())
+        self.lines.borrow().get(&member).map(|connection| connection.channel.clone())
     }
 
-    /// Sends a message, or loses it.
+    /// Queues a message, or drops it if the queue is full or the recipient is unknown.
     pub(crate) fn send(&self, message: &Message) {
-        let lines = self.lines.borrow();
-        let Some(line) = lines.get(&message.to) else { return };
+        let connections = self.lines.borrow();
+        let Some(connection) = connections.get(&message.to) else { return };
         let message = Bytes::from(message.encode_to_vec());
-        if line.bytes.get() + message.len() <= QUEUE_BYTES_MAX {
-            line.bytes.set(line.bytes.get() + message.len());
-            line.queue.borrow_mut().push_back(message);
-            line.wake.notify();
+        if connection.bytes.get() + message.len() <= QUEUE_BYTES_MAX {
+            connection.bytes.set(connection.bytes.get() + message.len());
+            connection.queue.borrow_mut().push_back(message);
+            connection.wake.notify();
         }
     }
 
-    /// Sends a snapshot in the background, unless one is on its way. `take` makes it.
-    pub(crate) fn send_snapshot(&self, to: u64, take: impl FnOnce() -> Snapshot) {
-        let line = self.lines.borrow().get(&to).cloned();
-        let Some(line) = line.filter(|line| !line.snapshot.replace(true)) else { return };
-        let snapshot = take();
+    /// Sends a snapshot made by `create` in the background, unless one to that member is in flight.
+    pub(crate) fn send_snapshot(&self, to: u64, create: impl FnOnce() -> Snapshot) {
+        let connection = self.lines.borrow().get(&to).cloned();
+        let Some(connection) = connection.filter(|connection| !connection.snapshot.replace(true)) else { return };
+        let snapshot = create();
         let (group, own_id) = (self.group, self.own_id);
         let task = executor::spawn_local(Class::Background, async move {
             let index = snapshot.position.index;
-            let sent = executor::timeout(SNAPSHOT_LIMIT, send_snapshot(&line, group, own_id, snapshot)).await;
+            let sent = executor::timeout(SNAPSHOT_LIMIT, send_snapshot(&connection, group, own_id, snapshot)).await;
             match sent {
-                Ok(Ok(())) => tracing::info!(to, index, "a snapshot has been sent"),
-                Ok(Err(status)) => tracing::info!(to, index, %status, "a snapshot did not get through"),
-                Err(_) => tracing::info!(to, index, "a snapshot took too long"),
+                Ok(Ok(())) => tracing::info!(to, index, "sent a snapshot"),
+                Ok(Err(status)) => tracing::info!(to, index, %status, "failed to send a snapshot"),
+                Err(_) => tracing::info!(to, index, "timed out sending a snapshot"),
             }
             executor::sleep(SNAPSHOT_PAUSE).await;
-            line.snapshot.set(false);
+            connection.snapshot.set(false);
         });
         let mut tasks = self.snapshots.borrow_mut();
         tasks.retain(|task| !task.is_done());
@@ -175,15 +182,17 @@ impl Lines {
 impl Drop for Lines {
     fn drop(&mut self) {
         self.snapshots.borrow_mut().drain(..).for_each(Task::cancel);
-        self.lines.borrow().values().for_each(|line| line.end());
+        self.lines.borrow().values().for_each(|connection| connection.end());
     }
 }
 
 impl Line {
+    //RENAME end close
     fn end(&self) {
         self.task.borrow_mut().take().into_iter().for_each(Task::cancel);
     }
 
+    //RENAME take take_batch
     fn take(&self) -> Vec<Bytes> {
         let mut queue = self.queue.borrow_mut();
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -198,50 +207,50 @@ impl Line {
     }
 }
 
-/// Keeps a stream to the member while there is something to send.
-async fn run(line: Rc<Line>, group: u64, own_id: u64, told: Rc<Told>) {
+/// Sends the queued messages, reopening the stream when it breaks.
+async fn run(connection: Rc<Line>, group: u64, own_id: u64, removal: Rc<Told>) {
     loop {
-        if line.queue.borrow().is_empty() {
-            line.wake.notified().await;
+        if connection.queue.borrow().is_empty() {
+            connection.wake.notified().await;
             continue;
         }
-        if let Err(status) = stream(&line, group, own_id).await {
-            tracing::debug!(to = line.to, %status, "raft messages are lost");
+        if let Err(status) = stream(&connection, group, own_id).await {
+            tracing::debug!(to = connection.to, %status, "the Raft stream failed; dropping queued messages");
             if status.code == Code::FailedPrecondition && status.message == REMOVED {
-                told.removed.set(true);
-                told.wake.notify();
+                removal.removed.set(true);
+                removal.wake.notify();
             }
         }
-        line.queue.borrow_mut().clear();
-        line.bytes.set(0);
+        connection.queue.borrow_mut().clear();
+        connection.bytes.set(0);
         executor::sleep(PAUSE).await;
     }
 }
 
 /// Sends until the stream breaks.
-async fn stream(line: &Line, group: u64, own_id: u64) -> Result<(), Status> {
-    let (out, mut done) = MembersClient::new(line.channel.clone()).raft(CallContext::default()).await?;
+async fn stream(connection: &Line, group: u64, own_id: u64) -> Result<(), Status> {
+    let (out, mut done) = MembersClient::new(connection.channel.clone()).raft(CallContext::default()).await?;
     loop {
-        let messages = line.take();
+        let messages = connection.take();
         if messages.is_empty() {
             futures_util::select_biased! {
-                () = line.wake.notified().fuse() => continue,
-                ended = done.next().fuse() => return ended.map(drop),
+                () = connection.wake.notified().fuse() => continue,
+                result = done.next().fuse() => return result.map(drop),
             }
         }
-        let batch = RaftBatch { group, from: own_id, to: line.to, messages };
+        let batch = RaftBatch { group, from: own_id, to: connection.to, messages };
         futures_util::select_biased! {
             sent = out.send(&batch).fuse() => sent?,
-            ended = done.next().fuse() => return ended.map(drop),
+            result = done.next().fuse() => return result.map(drop),
         }
     }
 }
 
-async fn send_snapshot(line: &Line, group: u64, own_id: u64, snapshot: Snapshot) -> Result<(), Status> {
+async fn send_snapshot(connection: &Line, group: u64, own_id: u64, snapshot: Snapshot) -> Result<(), Status> {
     let head = SnapshotHead {
         group,
         from: own_id,
-        to: line.to,
+        to: connection.to,
         term: snapshot.term,
         index: snapshot.position.index,
         log_term: snapshot.position.term,
@@ -250,7 +259,7 @@ async fn send_snapshot(line: &Line, group: u64, own_id: u64, snapshot: Snapshot)
         members: snapshot.roster.members().iter().map(to_wire).collect(),
         removed: snapshot.roster.removed().to_vec(),
     };
-    let (out, answers) = MembersClient::new(line.channel.clone()).snapshot(CallContext::default()).await?;
+    let (out, responses) = MembersClient::new(connection.channel.clone()).snapshot(CallContext::default()).await?;
     let mut chunk = SnapshotChunk { head: Some(head), data: Bytes::new() };
     let mut rest = snapshot.data;
     loop {
@@ -262,5 +271,5 @@ async fn send_snapshot(line: &Line, group: u64, own_id: u64, snapshot: Snapshot)
         chunk = SnapshotChunk::default();
     }
     out.close();
-    answers.one().await.map(drop)
+    responses.one().await.map(drop)
 }

@@ -1,7 +1,7 @@
-//! The loop of a member.
+//! A member's Raft loop.
 //!
-//! One write of the journal is under way at a time. Meanwhile messages are taken, ticks pass, and changes gather: they are
-//! proposed together when it has ended, so that each write carries all that came during the one before.
+//! One journal write is in flight at a time. Meanwhile the loop handles messages and ticks, and changes accumulate.
+//! They are proposed together when the write completes, so each write batches the changes made during the previous one.
 
 use super::Member;
 use crate::clock::lease_now;
@@ -16,9 +16,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// After this time without a write the journal is sealed.
+//RENAME REST_AFTER SEAL_AFTER
 const REST_AFTER: Duration = Duration::from_millis(10);
 
-/// Why a member ends.
+/// The reason the Raft loop exits.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
     #[error(transparent)]
@@ -31,23 +32,26 @@ pub(crate) enum RunError {
     LostData,
 }
 
-/// What the journal does.
+/// The journal write in flight.
+//RENAME Writing InFlightWrite
 struct Writing {
     done: LocalFuture<Result<(), JournalError>>,
-    /// The node waits for it; else it is a seal.
+    /// True for a record or an image, false for a seal.
+    //RENAME is_piece is_raft_write
     is_piece: bool,
 }
 
-/// When something is to be done though nothing has happened.
+/// The deadlines at which the loop wakes without an event.
+//RENAME Pace Timers
 struct Pace {
-    /// The next tick; none for a member that is alone and writes nothing.
+    /// The next tick; `None` for an idle single member.
     tick: Option<Instant>,
-    /// When the journal is to be sealed.
+    //RENAME rest seal
     rest: Option<Instant>,
 }
 
 impl Member {
-    /// Serves until [`Member::stop`], or until the member cannot go on.
+    /// Runs until [`Member::stop`] or a fatal error.
     pub(crate) async fn run(self: Rc<Self>) -> Result<(), RunError> {
         let outcome = self.drive().await;
         self.end_term();
@@ -58,13 +62,13 @@ impl Member {
 
     async fn drive(self: &Rc<Self>) -> Result<(), RunError> {
         if self.node.borrow().is_sole_voter() {
-            // Its vote is in the first image then.
+            // Campaign first, so that the first image includes the vote.
             self.node.borrow_mut().campaign();
         }
-        let mut pace = Pace { tick: None, rest: None };
+        let mut timers = Pace { tick: None, rest: None };
         let mut writing: Option<Writing> = None;
         loop {
-            self.take_in(&mut pace, writing.is_none());
+            self.take_in(&mut timers, writing.is_none());
             let leader = self.node.borrow().leader();
             let outputs = self.node.borrow_mut().poll()?;
             self.carry_out(outputs);
@@ -75,30 +79,30 @@ impl Member {
                 self.changed.raise();
             }
             if writing.is_none() {
-                writing = self.begin_write(&mut pace);
+                writing = self.begin_write(&mut timers);
             }
             if writing.is_some() {
-                pace.tick.get_or_insert_with(|| executor::now() + self.config.raft_tick);
+                timers.tick.get_or_insert_with(|| executor::now() + self.config.raft_tick);
             }
-            let is_out = {
+            let is_removed = {
                 let node = self.node.borrow();
                 node.is_out() && !node.has_write()
             };
             if self.lost_data.get() && writing.is_none() {
                 return Err(RunError::LostData);
             }
-            if is_out && writing.is_none() {
+            if is_removed && writing.is_none() {
                 return Err(RunError::Removed);
             }
             if self.stopping.get() && writing.is_none() && self.has_settled() {
                 return Ok(self.journal.rest().await?);
             }
-            let written = self.wait(&mut writing, &pace).await;
+            let written = self.wait(&mut writing, &timers).await;
             if let Some(outcome) = written {
                 outcome?;
                 if writing.take().is_some_and(|writing| writing.is_piece) {
                     self.node.borrow_mut().written();
-                    pace.rest = Some(executor::now() + REST_AFTER);
+                    timers.rest = Some(executor::now() + REST_AFTER);
                 } else {
                     self.node.borrow_mut().sealed();
                 }
@@ -106,16 +110,17 @@ impl Member {
         }
     }
 
-    /// Gives the node all that has happened.
-    fn take_in(&self, pace: &mut Pace, is_idle: bool) {
+    /// Passes ticks, messages, snapshots and proposals to the node.
+    //RENAME take_in feed_inputs
+    fn take_in(&self, timers: &mut Pace, is_idle: bool) {
         let now = lease_now();
         let mut node = self.node.borrow_mut();
         if node.is_alone() && is_idle {
-            pace.tick = None;
-        } else if pace.tick.is_none_or(|due| executor::now() >= due) {
+            timers.tick = None;
+        } else if timers.tick.is_none_or(|due| executor::now() >= due) {
             node.tick(now);
-            // Ticks that were missed are lost: patience is not to run out while the member slept.
-            pace.tick = Some(executor::now() + self.config.raft_tick);
+            // Missed ticks are skipped, so that timeouts do not expire during a pause.
+            timers.tick = Some(executor::now() + self.config.raft_tick);
             drop(node);
             self.promote_who_has_caught_up();
             node = self.node.borrow_mut();
@@ -147,6 +152,7 @@ impl Member {
         }
     }
 
+    //RENAME carry_out handle_outputs
     fn carry_out(&self, outputs: Vec<Output>) {
         for output in outputs {
             match output {
@@ -156,7 +162,7 @@ impl Member {
                         term.core.line.committed(number);
                     }
                 }
-                // The leader's state has what the group will not have: it must not go on from there.
+                // The leader's state includes a change that will never commit, so it must be discarded.
                 Output::Rejected(_) => {
                     self.end_term();
                     self.node.borrow_mut().step_back();
@@ -174,54 +180,58 @@ impl Member {
         }
     }
 
-    /// The term that is served, if the node still leads it: proposals of earlier ones have the same numbers.
+    /// Returns the served term if it is still the node's term. Proposal numbers restart in each term.
+    //RENAME led_term current_term
     fn led_term(&self) -> Option<Rc<super::Term>> {
         let term = self.term.borrow().clone()?;
         (self.node.borrow().term() == term.number).then_some(term)
     }
 
-    /// Begins and ends what belongs to a term.
+    /// Creates or drops the [`super::Term`] to match the node's leadership.
+    //RENAME follow_term sync_term
     fn follow_term(self: &Rc<Self>) {
-        let (leads, right) = {
+        let (leader_term, lease_state) = {
             let node = self.node.borrow();
             (node.leads(), node.right())
         };
-        self.right.set(right);
-        let led = self.term.borrow().as_ref().map(|term| term.number);
-        if led.is_some() && led != leads {
+        self.right.set(lease_state);
+        let served_term = self.term.borrow().as_ref().map(|term| term.number);
+        if served_term.is_some() && served_term != leader_term {
             self.end_term();
         }
-        let is_led = self.term.borrow().is_some();
-        if let Some(number) = leads
-            && !is_led
+        let has_term = self.term.borrow().is_some();
+        if let Some(number) = leader_term
+            && !has_term
             && !self.stopping.get()
-            && right.holds(lease_now())
+            && lease_state.holds(lease_now())
         {
             self.begin_term(number);
             self.wake.notify();
         }
     }
 
-    /// Logs and counts stalls of the disk.
+    /// Logs and counts disk stalls.
+    //RENAME follow_disk report_stalls
     fn follow_disk(&self) {
         let node = self.node.borrow();
         let path = self.config.data_dir.display();
         match (self.stalled.replace(node.is_stalled()), node.is_stalled()) {
             (false, true) => {
                 add(&self.metrics.journal_stalls_total, 1);
-                tracing::warn!(%path, "a write of the journal is stalled; check the disk");
+                tracing::warn!(%path, "a journal write is stalled; check the disk");
             }
-            (true, false) => tracing::info!(%path, "the stalled write of the journal has completed"),
+            (true, false) => tracing::info!(%path, "the stalled journal write has completed"),
             _ => {}
         }
         if self.metrics.stall_transfers_total.replace(node.stall_transfers()) != node.stall_transfers() {
-            tracing::warn!(%path, "this member gives up its leadership because its disk is stalled");
+            tracing::warn!(%path, "transferring PD leadership because the disk is stalled");
         }
     }
 
-    fn begin_write(&self, pace: &mut Pace) -> Option<Writing> {
-        let piece = self.node.borrow_mut().begin_write(|len| self.journal.has_room(len));
-        match piece {
+    //RENAME begin_write start_write
+    fn begin_write(&self, timers: &mut Pace) -> Option<Writing> {
+        let write = self.node.borrow_mut().begin_write(|len| self.journal.has_room(len));
+        match write {
             Some(Write::Record(record)) => {
                 add(&self.metrics.journal_records_total, 1);
                 add(&self.metrics.journal_bytes_total, record.len() as u64);
@@ -231,8 +241,8 @@ impl Member {
                 add(&self.metrics.journal_images_total, 1);
                 Some(Writing { done: self.journal.replace(image), is_piece: true })
             }
-            None if pace.rest.is_some_and(|due| executor::now() >= due) => {
-                pace.rest = None;
+            None if timers.rest.is_some_and(|due| executor::now() >= due) => {
+                timers.rest = None;
                 self.node.borrow_mut().begin_seal();
                 Some(Writing { done: self.journal.rest(), is_piece: false })
             }
@@ -240,7 +250,8 @@ impl Member {
         }
     }
 
-    /// Whether all that was changed is committed here; what a follower has is the leader's care.
+    /// Returns whether all of the leader's changes are committed. Always true on a follower.
+    //RENAME has_settled is_drained
     fn has_settled(&self) -> bool {
         let is_empty = self.term.borrow().as_ref().is_none_or(|term| {
             term.core.line.collect();
@@ -249,12 +260,12 @@ impl Member {
         is_empty || self.node.borrow().leads().is_none()
     }
 
-    /// Waits for something to happen; the outcome of the write, if it is that.
-    async fn wait(&self, writing: &mut Option<Writing>, pace: &Pace) -> Option<Result<(), JournalError>> {
-        let rest = pace.rest.filter(|_| writing.is_none());
-        let due = match (pace.tick, rest) {
-            (Some(tick), Some(rest)) => Some(tick.min(rest)),
-            (tick, rest) => tick.or(rest),
+    /// Waits for an event or a timer. Returns the result of the write in flight if it completes.
+    async fn wait(&self, writing: &mut Option<Writing>, timers: &Pace) -> Option<Result<(), JournalError>> {
+        let seal = timers.rest.filter(|_| writing.is_none());
+        let due = match (timers.tick, seal) {
+            (Some(tick), Some(seal)) => Some(tick.min(seal)),
+            (tick, seal) => tick.or(seal),
         };
         let mut timer = std::pin::pin!(
             async {

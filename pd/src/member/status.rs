@@ -1,4 +1,4 @@
-//! What every member answers, leader or not: who the members are, who leads, how far this one is.
+//! The gRPC methods that every member serves: the member list, the leader, and etcd's status.
 
 use super::Member;
 use super::conf_change::from_wire;
@@ -13,17 +13,19 @@ use proto::rpc::{self, CallContext, Status};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The release of etcd whose API this follows.
+/// The etcd release whose API is implemented.
 const ETCD_VERSION: &str = "3.5.0";
 
-/// A leader that was not heard for so many ticks may be dead.
+/// A leader silent for this many ticks may be dead.
+//RENAME HEARD_TICKS LEADER_SILENCE_TICKS
 const HEARD_TICKS: u32 = 4;
-/// How long a question for the members waits for a leader, and how often it looks.
+/// How long GetMembers waits for a leader, and how often it checks.
 const LEADER_WAIT: Duration = Duration::from_millis(900);
+//RENAME LEADER_LOOK LEADER_POLL_INTERVAL
 const LEADER_LOOK: Duration = Duration::from_millis(5);
 
 impl Member {
-    /// The member that leads and serves, as far as this one knows. Of itself it knows better than of others.
+    /// Returns the leader, if known. Returns this member only while it is serving.
     pub(crate) fn leader(&self) -> Option<MemberInfo> {
         let group = self.group();
         if self.serving().is_some() {
@@ -33,7 +35,8 @@ impl Member {
         group.find(leader).cloned()
     }
 
-    /// The answer to a unary call that is not the leader's alone; `None` for one that is.
+    /// Handles a unary method that every member serves. Returns `None` for a method that needs the leader.
+    //RENAME answer handle_local_method
     pub(super) fn answer(
         self: &Rc<Self>,
         service: &str,
@@ -47,27 +50,28 @@ impl Member {
                 let member = Rc::clone(self);
                 Some(Box::pin(async move {
                     member.until_somebody_leads().await;
-                    member.get_members().map(|answer| rpc::encode(&answer))
+                    member.get_members().map(|response| rpc::encode(&response))
                 }))
             }
             "GetClusterInfo" => {
-                Some(Box::pin(std::future::ready(self.get_cluster_info().map(|answer| rpc::encode(&answer)))))
+                Some(Box::pin(std::future::ready(self.get_cluster_info().map(|response| rpc::encode(&response)))))
             }
             _ => None,
         }
     }
 
-    /// Waits, though not for long, while nobody leads who was heard just now. A client that is told of a dead leader, or of
-    /// none, sleeps for a second before it asks again; an election takes less.
+    /// Waits briefly for a leader with recent contact. A client that is given a dead leader, or none, sleeps for a
+    /// second before it retries, and an election is faster than that.
+    //RENAME until_somebody_leads wait_for_leader
     async fn until_somebody_leads(&self) {
-        let leads = || {
+        let has_live_leader = || {
             let (now, node) = (lease_now(), self.node.borrow());
-            let patience = self.config.raft_tick * HEARD_TICKS;
-            let is_heard = |id| id != self.own_id() && node.heard(id).is_some_and(|at| now.since(at) < patience);
-            node.leader().is_some_and(is_heard)
+            let timeout = self.config.raft_tick * HEARD_TICKS;
+            let is_responsive = |id| id != self.own_id() && node.heard(id).is_some_and(|at| now.since(at) < timeout);
+            node.leader().is_some_and(is_responsive)
         };
         let deadline = executor::now() + LEADER_WAIT;
-        while !self.is_over() && self.serving().is_none() && !leads() && executor::now() < deadline {
+        while !self.is_over() && self.serving().is_none() && !has_live_leader() && executor::now() < deadline {
             executor::sleep(LEADER_LOOK).await;
         }
     }
@@ -117,25 +121,26 @@ impl Member {
     }
 }
 
-/// Handles etcd's `Cluster` and `Maintenance`, as much of them as clients call.
+/// Handles the subset of etcd's `Cluster` and `Maintenance` services that clients use.
 pub(super) struct EtcdStatus(pub(super) Rc<Member>);
 
 impl EtcdStatus {
-    /// All members, as etcd tells them, after a change that was about `id`.
+    /// Executes a membership change. Returns the affected member's id and the resulting member list.
     async fn change(&self, action: MemberAction, id: u64, urls: Vec<String>) -> Result<(u64, Listed), Status> {
         let url = urls.into_iter().next().unwrap_or_default();
-        let call = MemberCall { action: action.into(), id, name: String::new(), url, hops: 0 };
-        let answer = self.0.change_members(call).await?;
+        let request = MemberCall { action: action.into(), id, name: String::new(), url, hops: 0 };
+        let response = self.0.change_members(request).await?;
         let info = |record: &memberpb::MemberRecord| {
             let MemberRecord { id, role, name, url } = from_wire(record)?;
             Some(MemberInfo { id, role, name, url }.to_etcd())
         };
-        let members = answer.members.iter().filter_map(info).collect();
-        Ok((answer.id, Listed { header: self.0.etcd_header()?, members }))
+        let members = response.members.iter().filter_map(info).collect();
+        Ok((response.id, Listed { header: self.0.etcd_header()?, members }))
     }
 }
 
-/// What every answer about members has.
+/// The fields common to etcd's membership responses.
+//RENAME Listed MemberList
 struct Listed {
     header: Option<etcd::ResponseHeader>,
     members: Vec<etcd::Member>,

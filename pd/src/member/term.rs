@@ -1,4 +1,4 @@
-//! What a member has while it leads: the core that answers, and the tasks around it.
+//! The state, services and background tasks that a member has while it is the leader.
 
 use super::Member;
 use crate::service::{self, Core, Identity, Surroundings};
@@ -19,19 +19,20 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Whether what the term began with is committed.
+    /// Returns whether the term's initial changes are committed.
     pub(super) fn is_ready(&self) -> bool {
         self.ready.get()
     }
 
-    /// One of the services, by its full name.
+    /// Returns the service with this full name.
     pub(super) fn service(&self, name: &str) -> Option<&Rc<dyn Service>> {
         self.services.iter().find(|service| service.name() == name)
     }
 }
 
 impl Member {
-    /// This member leads, and its state holds all that was ever acknowledged.
+    /// Starts serving a term. The node must be the leader and have applied the entries of all earlier terms.
+    //RENAME begin_term start_term
     pub(super) fn begin_term(self: &Rc<Self>, number: u64) {
         let mut state = self.node.borrow().state().to_lead();
         if state.cluster_id() == ClusterId(0) {
@@ -46,13 +47,13 @@ impl Member {
             client_url: own.url.clone(),
             raft_term: number,
         };
-        let around = Surroundings {
+        let context = Surroundings {
             wake: Rc::clone(&self.wake),
             right: Rc::clone(&self.right),
             metrics: Rc::clone(&self.metrics),
         };
-        let core = Rc::new(Core::new(identity, self.config.clone(), state, around));
-        tracing::info!(term = number, name = own.name, "this member leads");
+        let core = Rc::new(Core::new(identity, self.config.clone(), state, context));
+        tracing::info!(term = number, name = own.name, "became the PD leader");
         let term = Rc::new(Term {
             number,
             services: service::services(&core),
@@ -60,19 +61,19 @@ impl Member {
             ready: Cell::new(false),
             tasks: RefCell::default(),
         });
-        let (member, begun) = (Rc::downgrade(self), Rc::downgrade(&term));
-        let settling = Rc::clone(&core);
-        let settle = async move {
-            // A new cluster's id must be the group's before anybody is told of it.
-            if settling.settle().await.is_ok()
-                && let (Some(member), Some(term)) = (member.upgrade(), begun.upgrade())
+        let (member, weak_term) = (Rc::downgrade(self), Rc::downgrade(&term));
+        let committing = Rc::clone(&core);
+        let commit = async move {
+            // A new cluster id must be committed before any client sees it.
+            if committing.settle().await.is_ok()
+                && let (Some(member), Some(term)) = (member.upgrade(), weak_term.upgrade())
             {
                 term.ready.set(true);
                 member.changed.raise();
             }
         };
         let tasks = vec![
-            executor::spawn_local(Class::Foreground, settle),
+            executor::spawn_local(Class::Foreground, commit),
             executor::spawn_local(Class::Background, Rc::clone(&core).end_leases()),
             executor::spawn_local(Class::Background, Rc::clone(&core).keep_keyspace_bounds()),
             executor::spawn_local(Class::Background, core.schedule()),
@@ -81,10 +82,10 @@ impl Member {
         *self.term.borrow_mut() = Some(term);
     }
 
-    /// This member leads no more: who waits is told so, and streams end.
+    /// Stops serving the term: fails the waiting requests and closes the streams.
     pub(super) fn end_term(&self) {
         let Some(term) = self.term.borrow_mut().take() else { return };
-        tracing::info!(term = term.number, "this member leads no more");
+        tracing::info!(term = term.number, "no longer the PD leader");
         term.core.stop();
         term.core.line.close("not leader");
         term.tasks.borrow_mut().drain(..).for_each(Task::cancel);
@@ -92,7 +93,7 @@ impl Member {
     }
 }
 
-/// Seconds since the epoch and 32 random bits, as PD makes them.
+/// Generates a cluster id as PD does: seconds since the epoch, followed by 32 random bits.
 pub(crate) fn new_cluster_id() -> ClusterId {
     let random = executor::with_rng(base::Prng::next_u64) & 0xFFFF_FFFF;
     ClusterId((executor::unix_time().seconds() << 32 | random).max(1))

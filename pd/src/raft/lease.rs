@@ -1,33 +1,39 @@
-//! How long a leader may answer by itself.
+//! The leader lease: how long a leader may serve without contacting a quorum.
 //!
-//! It asks a quorum, with each tick, whether it still leads (raft's ReadIndex). The members of a quorum that say so do not
-//! vote for another for an election time-out (pre-vote and check-quorum), nor do they after a restart. So from when the
-//! question was *sent*, less what clocks may drift and what ticks are coarse, nobody else can lead.
+//! On each tick the leader sends a renewal (a Raft ReadIndex). A member that acknowledges it grants no vote for one
+//! election timeout (pre-vote and check-quorum), even after a restart. No other leader can therefore be elected for
+//! that long after the renewal was *sent*, less an allowance for clock drift and tick granularity.
 //!
-//! Members change one at a time, so a quorum of before a change and one of after it have a member in common, and a lease
-//! outlives one change. It would not outlive two: the next one is not begun before a lease was confirmed by the members as
-//! they are ([`Lease::is_confirmed`]), by a question that was asked since.
+//! Conf changes affect one member at a time, so the quorums before and after a change intersect and a lease survives
+//! one change. It would not survive two. The leader therefore starts the next change only after the current members
+//! have acknowledged a renewal sent since the last one ([`Lease::is_confirmed`]).
 
 use base::Instant;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Questions that are remembered; older ones are of no use by then.
+/// Maximum number of pending renewals. Older ones would grant an expired lease.
+//RENAME ASKED_MAX PENDING_RENEWALS_MAX
 const ASKED_MAX: usize = 64;
 
-/// What a member may answer without asking the others.
+/// Whether a member may serve as leader without contacting the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Right LeaseState
 pub enum Right {
-    /// Nothing: it does not lead, or does not know.
+    /// The member is not the leader, or has no confirmed lease.
+    //RENAME Never Invalid
     Never,
-    /// All, before this moment.
+    /// The member may serve before this instant.
+    //RENAME Until ValidUntil
     Until(Instant),
-    /// All: it is alone.
+    /// The member is the only voter and needs no lease.
+    //RENAME Always Unlimited
     Always,
 }
 
 impl Right {
-    /// Whether it holds at `now`.
+    /// Returns whether the member may serve at `now`.
+    //RENAME holds is_valid
     pub fn holds(self, now: Instant) -> bool {
         match self {
             Right::Never => false,
@@ -42,38 +48,42 @@ impl Right {
 pub struct Lease {
     duration: Duration,
     until: Option<Instant>,
-    /// Questions without an answer, with when they were sent; oldest first.
+    /// The ids and send times of unacknowledged renewals, oldest first.
+    //RENAME asked pending
     asked: VecDeque<(u64, Instant)>,
-    /// A question of after the last change of members was answered.
+    /// Whether a renewal sent after the last conf change was acknowledged.
     confirmed: bool,
 }
 
 impl Lease {
-    /// No lease yet; each will last for `duration` from its question.
+    /// Creates an invalid lease. Each acknowledged renewal makes it valid for `duration` from the send time.
     pub fn new(duration: Duration) -> Lease {
         Lease { duration, until: None, asked: VecDeque::new(), confirmed: false }
     }
 
-    /// How long a lease may last if no member votes within `election_ticks` of hearing from its leader. Ticks are coarse:
-    /// a member's first one may come at once. A tenth is for clocks that run apart.
+    /// Returns the longest safe lease if no member votes within `election_ticks` of a message from its leader. One tick
+    /// is subtracted because the first may fire at once, and a tenth for clock drift.
+    //RENAME longest max_duration
     pub fn longest(tick: Duration, election_ticks: u32) -> Duration {
         tick * election_ticks.saturating_sub(1) * 9 / 10
     }
 
-    /// A question leaves. Their numbers rise.
-    pub fn asked(&mut self, question: u64, now: Instant) {
+    /// Records that a renewal was sent. Ids must increase.
+    //RENAME asked renewal_sent
+    pub fn asked(&mut self, renewal: u64, now: Instant) {
         if self.asked.len() == ASKED_MAX {
             self.asked.pop_front();
         }
-        self.asked.push_back((question, now));
+        self.asked.push_back((renewal, now));
     }
 
-    /// A quorum has answered a question, and with it the older ones.
-    pub fn answered(&mut self, question: u64) {
+    /// Records that a quorum acknowledged a renewal, and discards the older ones.
+    //RENAME answered renewal_acked
+    pub fn answered(&mut self, renewal: u64) {
         let mut sent = None;
-        while let Some((number, at)) = self.asked.front().copied().filter(|(number, _)| *number <= question) {
+        while let Some((number, at)) = self.asked.front().copied().filter(|(number, _)| *number <= renewal) {
             self.asked.pop_front();
-            sent = (number == question).then_some(at);
+            sent = (number == renewal).then_some(at);
         }
         if let Some(sent) = sent {
             self.until = self.until.max(Some(sent + self.duration));
@@ -81,35 +91,38 @@ impl Lease {
         }
     }
 
-    /// The members have changed. Answers to questions of before count for nothing: nobody knows whose they are.
+    /// Discards the pending renewals after a conf change: it is unknown which quorum would acknowledge them.
     pub fn members_changed(&mut self) {
         self.asked.clear();
         self.confirmed = false;
     }
 
-    /// The leader voted alone until `now`, and one more votes from now on. Until there is a third one, which takes a
-    /// confirmed lease, nobody is elected without this leader's vote: its own word is a lease.
+    /// Grants a lease to a sole voter that gains a second voter at `now`. No election can succeed without this leader's
+    /// vote until a third voter is added, and adding one requires a confirmed lease.
+    //RENAME no_longer_alone second_voter_added
     pub fn no_longer_alone(&mut self, now: Instant) {
         self.until = self.until.max(Some(now + self.duration));
     }
 
-    /// Whether a question is under way.
+    /// Returns whether a renewal is in flight.
+    //RENAME is_asked is_renewing
     pub fn is_asked(&self) -> bool {
         !self.asked.is_empty()
     }
 
-    /// Whether the members as they are have confirmed a lease.
+    /// Returns whether the current members have confirmed the lease.
     pub fn is_confirmed(&self) -> bool {
         self.confirmed
     }
 
-    /// The leader leads no more, or is about to hand over. Answers to questions of before count for nothing.
+    /// Expires the lease and discards the pending renewals, on step-down or before a leader transfer.
+    //RENAME end expire
     pub fn end(&mut self) {
         self.until = None;
         self.members_changed();
     }
 
-    /// When the lease ends; `None` without one.
+    /// Returns when the lease expires, or `None` without a lease.
     pub fn until(&self) -> Option<Instant> {
         self.until
     }
@@ -126,13 +139,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_counts_from_the_question() {
+    fn lease_counts_from_the_send_time() {
         let mut lease = Lease::new(Lease::longest(TICK, 6));
         lease.asked(1, at(1_000));
         assert_eq!(lease.until(), None);
         lease.answered(1);
         assert_eq!(lease.until(), Some(at(1_450)));
-        // An answer that comes late says nothing about what came after its question.
+        // A late acknowledgement of an older renewal does not change the lease.
         lease.asked(2, at(1_100));
         lease.asked(3, at(1_200));
         lease.answered(3);
@@ -142,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_from_before_the_end_count_for_nothing() {
+    fn renewals_sent_before_expiry_are_ignored() {
         let mut lease = Lease::new(Lease::longest(TICK, 6));
         lease.asked(1, at(1_000));
         lease.end();
@@ -151,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_outlives_one_change_of_members_and_is_to_be_confirmed_before_the_next() {
+    fn lease_survives_a_conf_change_but_needs_reconfirming() {
         let mut lease = Lease::new(Lease::longest(TICK, 6));
         lease.asked(1, at(1_000));
         lease.answered(1);
@@ -166,9 +179,9 @@ mod tests {
     }
 
     #[test]
-    fn questions_without_answers_are_bounded() {
+    fn pending_renewals_are_bounded() {
         let mut lease = Lease::new(TICK);
-        (0..1_000).for_each(|question| lease.asked(question, at(question)));
+        (0..1_000).for_each(|renewal| lease.asked(renewal, at(renewal)));
         assert_eq!(lease.asked.len(), ASKED_MAX);
         lease.answered(0);
         assert_eq!(lease.until(), None);

@@ -1,12 +1,12 @@
-//! The log's tail in memory: every entry behind the truncated one.
+//! The in-memory Raft log: every entry after the truncated index.
 //!
-//! The journal bounds it: it is rewritten, and the log truncated, when its file is full.
+//! The journal bounds its size: when the journal file is full, the log is truncated and an image is written.
 
 use raftstore::LogPosition;
 use raftstore::eraftpb::Entry;
 use std::collections::VecDeque;
 
-/// Entries behind `truncated`, following each other.
+/// Consecutive entries that follow `truncated`.
 #[derive(Debug, Default)]
 pub(super) struct Log {
     truncated: LogPosition,
@@ -18,7 +18,7 @@ impl Log {
         Log { truncated, entries: VecDeque::new() }
     }
 
-    /// The entry in front of the first one.
+    /// Returns the position just before the first entry.
     pub(super) fn truncated(&self) -> LogPosition {
         self.truncated
     }
@@ -31,7 +31,7 @@ impl Log {
         self.entries.iter()
     }
 
-    /// The term at `index`; `None` outside of the log.
+    /// Returns the term at `index`, or `None` outside the log.
     pub(super) fn term(&self, index: u64) -> Option<u64> {
         if index == self.truncated.index {
             return Some(self.truncated.term);
@@ -43,7 +43,7 @@ impl Log {
         usize::try_from(index.checked_sub(self.truncated.index + 1)?).ok()
     }
 
-    /// Appends an entry; what stood at its index and behind is void. False if it does not join the log.
+    /// Appends an entry, replacing all from its index on. Returns false if the index is truncated or leaves a gap.
     pub(super) fn append(&mut self, entry: Entry) -> bool {
         match self.slot(entry.index) {
             Some(slot) if slot <= self.entries.len() => {
@@ -55,7 +55,7 @@ impl Log {
         }
     }
 
-    /// Entries from `low` on and below `high`, cut after the first one with which they pass `max_bytes`.
+    /// Returns the entries in `low..high`, up to and including the first one that takes the total past `max_bytes`.
     pub(super) fn range(&self, low: u64, high: u64, max_bytes: u64) -> Vec<Entry> {
         let Some(slot) = self.slot(low) else { return Vec::new() };
         let mut bytes = 0;
@@ -67,18 +67,19 @@ impl Log {
         self.entries.iter().skip(slot).take_while(fits).cloned().collect()
     }
 
-    /// The smallest index at which the log may be truncated so that at most `keep_bytes` of entries up to `applied` stay.
+    /// Returns the lowest truncation point that leaves at most `keep_bytes` of applied entries.
+    //RENAME place_to_truncate truncation_point
     pub(super) fn place_to_truncate(&self, applied: u64, keep_bytes: usize) -> LogPosition {
         let mut bytes = 0;
-        let mut behind = self.entries.iter().rev().filter(|entry| entry.index <= applied);
-        let first_too_much = behind.find(|entry| {
+        let mut newest_first = self.entries.iter().rev().filter(|entry| entry.index <= applied);
+        let first_excess = newest_first.find(|entry| {
             bytes += entry.data.len() + 64;
             bytes > keep_bytes
         });
-        first_too_much.map_or(self.truncated, |entry| LogPosition { index: entry.index, term: entry.term })
+        first_excess.map_or(self.truncated, |entry| LogPosition { index: entry.index, term: entry.term })
     }
 
-    /// Drops the entries up to and including `to`, which the log holds.
+    /// Drops the entries up to and including `to`, which must be in the log.
     pub(super) fn truncate(&mut self, to: LogPosition) {
         while self.entries.front().is_some_and(|entry| entry.index <= to.index) {
             self.entries.pop_front();
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_entry_voids_what_stood_there_and_behind() {
+    fn append_replaces_the_conflicting_suffix() {
         let mut log = log();
         assert!(log.append(entry(8, 7)));
         assert_eq!((log.last_index(), log.term(7), log.term(8), log.term(9)), (8, Some(6), Some(7), None));
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_leaves_what_followers_may_want() {
+    fn truncation_keeps_entries_for_lagging_followers() {
         let mut log = log();
         assert_eq!(log.place_to_truncate(8, 0).index, 8);
         assert_eq!(log.place_to_truncate(8, 350).index, 6);

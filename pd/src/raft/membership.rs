@@ -1,170 +1,176 @@
-//! Who the members are, as the log says it: every member that has applied the same entries has the same roster.
+//! The replicated membership of the PD group. Members that have applied the same entries agree on it.
 //!
 //! ```text
 //!   (none) ──add──▶ learner ──promote──▶ voter
 //!                      │                   │
-//!                      └──────remove───────┴──▶ removed: its number is never used again
+//!                      └──────remove───────┴──▶ removed: its id is never reused
 //! ```
 //!
-//! Only one change at a time, and nobody votes before it has the log: a member that is added empty, or never starts, costs
-//! the others nothing.
+//! Changes are made one at a time, and a member votes only after it has caught up. Adding a member that is empty or
+//! never starts therefore does not affect the quorum.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use proto::metapb::{self, PeerRole};
 use proto::raft_cmdpb::ChangePeerRequest;
 use raftstore::eraftpb::ConfChangeV2;
 
-/// Most members, learners included. More would only make writes slower.
+/// Maximum number of members, learners included. More would only slow down writes.
 pub const MEMBERS_MAX: usize = 9;
-/// Removed members that are remembered. Older ones are told nothing, and get nowhere by themselves.
+/// Maximum number of removed ids kept. Older members get no confirmation of their removal, but cannot win an election.
 const REMOVED_MAX: usize = 1024;
 
-/// What a member is in its group.
+/// A member's role in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberRole {
-    /// It votes.
+    /// Votes and counts towards the quorum.
     Voter,
-    /// It has the log, and does not vote.
+    /// Receives the log but does not vote.
     Learner,
-    /// A learner that is to vote as soon as it has caught up.
+    /// A learner that is promoted as soon as it has caught up.
     Joining,
 }
 
 /// One member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
-    /// Its number, never used for another one.
+    /// The member id, which is never reused.
     pub id: u64,
-    /// What it is.
+    /// The member's role.
     pub role: MemberRole,
-    /// Its name; empty while it has never started.
+    /// The member's name; empty until its first start.
     pub name: String,
-    /// `http(s)://host:port`; empty while it has not said so itself.
+    /// `http(s)://host:port`; empty until the member has published it.
     pub url: String,
 }
 
-/// The members of a group, and who was one.
+/// The current and the removed members of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
+//RENAME Roster Membership
 pub struct Roster {
-    /// The same for all members of the group over its whole life, and for no other group.
+    /// The group id. It is unique to the group and never changes.
     pub group: u64,
     members: Vec<MemberRecord>,
     removed: Vec<u64>,
 }
 
-/// A change of the roster, as an entry of the log.
+/// A membership change, replicated as a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// A new member, which does not vote yet.
+    /// Adds a learner.
     Add {
-        /// Its number.
+        /// The member id.
         id: u64,
-        /// Its name; may be empty.
+        /// The member's name; may be empty.
         name: String,
-        /// Its URL.
+        /// The member's URL.
         url: String,
-        /// It is to vote when it has caught up.
+        /// Whether to promote the learner once it has caught up.
         joining: bool,
     },
-    /// A learner votes from now on.
+    /// Promotes a learner to voter.
     Promote {
-        /// Its number.
+        /// The member id.
         id: u64,
     },
-    /// A member is none any more.
+    /// Removes a member.
     Remove {
-        /// Its number.
+        /// The member id.
         id: u64,
     },
-    /// A member's name and URL. Raft knows nothing of it.
+    /// Updates a member's name and URL. This is not a Raft conf change.
+    //RENAME Describe Update
     Describe {
-        /// Its number.
+        /// The member id.
         id: u64,
-        /// Its name.
+        /// The new name.
         name: String,
-        /// Its URL.
+        /// The new URL.
         url: String,
     },
 }
 
-/// A change that is not carried out. Every member comes to the same answer.
+/// The reason a change is rejected. Every member reaches the same result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// There is no such member.
     #[error("member not found")]
     NotAMember,
-    /// The number was given to a member before.
-    #[error("member {0} is, or was, in the group")]
+    /// The id is 0, in use, or belonged to a removed member.
+    #[error("member id {0} is in use or belonged to a removed member")]
+    //RENAME Known IdUsed
     Known(u64),
     /// Another member has the name.
     #[error("there is a member of the name {0}")]
+    //RENAME Name NameExists
     Name(String),
     /// Another member has the URL.
     #[error("Peer URLs already exists")]
+    //RENAME Url UrlExists
     Url,
     /// Only learners become voters.
     #[error("can only promote a learner member")]
     NotALearner,
-    /// There are as many as there may be.
+    /// The group already has [`MEMBERS_MAX`] members.
     #[error("too many learner members in cluster")]
     TooMany,
-    /// Nobody would be left to vote.
+    /// The group would have no voter.
     #[error("the last voter cannot be removed")]
     LastVoter,
 }
 
-/// A URL without what does not tell two members apart.
+/// Strips the scheme and trailing slashes, so that URLs can be compared.
+//RENAME bare strip_scheme
 pub(crate) fn bare(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/')
 }
 
 impl Roster {
-    /// A roster of these members. Their order does not matter.
+    /// Creates a membership from `members`, in any order.
     pub fn new(group: u64, mut members: Vec<MemberRecord>, removed: Vec<u64>) -> Roster {
         members.sort_unstable_by_key(|member| member.id);
         Roster { group, members, removed }
     }
 
-    /// The members, by their numbers.
+    /// Returns the members, sorted by id.
     pub fn members(&self) -> &[MemberRecord] {
         &self.members
     }
 
-    /// Who was removed, in that order.
+    /// Returns the removed ids, oldest first.
     pub fn removed(&self) -> &[u64] {
         &self.removed
     }
 
-    /// A member's record.
+    /// Returns the member with this id.
     pub fn find(&self, id: u64) -> Option<&MemberRecord> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// Whether `id` was a member.
+    /// Returns whether `id` belonged to a removed member.
     pub fn was_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
     }
 
-    /// The members that vote.
+    /// Returns the ids of the voters.
     pub fn voters(&self) -> impl Iterator<Item = u64> {
         self.members.iter().filter(|member| member.role == MemberRole::Voter).map(|member| member.id)
     }
 
-    /// Whether `id` is the only one that votes.
+    /// Returns whether `id` is the only voter.
     pub fn is_sole_voter(&self, id: u64) -> bool {
         self.voters().eq([id])
     }
 
-    /// What raft is told: a region whose peers are the members.
+    /// Returns the configuration in the form that `raftstore` takes: a region with one peer per member.
     pub(super) fn region(&self) -> metapb::Region {
         let peers = self.members.iter().map(|member| peer(member.id, member.role)).collect();
         metapb::Region { peers, ..metapb::Region::default() }
     }
 
-    /// Carries a change out.
+    /// Applies a change.
     ///
     /// # Errors
-    /// [`ChangeError`]; the roster stays as it is.
+    /// [`ChangeError`]; the membership is then unchanged.
     pub fn apply(&mut self, change: &MemberChange) -> Result<(), ChangeError> {
         match change {
             MemberChange::Add { id, name, url, joining } => {
@@ -204,6 +210,7 @@ impl Roster {
         Ok(())
     }
 
+    //RENAME note_removed record_removed
     fn note_removed(&mut self, id: u64) {
         if self.removed.len() >= REMOVED_MAX {
             self.removed.remove(0);
@@ -215,6 +222,7 @@ impl Roster {
         self.members.iter_mut().find(|member| member.id == id).ok_or(ChangeError::NotAMember)
     }
 
+    //RENAME check_free check_unique
     fn check_free(&self, id: u64, name: &str, url: &str) -> Result<(), ChangeError> {
         let mut others = self.members.iter().filter(|member| member.id != id);
         if !name.is_empty() && others.clone().any(|member| member.name == name) {
@@ -235,7 +243,7 @@ fn peer(id: u64, role: MemberRole) -> metapb::Peer {
 }
 
 impl MemberChange {
-    /// What raft has to do for it, if anything; the change rides in it.
+    /// Returns the Raft conf change, with `self` encoded as its context, or `None` if Raft is not affected.
     pub(super) fn to_conf_change(&self) -> Option<ConfChangeV2> {
         use proto::eraftpb::ConfChangeType;
         let (kind, id, role) = match self {
@@ -249,8 +257,8 @@ impl MemberChange {
         Some(raftstore::membership::to_conf_change(&[request], self.encode()))
     }
 
-    /// `tag:u8 id:u64`, then by tag 1 (add) `joining:u8 name url`, 2 (promote) and 3 (remove) nothing, 4 (describe)
-    /// `name url`. Integers are little-endian, texts have a 32-bit length in front.
+    /// Encodes `tag:u8 id:u64`, followed by `joining:u8 name url` for tag 1 (add), nothing for 2 (promote) and 3
+    /// (remove), and `name url` for 4 (update). Integers are little-endian; strings have a 32-bit length prefix.
     pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         let mut head = |tag: u8, id: u64| {
@@ -275,7 +283,7 @@ impl MemberChange {
         out.freeze()
     }
 
-    /// Reads what [`MemberChange::encode`] writes; `None` for anything else.
+    /// Decodes the output of [`MemberChange::encode`]. Returns `None` for any other input.
     pub(super) fn decode(bytes: &Bytes) -> Option<MemberChange> {
         let mut rest = bytes.clone();
         let tag = rest.try_get_u8().ok()?;
@@ -311,7 +319,8 @@ impl MemberRecord {
 }
 
 impl MemberRole {
-    /// As it is written.
+    /// Returns the code used on disk and on the wire.
+    //RENAME to_number to_code
     pub fn to_number(self) -> u8 {
         match self {
             MemberRole::Voter => 0,
@@ -320,9 +329,10 @@ impl MemberRole {
         }
     }
 
-    /// As it is read.
-    pub fn from_number(number: u8) -> Option<MemberRole> {
-        Some(match number {
+    /// Returns the role with this code, if there is one.
+    //RENAME from_number from_code
+    pub fn from_number(code: u8) -> Option<MemberRole> {
+        Some(match code {
             0 => MemberRole::Voter,
             1 => MemberRole::Learner,
             2 => MemberRole::Joining,
@@ -346,6 +356,7 @@ fn take_text(rest: &mut Bytes) -> Option<String> {
 mod tests {
     use super::*;
 
+    //RENAME roster membership
     fn roster() -> Roster {
         let member = |id: u64| MemberRecord {
             id,
@@ -361,19 +372,19 @@ mod tests {
     }
 
     #[test]
-    fn a_member_comes_as_a_learner_and_its_number_is_never_used_again() {
-        let mut roster = roster();
-        roster.apply(&add(3, "m3", "http://10.0.0.3:1")).expect("new");
-        assert_eq!(roster.voters().collect::<Vec<_>>(), [1, 2]);
-        roster.apply(&MemberChange::Promote { id: 3 }).expect("a learner");
-        assert_eq!(roster.voters().count(), 3);
-        roster.apply(&MemberChange::Remove { id: 3 }).expect("a member");
-        assert!(roster.was_removed(3) && roster.find(3).is_none());
-        assert_eq!(roster.apply(&add(3, "", "")), Err(ChangeError::Known(3)));
+    fn member_starts_as_learner_and_its_id_is_never_reused() {
+        let mut membership = roster();
+        membership.apply(&add(3, "m3", "http://10.0.0.3:1")).expect("new");
+        assert_eq!(membership.voters().collect::<Vec<_>>(), [1, 2]);
+        membership.apply(&MemberChange::Promote { id: 3 }).expect("a learner");
+        assert_eq!(membership.voters().count(), 3);
+        membership.apply(&MemberChange::Remove { id: 3 }).expect("a member");
+        assert!(membership.was_removed(3) && membership.find(3).is_none());
+        assert_eq!(membership.apply(&add(3, "", "")), Err(ChangeError::Known(3)));
     }
 
     #[test]
-    fn what_makes_no_sense_changes_nothing() {
+    fn invalid_changes_leave_the_membership_unchanged() {
         let before = roster();
         for (change, error) in [
             (add(1, "", ""), ChangeError::Known(1)),
@@ -384,9 +395,9 @@ mod tests {
             (MemberChange::Remove { id: 9 }, ChangeError::NotAMember),
             (MemberChange::Describe { id: 1, name: "m2".into(), url: String::new() }, ChangeError::Name("m2".into())),
         ] {
-            let mut roster = before.clone();
-            assert_eq!(roster.apply(&change), Err(error), "{change:?}");
-            assert_eq!(roster, before);
+            let mut membership = before.clone();
+            assert_eq!(membership.apply(&change), Err(error), "{change:?}");
+            assert_eq!(membership, before);
         }
         let mut alone = before;
         alone.apply(&MemberChange::Remove { id: 2 }).expect("a member");
@@ -394,9 +405,9 @@ mod tests {
     }
 
     #[test]
-    fn changes_come_back_as_they_were_written() {
-        let describe = MemberChange::Describe { id: 4, name: "n".into(), url: "u".into() };
-        for change in [add(3, "a", "b"), MemberChange::Promote { id: 1 }, MemberChange::Remove { id: 2 }, describe] {
+    fn changes_round_trip() {
+        let update = MemberChange::Describe { id: 4, name: "n".into(), url: "u".into() };
+        for change in [add(3, "a", "b"), MemberChange::Promote { id: 1 }, MemberChange::Remove { id: 2 }, update] {
             let bytes = change.encode();
             assert_eq!(MemberChange::decode(&bytes), Some(change));
             (0..bytes.len()).for_each(|len| assert_eq!(MemberChange::decode(&bytes.slice(..len)), None));

@@ -1,19 +1,18 @@
-//! One member's part in the group of placement drivers, as a state machine: what happened goes in, what is to be done
-//! comes out. It owns no socket, file or clock.
+//! A PD member's Raft state machine. It turns inputs into outputs and owns no socket, file or clock.
 //!
 //! ```text
-//!   tick, message, proposal,          poll: messages to send, proposals that are committed,
+//!   tick, message, proposal,          poll: messages to send, committed proposals,
 //!   write done, snapshot    ─▶ Node ─▶      members that need a snapshot
-//!                                     begin_write: one record or image; nothing it promises leaves before
+//!                                     start_write: one record or image; dependent messages wait for it
 //! ```
 //!
-//! - [`Node`] holds the raft peer (crate `raftstore`), the log's tail in memory, and the state as of the applied index.
-//! - [`Lease`] says how long a leader may answer without asking the others again.
-//! - `stall` says when a leader hands over because its disk does not answer.
-//! - [`Roster`] is who the members are: changed by entries of the log, one member at a time.
-//! - [`Stored`] is what all of that looks like on disk: see there for the bytes.
+//! - [`Node`] holds the `raftstore` peer, the in-memory log, and the state at the applied index.
+//! - [`Lease`] tracks how long a leader may serve without contacting a quorum.
+//! - `stall` decides when a leader with a stalled disk transfers leadership.
+//! - [`Membership`] lists the members. Log entries change it, one member at a time.
+//! - [`PersistentState`] is the on-disk form of the above; its module describes the format.
 //!
-//! A group of one is its own quorum: what it has written is committed, and it needs no lease.
+//! A single member is its own quorum: an entry is committed once written, and the leader needs no lease.
 
 mod lease;
 mod log;
@@ -28,18 +27,20 @@ pub use membership::{ChangeError, MEMBERS_MAX, MemberChange, MemberRecord, Membe
 pub use node::{Node, NodeConfig, NodeError, Output, Snapshot, Write};
 pub use persistent_state::{Stage, Stored, StoredError};
 
-/// Mistakes that a member makes on demand: tests show that they are found.
+/// Injected bugs, used to check that the tests detect them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// Timestamps are given out below a bound that nobody has kept.
+    /// Timestamps are allocated without persisting the TSO upper bound.
     pub bound_not_persisted: bool,
-    /// What a message promises is not waited for: votes and acknowledgements leave before the write.
+    /// Votes and append responses are sent before the write that they depend on is durable.
+    //RENAME promise_before_persist send_before_persist
     pub promise_before_persist: bool,
-    /// A leader serves for as long as it takes itself for one.
+    /// The leader serves without checking its lease.
     pub lease_unchecked: bool,
-    /// A write is answered when the leader has it, whatever the others have.
+    /// The leader acknowledges a write before it is committed.
+    //RENAME answer_before_commit reply_before_commit
     pub answer_before_commit: bool,
-    /// A member votes straight after its start, though it may have confirmed a lease before.
+    /// A member votes immediately after a restart, although it may have acknowledged a lease that is still valid.
     pub vote_after_restart: bool,
     /// A leader whose disk is stalled keeps its leadership.
     pub leads_with_stalled_disk: bool,

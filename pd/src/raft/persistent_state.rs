@@ -1,24 +1,24 @@
-//! What a member keeps on disk: the items of a record, and of an image.
+//! The payload format of journal records and images.
 //!
-//! A record's payload is a run of items, an image's is one too. Integers are little-endian.
+//! A payload is a sequence of tagged items. Integers are little-endian.
 //!
 //! ```text
-//! 1 hard state   term:u64 vote:u64 commit:u64                       the newest one counts
-//! 2 entry        length:u32 eraftpb.Entry                           voids what stood at its index and behind
-//! 3 member       id:u64 length:u32 name                             (read only) as images had it before members changed
-//! 4 place        own id:u64 truncated index:u64 term:u64 applied index:u64 term:u64    (images only)
+//! 1 hard state   term:u64 vote:u64 commit:u64                       the last one wins
+//! 2 entry        length:u32 eraftpb.Entry                           replaces the entries from its index on
+//! 3 member       id:u64 length:u32 name                             (read only) in images older than conf changes
+//! 4 position     own id:u64 truncated index:u64 term:u64 applied index:u64 term:u64    (images only)
 //! 5 state        changes up to the applied index, to the payload's end                 (images only)
-//! 6 group        number:u64                                         (images only) the same over the group's whole life
+//! 6 group        id:u64                                             (images only) never changes
 //! 7 member       id:u64 role:u8 length:u32 name length:u32 URL      (images only) one for each member of the group
-//! 8 removed      id:u64                                             (images only) one for each that was a member
-//! 9 out                                                             (images only) this member itself was removed for good
-//! 10 ready                                                          (images only) a first member that has promised nothing yet
+//! 8 removed      id:u64                                             (images only) one for each removed member
+//! 9 exit                                                            (images only) this member's removal is confirmed
+//! 10 ready                                                          (images only) an initial member that is not yet active
 //! ```
 //!
-//! 6 to 8 are the roster as of the applied index. A folder with 9 is of no use any more, for 10 see [`Stage`].
+//! Items 6 to 8 are the membership at the applied index. Item 9 makes the directory unusable. For 10 see [`Stage`].
 //!
-//! In folders of the first version records and images are runs of changes, without raft around them. Such a folder
-//! becomes that of a group of one, whose log begins behind that state.
+//! In format version 1, records and images are plain sequences of changes without Raft state. Such a data directory is
+//! upgraded to a single-member group whose log starts after that state.
 
 use super::log::Log;
 use super::membership::{MemberChange, MemberRecord, MemberRole, Roster};
@@ -28,68 +28,76 @@ use prost::Message;
 use raftstore::eraftpb::{ConfChangeV2, Entry, EntryType, HardState};
 use raftstore::{LogPosition, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, first_hard_state};
 
-/// Largest index or term that is read. No group counts this far, and adding to it cannot overflow.
+/// The largest index or term accepted. No group gets this far, and adding to it cannot overflow.
 const COUNTER_MAX: u64 = u64::MAX / 2;
 
-/// How far a member has come. Only one that has begun votes, acknowledges or campaigns.
+/// A member's lifecycle stage. Only an active member votes, acknowledges entries or campaigns.
 ///
-/// The first members of a group begin together, so that whoever comes with an empty folder later is known to have lost it.
-/// A member is ready, on its disk, once it has heard from each of the others that it has not begun. It begins once each of
-/// the others is ready, or any of them has begun. So if anyone has begun, all were ready once, and a member that is asking
-/// and hears of that was ready, and may have voted and acknowledged since. One that hears it of nobody has promised nothing
-/// to anybody: those that have not begun take no messages.
+/// The initial members bootstrap together, so a member that later starts with an empty data directory is known to have
+/// lost its data. A member persists `Ready` once every other member has reported that it is not active. It becomes
+/// active once all others are ready or one is active. Hence, if any member is active, all have been ready. A probing
+/// member that finds an active one may therefore have voted or acknowledged entries before it lost its data. If it
+/// finds none, it cannot have done so, because members that are not active ignore Raft messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// A first member with an empty folder.
+    /// An initial member with an empty data directory, polling the others.
+    //RENAME Asking Probing
     Asking,
-    /// A first member whose folder says that it was here.
+    /// An initial member that has persisted an image and waits for the others.
     Ready,
-    /// It takes part.
+    /// The member takes part in Raft.
+    //RENAME Begun Active
     Begun,
-    /// It was removed, and the others know it for good.
+    /// The member was removed, and another member has confirmed that durably.
+    //RENAME Out Removed
     Out,
 }
 
-/// What a member starts from.
+/// The state that a member starts from.
 #[derive(Debug)]
+//RENAME Stored PersistentState
 pub struct Stored {
     pub(super) hard_state: HardState,
-    /// The members. Its group is 0 in a folder of before members could change.
+    /// The membership. Its group id is 0 in a data directory older than conf changes.
+    //RENAME roster membership
     pub roster: Roster,
-    /// The member whose folder it is.
+    /// The id of the member that owns the data directory.
     pub own_id: u64,
     pub(super) log: Log,
     pub(super) applied: LogPosition,
-    /// The state as of the applied index.
+    /// The state at the applied index.
     pub state: State,
-    /// How far it has come.
+    /// The member's lifecycle stage.
     pub stage: Stage,
 }
 
-/// Why a folder's content cannot be used.
+/// The reason a journal's contents are unusable.
 #[derive(Debug, thiserror::Error)]
+//RENAME StoredError PersistentStateError
 pub enum StoredError {
-    /// Bytes that are no items.
-    #[error("item {tag} of the journal cannot be read")]
+    /// An item cannot be decoded.
+    #[error("failed to decode a journal item with tag {tag}")]
     Malformed {
-        /// The kind of item.
+        /// The item's tag.
         tag: u8,
     },
-    /// There are records, but no image that says what they continue.
+    /// There are records, but no image for them to follow.
     #[error("the journal has records but no image")]
     NoImage,
-    /// The log has a hole.
-    #[error("the journal's log has a hole in front of entry {0}")]
+    /// Entries are missing before this index.
+    #[error("the journal's Raft log has a gap before entry {0}")]
+    //RENAME Hole Gap
     Hole(u64),
-    /// The members are no Raft configuration.
+    /// The members are not a valid Raft configuration.
     #[error("the journal's members include no voter, or an id that is 0 or repeated; replace this member")]
+    //RENAME Members InvalidMembership
     Members,
-    /// The state makes no sense.
+    /// The state cannot be decoded.
     #[error(transparent)]
     State(#[from] LoadError),
 }
 
-/// One item, as it was read.
+/// A decoded item.
 enum Item {
     HardState(HardState),
     Entry(Entry),
@@ -97,22 +105,26 @@ enum Item {
     Group(u64),
     Removed(u64),
     Stage(Stage),
+    //RENAME Place Position
     Place { own_id: u64, truncated: LogPosition, applied: LogPosition },
     State(Bytes),
 }
 
 impl Stored {
-    /// One of several first members, on an empty disk: nothing happens before [`super::Node::begin`].
-    pub fn founding(own_id: u64, roster: Roster) -> Stored {
-        Stored { stage: Stage::Asking, ..Stored::first(State::blank(), own_id, roster) }
+    /// Returns the state of one of several initial members with an empty disk. It idles until
+    /// [`super::Node::activate`].
+    //RENAME founding bootstrapping
+    pub fn founding(own_id: u64, membership: Roster) -> Stored {
+        Stored { stage: Stage::Asking, ..Stored::first(State::blank(), own_id, membership) }
     }
 
-    /// A group that begins with `state`, on the disk of its member `own_id`.
-    pub fn first(state: State, own_id: u64, roster: Roster) -> Stored {
+    /// Returns the state of member `own_id` of a new group that starts from `state`.
+    //RENAME first initial
+    pub fn first(state: State, own_id: u64, membership: Roster) -> Stored {
         let start = LogPosition { index: RAFT_INIT_LOG_INDEX, term: RAFT_INIT_LOG_TERM };
         Stored {
             hard_state: first_hard_state(),
-            roster,
+            roster: membership,
             own_id,
             log: Log::new(start),
             applied: start,
@@ -121,69 +133,69 @@ impl Stored {
         }
     }
 
-    /// What a member begins with that was added to a running group. It has nothing, not even what a first member's log is
-    /// said to have had, so that its leader sends it a snapshot.
-    pub fn joining(own_id: u64, roster: Roster) -> Stored {
-        let nowhere = LogPosition { index: 0, term: 0 };
+    /// Returns the state of a member added to a running group. Its log starts at index 0, below the initial index of a
+    /// new group, so the leader sends it a snapshot.
+    pub fn joining(own_id: u64, membership: Roster) -> Stored {
+        let zero = LogPosition { index: 0, term: 0 };
         Stored {
             hard_state: HardState::default(),
-            roster,
+            roster: membership,
             own_id,
-            log: Log::new(nowhere),
-            applied: nowhere,
+            log: Log::new(zero),
+            applied: zero,
             state: State::blank(),
             stage: Stage::Begun,
         }
     }
 
-    /// What an image and the records behind it say.
+    /// Decodes an image and the records that follow it.
     ///
     /// # Errors
-    /// [`StoredError`] for what no member writes.
+    /// [`PersistentStateError`] if they are malformed or inconsistent.
     pub fn read(image: Option<&Bytes>, records: &[Bytes]) -> Result<Stored, StoredError> {
-        let mut stored = Stored::first(State::blank(), 0, Roster::new(0, Vec::new(), Vec::new()));
+        let mut persisted = Stored::first(State::blank(), 0, Roster::new(0, Vec::new(), Vec::new()));
         let (mut group, mut members, mut removed) = (0, Vec::new(), Vec::new());
-        let mut has_place = false;
+        let mut has_position = false;
         for payload in image.into_iter().chain(records) {
             let mut rest = payload.clone();
             while rest.has_remaining() {
                 let tag = rest.get_u8();
                 match take(tag, &mut rest).ok_or(StoredError::Malformed { tag })? {
-                    Item::HardState(hard_state) => stored.hard_state = hard_state,
+                    Item::HardState(hard_state) => persisted.hard_state = hard_state,
                     Item::Entry(entry) => {
                         let index = entry.index;
-                        if !stored.log.append(entry) {
+                        if !persisted.log.append(entry) {
                             return Err(StoredError::Hole(index));
                         }
                     }
                     Item::Member(member) => members.push(member),
                     Item::Group(number) => group = number,
                     Item::Removed(id) => removed.push(id),
-                    Item::Stage(stage) => stored.stage = stage,
+                    Item::Stage(stage) => persisted.stage = stage,
                     Item::Place { own_id, truncated, applied } => {
-                        has_place = true;
-                        stored.own_id = own_id;
-                        stored.log = Log::new(truncated);
-                        stored.applied = applied;
+                        has_position = true;
+                        persisted.own_id = own_id;
+                        persisted.log = Log::new(truncated);
+                        persisted.applied = applied;
                     }
-                    Item::State(changes) => stored.state = from_image(&changes)?,
+                    Item::State(changes) => persisted.state = from_image(&changes)?,
                 }
             }
-            if !has_place {
+            if !has_position {
                 return Err(StoredError::NoImage);
             }
         }
-        stored.roster = Roster::new(group, members, removed);
-        if !is_configuration(&stored.roster) {
+        persisted.roster = Roster::new(group, members, removed);
+        if !is_configuration(&persisted.roster) {
             return Err(StoredError::Members);
         }
-        Ok(stored)
+        Ok(persisted)
     }
 
-    /// The image.
+    /// Encodes an image.
     pub(super) fn image(
         hard_state: HardState,
-        roster: &Roster,
+        membership: &Roster,
         own_id: u64,
         log: &Log,
         applied: LogPosition,
@@ -194,12 +206,12 @@ impl Stored {
         let mut out = BytesMut::with_capacity(state.len() + 4096);
         put_hard_state(&mut out, hard_state);
         out.put_u8(6);
-        out.put_u64_le(roster.group);
-        for member in roster.members() {
+        out.put_u64_le(membership.group);
+        for member in membership.members() {
             out.put_u8(7);
             member.encode(&mut out);
         }
-        for id in roster.removed() {
+        for id in membership.removed() {
             out.put_u8(8);
             out.put_u64_le(*id);
         }
@@ -221,14 +233,15 @@ impl Stored {
     }
 }
 
-/// Whether Raft can start with these members, which are sorted by id.
-fn is_configuration(roster: &Roster) -> bool {
-    let ids = roster.members().iter().map(|member| member.id);
-    roster.voters().next().is_some() && [0].into_iter().chain(ids).is_sorted_by(|a, b| a < b)
+/// Returns whether Raft can start with these members, which are sorted by id.
+//RENAME is_configuration is_valid_membership
+fn is_configuration(membership: &Roster) -> bool {
+    let ids = membership.members().iter().map(|member| member.id);
+    membership.voters().next().is_some() && [0].into_iter().chain(ids).is_sorted_by(|a, b| a < b)
 }
 
-/// Whether an entry changes Raft's configuration as it changes the members. A change that cannot be decoded passes: it may be
-/// of a later version, and is refused when it is applied.
+/// Returns whether an entry's Raft conf change matches its membership change. An undecodable change passes: a newer
+/// version may have written it, and it is rejected when applied.
 fn is_consistent(entry: &Entry) -> bool {
     let conf_change = match entry.entry_type() {
         EntryType::EntryConfChangeV2 => ConfChangeV2::decode(entry.data.clone()).ok(),
@@ -238,7 +251,7 @@ fn is_consistent(entry: &Entry) -> bool {
     MemberChange::decode(context).is_none_or(|change| change.to_conf_change() == conf_change)
 }
 
-/// The state that an image holds. Its history begins there.
+/// Decodes the state of an image. Its revision history starts at that point.
 pub(super) fn from_image(changes: &Bytes) -> Result<State, LoadError> {
     let mut state = State::blank();
     state.replay(changes)?;
@@ -259,6 +272,7 @@ pub(super) fn put_entry(out: &mut BytesMut, entry: &Entry) {
     entry.encode(out).expect("the buffer grows");
 }
 
+//RENAME take take_item
 fn take(tag: u8, rest: &mut Bytes) -> Option<Item> {
     Some(match tag {
         1 => {
@@ -307,6 +321,7 @@ mod tests {
         Entry { index, term, data: format!("entry {index}").into(), ..Entry::default() }
     }
 
+    //RENAME roster membership
     fn roster() -> Roster {
         let member =
             |id, role, name: &str| MemberRecord { id, role, name: name.into(), url: format!("http://{name}:1") };
@@ -323,20 +338,20 @@ mod tests {
     }
 
     #[test]
-    fn an_image_and_records_behind_it_come_back() {
+    fn image_and_records_round_trip() {
         let mut record = BytesMut::new();
         put_entry(&mut record, &entry(7, 8));
         put_hard_state(&mut record, HardState { term: 8, vote: 4, commit: 6 });
-        let stored = Stored::read(Some(&image()), &[record.freeze()]).expect("whole");
-        assert_eq!(stored.hard_state, HardState { term: 8, vote: 4, commit: 6 });
-        assert_eq!((stored.own_id, stored.applied), (4, LogPosition { index: 6, term: 7 }));
-        assert_eq!((stored.stage, &stored.roster), (Stage::Out, &roster()));
-        assert_eq!((stored.log.last_index(), stored.log.term(6), stored.log.term(7)), (7, Some(7), Some(8)));
-        assert_eq!(stored.state.cluster_id(), ClusterId(9));
+        let persisted = Stored::read(Some(&image()), &[record.freeze()]).expect("valid");
+        assert_eq!(persisted.hard_state, HardState { term: 8, vote: 4, commit: 6 });
+        assert_eq!((persisted.own_id, persisted.applied), (4, LogPosition { index: 6, term: 7 }));
+        assert_eq!((persisted.stage, &persisted.roster), (Stage::Out, &roster()));
+        assert_eq!((persisted.log.last_index(), persisted.log.term(6), persisted.log.term(7)), (7, Some(7), Some(8)));
+        assert_eq!(persisted.state.cluster_id(), ClusterId(9));
     }
 
     #[test]
-    fn members_of_a_folder_from_before_they_could_change_are_voters() {
+    fn members_of_a_legacy_image_are_voters() {
         let mut image = BytesMut::new();
         for (id, name) in [(4u64, "b"), (3, "a")] {
             image.put_u8(3);
@@ -346,15 +361,15 @@ mod tests {
         }
         image.put_u8(4);
         [4u64, 5, 5, 5, 5].iter().for_each(|number| image.put_u64_le(*number));
-        let stored = Stored::read(Some(&image.freeze()), &[]).expect("whole");
-        assert_eq!((stored.own_id, stored.roster.group), (4, 0));
-        assert_eq!(stored.roster.voters().collect::<Vec<_>>(), [3, 4]);
-        assert_eq!(stored.roster.members()[1].name, "b");
+        let persisted = Stored::read(Some(&image.freeze()), &[]).expect("valid");
+        assert_eq!((persisted.own_id, persisted.roster.group), (4, 0));
+        assert_eq!(persisted.roster.voters().collect::<Vec<_>>(), [3, 4]);
+        assert_eq!(persisted.roster.members()[1].name, "b");
     }
 
-    fn read_image(roster: &Roster, truncated: LogPosition, applied: LogPosition) -> Result<Stored, StoredError> {
+    fn read_image(membership: &Roster, truncated: LogPosition, applied: LogPosition) -> Result<Stored, StoredError> {
         let (log, state) = (Log::new(truncated), State::blank());
-        Stored::read(Some(&Stored::image(first_hard_state(), roster, 3, &log, applied, &state, Stage::Begun)), &[])
+        Stored::read(Some(&Stored::image(first_hard_state(), membership, 3, &log, applied, &state, Stage::Begun)), &[])
     }
 
     #[test]
@@ -376,13 +391,13 @@ mod tests {
         let start = LogPosition { index: 5, term: 5 };
         for members in [&[][..], &[(3, Learner)], &[(0, Voter), (3, Learner)], &[(3, Voter), (3, Learner)]] {
             let record = |&(id, role)| MemberRecord { id, role, name: String::new(), url: String::new() };
-            let roster = Roster::new(77, members.iter().map(record).collect(), Vec::new());
-            assert!(matches!(read_image(&roster, start, start), Err(StoredError::Members)), "{members:?}");
+            let membership = Roster::new(77, members.iter().map(record).collect(), Vec::new());
+            assert!(matches!(read_image(&membership, start, start), Err(StoredError::Members)), "{members:?}");
         }
     }
 
     #[test]
-    fn an_entry_must_change_raft_and_the_roster_alike() {
+    fn conf_change_must_match_the_membership_change() {
         let read = |entry: Entry| {
             let mut record = BytesMut::new();
             put_entry(&mut record, &entry);
@@ -403,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_member_writes_is_refused() {
+    fn malformed_journals_are_refused() {
         let mut record = BytesMut::new();
         put_entry(&mut record, &entry(9, 8));
         let record = record.freeze();
@@ -412,7 +427,7 @@ mod tests {
         for len in 1..record.len() {
             assert!(Stored::read(Some(&image()), &[record.slice(..len)]).is_err(), "cut to {len}");
         }
-        let strange = Bytes::from_static(&[77]);
-        assert!(matches!(Stored::read(Some(&strange), &[]), Err(StoredError::Malformed { tag: 77 })));
+        let unknown_tag = Bytes::from_static(&[77]);
+        assert!(matches!(Stored::read(Some(&unknown_tag), &[]), Err(StoredError::Malformed { tag: 77 })));
     }
 }

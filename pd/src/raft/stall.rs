@@ -1,43 +1,45 @@
-//! Detects a stalled disk, and decides when a leader hands over because of it.
+//! Detects a stalled disk and decides when the leader transfers leadership because of it.
 //!
-//! A leader applies nothing that it has not written, yet its heartbeats need no disk: left alone, it would keep its
-//! leadership and commit nothing. It hands over only on evidence that the others can do better:
+//! A leader applies only entries that it has written, but its heartbeats need no disk. With a stalled disk it would
+//! stay leader and commit nothing. It transfers leadership only on evidence that the other members are faster:
 //!
 //! ```text
 //!   write pending for the limit ─▶ probe: an empty entry ─▶ a quorum without this member has it, in a third
-//!                                         ▲                 of the time that the write is pending? ─▶ hand over
+//!                                         ▲                 of the time that the write is pending? ─▶ transfer
 //!                                         └──────────── no ─────────────┘
 //! ```
 //!
-//! So the leader stays if all disks are slow, or if the others cannot elect without it. Time is counted in ticks that the
-//! member has lived: a process that was paused has not waited for its disk.
+//! The leader therefore stays if all disks are slow or the others lack a quorum without it. Time is counted in ticks,
+//! so a pause of the process does not count as a stall.
 
 use std::time::Duration;
 
 /// A write that is pending for this long is a stall.
+//RENAME STALL STALL_THRESHOLD
 const STALL: Duration = Duration::from_millis(500);
-/// A leader waits twice as long during this time after its election, which damps flapping on a loaded machine.
+/// For this long after its election a leader doubles the threshold, which damps flapping on a loaded machine.
+//RENAME NEW_LEADER NEW_LEADER_PERIOD
 const NEW_LEADER: Duration = Duration::from_secs(60);
-/// How many times faster than the pending write the others must be.
+/// The factor by which the other members must be faster than the pending write.
 const SPEEDUP_MIN: u32 = 3;
-/// Longest extension of an election time-out after a slow write of a vote.
+/// The longest extension of the election timeout after a slow vote write.
 const ELECTION_GRACE_MAX: Duration = Duration::from_secs(10);
 
-/// What a leader does about its disk.
+/// The leader's next step during a stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Wait,
     /// Propose an empty entry, and call [`StallDetector::probed`].
     Probe,
+    //RENAME HandOver TransferLeader
     HandOver,
 }
 
-/// What is written.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WriteKind {
-    /// An image takes several syncs, and so gets twice the time.
+    /// An image takes several syncs, so its threshold is doubled.
     pub(super) is_image: bool,
-    /// It holds a new term or vote.
+    /// Whether the write holds a new term or vote.
     pub(super) has_vote: bool,
 }
 
@@ -45,15 +47,15 @@ pub(super) struct WriteKind {
 struct PendingWrite {
     kind: WriteKind,
     ticks: u32,
-    /// The value of `ticks` when the last probe left.
+    /// The value of `ticks` when the last probe was proposed.
     probed_at: Option<u32>,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct StallDetector {
     tick: Duration,
     write: Option<PendingWrite>,
+    //RENAME led_ticks leader_ticks
     led_ticks: u32,
     election_grace_ticks: u32,
 }
@@ -63,13 +65,15 @@ impl StallDetector {
         StallDetector { tick, write: None, led_ticks: 0, election_grace_ticks: 0 }
     }
 
+    //RENAME begin_write start_write
     pub(super) fn begin_write(&mut self, kind: WriteKind) {
         self.write = Some(PendingWrite { kind, ticks: 0, probed_at: None });
     }
 
+    //RENAME end_write finish_write
     pub(super) fn end_write(&mut self) {
         if let Some(write) = self.write.take().filter(|write| write.kind.has_vote) {
-            // A voter whose disk is as slow finishes one write, then writes its vote. The first tick may come at once.
+            // An equally slow voter finishes one write and then writes its vote. The first tick may fire at once.
             self.election_grace_ticks = write.ticks.saturating_sub(1).min(self.ticks_in(ELECTION_GRACE_MAX) / 2) * 2;
         }
     }
@@ -87,13 +91,13 @@ impl StallDetector {
         self.write.as_ref().is_some_and(|write| write.ticks >= self.limit(write.kind.is_image))
     }
 
-    /// Whether an election may still be waiting for a disk. One that timed out sooner than votes are written would never
-    /// end.
+    /// Returns whether an election may still be waiting for a disk. Elections that time out faster than votes are
+    /// written would never succeed.
     pub(super) fn delays_election(&self) -> bool {
         self.election_grace_ticks > 0 || self.write.as_ref().is_some_and(|write| write.kind.has_vote)
     }
 
-    /// A leader's next step. `is_replicated`: a quorum without this member has written the whole log.
+    /// Returns the leader's next step. `is_replicated` is true if a quorum without this member has the whole log.
     pub(super) fn action(&self, is_replicated: bool) -> Action {
         let is_new = self.led_ticks < self.ticks_in(NEW_LEADER);
         let is_late = |write: &&PendingWrite| write.ticks >= self.limit(write.kind.is_image || is_new);
@@ -104,7 +108,7 @@ impl StallDetector {
         }
     }
 
-    /// A probe is in the log.
+    /// Records that a probe was appended to the log.
     pub(super) fn probed(&mut self) {
         if let Some(write) = &mut self.write {
             write.probed_at = Some(write.ticks);
@@ -124,10 +128,11 @@ impl StallDetector {
 mod tests {
     use super::*;
 
-    /// The tick of a hanging write at which a leader hands over, if the others take `latency` ticks for a probe.
-    fn hands_over_at(led_ticks: u32, kind: WriteKind, latency: u32) -> Option<u32> {
+    /// Returns the tick of a hung write at which the leader transfers, if a probe takes the others `latency` ticks.
+    //RENAME hands_over_at transfers_at
+    fn hands_over_at(leader_ticks: u32, kind: WriteKind, latency: u32) -> Option<u32> {
         let mut detector = StallDetector::new(Duration::from_millis(50));
-        (0..led_ticks).for_each(|_| detector.tick(true));
+        (0..leader_ticks).for_each(|_| detector.tick(true));
         detector.begin_write(kind);
         let mut replicated_at = 0;
         (1..1_000).find(|tick| {

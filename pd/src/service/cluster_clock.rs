@@ -1,5 +1,5 @@
-//! The cluster's time, as the leader keeps it. Timestamps and times to live go by it, so a wall clock that steps back
-//! neither stops the one nor prolongs the other.
+//! The cluster time, kept by the leader. Timestamps and TTLs use it, so a backward step of the wall clock neither
+//! stalls timestamps nor extends TTLs.
 
 use super::Core;
 use crate::clock::{SteadyClock, Step, lease_now};
@@ -7,10 +7,11 @@ use crate::metrics::add;
 use base::UnixTime;
 use std::time::Duration;
 
-/// A leader that begins further ahead of its wall clock says so. Less is usual after a few elections in a row.
+/// A new leader warns if it is this far ahead of its wall clock. Smaller offsets are normal after repeated elections.
+//RENAME LEAD_LOGGED OFFSET_WARN_THRESHOLD
 const LEAD_LOGGED: Duration = Duration::from_secs(30);
 
-/// The clock of a term. It goes on from the durable bound of timestamps.
+/// Creates the clock of a term, starting no earlier than the durable TSO upper bound.
 pub(super) fn resume(bound_ms: u64) -> SteadyClock {
     let clock = SteadyClock::new(from_millis(bound_ms), lease_now(), executor::unix_time());
     if clock.lead() >= LEAD_LOGGED {
@@ -27,7 +28,7 @@ pub(super) fn from_millis(millis: u64) -> UnixTime {
 }
 
 impl Core {
-    /// The cluster's time. A step of the wall clock since the last call is logged and counted.
+    /// Returns the cluster time. Logs and counts a step of the wall clock since the last call.
     pub(crate) fn now(&self) -> UnixTime {
         let mut clock = self.time.borrow_mut();
         match clock.advance(lease_now(), executor::unix_time()) {
@@ -47,7 +48,8 @@ impl Core {
         clock.time()
     }
 
-    /// How far the cluster's time is ahead of this member's wall clock.
+    /// Returns how far the cluster time is ahead of this member's wall clock.
+    //RENAME clock_lead clock_offset
     pub(crate) fn clock_lead(&self) -> Duration {
         self.now();
         self.time.borrow().lead()

@@ -1,5 +1,5 @@
-//! The part of etcd's API that stock clients call on PD's port and a leader answers: keys. Membership and status are
-//! answered by every member (`crate::member`).
+//! etcd's KV service, which stock clients call on PD's port and the leader serves. Every member serves etcd's
+//! membership and status methods (`crate::member`).
 
 use super::Core;
 use super::etcd_txn::{self, key_value, query};
@@ -9,7 +9,7 @@ use proto::etcdserverpb::*;
 use proto::rpc::{CallContext, Status};
 use std::rc::Rc;
 
-/// Most bytes of one request's keys and values, etcd's default.
+/// The maximum size of a request's keys and values; etcd's default.
 const REQUEST_BYTES_MAX: usize = 3 << 19;
 
 /// Handles `etcdserverpb`.
@@ -37,29 +37,29 @@ impl Kv for EtcdHandler {
         etcd_txn::check_range(&request)?;
         let query = query(&request);
         let (found, revision) = self.0.read(|state| (state.space().range(&query), state.space().revision())).await?;
-        let answer = etcd_txn::range_answer(found.map_err(range_status)?, request.keys_only);
-        Ok(RangeResponse { header: self.header(revision), ..answer })
+        let response = etcd_txn::range_answer(found.map_err(range_status)?, request.keys_only);
+        Ok(RangeResponse { header: self.header(revision), ..response })
     }
 
     async fn put(&self, cx: CallContext, request: PutRequest) -> Result<PutResponse, Status> {
         self.0.enter_any(&cx)?;
         let requests = vec![RequestOp { request: Some(request_op::Request::RequestPut(request)) }];
-        let answer = self.transact(TxnRequest { success: requests, ..TxnRequest::default() }).await?;
-        match answer.responses.into_iter().next().and_then(|op| op.response) {
-            Some(response_op::Response::ResponsePut(put)) => Ok(PutResponse { header: answer.header, ..put }),
-            _ => Err(Status::internal("a put answers a put")),
+        let response = self.transact(TxnRequest { success: requests, ..TxnRequest::default() }).await?;
+        match response.responses.into_iter().next().and_then(|op| op.response) {
+            Some(response_op::Response::ResponsePut(put)) => Ok(PutResponse { header: response.header, ..put }),
+            _ => Err(Status::internal("a put produced a response of another type")),
         }
     }
 
     async fn delete_range(&self, cx: CallContext, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
         self.0.enter_any(&cx)?;
         let requests = vec![RequestOp { request: Some(request_op::Request::RequestDeleteRange(request)) }];
-        let answer = self.transact(TxnRequest { success: requests, ..TxnRequest::default() }).await?;
-        match answer.responses.into_iter().next().and_then(|op| op.response) {
+        let response = self.transact(TxnRequest { success: requests, ..TxnRequest::default() }).await?;
+        match response.responses.into_iter().next().and_then(|op| op.response) {
             Some(response_op::Response::ResponseDeleteRange(deleted)) => {
-                Ok(DeleteRangeResponse { header: answer.header, ..deleted })
+                Ok(DeleteRangeResponse { header: response.header, ..deleted })
             }
-            _ => Err(Status::internal("a deletion answers a deletion")),
+            _ => Err(Status::internal("a delete produced a response of another type")),
         }
     }
 
@@ -93,16 +93,16 @@ impl EtcdHandler {
         let command = |state: &mut crate::state::State| {
             etcd_txn::check_against(state, &request)?;
             let revision = state.space().revision() + 1;
-            let answer = etcd_txn::run(state, &request, revision)?;
-            Ok((answer, state.space().revision()))
+            let response = etcd_txn::run(state, &request, revision)?;
+            Ok((response, state.space().revision()))
         };
-        let (answer, revision) = self.0.write(command).await?.map_err(|status: Status| status)?;
-        Ok(TxnResponse { header: self.header(revision), ..answer })
+        let (response, revision) = self.0.write(command).await?.map_err(|status: Status| status)?;
+        Ok(TxnResponse { header: self.header(revision), ..response })
     }
 }
 
 impl Core {
-    /// Refuses a write that is too large, over the quota, to a reserved key, or with an unknown lease.
+    /// Rejects a put that is too large, exceeds the quota, targets a reserved key, or has an unknown lease.
     pub(super) fn check_put(&self, key: &Bytes, value: &Bytes, lease: i64) -> Result<(), Status> {
         if key.is_empty() {
             return Err(Status::invalid_argument("etcdserver: key is not provided"));
@@ -115,7 +115,8 @@ impl Core {
         Ok(())
     }
 
-    /// Refuses to touch what the cluster itself keeps.
+    /// Rejects a key that is reserved for PD's own state.
+    //RENAME check_own_key check_not_reserved
     pub(super) fn check_own_key(&self, key: &[u8]) -> Result<(), Status> {
         if self.peek().is_reserved(key) {
             return Err(Status::permission_denied("etcdserver: permission denied"));
@@ -123,7 +124,7 @@ impl Core {
         Ok(())
     }
 
-    /// Refuses a request that is too large, or one for which there is no room.
+    /// Rejects a request that is too large or exceeds the quota.
     pub(super) fn check_size(&self, bytes: usize) -> Result<(), Status> {
         if bytes > REQUEST_BYTES_MAX {
             return Err(Status::invalid_argument("etcdserver: request is too large"));
@@ -134,7 +135,7 @@ impl Core {
         Ok(())
     }
 
-    /// Refuses a request with too many operations.
+    /// Rejects a request with too many operations.
     pub(super) fn check_ops(&self, ops: usize) -> Result<(), Status> {
         if ops > etcd_txn::OPS_MAX {
             return Err(Status::invalid_argument("etcdserver: too many operations in txn request"));
@@ -147,7 +148,7 @@ pub(super) fn lease_not_found() -> Status {
     Status::not_found("etcdserver: requested lease not found")
 }
 
-/// A record as etcd shows it.
+/// Converts a record to etcd's `KeyValue`.
 pub(super) fn to_kv(key: &Bytes, record: &crate::kv::Record) -> proto::mvccpb::KeyValue {
     key_value(key, record, false)
 }

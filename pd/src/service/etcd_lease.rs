@@ -1,4 +1,4 @@
-//! etcd's leases: keys that end with their client.
+//! etcd's Lease service. A key attached to a lease is deleted when the lease expires.
 
 use super::Core;
 use super::etcd::{EtcdHandler, lease_not_found};
@@ -8,14 +8,15 @@ use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Shortest time to live in seconds: what etcd derives from its election time-out.
+/// The minimum TTL in seconds, which etcd derives from its election timeout.
 const TTL_MIN: i64 = 2;
-/// Longest, in seconds.
+/// The maximum TTL in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
-/// Most leases.
 const LEASES_MAX: usize = 65_536;
-/// How often expired leases are looked for, and how many end at once.
+/// How often expired leases are revoked, and the maximum number per round.
+//RENAME EXPIRE_EVERY EXPIRE_INTERVAL
 const EXPIRE_EVERY: Duration = Duration::from_millis(500);
+//RENAME EXPIRE_AT_ONCE EXPIRE_BATCH
 const EXPIRE_AT_ONCE: usize = 256;
 
 impl Lease for EtcdHandler {
@@ -48,8 +49,8 @@ impl Lease for EtcdHandler {
     async fn lease_revoke(&self, cx: CallContext, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Status> {
         self.0.enter_any(&cx)?;
         let command = |state: &mut crate::state::State| (state.end_lease(request.id), state.space().revision());
-        let (ended, revision) = self.0.write(command).await?;
-        if !ended {
+        let (revoked, revision) = self.0.write(command).await?;
+        if !revoked {
             return Err(lease_not_found());
         }
         Ok(LeaseRevokeResponse { header: self.header(revision) })
@@ -59,13 +60,13 @@ impl Lease for EtcdHandler {
         &self,
         cx: CallContext,
         mut request: Inbound<LeaseKeepAliveRequest>,
-        answers: Outbound<LeaseKeepAliveResponse>,
+        responses: Outbound<LeaseKeepAliveResponse>,
     ) -> Result<(), Status> {
         self.0.enter_any(&cx)?;
         while let Some(LeaseKeepAliveRequest { id }) = request.next().await? {
             let ttl = self.0.state.borrow_mut().leases().renew(id, executor::now()).unwrap_or(0);
             let header = self.header(self.0.line.committed_revision());
-            answers.send(&LeaseKeepAliveResponse { header, id, ttl }).await?;
+            responses.send(&LeaseKeepAliveResponse { header, id, ttl }).await?;
         }
         Ok(())
     }
@@ -77,9 +78,9 @@ impl Lease for EtcdHandler {
     ) -> Result<LeaseTimeToLiveResponse, Status> {
         self.0.enter_any(&cx)?;
         let id = request.id;
-        let left = self.0.state.borrow_mut().leases().left(id, executor::now());
+        let remaining = self.0.state.borrow_mut().leases().left(id, executor::now());
         let header = self.header(self.0.line.committed_revision());
-        let Some((ttl, granted_ttl)) = left else {
+        let Some((ttl, granted_ttl)) = remaining else {
             return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() });
         };
         let keys = if request.keys { self.0.peek().space().keys_of_lease(id).cloned().collect() } else { Vec::new() };
@@ -93,23 +94,24 @@ impl Lease for EtcdHandler {
     }
 }
 
-/// Wakes the task that ends leases when there is one again.
+/// Wakes the expiry task, which sleeps while there are no leases.
 pub(crate) type LeaseGranted = Signal;
 
 impl Core {
-    /// Ends leases that nobody renews, for as long as the process lives.
+    /// Revokes expired leases until the term ends.
+    //RENAME end_leases expire_leases
     pub(crate) async fn end_leases(self: Rc<Self>) {
         loop {
-            let none = || self.state.borrow_mut().leases().is_empty();
-            self.lease_granted.wait(|| (!none()).then_some(())).await;
+            let is_empty = || self.state.borrow_mut().leases().is_empty();
+            self.lease_granted.wait(|| (!is_empty()).then_some(())).await;
             let expired = self.state.borrow_mut().leases().expired(executor::now(), EXPIRE_AT_ONCE);
             if !expired.is_empty() {
-                let end = |state: &mut crate::state::State| {
+                let revoke = |state: &mut crate::state::State| {
                     expired.iter().for_each(|id| {
                         state.end_lease(*id);
                     });
                 };
-                if self.write(end).await.is_err() {
+                if self.write(revoke).await.is_err() {
                     return;
                 }
             }

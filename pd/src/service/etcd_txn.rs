@@ -1,4 +1,4 @@
-//! etcd's transactions: comparisons choose a branch, whose operations run in order at one revision. Pure.
+//! etcd transactions, without I/O. The comparisons select a branch, whose operations run in order at one revision.
 
 use super::etcd::{lease_not_found, range_status};
 use crate::kv::{Op, RangeQuery, RangeResult, Record, SortBy};
@@ -14,12 +14,12 @@ use proto::rpc::Status;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-/// Most comparisons, and most operations of a branch.
+/// The maximum number of comparisons, and of operations per branch.
 pub(super) const OPS_MAX: usize = 128;
-/// Most transactions inside of each other.
+/// The maximum nesting depth of transactions.
 const DEPTH_MAX: usize = 4;
 
-/// Checks a transaction by itself; returns the bytes that it may write.
+/// Validates a transaction without the state. Returns the number of bytes that it may write.
 pub(super) fn check(request: &TxnRequest) -> Result<usize, Status> {
     check_at(request, 0)
 }
@@ -81,8 +81,8 @@ fn key_missing() -> Status {
     Status::invalid_argument("etcdserver: key is not provided")
 }
 
-/// Checks what a transaction would write against the state: reserved keys, leases, keys that must be there. Both
-/// branches are checked, so that nothing fails half-way.
+/// Validates a transaction against the state: reserved keys, leases and required keys. Both branches are checked, so
+/// that execution cannot fail halfway.
 pub(super) fn check_against(state: &mut State, request: &TxnRequest) -> Result<(), Status> {
     for op in request.success.iter().chain(&request.failure) {
         match op.request.as_ref() {
@@ -98,8 +98,8 @@ pub(super) fn check_against(state: &mut State, request: &TxnRequest) -> Result<(
                 }
             }
             Some(Request::RequestDeleteRange(delete)) => {
-                let doomed = state.space().slice(&delete.key, &delete.range_end);
-                if doomed.keys().any(|key| state.is_reserved(key)) {
+                let in_range = state.space().slice(&delete.key, &delete.range_end);
+                if in_range.keys().any(|key| state.is_reserved(key)) {
                     return Err(Status::permission_denied("etcdserver: permission denied"));
                 }
             }
@@ -113,7 +113,7 @@ pub(super) fn check_against(state: &mut State, request: &TxnRequest) -> Result<(
     Ok(())
 }
 
-/// Runs a checked transaction; what it writes has `revision`.
+/// Executes a validated transaction. Its writes get `revision`.
 pub(super) fn run(state: &mut State, request: &TxnRequest, revision: i64) -> Result<TxnResponse, Status> {
     let succeeded = request.compare.iter().all(|compare| holds(state, compare));
     let branch = if succeeded { &request.success } else { &request.failure };
@@ -138,7 +138,7 @@ fn run_put(state: &mut State, put: &PutRequest, revision: i64) -> PutResponse {
     let old = before.as_ref();
     let value = if put.ignore_value { old.map(|old| old.value.clone()) } else { None };
     let lease = if put.ignore_lease { old.map(|old| old.lease) } else { None };
-    // Requests are slices of larger buffers, and what is kept here stays.
+    // Copy the key and value: they are slices of a larger request buffer, which the state would keep alive.
     let op = Op::Put {
         key: Bytes::copy_from_slice(&put.key),
         value: value.unwrap_or_else(|| Bytes::copy_from_slice(&put.value)),
@@ -150,19 +150,19 @@ fn run_put(state: &mut State, put: &PutRequest, revision: i64) -> PutResponse {
 }
 
 fn run_delete(state: &mut State, delete: &DeleteRangeRequest, revision: i64) -> DeleteRangeResponse {
-    let doomed = state.space().slice(&delete.key, &delete.range_end);
-    let deleted = i64::try_from(doomed.len()).unwrap_or(i64::MAX);
-    state.commit_at(revision, doomed.keys().cloned().map(Op::delete).collect());
+    let in_range = state.space().slice(&delete.key, &delete.range_end);
+    let deleted = i64::try_from(in_range.len()).unwrap_or(i64::MAX);
+    state.commit_at(revision, in_range.keys().cloned().map(Op::delete).collect());
     let prev_kvs = if delete.prev_kv {
-        doomed.iter().map(|(key, record)| key_value(key, record, false)).collect()
+        in_range.iter().map(|(key, record)| key_value(key, record, false)).collect()
     } else {
         Vec::new()
     };
     DeleteRangeResponse { header: None, deleted, prev_kvs }
 }
 
-/// Whether a comparison holds. Over a range it must hold for each key; a missing key compares as zeros, and its value
-/// with nothing.
+/// Evaluates a comparison. Over a range it must hold for every key. A missing key compares as zeros, and any comparison
+/// of its value fails.
 fn holds(state: &State, compare: &Compare) -> bool {
     let found = state.space().slice(&compare.key, &compare.range_end);
     if found.is_empty() {
@@ -200,7 +200,7 @@ fn number(union: Option<&TargetUnion>) -> i64 {
     }
 }
 
-/// A range request in the map's words.
+/// Converts a range request to a [`RangeQuery`].
 pub(super) fn query(range: &RangeRequest) -> RangeQuery {
     RangeQuery {
         key: range.key.clone(),
@@ -221,7 +221,8 @@ pub(super) fn query(range: &RangeRequest) -> RangeQuery {
     }
 }
 
-/// What a range found, without its header.
+/// Builds a range response without a header.
+//RENAME range_answer range_response
 pub(super) fn range_answer(found: RangeResult, keys_only: bool) -> RangeResponse {
     let kvs = found.records.iter().map(|(key, record)| key_value(key, record, keys_only)).collect();
     RangeResponse { header: None, kvs, more: found.more, count: found.count }

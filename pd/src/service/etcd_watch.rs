@@ -1,4 +1,4 @@
-//! etcd's watches: many on one stream, each with events in the order of revisions.
+//! etcd's Watch service. One stream carries many watches, each with its events in revision order.
 
 use super::etcd::{EtcdHandler, to_kv};
 use super::watch::Compacted;
@@ -13,14 +13,15 @@ use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::collections::BTreeMap;
 use std::pin::pin;
 
-/// Most watches of a stream.
+/// The maximum number of watches per stream.
 const WATCHES_MAX: usize = 4096;
 
 struct Watcher {
     key: Bytes,
     end: Bytes,
-    /// Events up to this revision were sent, or are not wanted.
+    /// Events up to this revision were sent or precede the start revision.
     seen: i64,
+    //RENAME with_before prev_kv
     with_before: bool,
     puts: bool,
     deletes: bool,
@@ -31,27 +32,27 @@ impl Watch for EtcdHandler {
         &self,
         cx: CallContext,
         mut request: Inbound<WatchRequest>,
-        answers: Outbound<WatchResponse>,
+        responses: Outbound<WatchResponse>,
     ) -> Result<(), Status> {
         self.0.enter_any(&cx)?;
         let mut watchers: BTreeMap<i64, Watcher> = BTreeMap::new();
         loop {
-            let asked = match watchers.values().map(|watcher| watcher.seen).min() {
+            let received = match watchers.values().map(|watcher| watcher.seen).min() {
                 None => Some(request.next().await?),
                 Some(seen) => {
-                    // The next revision is what the slowest watcher has not seen; a request may come before.
+                    // Wait for a revision that the slowest watcher has not seen, or for a request.
                     let next = pin!(request.next());
                     match select(next, pin!(self.0.next_revision(seen))).await {
-                        Either::Left((asked, _)) => Some(asked?),
+                        Either::Left((received, _)) => Some(received?),
                         Either::Right((until, _)) => {
-                            self.tell(&mut watchers, until?, &answers).await?;
+                            self.tell(&mut watchers, until?, &responses).await?;
                             None
                         }
                     }
                 }
             };
-            match asked {
-                Some(Some(asked)) => self.handle(asked, &mut watchers, &answers).await?,
+            match received {
+                Some(Some(received)) => self.handle(received, &mut watchers, &responses).await?,
                 Some(None) => return Ok(()),
                 None => {}
             }
@@ -62,12 +63,12 @@ impl Watch for EtcdHandler {
 impl EtcdHandler {
     async fn handle(
         &self,
-        asked: WatchRequest,
+        request: WatchRequest,
         watchers: &mut BTreeMap<i64, Watcher>,
-        answers: &Outbound<WatchResponse>,
+        responses: &Outbound<WatchResponse>,
     ) -> Result<(), Status> {
         let header = self.header(self.0.line.committed_revision());
-        let answer = match asked.request_union {
+        let response = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create, watchers)?,
             Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
                 if watchers.remove(&watch_id).is_none() {
@@ -80,7 +81,7 @@ impl EtcdHandler {
             }
             None => return Ok(()),
         };
-        answers.send(&answer).await
+        responses.send(&response).await
     }
 
     fn create(
@@ -92,14 +93,14 @@ impl EtcdHandler {
             return Err(Status::resource_exhausted("etcdserver: too many watches on one stream"));
         }
         let revision = self.0.line.committed_revision();
-        let mut answer = WatchResponse { header: self.header(revision), created: true, ..WatchResponse::default() };
+        let mut response = WatchResponse { header: self.header(revision), created: true, ..WatchResponse::default() };
         if create.watch_id != 0 && watchers.contains_key(&create.watch_id) {
-            answer.watch_id = -1;
-            answer.canceled = true;
-            answer.cancel_reason = String::from("etcdserver: duplicate watch ID provided on the WatchStream");
-            return Ok(answer);
+            response.watch_id = -1;
+            response.canceled = true;
+            response.cancel_reason = String::from("etcdserver: duplicate watch ID provided on the WatchStream");
+            return Ok(response);
         }
-        answer.watch_id = match create.watch_id {
+        response.watch_id = match create.watch_id {
             0 => watchers.last_key_value().map_or(0, |(id, _)| id + 1),
             id => id,
         };
@@ -112,39 +113,40 @@ impl EtcdHandler {
             puts: !create.filters().any(|filter| filter == FilterType::Noput),
             deletes: !create.filters().any(|filter| filter == FilterType::Nodelete),
         };
-        watchers.insert(answer.watch_id, watcher);
-        Ok(answer)
+        watchers.insert(response.watch_id, watcher);
+        Ok(response)
     }
 
-    /// Sends each watcher what it has not seen up to revision `until`.
+    /// Sends each watcher its unseen events up to revision `until`.
+    //RENAME tell send_events
     async fn tell(
         &self,
         watchers: &mut BTreeMap<i64, Watcher>,
         until: i64,
-        answers: &Outbound<WatchResponse>,
+        responses: &Outbound<WatchResponse>,
     ) -> Result<(), Status> {
-        let mut late = Vec::new();
+        let mut compacted = Vec::new();
         for (id, watcher) in watchers.iter_mut().filter(|(_, watcher)| watcher.seen < until) {
             let events = self.0.events_of(&watcher.key, &watcher.end, watcher.seen, until);
-            let mut answer = WatchResponse { header: self.header(until), watch_id: *id, ..WatchResponse::default() };
+            let mut response = WatchResponse { header: self.header(until), watch_id: *id, ..WatchResponse::default() };
             match events {
                 Ok(events) => {
                     let wanted = events.iter().filter(|event| watcher.wants(event));
-                    answer.events = wanted.map(|event| to_event(event, watcher.with_before)).collect();
+                    response.events = wanted.map(|event| to_event(event, watcher.with_before)).collect();
                 }
                 Err(Compacted(compact_revision)) => {
-                    late.push(*id);
-                    answer.canceled = true;
-                    answer.compact_revision = compact_revision;
-                    answer.cancel_reason = String::from("etcdserver: mvcc: required revision has been compacted");
+                    compacted.push(*id);
+                    response.canceled = true;
+                    response.compact_revision = compact_revision;
+                    response.cancel_reason = String::from("etcdserver: mvcc: required revision has been compacted");
                 }
             }
             watcher.seen = until;
-            if answer.canceled || !answer.events.is_empty() {
-                answers.send(&answer).await?;
+            if response.canceled || !response.events.is_empty() {
+                responses.send(&response).await?;
             }
         }
-        late.iter().for_each(|id| drop(watchers.remove(id)));
+        compacted.iter().for_each(|id| drop(watchers.remove(id)));
         Ok(())
     }
 }
@@ -155,7 +157,7 @@ impl Watcher {
     }
 }
 
-fn to_event(event: &Event, with_before: bool) -> mvccpb::Event {
+fn to_event(event: &Event, with_prev_kv: bool) -> mvccpb::Event {
     let kind = if event.now.is_some() { mvccpb::event::EventType::Put } else { mvccpb::event::EventType::Delete };
     let kv = match &event.now {
         Some(record) => to_kv(&event.key, record),
@@ -163,6 +165,6 @@ fn to_event(event: &Event, with_before: bool) -> mvccpb::Event {
             mvccpb::KeyValue { key: event.key.clone(), mod_revision: event.revision, ..mvccpb::KeyValue::default() }
         }
     };
-    let before = event.before.as_ref().filter(|_| with_before);
+    let before = event.before.as_ref().filter(|_| with_prev_kv);
     mvccpb::Event { r#type: kind.into(), kv: Some(kv), prev_kv: before.map(|record| to_kv(&event.key, record)) }
 }

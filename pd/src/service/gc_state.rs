@@ -1,6 +1,6 @@
-//! Garbage collection in the calls of clients newer than release 8.5: safe points and barriers of a keyspace, or of the cluster.
+//! The GC state API of clients newer than release 8.5: safe points and barriers of a keyspace or of the cluster.
 //!
-//! What is refused is told in the header of the answer, by a code that clients look for.
+//! Errors are returned in the response header, with a code that clients match on.
 
 use super::Core;
 use crate::state::{Barrier, GcError, GcScope, State};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use proto::rpc::{self, CallContext, Shape, Status};
 use proto::{keyspacepb, pdpb};
 
-/// The calls that are served here.
+/// The methods that this module serves.
 pub(super) const GC_METHODS: &[(&str, Shape)] = &[
     ("AdvanceGCSafePoint", Shape::Unary),
     ("AdvanceTxnSafePoint", Shape::Unary),
@@ -21,18 +21,19 @@ pub(super) const GC_METHODS: &[(&str, Shape)] = &[
     ("GetAllKeyspacesGCStates", Shape::Unary),
 ];
 
-/// The id by which the cluster is asked for, and told of, as a scope.
+/// The keyspace id that denotes the whole cluster.
 const NULL_KEYSPACE: u32 = 0xFFFF_FFFF;
 
-/// A keyspace; without it the whole cluster is meant.
+/// A keyspace. If it is absent, the request applies to the whole cluster.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct KeyspaceScope {
     #[prost(uint32, tag = "1")]
     keyspace_id: u32,
 }
 
-/// What all requests begin with.
+/// Decodes only the header, which every request starts with.
 #[derive(Clone, PartialEq, prost::Message)]
+//RENAME Headed HeaderOnly
 struct Headed {
     #[prost(message, optional, tag = "1")]
     header: Option<pdpb::RequestHeader>,
@@ -60,12 +61,12 @@ struct AdvanceResponse {
     old_safe_point: u64,
     #[prost(uint64, tag = "3")]
     new_safe_point: u64,
-    /// Of the txn safe point alone: who keeps it below its target.
+    /// For the txn safe point only: the blocker that keeps it below the target.
     #[prost(string, tag = "4")]
     blocker_description: String,
 }
 
-/// To set a barrier, or, by its id alone, to delete it.
+/// Sets a barrier, or deletes the one with this id.
 #[derive(Clone, PartialEq, prost::Message)]
 struct BarrierRequest {
     #[prost(message, optional, tag = "2")]
@@ -78,7 +79,7 @@ struct BarrierRequest {
     ttl_seconds: i64,
 }
 
-/// The same for all scopes.
+/// Sets or deletes a barrier that applies to all scopes.
 #[derive(Clone, PartialEq, prost::Message)]
 struct GlobalBarrierRequest {
     #[prost(string, tag = "2")]
@@ -141,7 +142,8 @@ struct StatesResponse {
 }
 
 impl Core {
-    /// Answers one of [`GC_METHODS`].
+    /// Handles one of [`GC_METHODS`].
+    //RENAME collect_garbage handle_gc_method
     pub(super) async fn collect_garbage(
         &self,
         method: &str,
@@ -167,10 +169,10 @@ impl Core {
             }
             "SetGCBarrier" | "DeleteGCBarrier" => {
                 let BarrierRequest { keyspace_scope, barrier_id: id, barrier_ts, ttl_seconds } = rpc::decode(request)?;
-                let sets = method == "SetGCBarrier";
+                let is_set = method == "SetGCBarrier";
                 self.change_barrier(now, |state| {
                     let scope = scope_of(state, keyspace_scope)?;
-                    match sets {
+                    match is_set {
                         true => state.set_gc_barrier(scope, &id, barrier_ts, ttl_seconds, now).map(Some),
                         false => state.delete_gc_barrier(scope, &id, now),
                     }
@@ -179,8 +181,8 @@ impl Core {
             }
             _ => {
                 let GlobalBarrierRequest { barrier_id: id, barrier_ts, ttl_seconds } = rpc::decode(request)?;
-                let sets = method == "SetGlobalGCBarrier";
-                self.change_barrier(now, |state| match sets {
+                let is_set = method == "SetGlobalGCBarrier";
+                self.change_barrier(now, |state| match is_set {
                     true => state.set_global_gc_barrier(&id, barrier_ts, ttl_seconds, now).map(Some),
                     false => state.delete_global_gc_barrier(&id, now),
                 })
@@ -189,15 +191,17 @@ impl Core {
         }
     }
 
+    //RENAME gc_state_of get_gc_state
     async fn gc_state_of(&self, request: StateRequest, now: UnixTime) -> Result<Bytes, Status> {
-        let look = |state: &State| scope_of(state, request.keyspace_scope).map(|scope| state_info(state, scope, now));
-        let found = self.read(look).await?;
+        let read = |state: &State| scope_of(state, request.keyspace_scope).map(|scope| state_info(state, scope, now));
+        let found = self.read(read).await?;
         Ok(rpc::encode(&match found {
             Ok(found) => StateResponse { header: self.header(), gc_state: Some(found) },
             Err(error) => StateResponse { header: self.gc_error(&error), gc_state: None },
         }))
     }
 
+    //RENAME advance_one advance_safe_point
     async fn advance_one(&self, is_txn: bool, request: AdvanceRequest, now: UnixTime) -> Result<Bytes, Status> {
         let command = |state: &mut State| {
             let scope = scope_of(state, request.keyspace_scope)?;
@@ -252,7 +256,7 @@ fn state_info(state: &State, scope: GcScope, now: UnixTime) -> GcStateInfo {
     }
 }
 
-/// The cluster, then every keyspace that is in use; of those without safe points of their own the id alone.
+/// Returns the GC states of the cluster and all enabled keyspaces. One without keyspace-level GC has only its id set.
 fn all_states(state: &State, now: UnixTime) -> Vec<GcStateInfo> {
     let in_use = state.keyspaces(0, 0).into_iter().filter(|meta| meta.state() == keyspacepb::KeyspaceState::Enabled);
     let of = |meta: keyspacepb::KeyspaceMeta| match state.gc_scope(Some(meta.id)) {

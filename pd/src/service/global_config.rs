@@ -8,7 +8,7 @@ use proto::pdpb::*;
 use proto::rpc::{Outbound, Status};
 
 const ROOT: &str = "/global/config";
-/// The one path outside of the root that may be read.
+/// The only readable path outside the root.
 const CONTROLLER: &str = "resource_group/controller";
 
 impl Core {
@@ -16,10 +16,10 @@ impl Core {
         &self,
         request: StoreGlobalConfigRequest,
     ) -> Result<StoreGlobalConfigResponse, Status> {
-        let folder = folder_of(&request.config_path)?;
+        let prefix = folder_of(&request.config_path)?;
         let mut ops = Vec::new();
         for item in request.changes {
-            let key = Bytes::from(format!("{folder}{}", item.name));
+            let key = Bytes::from(format!("{prefix}{}", item.name));
             if item.kind() == EventType::Delete {
                 ops.push(Op::delete(key));
                 continue;
@@ -39,15 +39,15 @@ impl Core {
         request: LoadGlobalConfigRequest,
     ) -> Result<LoadGlobalConfigResponse, Status> {
         if request.config_path == CONTROLLER && request.names.is_empty() {
-            let look = |state: &crate::state::State| state.space().value(CONTROLLER.as_bytes()).cloned();
-            let (value, revision) = self.read(|state| (look(state), state.space().revision())).await?;
+            let read = |state: &crate::state::State| state.space().value(CONTROLLER.as_bytes()).cloned();
+            let (value, revision) = self.read(|state| (read(state), state.space().revision())).await?;
             let items = value.map(|payload| item(CONTROLLER.to_owned(), payload)).into_iter().collect();
             return Ok(LoadGlobalConfigResponse { items, revision });
         }
-        let folder = folder_of(&request.config_path)?;
-        let look = |state: &crate::state::State| {
+        let prefix = folder_of(&request.config_path)?;
+        let read = |state: &crate::state::State| {
             let space = state.space();
-            let named = |name: &String| match space.value(format!("{folder}{name}").as_bytes()) {
+            let named = |name: &String| match space.value(format!("{prefix}{name}").as_bytes()) {
                 Some(payload) => item(name.clone(), payload.clone()),
                 None => missing(name),
             };
@@ -55,39 +55,39 @@ impl Core {
                 item(String::from_utf8_lossy(key).into_owned(), record.value.clone())
             };
             let items = if request.names.is_empty() {
-                space.prefix(folder.as_bytes()).map(all).collect()
+                space.prefix(prefix.as_bytes()).map(all).collect()
             } else {
                 request.names.iter().map(named).collect()
             };
             LoadGlobalConfigResponse { items, revision: space.revision() }
         };
-        self.read(look).await
+        self.read(read).await
     }
 
     pub(super) async fn watch_global_config(
         &self,
         request: WatchGlobalConfigRequest,
-        answers: Outbound<WatchGlobalConfigResponse>,
+        responses: Outbound<WatchGlobalConfigResponse>,
     ) -> Result<(), Status> {
-        let folder = folder_of(&request.config_path)?;
-        let end = prefix_end(folder.as_bytes());
+        let prefix = folder_of(&request.config_path)?;
+        let end = prefix_end(prefix.as_bytes());
         let mut seen = match request.revision {
             0 => self.read(|state| state.space().revision()).await?,
             start => start - 1,
         };
         loop {
             let until = self.next_revision(seen).await?;
-            match self.events_of(folder.as_bytes(), &end, seen, until) {
+            match self.events_of(prefix.as_bytes(), &end, seen, until) {
                 Ok(events) if events.is_empty() => {}
                 Ok(events) => {
                     let changes = events.iter().map(|event| changed(event)).collect();
-                    let answer = WatchGlobalConfigResponse { changes, revision: until, header: self.header() };
-                    answers.send(&answer).await?;
+                    let response = WatchGlobalConfigResponse { changes, revision: until, header: self.header() };
+                    responses.send(&response).await?;
                 }
                 Err(Compacted(from)) => {
                     let text = format!("required watch revision is smaller than current compact/min revision {from}");
                     let header = self.error(ErrorType::DataCompacted, text);
-                    answers.send(&WatchGlobalConfigResponse { header, ..Default::default() }).await?;
+                    responses.send(&WatchGlobalConfigResponse { header, ..Default::default() }).await?;
                     return Ok(());
                 }
             }
@@ -96,7 +96,8 @@ impl Core {
     }
 }
 
-/// The folder of a configuration path, with its closing slash.
+/// Returns the key prefix of a configuration path, with a trailing slash.
+//RENAME folder_of prefix_of
 fn folder_of(path: &str) -> Result<String, Status> {
     let path = path.trim_end_matches('/');
     if path.is_empty() || path == ROOT {

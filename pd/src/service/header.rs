@@ -1,10 +1,10 @@
-//! Errors as PD's clients expect them: which go into the header, and as what.
+//! Maps errors to the response header types that PD's clients expect.
 
 use super::Core;
 use crate::state::{BootstrapError, ClusterError, KeyspaceError};
 use proto::pdpb::{ErrorType, ResponseHeader};
 
-/// An error with the type that it has in a header.
+/// An error that is reported in a response header.
 pub(super) trait HeaderError: std::fmt::Display {
     fn kind(&self) -> ErrorType;
 }
@@ -40,15 +40,16 @@ impl HeaderError for KeyspaceError {
 }
 
 impl Core {
-    /// A header that carries `error`.
+    /// Returns a header that carries `error`.
     pub(super) fn header_of(&self, error: &impl HeaderError) -> Option<ResponseHeader> {
         self.error(error.kind(), error)
     }
 
-    /// The header of an outcome, and what it brought.
-    pub(super) fn outcome<T: Default>(&self, outcome: Result<T, impl HeaderError>) -> (Option<ResponseHeader>, T) {
-        match outcome {
-            Ok(answer) => (self.header(), answer),
+    /// Splits a result into a header and a value. The value is the default on error.
+    //RENAME outcome split_result
+    pub(super) fn outcome<T: Default>(&self, result: Result<T, impl HeaderError>) -> (Option<ResponseHeader>, T) {
+        match result {
+            Ok(value) => (self.header(), value),
             Err(error) => (self.header_of(&error), T::default()),
         }
     }

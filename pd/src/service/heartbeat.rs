@@ -1,4 +1,4 @@
-//! The stream on which a store's leaders report their regions, and on which PD asks something of them.
+//! The region heartbeat stream: region leaders report on it, and PD sends them operator steps.
 
 use super::Core;
 use super::pending_lookup::Lost;
@@ -13,12 +13,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A stream without news from us gets an empty message this often.
+/// The interval of empty keepalive responses.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// How long a store may leave its stream unread before a request to it is given up.
+/// How long a send waits for the store to read its stream.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The stores' streams. One per store: bounded by the number of stores.
+/// The heartbeat streams, at most one per store.
 #[derive(Default)]
 pub(crate) struct Streams {
     by_store: RefCell<BTreeMap<u64, Stream>>,
@@ -27,39 +27,49 @@ pub(crate) struct Streams {
 
 struct Stream {
     token: u64,
+    //RENAME answers responses
     answers: Outbound<RegionHeartbeatResponse>,
 }
 
 impl Streams {
-    /// Sends to a store; false if it has no stream, or does not read it.
+    /// Sends a message to a store. Returns false if the store has no stream or does not read it.
     pub(super) async fn send(&self, store: u64, message: &RegionHeartbeatResponse) -> bool {
-        let answers = self.by_store.borrow().get(&store).map(|stream| stream.answers.clone());
-        match answers {
-            Some(answers) => matches!(executor::timeout(SEND_TIMEOUT, answers.send(message)).await, Ok(Ok(()))),
+        let responses = self.by_store.borrow().get(&store).map(|stream| stream.answers.clone());
+        match responses {
+            Some(responses) => matches!(executor::timeout(SEND_TIMEOUT, responses.send(message)).await, Ok(Ok(()))),
             None => false,
         }
     }
 }
 
-/// Binds a stream to the stores whose leaders report on it, as long as it lives.
+/// Registers a stream for the store that reports on it, until dropped.
 struct Binding<'a> {
     streams: &'a Streams,
+    //RENAME lost pending_lookups
     lost: &'a Lost,
-    /// The store has ended the stream itself.
+    //RENAME is_over is_closed_by_store
     is_over: bool,
     token: u64,
     store: Option<u64>,
+    //RENAME answers responses
     answers: Outbound<RegionHeartbeatResponse>,
 }
 
 impl<'a> Binding<'a> {
-    fn new(core: &'a Core, answers: Outbound<RegionHeartbeatResponse>) -> Binding<'a> {
-        let (streams, lost) = (&core.streams, &core.lost);
+    fn new(core: &'a Core, responses: Outbound<RegionHeartbeatResponse>) -> Binding<'a> {
+        let (streams, pending_lookups) = (&core.streams, &core.lost);
         streams.tokens.set(streams.tokens.get() + 1);
-        Binding { streams, lost, is_over: false, token: streams.tokens.get(), store: None, answers }
+        Binding {
+            streams,
+            lost: pending_lookups,
+            is_over: false,
+            token: streams.tokens.get(),
+            store: None,
+            answers: responses,
+        }
     }
 
-    /// The newest stream on which a store reports is the one to answer on.
+    /// Makes this the store's stream. The one on which it reported last is used for sending.
     fn bind(&mut self, store: u64) {
         if self.store != Some(store) {
             self.unbind();
@@ -70,7 +80,7 @@ impl<'a> Binding<'a> {
         self.streams.by_store.borrow_mut().insert(store, stream);
     }
 
-    /// Answers whose newest stream this was.
+    /// Unregisters the stream. Returns its store, unless a newer stream has replaced it.
     fn unbind(&mut self) -> Option<u64> {
         let mut by_store = self.streams.by_store.borrow_mut();
         let store = self.store.take()?;
@@ -90,19 +100,19 @@ impl Drop for Binding<'_> {
 }
 
 impl Core {
-    /// Takes heartbeats until the store ends the stream.
+    /// Handles heartbeats until the store closes the stream.
     pub(super) async fn serve_region_heartbeats(
         &self,
         mut requests: Inbound<RegionHeartbeatRequest>,
-        answers: Outbound<RegionHeartbeatResponse>,
+        responses: Outbound<RegionHeartbeatResponse>,
     ) -> Result<(), Status> {
-        let mut binding = Binding::new(self, answers.clone());
-        let mut bind_again = executor::now();
+        let mut binding = Binding::new(self, responses.clone());
+        let mut rebind_at = executor::now();
         let mut keepalive = executor::now() + KEEPALIVE;
         loop {
             let Ok(request) = executor::timeout(until(keepalive), requests.next()).await else {
                 let alive = RegionHeartbeatResponse { header: self.header(), ..RegionHeartbeatResponse::default() };
-                answers.send(&alive).await?;
+                responses.send(&alive).await?;
                 keepalive = executor::now() + KEEPALIVE;
                 continue;
             };
@@ -113,41 +123,42 @@ impl Core {
             self.check_cluster(request.header.as_ref().map_or(0, |header| header.cluster_id))?;
             if let Some(header) = self.unless_bootstrapped() {
                 let refusal = RegionHeartbeatResponse { header: Some(header), ..RegionHeartbeatResponse::default() };
-                answers.send(&refusal).await?;
+                responses.send(&refusal).await?;
                 return Ok(());
             }
             let store = request.leader.as_ref().map_or(0, |leader| leader.store_id);
             let now = executor::now();
-            if binding.store != Some(store) || now >= bind_again {
+            if binding.store != Some(store) || now >= rebind_at {
                 if self.peek().store(store).is_none() {
                     return Err(Status::unknown(format!("invalid store ID {store}, not found")));
                 }
                 binding.bind(store);
-                bind_again = now + KEEPALIVE;
+                rebind_at = now + KEEPALIVE;
             }
             match self.take_region(&request).await? {
                 Ok(None) => {}
-                Ok(Some(order)) => answers.send(&order).await?,
-                Err(refused) => answers.send(&self.refusal(&request, &refused)).await?,
+                Ok(Some(step)) => responses.send(&step).await?,
+                Err(refused) => responses.send(&self.refusal(&request, &refused)).await?,
             }
         }
     }
 
-    /// Takes one heartbeat into the directory. What is new in it is put in line for the journal; nobody waits for
-    /// that, since the leader reports again after a restart. Returns what the leader is asked for.
+    /// Applies a heartbeat to the directory and returns the operator step to send, if any. Metadata changes are
+    /// proposed without waiting for the commit, because the region's leader reports again after a PD restart.
+    //RENAME take_region handle_region_heartbeat
     async fn take_region(
         &self,
         request: &RegionHeartbeatRequest,
     ) -> Result<Result<Option<RegionHeartbeatResponse>, Refused>, Status> {
         self.line.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
         let now_s = executor::unix_time().seconds();
-        let led = request.region.as_ref().zip(request.leader);
-        let moved = led.and_then(|(region, leader)| {
+        let reported = request.region.as_ref().zip(request.leader);
+        let leader_move = reported.and_then(|(region, leader)| {
             self.resolved.borrow().judge(&self.directory.borrow(), region, leader.store_id)
         });
-        let taken = self.directory.borrow_mut().heartbeat(request, now_s);
-        let taken = match taken {
-            Ok(taken) => taken,
+        let accepted = self.directory.borrow_mut().heartbeat(request, now_s);
+        let accepted = match accepted {
+            Ok(accepted) => accepted,
             Err(refused) => {
                 add(&self.metrics.region_heartbeats_refused_total, 1);
                 return Ok(Err(refused));
@@ -155,24 +166,25 @@ impl Core {
         };
         add(&self.metrics.region_heartbeats_total, 1);
         let id = request.region.as_ref().map_or(0, |region| region.id);
-        self.resolved.borrow_mut().note(id, moved);
-        self.lost.reported(taken.leaves_hole);
-        if taken.changed {
+        self.resolved.borrow_mut().note(id, leader_move);
+        self.lost.reported(accepted.leaves_hole);
+        if accepted.changed {
             let mut state = self.state.borrow_mut();
-            taken.overlapped.iter().for_each(|id| state.drop_region(*id));
+            accepted.overlapped.iter().for_each(|id| state.drop_region(*id));
             if let Some(region) = &request.region {
                 state.put_region(region);
             }
             drop(state);
             self.line.collect();
-            self.regions_gone(&taken.overlapped);
+            self.regions_gone(&accepted.overlapped);
         }
         Ok(Ok(self.order_for(id)))
     }
 
+    //RENAME refusal rejection
     fn refusal(&self, request: &RegionHeartbeatRequest, refused: &Refused) -> RegionHeartbeatResponse {
         let region_id = request.region.as_ref().map_or(0, |region| region.id);
-        tracing::debug!(region = region_id, %refused, "a region's heartbeat is refused");
+        tracing::debug!(region = region_id, %refused, "rejected a region heartbeat");
         RegionHeartbeatResponse {
             header: self.error(ErrorType::Unknown, refused),
             region_id,
@@ -182,7 +194,8 @@ impl Core {
         }
     }
 
-    /// Takes buckets until the store ends the stream.
+    /// Handles bucket reports until the store closes the stream.
+    //RENAME take_buckets serve_bucket_reports
     pub(super) async fn take_buckets(
         &self,
         mut requests: Inbound<ReportBucketsRequest>,

@@ -1,4 +1,4 @@
-//! `keyspacepb.Keyspace`.
+//! The `keyspacepb.Keyspace` service.
 
 use super::Core;
 use crate::state::KeyspaceError;
@@ -26,13 +26,13 @@ impl Keyspace for KeyspaceHandler {
         &self,
         cx: CallContext,
         request: WatchKeyspacesRequest,
-        answers: Outbound<WatchKeyspacesResponse>,
+        responses: Outbound<WatchKeyspacesResponse>,
     ) -> Result<(), Status> {
         self.0.enter(&cx, request.header.as_ref())?;
         let (mut keyspaces, mut seen) = self.0.read(|state| (state.keyspaces(0, 0), state.space().revision())).await?;
         loop {
             if !keyspaces.is_empty() {
-                answers.send(&WatchKeyspacesResponse { header: self.0.header(), keyspaces }).await?;
+                responses.send(&WatchKeyspacesResponse { header: self.0.header(), keyspaces }).await?;
             }
             let until = self.0.next_revision(seen).await?;
             let prefix = self.0.peek().keys().keyspaces();

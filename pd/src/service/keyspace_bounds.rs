@@ -1,6 +1,6 @@
 //! Keeps the regions of an API V2 cluster split at the bounds of every keyspace.
 //!
-//! Stores do not register their API version. An API V2 node asks for the bounds of the default keyspace when it starts,
+//! Stores do not register their API version. An API V2 node requests the bounds of the default keyspace when it starts,
 //! and a cluster that has those bounds gets the bounds of all other keyspaces. The regions are the only state, so a
 //! new PD leader continues where the last one stopped.
 
@@ -9,15 +9,15 @@ use bytes::Bytes;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Pause between two searches for missing bounds.
+/// The interval between checks for missing bounds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Most keys in one split.
+/// The maximum number of keys per split request.
 const BATCH_KEYS: usize = 64;
-/// Rounds of asking for one batch, of one second each.
+/// Attempts per batch, of one second each.
 const ROUNDS: u64 = 3;
 
 impl Core {
-    /// Repeats the splits that failed or were interrupted, as long as this member leads.
+    /// Retries failed or interrupted splits until the term ends.
     pub(crate) async fn keep_keyspace_bounds(self: Rc<Self>) {
         loop {
             executor::sleep(CHECK_INTERVAL).await;

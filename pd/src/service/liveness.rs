@@ -1,8 +1,8 @@
-//! Whether stores are alive: Up, then Disconnected, then Down.
+//! Store liveness: Up, then Disconnected, then Down.
 //!
-//! Heartbeats are kept in memory. Only when a store becomes Disconnected is the time of its last heartbeat saved, in
-//! `metapb.Store.last_heartbeat`; its next heartbeat clears that. So a new leader goes on counting the silence of such a
-//! store, and counts that of all others from the start of its term, however long nobody led.
+//! Heartbeats are kept in memory. The time of the last one is persisted, in `metapb.Store.last_heartbeat`, only when a
+//! store becomes Disconnected; its next heartbeat clears the field. A new leader continues to count the silence of such
+//! a store. For all others it counts from the start of its term, however long there was no leader.
 
 use super::Core;
 use crate::schedule::DISCONNECTED_AFTER;
@@ -24,7 +24,7 @@ pub(crate) enum StoreStatus {
 impl StoreStatus {
     pub(crate) const ALL: [StoreStatus; 5] = [Self::Up, Self::Disconnected, Self::Down, Self::Offline, Self::Tombstone];
 
-    /// PD's `state_name`.
+    /// Returns PD's `state_name`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             StoreStatus::Up => "Up",
@@ -36,7 +36,7 @@ impl StoreStatus {
     }
 }
 
-/// How long a store has been silent at `now` by its description; zero unless it is saved as Disconnected.
+/// Returns the store's silence at `now` according to its metadata; zero unless it was persisted as Disconnected.
 pub(super) fn saved_silence(store: &metapb::Store, now: UnixTime) -> Duration {
     match u64::try_from(store.last_heartbeat) {
         Ok(last) if last > 0 => Duration::from_nanos(now.0.saturating_sub(last)).max(DISCONNECTED_AFTER),
@@ -56,7 +56,7 @@ impl Core {
         }
     }
 
-    /// Saves the last heartbeat of the stores that have become Disconnected.
+    /// Persists the last heartbeat time of the stores that have become Disconnected.
     pub(super) async fn save_disconnected_stores(&self) -> Result<(), Status> {
         let stores = self.peek().stores();
         for store in stores.iter().filter(|store| store.state() != StoreState::Tombstone && store.last_heartbeat <= 0) {

@@ -1,4 +1,4 @@
-//! `meta_storagepb.MetaStorage`: etcd's keys in PD's clothes.
+//! The `meta_storagepb.MetaStorage` service: PD's wrapper around the etcd key space.
 
 use super::Core;
 use super::watch::Compacted;
@@ -12,9 +12,10 @@ use std::rc::Rc;
 pub(super) struct MetaStorageHandler(pub(super) Rc<Core>);
 
 impl MetaStorageHandler {
+    //RENAME enter check_request
     fn enter(&self, cx: &CallContext, header: Option<&RequestHeader>) -> Result<(), Status> {
         self.0.enter_any(cx)?;
-        // PD's own client leaves the id out before it has learned it.
+        // PD's own client omits the cluster id until it has learned it.
         match header.map_or(0, |header| header.cluster_id) {
             0 => Ok(()),
             id => self.0.check_cluster(id),
@@ -86,7 +87,7 @@ impl MetaStorage for MetaStorageHandler {
         &self,
         cx: CallContext,
         request: WatchRequest,
-        answers: Outbound<WatchResponse>,
+        responses: Outbound<WatchResponse>,
     ) -> Result<(), Status> {
         self.enter(&cx, request.header.as_ref())?;
         let mut seen = match request.start_revision {
@@ -100,14 +101,14 @@ impl MetaStorage for MetaStorageHandler {
                 Ok(events) => {
                     let events = events.iter().map(|event| to_event(event, request.prev_kv)).collect();
                     let header = self.header(until);
-                    answers.send(&WatchResponse { header, compact_revision: 0, events }).await?;
+                    responses.send(&WatchResponse { header, compact_revision: 0, events }).await?;
                 }
                 Err(Compacted(compact_revision)) => {
                     let text = format!(
                         "required watch revision is smaller than current compact/min revision {compact_revision}"
                     );
                     let header = self.error(ErrorType::DataCompacted, text);
-                    answers.send(&WatchResponse { header, compact_revision, events: Vec::new() }).await?;
+                    responses.send(&WatchResponse { header, compact_revision, events: Vec::new() }).await?;
                     return Err(Status::out_of_range("etcdserver: mvcc: required revision has been compacted"));
                 }
             }
@@ -116,13 +117,13 @@ impl MetaStorage for MetaStorageHandler {
     }
 }
 
-fn to_event(event: &Event, with_before: bool) -> proto::meta_storagepb::Event {
+fn to_event(event: &Event, with_prev_kv: bool) -> proto::meta_storagepb::Event {
     let kind = if event.now.is_some() { event::EventType::Put } else { event::EventType::Delete };
     let kv = match &event.now {
         Some(record) => key_value(&event.key, record),
         None => KeyValue { key: event.key.clone(), mod_revision: event.revision, ..KeyValue::default() },
     };
-    let before = event.before.as_ref().filter(|_| with_before);
+    let before = event.before.as_ref().filter(|_| with_prev_kv);
     proto::meta_storagepb::Event {
         r#type: kind.into(),
         kv: Some(kv),

@@ -1,4 +1,4 @@
-//! The services on PD's port, all over one [`Core`].
+//! The leader's gRPC services, which share one [`Core`].
 
 mod cluster_clock;
 mod core;
@@ -42,7 +42,7 @@ use proto::rpc::{Service, Shape};
 use proto::{etcdserverpb, keyspacepb, meta_storagepb, pdpb};
 use std::rc::Rc;
 
-/// Every service that a leader has, over `core`.
+/// Creates the leader's services.
 pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
     let pd = PdService::new(Rc::new(pd::PdHandler(Rc::clone(core))));
     let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(core)));
@@ -56,8 +56,8 @@ pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
     ]
 }
 
-/// The services that any member has, leader or not, by name, with their methods. etcd's `Cluster` and `Maintenance` are
-/// answered by each member itself.
+/// The names and methods of the services that the dispatcher accepts on every member. etcd's `Cluster` and
+/// `Maintenance` are not listed, because each member serves them directly.
 pub(crate) const SERVICES: &[(&str, &[(&str, Shape)])] = &[
     (pdpb::PD_NAME, pdpb::PD_METHODS),
     (pdpb::PD_NAME, pd_extensions::NEWER_METHODS),

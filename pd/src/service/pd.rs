@@ -1,8 +1,8 @@
-//! `pdpb.PD`: the table of a leader's methods. What they do stands in the modules beside; GetMembers and GetClusterInfo
-//! are answered by every member (`crate::member`).
+//! The leader's method table for `pdpb.PD`. Sibling modules implement the methods. Every member serves GetMembers and
+//! GetClusterInfo (`crate::member`).
 //!
-//! SyncRegions, SyncMaxTS, GetDCLocationInfo and WatchGCSafePointV2 are not served: the first three are between
-//! members, the last one is not served by PD itself either.
+//! SyncRegions, SyncMaxTS and GetDCLocationInfo are not served because only stock PD members call them on each other.
+//! WatchGCSafePointV2 is not served by stock PD either.
 
 use super::Core;
 use crate::state::{STORE_START, StoreStart};
@@ -13,11 +13,11 @@ use std::rc::Rc;
 /// Handles `pdpb.PD`.
 pub(super) struct PdHandler(pub(super) Rc<Core>);
 
-/// Methods that take a request with a header: the checks in front, then the named method of [`Core`].
+/// Defines methods that check the request header and then call the [`Core`] method of the same name.
 macro_rules! methods {
-    ($($method:ident: $request:ident => $answer:ident;)*) => {
+    ($($method:ident: $request:ident => $response:ident;)*) => {
         $(
-            async fn $method(&self, cx: CallContext, request: $request) -> Result<$answer, Status> {
+            async fn $method(&self, cx: CallContext, request: $request) -> Result<$response, Status> {
                 self.0.enter(&cx, request.header.as_ref())?;
                 self.0.$method(request).await
             }
@@ -25,15 +25,15 @@ macro_rules! methods {
     };
 }
 
-/// The same for those that need a cluster: before there is one they answer with an error in the header.
+/// Like `methods!`, but the methods return an error header until the cluster is bootstrapped.
 macro_rules! cluster_methods {
-    ($($method:ident: $request:ident => $answer:ident;)*) => {
+    ($($method:ident: $request:ident => $response:ident;)*) => {
         $(
-            #[allow(clippy::needless_update, reason = "some answers have nothing but the header")]
-            async fn $method(&self, cx: CallContext, request: $request) -> Result<$answer, Status> {
+            #[allow(clippy::needless_update, reason = "some responses have only a header")]
+            async fn $method(&self, cx: CallContext, request: $request) -> Result<$response, Status> {
                 self.0.enter(&cx, request.header.as_ref())?;
                 if let Some(header) = self.0.unless_bootstrapped() {
-                    return Ok($answer { header: Some(header), ..$answer::default() });
+                    return Ok($response { header: Some(header), ..$response::default() });
                 }
                 self.0.$method(request).await
             }
@@ -64,20 +64,20 @@ impl Pd for PdHandler {
         &self,
         cx: CallContext,
         request: Inbound<TsoRequest>,
-        answers: Outbound<TsoResponse>,
+        responses: Outbound<TsoResponse>,
     ) -> Result<(), Status> {
         self.0.enter_any(&cx)?;
-        self.0.serve_tso(request, answers).await
+        self.0.serve_tso(request, responses).await
     }
 
     async fn region_heartbeat(
         &self,
         cx: CallContext,
         request: Inbound<RegionHeartbeatRequest>,
-        answers: Outbound<RegionHeartbeatResponse>,
+        responses: Outbound<RegionHeartbeatResponse>,
     ) -> Result<(), Status> {
         self.0.enter_any(&cx)?;
-        self.0.serve_region_heartbeats(request, answers).await
+        self.0.serve_region_heartbeats(request, responses).await
     }
 
     async fn report_buckets(
@@ -111,10 +111,10 @@ impl Pd for PdHandler {
         &self,
         cx: CallContext,
         request: WatchGlobalConfigRequest,
-        answers: Outbound<WatchGlobalConfigResponse>,
+        responses: Outbound<WatchGlobalConfigResponse>,
     ) -> Result<(), Status> {
         self.0.enter_any(&cx)?;
-        self.0.watch_global_config(request, answers).await
+        self.0.watch_global_config(request, responses).await
     }
 
     methods! {

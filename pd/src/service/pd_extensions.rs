@@ -1,7 +1,7 @@
-//! What clients newer than release 8.5 call on `pdpb.PD`, beside the generated methods: `QueryRegion`, by which client-go may
-//! look up every region, `AllocID` with a count, and garbage collection (`gc_state`).
+//! Additions to `pdpb.PD` that clients newer than release 8.5 use: `QueryRegion`, which client-go may use for all
+//! region lookups, `AllocID` with a count, and the GC state API (`gc_state`).
 //!
-//! The messages stand here because the project's protocol is that of release 8.5.
+//! The messages are defined by hand because the generated protocol is that of release 8.5.
 
 use super::Core;
 use super::gc_state::GC_METHODS;
@@ -13,7 +13,7 @@ use proto::{metapb, pdpb, rpc};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Many regions at once, by key, by the key behind, or by id.
+/// Looks up many regions at once: by id, by key, or as the predecessor of a key's region.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct QueryRegionRequest {
     #[prost(message, optional, tag = "1")]
@@ -42,7 +42,7 @@ struct RegionResponse {
     buckets: Option<metapb::Buckets>,
 }
 
-/// Region ids in the order of the keys (0 = none), and each region once.
+/// The region ids in the order of the keys (0 if none), and each region once.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct QueryRegionResponse {
     #[prost(message, optional, tag = "1")]
@@ -74,19 +74,21 @@ struct AllocIdResponse {
 }
 
 /// The methods that the generated service lacks.
+//RENAME NEWER_METHODS EXTENSION_METHODS
 pub(super) const NEWER_METHODS: &[(&str, Shape)] = &[("QueryRegion", Shape::Bidi)];
 
-/// Most ids that one call takes.
+/// The maximum number of ids per request.
 const ALLOC_COUNT_MAX: u32 = 1 << 20;
 
-/// `pdpb.PD` with the newer methods.
+/// `pdpb.PD` with the additional methods.
+//RENAME PdWithExtras ExtendedPdService
 pub(super) struct PdWithExtras<S> {
     inner: S,
     core: Rc<Core>,
 }
 
 impl<S: Service> PdWithExtras<S> {
-    /// Adds the newer methods to `inner`.
+    /// Adds the methods to `inner`.
     pub(super) fn new(inner: S, core: Rc<Core>) -> Self {
         PdWithExtras { inner, core }
     }
@@ -98,8 +100,8 @@ impl<S: Service> Service for PdWithExtras<S> {
     }
 
     fn shape(&self, method: &str) -> Option<Shape> {
-        let newer = NEWER_METHODS.iter().chain(GC_METHODS).find(|(name, _)| *name == method);
-        newer.map(|(_, shape)| *shape).or_else(|| self.inner.shape(method))
+        let extension = NEWER_METHODS.iter().chain(GC_METHODS).find(|(name, _)| *name == method);
+        extension.map(|(_, shape)| *shape).or_else(|| self.inner.shape(method))
     }
 
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
@@ -135,7 +137,7 @@ impl Core {
     async fn alloc_ids(&self, cx: &CallContext, request: AllocIdRequest) -> Result<AllocIdResponse, Status> {
         self.enter(cx, request.header.as_ref())?;
         if request.count > ALLOC_COUNT_MAX {
-            let text = format!("at most {ALLOC_COUNT_MAX} ids at once, not {}", request.count);
+            let text = format!("cannot allocate {} ids at once; the limit is {ALLOC_COUNT_MAX}", request.count);
             return Ok(AllocIdResponse { header: self.error(pdpb::ErrorType::Unknown, text), id: 0, count: 0 });
         }
         let id = self.write(|state| state.alloc_id(request.count)).await?;
@@ -147,26 +149,26 @@ impl Core {
     async fn serve_queries(
         &self,
         mut requests: Inbound<QueryRegionRequest>,
-        answers: Outbound<QueryRegionResponse>,
+        responses: Outbound<QueryRegionResponse>,
     ) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
             self.check_cluster(request.header.as_ref().map_or(0, |header| header.cluster_id))?;
-            let answer = match self.unless_bootstrapped() {
+            let response = match self.unless_bootstrapped() {
                 Some(header) => QueryRegionResponse { header: Some(header), ..QueryRegionResponse::default() },
                 None => self.query(&request),
             };
-            answers.send(&answer).await?;
+            responses.send(&response).await?;
         }
         Ok(())
     }
 
     fn query(&self, request: &QueryRegionRequest) -> QueryRegionResponse {
         let directory = self.directory.borrow();
-        let mut answer = QueryRegionResponse { header: self.header(), ..QueryRegionResponse::default() };
-        let mut note = |region: Option<&Rc<Region>>| {
+        let mut response = QueryRegionResponse { header: self.header(), ..QueryRegionResponse::default() };
+        let mut add = |region: Option<&Rc<Region>>| {
             let Some(region) = region else { return 0 };
             let id = region.meta.id;
-            answer.regions_by_id.entry(id).or_insert_with(|| RegionResponse {
+            response.regions_by_id.entry(id).or_insert_with(|| RegionResponse {
                 region: Some(region.meta.clone()),
                 leader: region.leader,
                 down_peers: region.down_peers.clone(),
@@ -175,11 +177,11 @@ impl Core {
             });
             id
         };
-        let key_id_map = request.keys.iter().map(|key| note(directory.by_key(key))).collect();
-        let prev_key_id_map = request.prev_keys.iter().map(|key| note(directory.before_key(key))).collect();
+        let key_id_map = request.keys.iter().map(|key| add(directory.by_key(key))).collect();
+        let prev_key_id_map = request.prev_keys.iter().map(|key| add(directory.before_key(key))).collect();
         request.ids.iter().for_each(|id| {
-            note(directory.by_id(*id));
+            add(directory.by_id(*id));
         });
-        QueryRegionResponse { key_id_map, prev_key_id_map, ..answer }
+        QueryRegionResponse { key_id_map, prev_key_id_map, ..response }
     }
 }

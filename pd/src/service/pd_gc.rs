@@ -1,4 +1,4 @@
-//! Safe points of garbage collection, in the calls of release 8.5.
+//! The GC safe point methods of release 8.5.
 
 use super::Core;
 use crate::state::{GcError, GcScope, State};
@@ -37,8 +37,8 @@ impl Core {
         &self,
         request: GetGcSafePointV2Request,
     ) -> Result<GetGcSafePointV2Response, Status> {
-        let look = |state: &State| Ok(state.gc_safe_point(state.gc_scope(Some(request.keyspace_id))?));
-        let safe_point = self.read(look).await?.map_err(|error: GcError| Status::unknown(error.to_string()))?;
+        let read = |state: &State| Ok(state.gc_safe_point(state.gc_scope(Some(request.keyspace_id))?));
+        let safe_point = self.read(read).await?.map_err(|error: GcError| Status::unknown(error.to_string()))?;
         Ok(GetGcSafePointV2Response { header: self.header(), safe_point })
     }
 
@@ -69,16 +69,17 @@ impl Core {
         &self,
         _: GetAllGcSafePointV2Request,
     ) -> Result<GetAllGcSafePointV2Response, Status> {
-        let look = |state: &State| {
+        let read = |state: &State| {
             let own = state.gc_scopes().filter_map(|scope| {
                 Some(GcSafePointV2 { keyspace_id: scope.keyspace()?, gc_safe_point: state.gc_safe_point(scope) })
             });
             (own.collect(), state.space().revision())
         };
-        let (gc_safe_points, revision) = self.read(look).await?;
+        let (gc_safe_points, revision) = self.read(read).await?;
         Ok(GetAllGcSafePointV2Response { header: self.header(), gc_safe_points, revision })
     }
 
+    //RENAME advance update_safe_point
     async fn advance(&self, keyspace: Option<u32>, target: u64) -> Result<u64, Status> {
         let now = self.now();
         let command = |state: &mut State| {
@@ -88,6 +89,7 @@ impl Core {
         self.write(command).await?.map_err(|error| Status::unknown(error.to_string()))
     }
 
+    //RENAME hold_back update_service_safe_point
     async fn hold_back(
         &self,
         keyspace: Option<u32>,
@@ -101,7 +103,7 @@ impl Core {
             let scope = state.gc_scope(keyspace)?;
             state.update_service_safe_point(scope, &service, ttl, safe_point, now)
         };
-        let held = self.write(command).await?.map_err(|error: GcError| Status::unknown(error.to_string()))?;
-        Ok((held.service_id, held.ttl, held.min_safe_point))
+        let updated = self.write(command).await?.map_err(|error: GcError| Status::unknown(error.to_string()))?;
+        Ok((updated.service_id, updated.ttl, updated.min_safe_point))
     }
 }

@@ -1,4 +1,4 @@
-//! Looking regions up, and ids for their splits.
+//! Region lookups, split id allocation and split reports.
 
 use super::Core;
 use crate::directory::{RangesError, Region, ScanRange};
@@ -7,8 +7,25 @@ use proto::pdpb::*;
 use proto::rpc::Status;
 use std::rc::Rc;
 
-/// Most regions that one split may make: what keys of 8 KiB in one raft entry allow, and far more than any store asks.
+/// The maximum number of regions per split: as many 8 KiB keys as fit in one Raft entry, far more than stores request.
 const SPLIT_COUNT_MAX: u32 = 1024;
+
+/// The reason a split is denied ids.
+#[derive(Debug, thiserror::Error)]
+enum SplitError {
+    #[error("missing region for split")]
+    MissingRegion,
+    #[error("cannot split into {0} regions at once, at most {SPLIT_COUNT_MAX}")]
+    TooMany(u32),
+    #[error("region not found, request region: {0}")]
+    RegionNotFound(u64),
+    #[error(
+        "invalid region epoch, request: version {} conf_ver {}, current: version {version} conf_ver {conf_ver}",
+        .request.version,
+        .request.conf_ver
+    )]
+    StaleEpoch { request: metapb::RegionEpoch, version: u64, conf_ver: u64 },
+}
 
 impl Core {
     pub(super) async fn get_region(&self, request: GetRegionRequest) -> Result<GetRegionResponse, Status> {
@@ -31,12 +48,14 @@ impl Core {
         Ok(self.region_answer(region, request.need_buckets))
     }
 
-    /// Returns when a region covers `key`, or when none is about to.
+    /// Waits until a region covers `key`, unless no report that could fill the hole is expected.
+    //RENAME hole_filled wait_until_covered
     async fn hole_filled(&self, key: &[u8]) {
-        let begun = executor::now();
-        while self.directory.borrow().by_key(key).is_none() && self.lost.news_of_hole(begun).await {}
+        let started = executor::now();
+        while self.directory.borrow().by_key(key).is_none() && self.lost.news_of_hole(started).await {}
     }
 
+    //RENAME region_answer region_response
     fn region_answer(&self, region: Option<Rc<Region>>, need_buckets: bool) -> GetRegionResponse {
         let header = self.header();
         let Some(region) = region else {
@@ -52,7 +71,7 @@ impl Core {
         }
     }
 
-    /// A region's buckets, if they are asked for and known.
+    /// Returns a region's buckets if they are requested and known.
     pub(super) fn buckets_of(&self, region: &Region, wanted: bool) -> Option<metapb::Buckets> {
         if !wanted {
             return None;
@@ -64,14 +83,14 @@ impl Core {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         self.hole_filled(&request.start_key).await;
         self.check_serving()?;
-        let mut answer = ScanRegionsResponse { header: self.header(), ..ScanRegionsResponse::default() };
+        let mut response = ScanRegionsResponse { header: self.header(), ..ScanRegionsResponse::default() };
         let directory = self.directory.borrow();
         for region in directory.scan(&request.start_key, &request.end_key).take(limit) {
-            answer.region_metas.push(region.meta.clone());
-            answer.leaders.push(region.leader.unwrap_or_default());
-            answer.regions.push(region.to_list_entry(None));
+            response.region_metas.push(region.meta.clone());
+            response.leaders.push(region.leader.unwrap_or_default());
+            response.regions.push(region.to_list_entry(None));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) async fn batch_scan_regions(
@@ -81,10 +100,10 @@ impl Core {
         let range = |range: KeyRange| ScanRange { start: range.start_key, end: range.end_key };
         let ranges: Vec<_> = request.ranges.into_iter().map(range).collect();
         let limit = usize::try_from(request.limit).unwrap_or(0);
-        let begun = executor::now();
+        let started = executor::now();
         let found = loop {
             let found = self.directory.borrow().scan_ranges(&ranges, limit, request.contain_all_key_range);
-            if found != Err(RangesError::Hole) || !self.lost.news_of_hole(begun).await {
+            if found != Err(RangesError::Hole) || !self.lost.news_of_hole(started).await {
                 break found;
             }
         };
@@ -107,11 +126,11 @@ impl Core {
     pub(super) async fn ask_split(&self, request: AskSplitRequest) -> Result<AskSplitResponse, Status> {
         match self.split_ids(request.region.as_ref(), 1).await? {
             Ok(mut ids) => {
-                let SplitId { new_region_id, new_peer_ids } = ids.pop().expect("one split was asked for");
+                let SplitId { new_region_id, new_peer_ids } = ids.pop().expect("one split was requested");
                 Ok(AskSplitResponse { header: self.header(), new_region_id, new_peer_ids })
             }
-            Err(text) => {
-                let header = self.error(ErrorType::Unknown, text);
+            Err(error) => {
+                let header = self.error(ErrorType::Unknown, error);
                 Ok(AskSplitResponse { header, ..AskSplitResponse::default() })
             }
         }
@@ -120,24 +139,24 @@ impl Core {
     pub(super) async fn ask_batch_split(&self, request: AskBatchSplitRequest) -> Result<AskBatchSplitResponse, Status> {
         Ok(match self.split_ids(request.region.as_ref(), request.split_count).await? {
             Ok(ids) => AskBatchSplitResponse { header: self.header(), ids },
-            Err(text) => AskBatchSplitResponse { header: self.error(ErrorType::Unknown, text), ids: Vec::new() },
+            Err(error) => AskBatchSplitResponse { header: self.error(ErrorType::Unknown, error), ids: Vec::new() },
         })
     }
 
-    /// Ids for the regions and peers of a split, unless PD knows better what the region looks like.
+    /// Allocates region and peer ids for a split, unless PD knows a newer epoch of the region.
     async fn split_ids(
         &self,
         region: Option<&metapb::Region>,
         count: u32,
-    ) -> Result<Result<Vec<SplitId>, String>, Status> {
+    ) -> Result<Result<Vec<SplitId>, SplitError>, Status> {
         let Some(region) = region else {
-            return Ok(Err("missing region for split".into()));
+            return Ok(Err(SplitError::MissingRegion));
         };
         if count > SPLIT_COUNT_MAX {
-            return Ok(Err(format!("cannot split into {count} regions at once, at most {SPLIT_COUNT_MAX}")));
+            return Ok(Err(SplitError::TooMany(count)));
         }
-        if let Err(text) = self.check_split(region) {
-            return Ok(Err(text));
+        if let Err(error) = self.check_split(region) {
+            return Ok(Err(error));
         }
         let peers = u32::try_from(region.peers.len()).unwrap_or(u32::MAX);
         let split = self.write(|state| {
@@ -151,25 +170,21 @@ impl Core {
         let split: Vec<SplitId> = split.await?;
         let last = split.iter().flat_map(|one| &one.new_peer_ids).max();
         self.ids_given_out(last.copied().unwrap_or_default());
-        // The report of what became of it may be lost, and is not repeated.
+        // Record the split at once: its report may be lost and is not retried.
         self.regions_split(split.iter().map(|one| one.new_region_id).chain([region.id]));
         Ok(Ok(split))
     }
 
-    fn check_split(&self, region: &metapb::Region) -> Result<(), String> {
+    fn check_split(&self, region: &metapb::Region) -> Result<(), SplitError> {
         let directory = self.directory.borrow();
-        let known = directory
-            .by_key(&region.start_key)
-            .ok_or_else(|| format!("region not found, request region: {}", region.id))?;
+        let known = directory.by_key(&region.start_key).ok_or(SplitError::RegionNotFound(region.id))?;
         let epoch = region.region_epoch.unwrap_or_default();
         if epoch.version < known.version() || epoch.conf_ver < known.conf_ver() {
-            return Err(format!(
-                "invalid region epoch, request: version {} conf_ver {}, current: version {} conf_ver {}",
-                epoch.version,
-                epoch.conf_ver,
-                known.version(),
-                known.conf_ver()
-            ));
+            return Err(SplitError::StaleEpoch {
+                request: epoch,
+                version: known.version(),
+                conf_ver: known.conf_ver(),
+            });
         }
         Ok(())
     }
@@ -190,49 +205,51 @@ impl Core {
         Ok(ReportBatchSplitResponse { header })
     }
 
-    /// Takes what a split has made into the directory, all regions in one step: heartbeats would come one by one, and
-    /// between the first and the last of them a client would find no region for some keys. The children are led from
-    /// where the parent was. What is older than the directory is left out; its leader's next heartbeat tells.
+    /// Adds the regions of a split to the directory atomically. With separate heartbeats, clients would find no region
+    /// for some keys in between. The children's leaders are assumed to be on the store of the parent's leader. A region
+    /// older than the directory's is skipped; its next heartbeat updates it.
+    //RENAME take_split_regions apply_split_regions
     async fn take_split_regions(&self, regions: &[metapb::Region]) -> Result<(), Status> {
         self.line.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
         let now_s = executor::unix_time().seconds();
         let mut directory = self.directory.borrow_mut();
         let parent = regions.iter().find_map(|region| directory.by_id(region.id));
         let store = parent.and_then(|parent| parent.leader.as_ref().map(|leader| leader.store_id));
-        let moved = parent.and_then(|parent| self.resolved.borrow().moved(parent.meta.id));
-        let mut gone = Vec::new();
+        let leader_move = parent.and_then(|parent| self.resolved.borrow().moved(parent.meta.id));
+        let mut overlapped = Vec::new();
         let mut state = self.state.borrow_mut();
         for region in regions {
             let leader = region.peers.iter().find(|peer| Some(peer.store_id) == store).cloned();
             let report = RegionHeartbeatRequest { region: Some(region.clone()), leader, ..Default::default() };
-            if let Ok(taken) = directory.heartbeat(&report, now_s)
-                && taken.changed
+            if let Ok(accepted) = directory.heartbeat(&report, now_s)
+                && accepted.changed
             {
-                taken.overlapped.iter().for_each(|id| state.drop_region(*id));
+                accepted.overlapped.iter().for_each(|id| state.drop_region(*id));
                 state.put_region(region);
-                self.resolved.borrow_mut().note(region.id, moved);
-                gone.extend(taken.overlapped);
+                self.resolved.borrow_mut().note(region.id, leader_move);
+                overlapped.extend(accepted.overlapped);
             }
         }
         drop((state, directory));
         self.lost.reported(false);
-        self.regions_gone(&gone);
+        self.regions_gone(&overlapped);
         self.regions_split(regions.iter().map(|region| region.id));
         self.line.collect();
         Ok(())
     }
 
-    /// Checks what a split has made.
+    /// Validates a split report and returns the response header.
+    //RENAME take_split check_split_report
     fn take_split(&self, regions: &[metapb::Region]) -> Option<ResponseHeader> {
-        let joined = |pair: &[metapb::Region]| pair[0].end_key == pair[1].start_key && !pair[0].end_key.is_empty();
+        let adjacent = |pair: &[metapb::Region]| pair[0].end_key == pair[1].start_key && !pair[0].end_key.is_empty();
         if regions.len() < 2 {
             return self.error(ErrorType::Unknown, "invalid split region: fewer than two regions");
         }
-        if !regions.windows(2).all(joined) {
-            return self.error(ErrorType::Unknown, "invalid split region: the regions do not join");
+        if !regions.windows(2).all(adjacent) {
+            return self.error(ErrorType::Unknown, "invalid split region: the regions are not adjacent");
         }
         let ids: Vec<_> = regions.iter().map(|region| region.id).collect();
-        tracing::info!(regions = ?ids, "a region has split");
+        tracing::info!(regions = ?ids, "region split");
         self.header()
     }
 }

@@ -1,4 +1,4 @@
-//! Bootstrap, ids, stores and their heartbeats.
+//! Cluster bootstrap, id allocation, store registration and store heartbeats.
 
 use super::{Core, tso};
 use crate::metrics::add;
@@ -18,8 +18,8 @@ impl Core {
         if outcome.is_ok()
             && let Some(region) = &request.region
         {
-            let taken = self.directory.borrow_mut().report(region);
-            taken.map_err(|refused| Status::unknown(refused.to_string()))?;
+            let accepted = self.directory.borrow_mut().report(region);
+            accepted.map_err(|refused| Status::unknown(refused.to_string()))?;
             tracing::info!(region = region.id, "the cluster is bootstrapped");
         }
         let (header, ()) = self.outcome(outcome);
@@ -37,7 +37,7 @@ impl Core {
         Ok(AllocIdResponse { header: self.header(), id })
     }
 
-    /// Gives out no id up to `to` any more: the data of a backup have them.
+    /// Skips all ids up to `to`, because the data of a restored backup uses them.
     pub(crate) async fn skip_ids(&self, to: u64) -> Result<(), Status> {
         self.write(|state| state.skip_ids(to)).await?;
         self.ids_given_out(to);
@@ -69,7 +69,9 @@ impl Core {
                 self.vitals.borrow_mut().heard(store.id, executor::now());
                 tracing::info!(store = store.id, address = store.address, version = store.version, ?start, "put store");
             }
-            Err(error) => tracing::warn!(store = store.id, address = store.address, %error, "store refused"),
+            Err(error) => {
+                tracing::warn!(store = store.id, address = store.address, %error, "rejected a store registration")
+            }
         }
         let (header, ()) = self.outcome(outcome);
         Ok(PutStoreResponse { header, replication_status: None })
@@ -84,7 +86,7 @@ impl Core {
         Ok(GetAllStoresResponse { header: self.header(), stores })
     }
 
-    /// The description with the time of the last heartbeat, which is saved only for a disconnected store.
+    /// Fills in the time of the last heartbeat, which is persisted only for a disconnected store.
     pub(crate) fn with_heartbeat(&self, mut store: metapb::Store) -> metapb::Store {
         let heartbeat = self.vitals.borrow().of(store.id).heartbeat_ns;
         if heartbeat > 0 {
@@ -93,7 +95,7 @@ impl Core {
         store
     }
 
-    /// Drops what stores that have left reported, and what was set for them.
+    /// Drops the reports and the per-store settings of removed stores.
     pub(crate) async fn forget_stores(&self, stores: &[u64]) -> Result<(), Status> {
         if stores.is_empty() {
             return Ok(());
@@ -117,11 +119,11 @@ impl Core {
             return Err(Status::unknown("invalid store heartbeat command, but no store stats"));
         };
         let store = stats.store_id;
-        let leaving = self.peek().store(store).is_some_and(|store| store.state() == StoreState::Offline);
-        if leaving && stats.region_count == 0 && !self.directory.borrow().has_peer_on(store) {
+        let is_offline = self.peek().store(store).is_some_and(|store| store.state() == StoreState::Offline);
+        if is_offline && stats.region_count == 0 && !self.directory.borrow().has_peer_on(store) {
             self.write(|state| state.bury_store(store)).await?;
         }
-        // Before the wait for the journal: a store is not silent because PD's disk is slow.
+        // Record the heartbeat before waiting for the journal: a slow PD disk must not count as store silence.
         if self.peek().store(store).is_some_and(|store| store.state() != StoreState::Tombstone) {
             self.vitals.borrow_mut().heartbeat(stats, executor::unix_time().0, executor::now());
         }

@@ -1,13 +1,13 @@
-//! What was just lost sight of, and those who ask for it: regions that a store led whose stream has broken, as that of a node
-//! that was killed does at once, those of which nobody has told a placement driver that has just begun to lead, and keys that
-//! no region covers.
+//! Delays region lookups whose result is about to change. This applies when the heartbeat stream of the leader's store
+//! has just broken (at once when a node is killed), when a new PD leader has no heartbeat of the region yet, and when
+//! no region covers the key.
 //!
-//! The others of the region elect within a second. A client that is told of the dead leader meanwhile tries it in vain and
-//! comes back with longer and longer pauses, so that it hears of the new leader up to half a second late. Here it waits
-//! for the new leader's report instead, for no longer than an election takes. The answer is then what it would have been.
+//! The remaining peers elect a leader within a second. A client that is given the dead leader retries with growing
+//! backoff and learns of the new one up to half a second late. The lookup waits for the new leader's heartbeat instead,
+//! for about one election at most. After that it returns the directory's current entry.
 //!
-//! Of the regions that a split has made, one whose leader has moved at once may report before the split itself is reported.
-//! Until then nobody is known for the keys of the others. Some clients give up where there is no region: they wait as well.
+//! After a split, a child whose leader has moved may send a heartbeat before the split is reported, which leaves the
+//! other children's keys uncovered. Some clients give up if a key has no region, so these lookups wait too.
 
 use base::Instant;
 use executor::Notify;
@@ -20,38 +20,44 @@ use std::time::Duration;
 use super::Core;
 use crate::directory::{Directory, Region};
 
-/// How long after the break of a stream, or after a hole came to be, lookups wait: longer than an election takes, shorter than
-/// clients do. A store that lives, and that only we do not hear, costs those who look its regions up that much once.
+/// How long lookups wait after a stream breaks or a hole appears: longer than an election, shorter than client
+/// timeouts. A live store that is cut off only from PD delays lookups of its regions by this much, once.
+//RENAME WAIT LOOKUP_WAIT
 const WAIT: Duration = Duration::from_millis(1500);
 
-/// See the module. Bounded by the number of stores.
+/// The events that make lookups wait. Its size is bounded by the number of stores.
+//RENAME Lost PendingLookups
 pub(crate) struct Lost {
-    /// When the term began, with nobody known to lead any region.
+    /// The start of the term, when no region leader is known.
+    //RENAME begun term_start
     begun: Instant,
+    //RENAME since broken_at
     since: RefCell<BTreeMap<u64, Instant>>,
-    /// When a report last left keys without a region.
+    /// When a heartbeat last left keys without a region.
+    //RENAME hole hole_at
     hole: Cell<Option<Instant>>,
-    /// A region was reported.
+    //RENAME news region_reported
     news: Notify,
 }
 
 impl Lost {
-    /// Nobody has reported yet.
     pub(super) fn new() -> Lost {
         Lost { begun: executor::now(), since: RefCell::default(), hole: Cell::default(), news: Notify::new() }
     }
 
-    /// The stream of `store` broke.
+    /// Records that the stream of `store` broke.
+    //RENAME note stream_broken
     pub(super) fn note(&self, store: u64) {
         self.since.borrow_mut().insert(store, executor::now());
     }
 
-    /// `store` has a stream again.
+    /// Records that `store` has a stream again.
+    //RENAME found stream_restored
     pub(super) fn found(&self, store: u64) {
         self.since.borrow_mut().remove(&store);
     }
 
-    /// A region was reported: those who wait look again.
+    /// Wakes the waiting lookups after a region was reported.
     pub(super) fn reported(&self, leaves_hole: bool) {
         if leaves_hole {
             self.hole.set(Some(executor::now()));
@@ -59,45 +65,48 @@ impl Lost {
         self.news.notify();
     }
 
-    /// Waits for the next report if there may be one that fills a hole; false if there is nothing to wait for, or the lookup has
-    /// waited since `begun` and long enough.
-    pub(super) async fn news_of_hole(&self, begun: Instant) -> bool {
+    /// Waits for the next report if it may fill a hole. Returns false if there is no recent hole, or the lookup that
+    /// began at `started` has waited long enough.
+    //RENAME news_of_hole wait_for_hole_report
+    pub(super) async fn news_of_hole(&self, started: Instant) -> bool {
         let Some(since) = self.hole.get() else { return false };
-        let passed = executor::now().since(since.min(begun));
-        if passed >= WAIT {
+        let elapsed = executor::now().since(since.min(started));
+        if elapsed >= WAIT {
             return false;
         }
-        // Over or not, it is looked at again.
-        let _ = executor::timeout(WAIT - passed, self.news.notified()).await;
+        // The caller checks again, even after a timeout.
+        let _ = executor::timeout(WAIT - elapsed, self.news.notified()).await;
         true
     }
 
-    /// For how long it makes sense to wait for another leader than this one, or for any.
+    /// Returns how long to wait for a replacement of `leader`, or for any leader if it is `None`.
+    //RENAME wait_for remaining_wait
     fn wait_for(&self, leader: Option<&metapb::Peer>) -> Option<Duration> {
         let Some(leader) = leader else {
-            let left = WAIT.saturating_sub(executor::now().since(self.begun));
-            return Some(left).filter(|left| !left.is_zero());
+            let remaining = WAIT.saturating_sub(executor::now().since(self.begun));
+            return Some(remaining).filter(|remaining| !remaining.is_zero());
         };
         let mut since = self.since.borrow_mut();
         let store = leader.store_id;
-        let passed = executor::now().since(*since.get(&store)?);
-        if passed >= WAIT {
+        let elapsed = executor::now().since(*since.get(&store)?);
+        if elapsed >= WAIT {
             since.remove(&store);
             return None;
         }
-        Some(WAIT - passed)
+        Some(WAIT - elapsed)
     }
 }
 
 impl Core {
-    /// Looks a region up; while its leader's store has just been lost, or the term has just begun, waits for a leader's report.
+    /// Looks up a region. Waits for a heartbeat if the stream of its leader's store has just broken or the term is new.
+    //RENAME led_region lookup_with_leader
     pub(super) async fn led_region(&self, find: impl Fn(&Directory) -> Option<Rc<Region>>) -> Option<Rc<Region>> {
         loop {
             let region = find(&self.directory.borrow());
             let Some(found) = &region else { return region };
-            let Some(left) = self.lost.wait_for(found.leader.as_ref()) else { return region };
-            // Over or not, it is looked at again.
-            let _ = executor::timeout(left, self.lost.news.notified()).await;
+            let Some(remaining) = self.lost.wait_for(found.leader.as_ref()) else { return region };
+            // Check again, even after a timeout.
+            let _ = executor::timeout(remaining, self.lost.news.notified()).await;
         }
     }
 }

@@ -1,10 +1,10 @@
-//! What a leader has changed and the group has not committed yet.
+//! The leader's uncommitted changes.
 //!
-//! Commands change the leader's state in memory at once; their changes stand in line here, go to the group as proposals,
-//! as many in one as have come while the last write was under way, and leave the line when they are committed. Nobody is
-//! answered before what they did, or saw, is.
+//! Commands change the leader's in-memory state at once and queue their changes. The changes queued during one journal
+//! write are proposed as one batch, and leave the queue when committed. A response is sent only after the changes that
+//! its request made or saw are committed.
 //!
-//! A line belongs to one term of one leader, as its state does: when the term ends, all who wait are told so.
+//! The queue belongs to one term. When the term ends, all waiters get an error.
 
 use crate::signal::Signal;
 use crate::state::State;
@@ -15,49 +15,53 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Most bytes of one proposal, unless a single command has more.
+/// The maximum size of a proposal, unless a single command is larger.
 const PROPOSAL_BYTES: usize = 512 << 10;
-/// With more than this in line, new commands wait.
+/// New commands wait while the queue is larger than this.
+//RENAME LINE_BYTES_MAX QUEUE_BYTES_MAX
 const LINE_BYTES_MAX: usize = 8 << 20;
-/// How long a command waits for room in the line before it is refused.
+/// How long a command waits for space in the queue before it is rejected.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The term is over: nothing of this line can be committed any more, or nobody knows whether it was.
+/// The term has ended. The queued changes may or may not be committed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Closed(pub(crate) String);
 
-/// The line is full and did not move in time.
+/// The queue stayed full until the timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the placement driver's journal is too slow: {0} bytes wait for it")]
+#[error("PD's journal is too slow: {0} bytes are waiting to be committed")]
 pub(crate) struct Backlog(pub(crate) usize);
 
+//RENAME Waiting QueuedChanges
 struct Waiting {
     number: u64,
     revision: i64,
     changes: Bytes,
 }
 
-/// The line, and how far it has got.
+/// The queue of uncommitted changes.
+//RENAME Line ProposalQueue
 pub(crate) struct Line {
     state: Rc<RefCell<State>>,
+    //RENAME waiting queue
     waiting: RefCell<VecDeque<Waiting>>,
     bytes: Cell<usize>,
-    /// Numbers of the newest changes in line, of the newest ones proposed, and of the newest ones committed.
+    /// The sequence numbers of the last queued, proposed and committed changes.
     queued: Cell<u64>,
     proposed: Cell<u64>,
     committed: Cell<u64>,
-    /// The newest committed revision of the keys: what watchers may see.
+    /// The last committed revision, up to which watchers may see events.
     revision: Cell<i64>,
     closed: RefCell<Option<Closed>>,
-    /// Called when there is something to propose.
+    /// Wakes the Raft loop when there is something to propose.
     wake: Rc<Notify>,
-    /// Something was committed, or never will be.
+    /// Raised on a commit and when the queue is closed.
     progress: Signal,
 }
 
 impl Line {
-    /// The line of `state`; what that holds is committed, except for what its outbox has.
+    /// Creates an empty queue. All of `state` must be committed, except for its pending changes.
     pub(crate) fn new(state: Rc<RefCell<State>>, wake: Rc<Notify>) -> Line {
         let revision = state.borrow().space().revision();
         Line {
@@ -74,22 +78,23 @@ impl Line {
         }
     }
 
-    /// Waits until there is room for a command's changes.
+    /// Waits until the queue has space for a command's changes.
     pub(crate) async fn admit(&self) -> Result<(), Backlog> {
         if self.bytes.get() <= LINE_BYTES_MAX {
             return Ok(());
         }
-        let room =
+        let space =
             self.progress.wait(|| (self.bytes.get() <= LINE_BYTES_MAX || self.closed.borrow().is_some()).then_some(()));
-        executor::timeout(ADMIT_TIMEOUT, room).await.map_err(|_| Backlog(self.bytes.get()))
+        executor::timeout(ADMIT_TIMEOUT, space).await.map_err(|_| Backlog(self.bytes.get()))
     }
 
-    /// Bytes in line.
+    /// Returns the size of the queue in bytes.
     pub(crate) fn backlog(&self) -> usize {
         self.bytes.get()
     }
 
-    /// Puts what the state has changed in line; returns the number to wait for.
+    /// Moves the state's pending changes to the queue. Returns the sequence number to wait for.
+    //RENAME collect enqueue_changes
     pub(crate) fn collect(&self) -> u64 {
         let (changes, revision) = {
             let mut state = self.state.borrow_mut();
@@ -100,14 +105,15 @@ impl Line {
             changes.iter().for_each(|change| change.encode(&mut bytes));
             self.queued.set(self.queued.get() + 1);
             self.bytes.set(self.bytes.get() + bytes.len());
-            let waiting = Waiting { number: self.queued.get(), revision, changes: bytes.freeze() };
-            self.waiting.borrow_mut().push_back(waiting);
+            let queued = Waiting { number: self.queued.get(), revision, changes: bytes.freeze() };
+            self.waiting.borrow_mut().push_back(queued);
             self.wake.notify();
         }
         self.queued.get()
     }
 
-    /// Waits until everything that the state has changed so far is committed.
+    /// Waits until all changes so far are committed.
+    //RENAME settle wait_committed
     pub(crate) async fn settle(&self) -> Result<(), Closed> {
         let number = self.collect();
         self.progress
@@ -120,12 +126,12 @@ impl Line {
             .await
     }
 
-    /// The newest revision that watchers may see.
+    /// Returns the last revision that watchers may see.
     pub(crate) fn committed_revision(&self) -> i64 {
         self.revision.get()
     }
 
-    /// Waits until a revision above `seen` is committed, or never will be.
+    /// Waits until a revision above `seen` is committed or the queue is closed.
     pub(crate) async fn revision_above(&self, seen: i64) -> Result<i64, Closed> {
         self.progress
             .wait(|| {
@@ -138,37 +144,37 @@ impl Line {
             .await
     }
 
-    /// Why nothing is committed any more.
+    /// Returns the reason if the queue is closed.
     pub(crate) fn closed(&self) -> Option<Closed> {
         self.closed.borrow().clone()
     }
 
-    /// Waits until nothing is committed any more.
+    /// Waits until the queue is closed.
     pub(crate) async fn until_closed(&self) -> Closed {
         self.progress.wait(|| self.closed.borrow().clone()).await
     }
 
-    /// The term is over. The first reason stays.
-    pub(crate) fn close(&self, why: &str) {
-        self.closed.borrow_mut().get_or_insert_with(|| Closed(why.to_owned()));
+    /// Closes the queue at the end of the term. Only the first reason is kept.
+    pub(crate) fn close(&self, reason: &str) {
+        self.closed.borrow_mut().get_or_insert_with(|| Closed(reason.to_owned()));
         self.progress.raise();
     }
 
-    /// One proposal's worth of what was not proposed yet, with the number of its last changes. They stay in line.
+    /// Returns the next batch to propose and its last sequence number. The changes stay queued until committed.
     pub(crate) fn next_proposal(&self) -> Option<(u64, Bytes)> {
-        let line = self.waiting.borrow();
-        let mut rest = line.iter().skip_while(|waiting| waiting.number <= self.proposed.get()).peekable();
+        let queue = self.waiting.borrow();
+        let mut rest = queue.iter().skip_while(|queued| queued.number <= self.proposed.get()).peekable();
         let first = rest.next()?;
         let fits = |bytes: usize, more: &Waiting| bytes + more.changes.len() <= PROPOSAL_BYTES;
         let (mut last, mut record) = (first.number, first.changes.clone());
         if rest.peek().is_some_and(|second| fits(record.len(), second)) {
             let mut joined = BytesMut::from(&record[..]);
-            for waiting in rest {
-                if !fits(joined.len(), waiting) {
+            for queued in rest {
+                if !fits(joined.len(), queued) {
                     break;
                 }
-                joined.extend_from_slice(&waiting.changes);
-                last = waiting.number;
+                joined.extend_from_slice(&queued.changes);
+                last = queued.number;
             }
             record = joined.freeze();
         }
@@ -176,20 +182,20 @@ impl Line {
         Some((last, record))
     }
 
-    /// Whether something is in line.
+    /// Returns whether all queued changes are committed.
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.borrow().is_empty()
     }
 
-    /// All changes up to `number` are committed.
+    /// Records that all changes up to `number` are committed.
     pub(crate) fn committed(&self, number: u64) {
-        let mut line = self.waiting.borrow_mut();
-        while line.front().is_some_and(|waiting| waiting.number <= number) {
-            let waiting = line.pop_front().expect("just looked at");
-            self.bytes.set(self.bytes.get() - waiting.changes.len());
-            self.revision.set(waiting.revision);
+        let mut queue = self.waiting.borrow_mut();
+        while queue.front().is_some_and(|queued| queued.number <= number) {
+            let queued = queue.pop_front().expect("the queue is not empty");
+            self.bytes.set(self.bytes.get() - queued.changes.len());
+            self.revision.set(queued.revision);
         }
-        drop(line);
+        drop(queue);
         self.committed.set(self.committed.get().max(number));
         self.progress.raise();
     }

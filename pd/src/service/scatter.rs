@@ -1,4 +1,4 @@
-//! Scattering regions, and telling how an operator stands.
+//! ScatterRegion and GetOperator.
 
 use super::Core;
 use crate::schedule::Refused;
@@ -6,21 +6,22 @@ use proto::pdpb::*;
 use proto::rpc::Status;
 use std::time::Duration;
 
-/// Regions that one call scatters at most.
+/// The maximum number of regions per request.
 const REGIONS_MAX: usize = 100_000;
-/// Rounds when the caller names no number, and at most.
+/// The default and the maximum number of attempts.
 const ROUNDS: u64 = 5;
 const ROUNDS_MAX: u64 = 20;
-/// The wait between two rounds, for regions with which something else is done.
+/// The delay before retrying regions that have another operator.
 const ROUND_WAIT: Duration = Duration::from_millis(100);
-/// Regions after which other tasks get their turn.
+/// The number of regions after which the task yields.
+//RENAME SLICE YIELD_EVERY
 const SLICE: usize = 32;
 
-/// What came of scattering.
+/// The result of scattering.
 pub(crate) struct Scattered {
-    /// Percent of the regions that are on their way, or are well where they are.
+    /// The percentage of regions that have an operator or need none.
     pub(crate) percentage: u64,
-    /// The others.
+    /// The ids of the other regions.
     pub(crate) failed: Vec<u64>,
 }
 
@@ -41,20 +42,20 @@ impl Core {
         Ok(ScatterRegionResponse { header, finished_percentage, failed_regions_id: failed })
     }
 
-    /// Scatters regions of a group. Those that something else is done with are tried again.
+    /// Scatters the regions of a group, retrying those that have another operator.
     pub(crate) async fn scatter_regions(&self, ids: &[u64], group: &str, rounds: u64) -> Result<Scattered, Status> {
         if ids.len() > REGIONS_MAX {
-            return Err(Status::resource_exhausted(format!("at most {REGIONS_MAX} regions are scattered at once")));
+            return Err(Status::resource_exhausted(format!("cannot scatter more than {REGIONS_MAX} regions at once")));
         }
         let rounds = if rounds == 0 { ROUNDS } else { rounds.min(ROUNDS_MAX) };
-        let mut open: Vec<u64> = ids.to_vec();
+        let mut remaining: Vec<u64> = ids.to_vec();
         let mut failed = Vec::new();
         for round in 0..rounds {
             if round > 0 {
                 executor::sleep(ROUND_WAIT).await;
             }
             let mut busy = Vec::new();
-            for (at, id) in open.into_iter().enumerate() {
+            for (at, id) in remaining.into_iter().enumerate() {
                 match self.scatter_one(id, group).await {
                     Ok(()) => {}
                     Err(Refused::NoRegion(_)) if self.directory.borrow().by_id(id).is_none() => failed.push(id),
@@ -64,12 +65,12 @@ impl Core {
                     executor::yield_now().await;
                 }
             }
-            open = busy;
-            if open.is_empty() {
+            remaining = busy;
+            if remaining.is_empty() {
                 break;
             }
         }
-        failed.extend(open);
+        failed.extend(remaining);
         let done = ids.len() - failed.len();
         Ok(Scattered { percentage: (done * 100).checked_div(ids.len()).unwrap_or(100) as u64, failed })
     }
@@ -79,11 +80,11 @@ impl Core {
         let scheduler = self.scheduler();
         let running = scheduler.controller().operator(id);
         let running = running.map(|operator| (operator.plan.desc, operator.plan.kind, OperatorStatus::Running));
-        let ended = || {
+        let finished = || {
             let record = scheduler.controller().records().rev().find(|record| record.region == id)?;
             Some((record.desc, record.kind, record.status))
         };
-        let Some((desc, kind, status)) = running.or_else(ended) else {
+        let Some((desc, kind, status)) = running.or_else(finished) else {
             let header = self.error(ErrorType::RegionNotFound, "Not Found");
             return Ok(GetOperatorResponse { header, region_id: id, ..GetOperatorResponse::default() });
         };

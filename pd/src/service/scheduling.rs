@@ -1,4 +1,4 @@
-//! What drives the scheduler: its ticks, its ids, its messages, and the settings that are kept.
+//! Drives the scheduler: runs its ticks, supplies peer ids, sends operator steps and persists its settings.
 
 use super::Core;
 use crate::config::PdConfig;
@@ -15,19 +15,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How often it is looked whether there is a cluster yet.
+//RENAME UNTIL_BOOTSTRAP BOOTSTRAP_POLL_INTERVAL
 const UNTIL_BOOTSTRAP: Duration = Duration::from_secs(1);
-/// A store that is leaving, holds nothing and is silent for so long is buried without its own word.
+/// An Offline store without peers becomes a tombstone after this much silence, without its own confirmation.
+//RENAME SILENT TOMBSTONE_AFTER_SILENCE
 const SILENT: Duration = Duration::from_secs(20);
 
-/// The scheduler and the settings that it was given last.
+/// The scheduler and its current settings.
 pub(crate) struct Scheduling {
     scheduler: RefCell<Scheduler>,
     defaults: ScheduleConfig,
-    /// The settings without those that hold for a while, as they were read from `kept`.
+    /// The settings decoded from `persisted`, without temporary overrides.
     settings: RefCell<ScheduleConfig>,
+    //RENAME kept persisted
     kept: RefCell<Option<Bytes>>,
-    /// When the first of those ends that hold for a while.
+    /// When the first temporary override expires.
+    //RENAME end override_expiry
     end: Cell<Option<UnixTime>>,
     started: Instant,
 }
@@ -41,16 +44,17 @@ impl Scheduling {
     }
 }
 
-/// Why a region's leader cannot be asked for something.
+/// The reason a requested operator was not started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+//RENAME OrderError AddOperatorError
 pub(crate) enum OrderError {
-    /// It makes no sense.
+    /// The request is invalid.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// It is not begun now.
+    /// The controller rejected the operator.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// The leader's store has no stream of heartbeats, or does not read it.
+    /// The leader's store has no heartbeat stream, or does not read it.
     #[error("store {store}, which leads region {region}, has no heartbeat stream")]
     NoStream {
         /// The region.
@@ -61,7 +65,7 @@ pub(crate) enum OrderError {
 }
 
 impl Core {
-    /// Ticks as long as the member lives.
+    /// Runs the scheduler until the term ends.
     pub(crate) async fn schedule(self: Rc<Self>) {
         let mut wait = UNTIL_BOOTSTRAP.min(self.scheduling.defaults.patrol_region_interval);
         loop {
@@ -70,10 +74,10 @@ impl Core {
                 wait = UNTIL_BOOTSTRAP;
                 continue;
             }
-            // Also the reading by which an idle leader notices a step of the wall clock.
+            // This call also lets an idle leader detect a step of the wall clock.
             let time = self.now();
-            if self.scheduling.end.get().is_some_and(|end| end <= time) {
-                // The settings are read anew.
+            if self.scheduling.end.get().is_some_and(|expiry| expiry <= time) {
+                // Force a reload of the settings.
                 self.scheduling.kept.take();
             }
             self.refresh_stores();
@@ -84,53 +88,55 @@ impl Core {
             });
             wait = ticked.wait;
             self.push_all(ticked.orders).await;
-            // A journal that is behind is no reason to stop: the next tick tries again.
+            // Ignore errors from a slow journal: the next tick retries.
             let _ = self.fetch_ids().await;
             let _ = self.save_disconnected_stores().await;
             let _ = self.bury_silent_stores().await;
         }
     }
 
-    /// The settings, without what holds in their place for a while.
+    /// Returns the settings without temporary overrides.
     pub(crate) fn settings(&self) -> Ref<'_, ScheduleConfig> {
         self.refresh_settings();
         self.scheduling.settings.borrow()
     }
 
-    /// The scheduler, with the settings as they are now.
+    /// Borrows the scheduler, with up-to-date settings.
     pub(crate) fn scheduler(&self) -> Ref<'_, Scheduler> {
         self.refresh_settings();
         self.scheduling.scheduler.borrow()
     }
 
-    /// The same, to be changed.
+    /// Mutably borrows the scheduler, with up-to-date settings.
     pub(crate) fn scheduler_mut(&self) -> RefMut<'_, Scheduler> {
         self.refresh_settings();
         self.scheduling.scheduler.borrow_mut()
     }
 
-    /// The state is where settings live: whoever changed them there, this takes them over.
+    /// Reloads the settings if their value in the state has changed.
     fn refresh_settings(&self) {
         let state = self.peek();
-        let kept = state.settings();
-        if *self.scheduling.kept.borrow() == kept.cloned() {
+        let persisted = state.settings();
+        if *self.scheduling.kept.borrow() == persisted.cloned() {
             return;
         }
         let mut config = self.scheduling.defaults.clone();
-        if let Some(json) = kept {
+        if let Some(json) = persisted {
             match serde_json::from_slice(json) {
                 Ok(json) => config.restore(&json),
-                Err(error) => tracing::warn!(%error, "the settings that were kept are no JSON"),
+                Err(error) => {
+                    tracing::warn!(%error, "the persisted scheduling settings are not valid JSON; using the defaults")
+                }
             }
         }
-        let (for_now, end) = config.at(self.now());
-        self.scheduling.scheduler.borrow_mut().set_config(for_now);
-        self.scheduling.end.set(end);
+        let (effective, expiry) = config.at(self.now());
+        self.scheduling.scheduler.borrow_mut().set_config(effective);
+        self.scheduling.end.set(expiry);
         self.scheduling.settings.replace(config);
-        self.scheduling.kept.replace(kept.cloned());
+        self.scheduling.kept.replace(persisted.cloned());
     }
 
-    /// Changes settings, and answers when that is durable.
+    /// Changes the settings and waits for the commit.
     pub(crate) async fn change_settings<E>(
         &self,
         change: impl FnOnce(&mut ScheduleConfig) -> Result<(), E>,
@@ -144,21 +150,21 @@ impl Core {
         Ok(Ok(()))
     }
 
-    /// Tells the scheduler what is known of the stores.
+    /// Updates the scheduler's view of the stores.
     fn refresh_stores(&self) {
-        let vitals = self.vitals.borrow();
-        // A store that came back while nobody led gets the time to report before its replicas are replaced.
-        let is_settled = executor::now().since(self.scheduling.started) >= DISCONNECTED_AFTER;
+        let reports = self.vitals.borrow();
+        // A store that returned while PD had no leader gets time to report before its replicas are replaced.
+        let is_past_grace = executor::now().since(self.scheduling.started) >= DISCONNECTED_AFTER;
         let view = |store: metapb::Store| {
-            let vitals = vitals.of(store.id);
-            let stats = &vitals.stats;
+            let reports = reports.of(store.id);
+            let stats = &reports.stats;
             let labels = store.labels.iter().map(|label| (label.key.to_lowercase(), label.value.clone())).collect();
             let view = StoreView {
                 id: store.id,
                 state: store.state(),
-                heard: vitals.heard.unwrap_or(self.scheduling.started),
-                silent_before: if is_settled { vitals.silent_before } else { Duration::ZERO },
-                has_reported: vitals.heartbeat_ns > 0,
+                heard: reports.heard.unwrap_or(self.scheduling.started),
+                silent_before: if is_past_grace { reports.silent_before } else { Duration::ZERO },
+                has_reported: reports.heartbeat_ns > 0,
                 labels,
                 capacity: stats.capacity,
                 available: stats.available,
@@ -174,41 +180,43 @@ impl Core {
         self.scheduler_mut().set_stores(stores);
     }
 
-    /// What the leader of a region that has just reported is asked for.
+    /// Returns the operator step to send in response to a region's heartbeat.
+    //RENAME order_for step_for
     pub(super) fn order_for(&self, region: u64) -> Option<RegionHeartbeatResponse> {
         let directory = self.directory.borrow();
-        let order = self.scheduler_mut().heartbeat(executor::now(), &directory, region)?;
-        Some(RegionHeartbeatResponse { header: self.header(), ..order.message })
+        let step = self.scheduler_mut().heartbeat(executor::now(), &directory, region)?;
+        Some(RegionHeartbeatResponse { header: self.header(), ..step.message })
     }
 
-    /// Regions have gone into others.
+    /// Forgets regions that other regions have replaced.
+    //RENAME regions_gone regions_removed
     pub(super) fn regions_gone(&self, ids: &[u64]) {
         self.resolved.borrow_mut().forget_regions(ids);
         let (mut scheduler, now) = (self.scheduler_mut(), executor::now());
         ids.iter().for_each(|id| scheduler.region_gone(now, *id));
     }
 
-    /// Regions have come from a split.
+    /// Reports the regions of a split to the scheduler.
     pub(super) fn regions_split(&self, ids: impl IntoIterator<Item = u64>) {
         self.scheduler_mut().regions_split(executor::now(), ids);
     }
 
-    /// Sends orders. What does not arrive is asked for again: by the region's next heartbeat, or after some seconds.
-    async fn push_all(&self, orders: Vec<Order>) {
-        let mut deaf = BTreeSet::new();
-        for order in orders {
-            if !deaf.contains(&order.store) && !self.push(&order).await {
-                deaf.insert(order.store);
+    /// Sends operator steps. A lost step is sent again on the region's next heartbeat, or after a few seconds.
+    async fn push_all(&self, steps: Vec<Order>) {
+        let mut unreachable = BTreeSet::new();
+        for step in steps {
+            if !unreachable.contains(&step.store) && !self.push(&step).await {
+                unreachable.insert(step.store);
             }
         }
     }
 
-    async fn push(&self, order: &Order) -> bool {
-        let message = RegionHeartbeatResponse { header: self.header(), ..order.message.clone() };
-        self.streams.send(order.store, &message).await
+    async fn push(&self, step: &Order) -> bool {
+        let message = RegionHeartbeatResponse { header: self.header(), ..step.message.clone() };
+        self.streams.send(step.store, &message).await
     }
 
-    /// Fetches ids for new peers if they are wanted.
+    /// Allocates ids for new peers if the controller needs them.
     async fn fetch_ids(&self) -> Result<(), Status> {
         let wanted = self.scheduler().controller().ids_wanted();
         if wanted > 0 {
@@ -219,58 +227,62 @@ impl Core {
         Ok(())
     }
 
-    /// Nodes were given ids up to `last`: new peers need higher ones.
+    /// Reports that ids up to `last` were allocated to nodes. New peers need higher ids.
+    //RENAME ids_given_out ids_allocated
     pub(super) fn ids_given_out(&self, last: u64) {
         self.scheduler_mut().controller_mut().ids_given_out(last);
     }
 
+    //RENAME bury_silent_stores tombstone_silent_stores
     async fn bury_silent_stores(&self) -> Result<(), Status> {
         let now = executor::now();
         let empty: Vec<u64> = {
             let (scheduler, directory) = (self.scheduler(), self.directory.borrow());
-            let leaving = scheduler.stores().values().filter(|store| store.state == StoreState::Offline);
-            let silent = leaving.filter(|store| now.since(store.heard) >= SILENT);
+            let offline = scheduler.stores().values().filter(|store| store.state == StoreState::Offline);
+            let silent = offline.filter(|store| now.since(store.heard) >= SILENT);
             silent.map(|store| store.id).filter(|id| !directory.has_peer_on(*id)).collect()
         };
         for store in empty {
-            tracing::info!(store, "a store that was leaving and is silent holds nothing any more");
+            tracing::info!(store, "marking a silent Offline store without peers as Tombstone");
             self.write(|state| state.bury_store(store)).await?;
         }
         Ok(())
     }
 
-    /// Has something done that a person asked for, and asks the region's leader at once.
+    /// Starts an operator requested by an administrator and sends its first step at once.
     ///
     /// # Errors
-    /// [`OrderError`] when it makes no sense or is not begun. A split whose leader cannot be asked is given up; others
-    /// wait for the leader's next heartbeat.
+    /// [`AddOperatorError`] if the request is invalid or rejected. A split is cancelled if its region's leader is
+    /// unreachable; other operators wait for the next heartbeat.
+    //RENAME order add_operator
     pub(crate) async fn order(&self, region: u64, request: &Request) -> Result<(), OrderError> {
         self.refresh_stores();
         let plan = self.scheduler().request(executor::now(), &self.directory.borrow(), region, request)?;
-        let Some(order) = self.begin(plan).await? else { return Ok(()) };
-        if !self.push(&order).await && matches!(request, Request::Split(..)) {
+        let Some(step) = self.begin(plan).await? else { return Ok(()) };
+        if !self.push(&step).await && matches!(request, Request::Split(..)) {
             self.scheduler_mut().controller_mut().cancel(region, executor::now());
-            return Err(OrderError::NoStream { region, store: order.store });
+            return Err(OrderError::NoStream { region, store: step.store });
         }
         Ok(())
     }
 
-    /// Begins a plan, after fetching ids for its new peers if there are none.
+    /// Starts an operator, allocating ids for its new peers if necessary.
+    //RENAME begin start_operator
     async fn begin(&self, plan: Plan) -> Result<Option<Order>, Refused> {
-        let begin = |plan| self.scheduler_mut().begin(executor::now(), &self.directory.borrow(), plan);
-        match begin(plan.clone()) {
+        let start = |plan| self.scheduler_mut().begin(executor::now(), &self.directory.borrow(), plan);
+        match start(plan.clone()) {
             Err(Refused::NoIds) => {
                 let _ = self.fetch_ids().await;
-                begin(plan)
+                start(plan)
             }
             other => other,
         }
     }
 
-    /// Scatters one region of a group, in the same way.
+    /// Scatters one region of a group, allocating ids if necessary.
     ///
     /// # Errors
-    /// [`Refused`]: why nothing is done.
+    /// The reason no operator was started.
     pub(crate) async fn scatter_one(&self, region: u64, group: &str) -> Result<(), Refused> {
         let scatter = || self.scheduler_mut().scatter(executor::now(), &self.directory.borrow(), region, group);
         let mut outcome = scatter();
@@ -278,8 +290,8 @@ impl Core {
             let _ = self.fetch_ids().await;
             outcome = scatter();
         }
-        if let Some(order) = outcome? {
-            self.push(&order).await;
+        if let Some(step) = outcome? {
+            self.push(&step).await;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Splitting at keys that a client names: the leaders do it, asked over their heartbeat streams.
+//! Splits regions at keys given by a client. PD sends the split to each region's leader on its heartbeat stream.
 
 use super::Core;
 use crate::schedule::Request;
@@ -8,11 +8,13 @@ use proto::rpc::Status;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Rounds of asking when the client names no number, and at most.
+/// The default and the maximum number of attempts.
 const ROUNDS: u64 = 5;
 const ROUNDS_MAX: u64 = 20;
-/// How often it is looked whether the splits have come, and how often per round.
+/// The interval and the number of progress checks per attempt.
+//RENAME LOOK POLL_INTERVAL
 const LOOK: Duration = Duration::from_millis(50);
+//RENAME LOOKS POLLS_PER_ROUND
 const LOOKS: usize = 20;
 
 impl Core {
@@ -39,8 +41,8 @@ impl Core {
         })
     }
 
-    /// Has regions split until each key begins one, or the rounds are over. Returns how many percent of the keys do,
-    /// and the regions that begin there.
+    /// Splits until each key starts a region or the attempts run out. Returns the percentage of keys that start a
+    /// region, and the ids of those regions.
     pub(crate) async fn split_at(&self, keys: &[Bytes], retry_limit: u64) -> (u64, Vec<u64>) {
         let rounds = if retry_limit == 0 { ROUNDS } else { retry_limit.min(ROUNDS_MAX) };
         'rounds: for _ in 0..rounds {
@@ -56,13 +58,13 @@ impl Core {
             }
         }
         let directory = self.directory.borrow();
-        let beginning = |key: &Bytes| directory.by_key(key).filter(|region| region.meta.start_key == *key);
-        let done: Vec<u64> = keys.iter().filter_map(beginning).map(|region| region.meta.id).collect();
+        let starting_at = |key: &Bytes| directory.by_key(key).filter(|region| region.meta.start_key == *key);
+        let done: Vec<u64> = keys.iter().filter_map(starting_at).map(|region| region.meta.id).collect();
         let percentage = if keys.is_empty() { 100 } else { done.len() * 100 / keys.len() };
         (percentage as u64, done)
     }
 
-    /// The keys that begin no region, by the region that they lie in.
+    /// Returns the keys that do not start a region, grouped by the region that contains them.
     fn not_yet_split(&self, keys: &[Bytes]) -> BTreeMap<u64, Vec<Bytes>> {
         let directory = self.directory.borrow();
         let mut missing: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
@@ -74,12 +76,13 @@ impl Core {
         missing
     }
 
+    //RENAME ask_to_split request_split
     async fn ask_to_split(&self, region: u64, mut keys: Vec<Bytes>) {
         keys.sort();
         keys.dedup();
         let split = Request::Split(CheckPolicy::Usekey, keys);
         if let Err(error) = self.order(region, &split).await {
-            tracing::debug!(region, %error, "a region to split cannot be asked");
+            tracing::debug!(region, %error, "failed to request a region split");
         }
     }
 }

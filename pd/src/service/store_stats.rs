@@ -1,4 +1,4 @@
-//! The stores' heartbeats in this term.
+//! The store heartbeats received in this term.
 
 use super::liveness::saved_silence;
 use base::{Instant, UnixTime};
@@ -7,60 +7,65 @@ use proto::pdpb::StoreStats;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// One store's reports.
+/// The latest report of one store.
 #[derive(Clone, Debug, Default)]
+//RENAME StoreVitals StoreStatsEntry
 pub(crate) struct StoreVitals {
-    /// The last heartbeat.
+    /// The stats of the last heartbeat.
     pub(crate) stats: StoreStats,
-    /// When it came, in nanoseconds since the epoch; 0 before the first.
+    /// The arrival time of the last heartbeat in nanoseconds since the epoch; 0 before the first.
     pub(crate) heartbeat_ns: u64,
-    /// Its last heartbeat or registration, on the clock that never steps; `None` before the first.
+    /// The monotonic time of the last heartbeat or registration; `None` before the first.
+    //RENAME heard last_contact
     pub(crate) heard: Option<Instant>,
-    /// How long it had been silent when the term began; zero once it is heard.
+    /// How long the store had been silent at the start of the term; zero after its first contact.
     pub(crate) silent_before: Duration,
 }
 
-/// The reports of all stores. Bounded by the number of stores: only known ones are kept.
+/// The reports of all registered stores.
 #[derive(Debug)]
+//RENAME Vitals StoreStatsTable
 pub(crate) struct Vitals {
     by_store: BTreeMap<u64, StoreVitals>,
     started: Instant,
 }
 
 impl Vitals {
-    /// What the descriptions of `stores` say at the start of a term.
+    /// Initializes the reports from the stores' metadata at the start of a term.
     pub(super) fn resume(stores: &[metapb::Store], started: Instant, now: UnixTime) -> Vitals {
         let of = |store| StoreVitals { silent_before: saved_silence(store, now), ..StoreVitals::default() };
         Vitals { by_store: stores.iter().map(|store| (store.id, of(store))).collect(), started }
     }
 
-    /// A store's reports.
+    /// Returns a store's report, or the default if there is none.
+    //RENAME of get
     pub(crate) fn of(&self, store: u64) -> StoreVitals {
         self.by_store.get(&store).cloned().unwrap_or_default()
     }
 
-    /// How long a store has been silent.
+    /// Returns how long a store has been silent.
     pub(super) fn silence(&self, store: u64, now: Instant) -> Duration {
-        let vitals = self.by_store.get(&store);
-        let heard = vitals.and_then(|vitals| vitals.heard).unwrap_or(self.started);
-        now.since(heard) + vitals.map_or(Duration::ZERO, |vitals| vitals.silent_before)
+        let report = self.by_store.get(&store);
+        let last_contact = report.and_then(|report| report.heard).unwrap_or(self.started);
+        now.since(last_contact) + report.map_or(Duration::ZERO, |report| report.silent_before)
     }
 
-    /// A store has given a sign of life.
+    /// Records a heartbeat or registration of `store`.
+    //RENAME heard record_contact
     pub(super) fn heard(&mut self, store: u64, now: Instant) -> &mut StoreVitals {
-        let vitals = self.by_store.entry(store).or_default();
-        (vitals.heard, vitals.silent_before) = (Some(now), Duration::ZERO);
-        vitals
+        let report = self.by_store.entry(store).or_default();
+        (report.heard, report.silent_before) = (Some(now), Duration::ZERO);
+        report
     }
 
-    /// Takes a heartbeat.
+    /// Records a heartbeat.
     pub(super) fn heartbeat(&mut self, stats: StoreStats, now_ns: u64, now: Instant) {
-        let vitals = self.heard(stats.store_id, now);
-        vitals.stats = stats;
-        vitals.heartbeat_ns = now_ns;
+        let report = self.heard(stats.store_id, now);
+        report.stats = stats;
+        report.heartbeat_ns = now_ns;
     }
 
-    /// Drops the reports of a store that has left.
+    /// Drops the report of a removed store.
     pub(super) fn forget(&mut self, store: u64) {
         self.by_store.remove(&store);
     }

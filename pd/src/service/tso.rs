@@ -1,6 +1,6 @@
-//! Timestamps for callers: the oracle, the clock and the durable bound brought together.
+//! The TSO service: connects the oracle to the cluster clock and persists its upper bound.
 //!
-//! Nothing runs while nobody asks: the oracle looks at the clock when a request finds its last look 50 ms old.
+//! There is no background timer. A request ticks the oracle if its last tick is at least 50 ms old.
 
 use super::Core;
 use crate::metrics::add;
@@ -14,30 +14,31 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How often physical follows the clock.
+/// How often the physical part follows the clock.
 const TICK: Duration = Duration::from_millis(50);
-/// Ticks that a request waits for room before it fails.
+/// The number of ticks that a request waits for logical space before it fails.
 const ROUNDS_MAX: u32 = 10;
 /// How long a request waits for the bound to become durable before it fails.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How far timestamps may be raised, in milliseconds, unless the caller insists; PD's `max-gap-reset-ts`.
+/// How far a reset may raise timestamps without `force`, in milliseconds; PD's `max-gap-reset-ts`.
 const RAISE_MS_MAX: u64 = 24 * 3600 * 1000;
-/// And how far at all: some day of the year 2248, so that a bound's nanoseconds fit into their place.
+/// The hard limit of a reset, in the year 2248, so that a bound in nanoseconds fits in 64 bits.
 const PHYSICAL_END: u64 = 1 << 43;
 
-/// Why timestamps are not raised.
+/// The reason a timestamp reset is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RaiseError {
-    /// Higher ones were given out.
+    /// Higher timestamps were already allocated.
     #[error("[PD:tso:ErrResetUserTimestamp]reset user timestamp failed, the specified ts is smaller than now")]
     Past,
-    /// They would be ahead of the clock for long.
+    /// The target is too far ahead of the clock.
     #[error("[PD:tso:ErrResetUserTimestamp]reset user timestamp failed, the specified ts is too larger than now")]
     Far,
 }
 
-/// The oracle and what surrounds it.
+/// The oracle with its tick and save state.
+//RENAME Clock TsoAllocator
 pub(crate) struct Clock {
     oracle: RefCell<Oracle>,
     ticked: Cell<Option<Instant>>,
@@ -57,23 +58,24 @@ impl Clock {
 }
 
 impl Core {
-    /// Takes `count` timestamps in a row; the largest is returned.
+    /// Allocates `count` consecutive timestamps and returns the largest.
     ///
     /// # Errors
-    /// UNKNOWN for a count of zero or one that never fits, UNAVAILABLE when the bound does not become durable, or when the
-    /// member does not lead.
+    /// UNKNOWN if `count` is zero or too large. UNAVAILABLE if the bound cannot be persisted or leadership is lost.
+    //RENAME timestamps alloc_timestamps
     pub(crate) async fn timestamps(self: &Rc<Self>, count: u32) -> Result<Timestamp, Status> {
-        let taken = self.take_timestamps(count).await;
-        match &taken {
+        let allocated = self.take_timestamps(count).await;
+        match &allocated {
             Ok(_) => {
                 add(&self.metrics.tso_requests_total, 1);
                 add(&self.metrics.tso_timestamps_total, u64::from(count));
             }
             Err(_) => add(&self.metrics.tso_failures_total, 1),
         }
-        taken
+        allocated
     }
 
+    //RENAME take_timestamps alloc_with_retries
     async fn take_timestamps(self: &Rc<Self>, count: u32) -> Result<Timestamp, Status> {
         if count == 0 {
             return Err(Status::unknown("tso count should be positive"));
@@ -81,9 +83,9 @@ impl Core {
         self.tick_if_due();
         let mut rounds = 0;
         loop {
-            let taken = self.clock.oracle.borrow_mut().take(count);
-            match taken {
-                // Given out under the lease: nobody else has given out higher ones before.
+            let allocated = self.clock.oracle.borrow_mut().take(count);
+            match allocated {
+                // A lease that is still valid proves that no other leader has allocated a higher timestamp.
                 Ok(timestamp) => return self.check_serving().map(|()| timestamp),
                 Err(NotNow::NextTick) if rounds == ROUNDS_MAX => {
                     return Err(Status::unknown(
@@ -123,7 +125,7 @@ impl Core {
         }
     }
 
-    /// Makes a bound durable and tells the oracle. What else is kept now and then goes with it.
+    /// Persists a bound, together with the minimum resolved timestamp, and reports it to the oracle.
     async fn save_bound(self: Rc<Self>, bound: u64) {
         if self.config.faults.bound_not_persisted {
             self.clock.oracle.borrow_mut().saved(bound);
@@ -132,7 +134,7 @@ impl Core {
             return;
         }
         let min_resolved_ts = self.min_resolved_ts();
-        let begun = executor::now();
+        let started = executor::now();
         let outcome = self
             .write(|state| {
                 state.set_timestamp_bound(bound);
@@ -145,73 +147,74 @@ impl Core {
             Ok(()) => {
                 add(&self.metrics.tso_bounds_total, 1);
                 let mut oracle = self.clock.oracle.borrow_mut();
-                oracle.save_took(u64::try_from(executor::now().since(begun).as_millis()).unwrap_or(u64::MAX));
+                oracle.save_took(u64::try_from(executor::now().since(started).as_millis()).unwrap_or(u64::MAX));
                 oracle.saved(bound);
             }
-            Err(status) => tracing::warn!(%status, bound, "the bound of timestamps could not be saved"),
+            Err(status) => tracing::warn!(%status, bound, "failed to persist the TSO upper bound"),
         }
         self.clock.saving.set(false);
         self.clock.saved.raise();
     }
 
+    //RENAME bound_is_saved wait_for_bound
     async fn bound_is_saved(&self) -> Result<(), Status> {
         let saved = self.clock.saved.wait(|| (!self.clock.saving.get()).then_some(()));
         let timely = executor::timeout(SAVE_TIMEOUT, saved).await;
         self.check_serving()?;
         if timely.is_err() {
             return Err(Status::unavailable(
-                "[PD:tso:ErrGenerateTimestamp]generate timestamp failed, its bound cannot be saved",
+                "[PD:tso:ErrGenerateTimestamp]generate timestamp failed, timed out persisting the TSO upper bound",
             ));
         }
         Ok(())
     }
 
-    /// A timestamp as one number.
+    /// Allocates one timestamp and returns it as an integer.
     pub(crate) async fn fresh_timestamp(self: &Rc<Self>) -> Result<u64, Status> {
         Ok(self.timestamps(1).await?.compose())
     }
 
-    /// Gives out nothing up to `to` any more: the data of a backup have such timestamps. `insists` takes one that is more than a
-    /// day ahead.
+    /// Makes all future timestamps exceed `to`, as needed after restoring a backup. With `force`, `to` may be in the
+    /// past or more than a day ahead.
     pub(crate) async fn raise_timestamps(
         self: &Rc<Self>,
         to: u64,
-        insists: bool,
+        force: bool,
     ) -> Result<Result<(), RaiseError>, Status> {
         let (newest, physical) = (self.fresh_timestamp().await?, to >> LOGICAL_BITS);
         if to < newest {
-            return Ok(if insists { Ok(()) } else { Err(RaiseError::Past) });
+            return Ok(if force { Ok(()) } else { Err(RaiseError::Past) });
         }
-        if physical >= PHYSICAL_END || !insists && physical - (newest >> LOGICAL_BITS) > RAISE_MS_MAX {
+        if physical >= PHYSICAL_END || !force && physical - (newest >> LOGICAL_BITS) > RAISE_MS_MAX {
             return Ok(Err(RaiseError::Far));
         }
         self.clock.oracle.borrow_mut().raise(physical + 1);
         self.time.borrow_mut().raise(super::cluster_clock::from_millis(physical + 1));
         self.tick();
-        // It is given out when all of that is durable.
+        // This allocation completes only once the raised bound is durable.
         let next = self.fresh_timestamp().await?;
         assert!(next > to, "{next} is not above {to}");
         Ok(Ok(()))
     }
 
-    /// Answers the requests of a stream in order, until the client half-closes.
+    /// Serves a stream's requests in order until the client half-closes.
     pub(super) async fn serve_tso(
         self: &Rc<Self>,
         mut requests: Inbound<TsoRequest>,
-        answers: Outbound<TsoResponse>,
+        responses: Outbound<TsoResponse>,
     ) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
             self.check_cluster(request.header.as_ref().map_or(0, |header| header.cluster_id))?;
             let timestamp = self.timestamps(request.count).await?;
-            let answer =
+            let response =
                 TsoResponse { header: self.header(), count: request.count, timestamp: Some(to_wire(timestamp)) };
-            answers.send(&answer).await?;
+            responses.send(&response).await?;
         }
         Ok(())
     }
 }
 
-/// The timestamp on the wire.
+/// Converts a timestamp to its protobuf form.
 pub(super) fn to_wire(timestamp: Timestamp) -> pdpb::Timestamp {
     pdpb::Timestamp {
         physical: i64::try_from(timestamp.physical).expect("milliseconds stay below 2^46"),

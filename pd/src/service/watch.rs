@@ -1,4 +1,4 @@
-//! What watchers of all kinds share: waiting for durable revisions, and picking the events of a range.
+//! Helpers for all watch methods: waiting for committed revisions and selecting the events of a range.
 
 use super::Core;
 use crate::kv::{Event, in_range};
@@ -7,17 +7,17 @@ use prost::Message;
 use proto::rpc::Status;
 use std::rc::Rc;
 
-/// The events that a watcher wants are gone; watching may go on from this revision.
+/// The requested events were compacted. Holds the first revision that can still be watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Compacted(pub(super) i64);
 
 impl Core {
-    /// Waits for a durable revision above `seen` and returns the newest one.
+    /// Waits for a committed revision above `seen` and returns the latest one.
     pub(super) async fn next_revision(&self, seen: i64) -> Result<i64, Status> {
         self.line.revision_above(seen).await.map_err(|closed| Status::unavailable(closed.to_string()))
     }
 
-    /// Events of the range `[key, end)` (etcd's rules) after revision `seen` and up to `until`.
+    /// Returns the events in `[key, end)`, by etcd's range rules, after revision `seen` and up to `until`.
     pub(super) fn events_of(&self, key: &[u8], end: &[u8], seen: i64, until: i64) -> Result<Vec<Rc<Event>>, Compacted> {
         let state = self.peek();
         let space = state.space();
@@ -25,7 +25,7 @@ impl Core {
         Ok(events.filter(|event| in_range(&event.key, key, end)).cloned().collect())
     }
 
-    /// The newest values of keys under `prefix` that were set after revision `seen` and up to `until`, decoded.
+    /// Returns the decoded values put under `prefix` after revision `seen` and up to `until`.
     pub(super) fn changed_values<M: Message + Default>(
         &self,
         prefix: &[u8],
@@ -39,7 +39,7 @@ impl Core {
     }
 }
 
-/// The end of the range of all keys that begin with `prefix`.
+/// Returns the range end that covers all keys starting with `prefix`.
 pub(super) fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

@@ -1,36 +1,36 @@
-//! The bytes of a journal and of an image.
+//! The on-disk format of journal files and images.
 //!
-//! A record begins at a multiple of 4096 bytes with this header, little-endian; its payload follows and may run over
-//! several blocks.
+//! A record starts at a multiple of 4096 bytes with this little-endian header. The payload follows and may span blocks.
 //!
 //! ```text
 //!  0 magic "BPDJ"            4 version:u16 = 2   6 zero:u16
 //!  8 journal:u64            number of the file
 //! 16 incarnation:u64        random, new with each file
-//! 24 sequence:u64           of this record; records count on over files
+//! 24 sequence:u64           of this record; continues across files
 //! 32 durable:u64            the highest sequence known durable when this one was written
 //! 40 length:u32             of the payload
-//! 44 previous:u32           CRC-32C of the record in front, 0 for the first
+//! 44 previous:u32           CRC-32C of the previous record, 0 for the first
 //! 48 crc:u32                CRC-32C of the header (this field as zero) and the payload
 //! 52 zeros to 64
 //! ```
 //!
-//! A file's first record has no payload. Other records without one are seals: they note, when the journal goes idle,
-//! that all before them were acknowledged.
+//! A file's first record has no payload. Any other record without a payload is a seal: it is written when the journal
+//! goes idle and marks all earlier records as acknowledged.
 //!
-//! Files of version 1 differ in what the payloads mean; they are read and never written.
+//! Version 1 differs only in the meaning of the payloads. It is read but never written.
 
 use bytes::{Buf, Bytes};
 
-/// Records begin at multiples of this.
+/// The alignment of records.
 pub(super) const BLOCK: usize = 4096;
-/// Bytes in front of the payload.
+/// The header size in bytes.
 pub(super) const HEADER: usize = 64;
 const MAGIC: &[u8; 4] = b"BPDJ";
-/// What is written.
+/// The version that is written.
 pub(super) const VERSION: u16 = 2;
-/// What is read besides.
+/// The oldest version that can be read.
 pub(super) const FIRST_VERSION: u16 = 1;
+//RENAME CRC_AT CRC_OFFSET
 const CRC_AT: usize = 48;
 
 /// The header of a record.
@@ -43,8 +43,9 @@ pub(super) struct Header {
     pub(super) previous: u32,
 }
 
-/// A record as it was read.
+/// A decoded record.
 #[derive(Clone, Debug)]
+//RENAME Read Record
 pub(super) struct Read {
     pub(super) header: Header,
     pub(super) payload: Bytes,
@@ -52,12 +53,12 @@ pub(super) struct Read {
     pub(super) version: u16,
 }
 
-/// Bytes that a record with `len` bytes of payload takes.
+/// Returns the padded size of a record with `len` bytes of payload.
 pub(super) fn record_len(len: usize) -> usize {
     (HEADER + len).next_multiple_of(BLOCK)
 }
 
-/// Writes a record to the front of `out`, which is zeroed and at least [`record_len`] long; returns its CRC.
+/// Encodes a record at the start of `out`, which must be zeroed and at least [`record_len`] long. Returns its CRC.
 pub(super) fn encode(header: Header, payload: &[u8], out: &mut [u8]) -> u32 {
     out[..4].copy_from_slice(MAGIC);
     out[4..6].copy_from_slice(&VERSION.to_le_bytes());
@@ -74,7 +75,7 @@ pub(super) fn encode(header: Header, payload: &[u8], out: &mut [u8]) -> u32 {
     crc
 }
 
-/// Reads the record at the front of `block`; `None` if there is no whole one.
+/// Decodes the record at the start of `block`. Returns `None` if it is incomplete or invalid.
 pub(super) fn decode(block: &[u8]) -> Option<Read> {
     let (head, mut fields) = (block.get(..HEADER)?, block.get(4..HEADER)?);
     if !head.starts_with(MAGIC) {
@@ -103,22 +104,23 @@ pub(super) fn decode(block: &[u8]) -> Option<Read> {
     None
 }
 
-/// Whether `block` begins like a record of a journal, of whatever version.
+/// Returns whether `block` starts with the magic of a journal record of any version.
+//RENAME is_like_a_record has_magic
 pub(super) fn is_like_a_record(block: &[u8]) -> bool {
     block.starts_with(MAGIC)
 }
 
 fn record_crc(head: &[u8], payload: &[u8]) -> u32 {
-    let mut head: [u8; HEADER] = head.try_into().expect("the caller cut it to size");
+    let mut head: [u8; HEADER] = head.try_into().expect("the slice has the header's length");
     head[CRC_AT..CRC_AT + 4].fill(0);
     crc32c::crc32c_append(crc32c::crc32c(&head), payload)
 }
 
-/// The last byte is the version.
+/// A version byte follows the magic.
 const IMAGE_MAGIC: &[u8; 7] = b"BPDIMG\0";
 const IMAGE_HEADER: usize = 40;
 
-/// An image of everything up to `sequence`; the journals from number `journal` on go on from there.
+/// Encodes an image of all records up to `sequence`. Later records are in the files numbered `journal` and above.
 ///
 /// ```text
 ///  0 magic "BPDIMG" 0 2     8 sequence:u64     16 journal:u64     24 length:u64
@@ -138,7 +140,7 @@ pub(super) fn encode_image(sequence: u64, journal: u64, payload: &[u8]) -> Vec<u
     out
 }
 
-/// Reads an image: version, sequence, first journal, payload. `None` if it is not whole.
+/// Decodes an image into version, sequence, first file number and payload. Returns `None` if it is invalid.
 pub(super) fn decode_image(image: Bytes) -> Option<(u16, u64, u64, Bytes)> {
     let head = image.get(..IMAGE_HEADER)?;
     let mut fields = head.strip_prefix(IMAGE_MAGIC)?;
@@ -148,9 +150,9 @@ pub(super) fn decode_image(image: Bytes) -> Option<(u16, u64, u64, Bytes)> {
     }
     let (sequence, journal, len) = (fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le());
     let crc = fields.get_u32_le();
-    let mut zeroed: [u8; IMAGE_HEADER] = head.try_into().expect("just cut to size");
+    let mut zeroed: [u8; IMAGE_HEADER] = head.try_into().expect("the slice has the header's length");
     zeroed[32..36].fill(0);
     let payload = image.slice(IMAGE_HEADER..);
-    let whole = payload.len() as u64 == len && crc32c::crc32c_append(crc32c::crc32c(&zeroed), &payload) == crc;
-    whole.then_some((version, sequence, journal, payload))
+    let is_intact = payload.len() as u64 == len && crc32c::crc32c_append(crc32c::crc32c(&zeroed), &payload) == crc;
+    is_intact.then_some((version, sequence, journal, payload))
 }

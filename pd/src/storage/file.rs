@@ -1,12 +1,11 @@
-//! The journal in files: `image` and `journal-<number>` in one folder.
+//! The journal's files: `image` and `journal-<number>` in one directory.
 //!
-//! Each open and each [`FileJournal::replace`] begins a new file, zero-filled before its first record, so that a file
-//! never holds a byte of a former life, and a record once cut cannot come back. The order is: new file, new image
-//! that names it, old files away. A crash in between leaves old files that the image has made superfluous, or a new
-//! one without records.
+//! Each open and each [`FileJournal::replace`] starts a new, zero-filled file, so a file never holds stale bytes and a
+//! truncated record cannot reappear. The steps are: create the file, write an image that names it, delete the old
+//! files. A crash in between leaves either obsolete old files or a new file without records.
 //!
-//! One write is in flight at a time, and each record waits for the sync of the one before. So of the records of a
-//! file only the last can be torn: an unreadable one with a readable one behind it was acknowledged, and is damage.
+//! Each record is synced before the next is written, so only the last record of a file can be torn. An unreadable
+//! record followed by a readable one was acknowledged, and is reported as corruption.
 
 use super::JournalError;
 use super::block::{self, BLOCK, Header, Read};
@@ -19,16 +18,16 @@ use std::rc::Rc;
 
 const IMAGE: &str = "image";
 const PREFIX: &str = "journal-";
-/// Largest sequence or file number that is read. No journal counts this far, and adding to it cannot overflow.
+/// The largest sequence or file number accepted. No journal gets this far, and adding to it cannot overflow.
 const COUNTER_MAX: u64 = u64::MAX / 2;
 
-/// How the journal is kept.
+/// Configuration of the journal.
 #[derive(Clone, Debug)]
 pub struct JournalConfig {
-    /// Bytes of a file. At 4 KiB a record and a record with its seal each one and a half seconds of timestamps, 4 MiB last
-    /// 13 minutes before the image is written again.
+    /// The size of a journal file; an image is written when it is full. Under load a TSO upper bound and its seal take
+    /// 8 KiB every 1.5 s, so 4 MiB last about 13 minutes.
     pub file_bytes: u64,
-    /// What makes a write durable.
+    /// How writes are made durable.
     pub sync: LogSync,
 }
 
@@ -38,22 +37,24 @@ impl Default for JournalConfig {
     }
 }
 
-/// What was found at the open.
+/// The contents of a journal, as read when it was opened.
 #[derive(Debug, Default)]
+//RENAME Opened Recovered
 pub struct Opened {
     /// The image, if there is one.
     pub image: Option<Bytes>,
-    /// The records behind it, oldest first.
+    /// The records that follow the image, oldest first.
     pub records: Vec<Bytes>,
-    /// A torn tail that was cut: file and offset.
+    /// The file and offset of a torn tail that was discarded.
+    //RENAME cut torn_tail
     pub cut: Option<(PathBuf, u64)>,
-    /// Image and records are of the first version: runs of changes, without raft around them.
+    /// Whether the payloads have format version 1: sequences of changes without Raft state.
     pub is_first_version: bool,
 }
 
-/// Carries records to where they survive a crash.
+/// A durable, append-only journal.
 ///
-/// One caller, one call at a time. After an error nothing more may be written: what the last call did is unknown.
+/// Calls must not overlap. After an error the outcome of the last call is unknown, and no further write is allowed.
 #[derive(Debug)]
 pub struct FileJournal {
     inner: Rc<Inner>,
@@ -61,13 +62,14 @@ pub struct FileJournal {
 
 #[derive(Debug)]
 struct Inner {
+    //RENAME folder dir
     folder: PathBuf,
     config: JournalConfig,
     file: RefCell<Option<Rc<LogFile>>>,
     /// Number of the current file.
     number: Cell<u64>,
     incarnation: Cell<u64>,
-    /// Where the next record goes.
+    /// The offset of the next record.
     end: Cell<u64>,
     /// Sequence and CRC of the newest record.
     sequence: Cell<u64>,
@@ -77,55 +79,53 @@ struct Inner {
 }
 
 impl FileJournal {
-    /// Reads the journal in `folder`, which may be empty. Nothing is written before the first [`FileJournal::replace`].
+    /// Reads the journal in `dir`, which may be empty. Writes nothing before the first [`FileJournal::replace`].
     ///
     /// # Errors
     /// [`JournalError`] when files cannot be read or acknowledged records are missing.
-    pub async fn open(folder: &Path, config: JournalConfig) -> Result<(FileJournal, Opened), JournalError> {
+    pub async fn open(dir: &Path, config: JournalConfig) -> Result<(FileJournal, Opened), JournalError> {
         let io = |action, path: &Path| {
             let path = path.to_owned();
             move |source| JournalError::Io { action, path, source }
         };
-        executor::fs::create_dir_all(folder).await.map_err(io("create", folder))?;
-        let names = executor::fs::read_dir(folder).await.map_err(io("list", folder))?;
-        let image_path = folder.join(IMAGE);
-        let mut opened = Opened::default();
+        executor::fs::create_dir_all(dir).await.map_err(io("create", dir))?;
+        let names = executor::fs::read_dir(dir).await.map_err(io("list", dir))?;
+        let image_path = dir.join(IMAGE);
+        let mut recovered = Opened::default();
         let (mut sequence, mut first) = (0, 0);
         if names.iter().any(|name| name == IMAGE) {
             let bytes = executor::fs::read(&image_path).await.map_err(io("read", &image_path))?;
-            let damaged =
-                || JournalError::Damaged { path: image_path.clone(), offset: 0, what: "its checksum is wrong" };
-            let (version, upto, journal, payload) = block::decode_image(Bytes::from(bytes)).ok_or_else(damaged)?;
+            let corrupt = || JournalError::Damaged { path: image_path.clone(), offset: 0, reason: "checksum mismatch" };
+            let (version, upto, journal, payload) = block::decode_image(Bytes::from(bytes)).ok_or_else(corrupt)?;
             if upto.max(journal) > COUNTER_MAX {
-                return Err(JournalError::Foreign { path: image_path, what: "its header has a number out of range" });
+                return Err(JournalError::Foreign { path: image_path, reason: "its header has a number out of range" });
             }
-            (sequence, first, opened.image) = (upto, journal, Some(payload));
-            opened.is_first_version = version == block::FIRST_VERSION;
+            (sequence, first, recovered.image) = (upto, journal, Some(payload));
+            recovered.is_first_version = version == block::FIRST_VERSION;
         }
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
         numbers.sort_unstable();
         let newest = numbers.last().copied().unwrap_or(0).max(first);
         if newest > COUNTER_MAX {
-            let path = folder.join(name_of(newest));
-            return Err(JournalError::Foreign { path, what: "the number in its name is out of range" });
+            let path = dir.join(name_of(newest));
+            return Err(JournalError::Foreign { path, reason: "the number in its name is out of range" });
         }
         numbers.retain(|number| *number >= first);
         for number in &numbers {
-            let path = folder.join(name_of(*number));
-            // Not through a LogFile: one whose creation was cut short may have any length.
+            let path = dir.join(name_of(*number));
+            // Read as a plain file, not as a `LogFile`: an interrupted creation may have left it with any length.
             let bytes = executor::fs::read(&path).await.map_err(io("read", &path))?;
             let scanned = scan(&path, *number, &bytes, sequence)?;
             sequence = scanned.sequence;
-            // Files of both versions stand side by side if the first start with this one was cut short; then only those
-            // of the first have payloads.
-            opened.is_first_version |= scanned.is_first_version && !scanned.records.is_empty();
-            opened.records.extend(scanned.records);
+            // Files of both versions coexist if an upgrade was interrupted. Only those of version 1 have payloads then.
+            recovered.is_first_version |= scanned.is_first_version && !scanned.records.is_empty();
+            recovered.records.extend(scanned.records);
             if let Some(offset) = scanned.torn.filter(|offset| *offset > 0) {
-                opened.cut = Some((path, offset));
+                recovered.cut = Some((path, offset));
             }
         }
         let inner = Inner {
-            folder: folder.to_owned(),
+            folder: dir.to_owned(),
             config,
             file: RefCell::new(None),
             number: Cell::new(newest),
@@ -135,13 +135,13 @@ impl FileJournal {
             crc: Cell::new(0),
             sealed: Cell::new(true),
         };
-        Ok((FileJournal { inner: Rc::new(inner) }, opened))
+        Ok((FileJournal { inner: Rc::new(inner) }, recovered))
     }
 
-    /// Makes `record` durable, behind those before it.
+    /// Appends `record` and makes it durable.
     ///
     /// # Errors
-    /// [`JournalError`]: what became of it is unknown.
+    /// [`JournalError`]; the record may or may not be durable.
     pub fn append(&self, record: Bytes) -> LocalFuture<Result<(), JournalError>> {
         let inner = Rc::clone(&self.inner);
         Box::pin(async move {
@@ -155,28 +155,30 @@ impl FileJournal {
         })
     }
 
-    /// Puts `image` in the place of everything so far, durably.
+    /// Durably replaces the whole journal with `image`.
     ///
     /// # Errors
-    /// [`JournalError`]: what became of it is unknown.
+    /// [`JournalError`]; the image may or may not be durable.
     pub fn replace(&self, image: Bytes) -> LocalFuture<Result<(), JournalError>> {
         let inner = Rc::clone(&self.inner);
         Box::pin(async move { inner.replace(&image).await })
     }
 
-    /// Whether a record of `len` bytes still fits, or [`FileJournal::replace`] must come first.
+    /// Returns whether a record of `len` bytes fits. If not, [`FileJournal::replace`] must be called first.
+    //RENAME has_room has_space
     pub fn has_room(&self, len: usize) -> bool {
         self.inner.has_room(len)
     }
 
-    /// Tells that no record will follow soon: the place to note, cheaply, that all of them were acknowledged.
+    /// Appends a seal, which marks all earlier records as acknowledged. Call it when the journal goes idle.
     ///
     /// # Errors
-    /// [`JournalError`]: nothing more may be written.
+    /// [`JournalError`]; no further write is allowed.
+    //RENAME rest seal
     pub fn rest(&self) -> LocalFuture<Result<(), JournalError>> {
         let inner = Rc::clone(&self.inner);
         Box::pin(async move {
-            // The last block is left to records: sealing is no reason to write the image anew.
+            // Keep the last block for a record: a seal must not force a new image.
             if inner.sealed.get() || !inner.has_room(BLOCK) {
                 return Ok(());
             }
@@ -188,6 +190,7 @@ impl FileJournal {
 }
 
 impl Inner {
+    //RENAME has_room has_space
     fn has_room(&self, len: usize) -> bool {
         self.file.borrow().is_some() && self.end.get() + block::record_len(len) as u64 <= self.config.file_bytes
     }
@@ -195,7 +198,7 @@ impl Inner {
     /// Writes one record and makes it durable.
     async fn write(&self, payload: &[u8]) -> Result<(), JournalError> {
         let path = self.folder.join(name_of(self.number.get()));
-        let file = self.file.borrow().clone().expect("the caller asked for room");
+        let file = self.file.borrow().clone().expect("the caller checked for space");
         let mut buf = AlignedBuf::zeroed(block::record_len(payload.len()));
         let len = buf.len() as u64;
         let header = Header {
@@ -221,16 +224,16 @@ impl Inner {
             let path = path.to_owned();
             move |source| JournalError::Io { action, path, source }
         };
-        // A file of this number can only be left of a start that died before it named it in an image.
-        if executor::fs::exists(&path).await.map_err(io("look at", &path))? {
+        // A file with this number can only be left over from a crash before an image named it.
+        if executor::fs::exists(&path).await.map_err(io("stat", &path))? {
             executor::fs::remove_file(&path).await.map_err(io("remove", &path))?;
         }
         let file =
             LogFile::create(&path, self.config.file_bytes, self.config.sync).await.map_err(io("create", &path))?;
         *self.file.borrow_mut() = Some(Rc::new(file));
         self.number.set(number);
-        let moment = executor::unix_time().0;
-        self.incarnation.set(executor::with_rng(base::Prng::next_u64) ^ moment);
+        let now_ns = executor::unix_time().0;
+        self.incarnation.set(executor::with_rng(base::Prng::next_u64) ^ now_ns);
         self.end.set(0);
         self.crc.set(0);
         self.write(&[]).await?;
@@ -259,44 +262,45 @@ struct Scanned {
     records: Vec<Bytes>,
     /// Sequence of the newest record.
     sequence: u64,
-    /// Where an unreadable record begins that nothing follows; 0 when not even the first could be read.
+    /// The offset of an unreadable last record; 0 if even the first record is unreadable.
     torn: Option<u64>,
     is_first_version: bool,
 }
 
-/// Reads the records of a file behind `sequence`.
+/// Reads a file's records that come after `sequence`.
 fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<Scanned, JournalError> {
     let mut scanned = Scanned { records: Vec::new(), sequence, torn: None, is_first_version: false };
-    let damaged = |offset: usize, what| JournalError::Damaged { path: path.to_owned(), offset: offset as u64, what };
+    let corrupt =
+        |offset: usize, reason| JournalError::Damaged { path: path.to_owned(), offset: offset as u64, reason };
     let (mut at, mut previous, mut incarnation) = (0, 0, None);
     while at < bytes.len() {
-        let expected = |read: &Read| {
-            read.header.journal == number
-                && read.header.previous == previous
-                && incarnation.is_none_or(|incarnation| incarnation == read.header.incarnation)
+        let expected = |record: &Read| {
+            record.header.journal == number
+                && record.header.previous == previous
+                && incarnation.is_none_or(|incarnation| incarnation == record.header.incarnation)
         };
         match block::decode(&bytes[at..]).filter(expected) {
-            Some(read) => {
-                if read.header.sequence > scanned.sequence + 1 {
-                    return Err(damaged(at, "records in front of it are missing"));
+            Some(record) => {
+                if record.header.sequence > scanned.sequence + 1 {
+                    return Err(corrupt(at, "earlier records are missing"));
                 }
-                if read.header.sequence == scanned.sequence + 1 {
+                if record.header.sequence == scanned.sequence + 1 {
                     scanned.sequence += 1;
-                    scanned.records.extend(Some(read.payload.clone()).filter(|payload| !payload.is_empty()));
+                    scanned.records.extend(Some(record.payload.clone()).filter(|payload| !payload.is_empty()));
                 }
-                scanned.is_first_version |= read.version == block::FIRST_VERSION;
-                (previous, incarnation) = (read.crc, Some(read.header.incarnation));
-                at += block::record_len(read.payload.len());
+                scanned.is_first_version |= record.version == block::FIRST_VERSION;
+                (previous, incarnation) = (record.crc, Some(record.header.incarnation));
+                at += block::record_len(record.payload.len());
             }
             None => {
                 if at == 0 && block::decode(bytes).is_none() && block::is_like_a_record(bytes) {
                     let version = bytes.get(4..6).map(|version| u16::from_le_bytes([version[0], version[1]]));
                     if version.is_some_and(|version| !(block::FIRST_VERSION..=block::VERSION).contains(&version)) {
-                        return Err(JournalError::Foreign { path: path.to_owned(), what: "its version is unknown" });
+                        return Err(JournalError::Foreign { path: path.to_owned(), reason: "its version is unknown" });
                     }
                 }
                 if is_followed(bytes, at, number, incarnation) {
-                    return Err(damaged(at, "a record is unreadable"));
+                    return Err(corrupt(at, "a record is unreadable"));
                 }
                 let untouched = bytes[at..].iter().all(|byte| *byte == 0);
                 scanned.torn = (!untouched || at == 0).then_some(at as u64);
@@ -307,10 +311,11 @@ fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<Scanned
     Ok(scanned)
 }
 
-/// Whether a readable record of the same file stands behind `at`.
+/// Returns whether a readable record of the same file follows offset `at`.
 fn is_followed(bytes: &[u8], at: usize, number: u64, incarnation: Option<u64>) -> bool {
-    (at + BLOCK..bytes.len()).step_by(BLOCK).filter_map(|at| block::decode(&bytes[at..])).any(|read| {
-        read.header.journal == number && incarnation.is_none_or(|incarnation| incarnation == read.header.incarnation)
+    (at + BLOCK..bytes.len()).step_by(BLOCK).filter_map(|at| block::decode(&bytes[at..])).any(|record| {
+        record.header.journal == number
+            && incarnation.is_none_or(|incarnation| incarnation == record.header.incarnation)
     })
 }
 
@@ -338,42 +343,42 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back_in_order_and_seals_are_not_among_them() {
+    fn scan_returns_records_in_order_without_seals() {
         let long = vec![7; 3 * BLOCK];
-        let scanned = read(&file(&[b"", b"a", &long, b"", b"b"], 10)).expect("whole");
+        let scanned = read(&file(&[b"", b"a", &long, b"", b"b"], 10)).expect("intact");
         assert_eq!(scanned.records, [&b"a"[..], &long, b"b"]);
         assert_eq!((scanned.sequence, scanned.torn), (15, None));
     }
 
     #[test]
-    fn a_torn_tail_is_cut_and_damage_before_the_tail_is_reported() {
-        let whole = file(&[b"", b"a", b"b"], 10);
+    fn torn_tail_is_discarded_and_earlier_corruption_is_reported() {
+        let intact = file(&[b"", b"a", b"b"], 10);
         for torn_at in [HEADER_CRC, block::HEADER] {
-            let mut torn = whole.clone();
+            let mut torn = intact.clone();
             torn[2 * BLOCK + torn_at] ^= 1;
             let scanned = read(&torn).expect("a torn tail is no error");
             assert_eq!((scanned.records, scanned.torn), (vec![Bytes::from_static(b"a")], Some(2 * BLOCK as u64)));
         }
-        for damaged_at in [0, BLOCK, BLOCK + block::HEADER] {
-            let mut damaged = whole.clone();
-            damaged[damaged_at] ^= 1;
-            assert!(matches!(read(&damaged), Err(JournalError::Damaged { .. })), "at {damaged_at}");
+        for corrupt_at in [0, BLOCK, BLOCK + block::HEADER] {
+            let mut corrupt = intact.clone();
+            corrupt[corrupt_at] ^= 1;
+            assert!(matches!(read(&corrupt), Err(JournalError::Damaged { .. })), "at {corrupt_at}");
         }
     }
 
     const HEADER_CRC: usize = 48;
 
     #[test]
-    fn a_seal_makes_damage_of_the_last_record_visible() {
+    fn seal_reveals_corruption_of_the_last_record() {
         let mut sealed = file(&[b"", b"a", b""], 10);
         sealed[BLOCK + block::HEADER] ^= 1;
         assert!(matches!(read(&sealed), Err(JournalError::Damaged { .. })));
     }
 
     #[test]
-    fn missing_records_are_damage_and_known_ones_are_skipped() {
+    fn missing_records_are_corruption_and_known_ones_are_skipped() {
         assert!(matches!(read(&file(&[b"", b"a"], 12)), Err(JournalError::Damaged { .. })));
-        let scanned = read(&file(&[b"", b"a", b"b", b"c"], 7)).expect("whole");
+        let scanned = read(&file(&[b"", b"a", b"b", b"c"], 7)).expect("intact");
         assert_eq!((scanned.records, scanned.sequence), (vec![Bytes::from_static(b"c")], 11));
     }
 
@@ -399,8 +404,8 @@ mod tests {
                 executor::fs::write_atomic(directory.join(name), &bytes).await.expect("written");
                 FileJournal::open(directory, JournalConfig::default()).await
             };
-            let opened = sim.block_on(node, open, Duration::from_secs(60)).expect("ends");
-            assert!(matches!(opened, Err(JournalError::Foreign { .. })), "{opened:?}");
+            let recovered = sim.block_on(node, open, Duration::from_secs(60)).expect("finishes");
+            assert!(matches!(recovered, Err(JournalError::Foreign { .. })), "{recovered:?}");
         }
     }
 

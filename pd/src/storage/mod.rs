@@ -1,5 +1,5 @@
-//! Where a member's raft log and state become durable: a journal of records, rewritten as one image when it has grown.
-//! What stands in records and images is [`crate::raft::Stored`]'s.
+//! Durable storage for a member's Raft log and state: a journal of records, replaced by one image when it is full.
+//! [`crate::raft::PersistentState`] defines the payloads.
 
 mod block;
 mod file;
@@ -8,44 +8,44 @@ pub use file::{FileJournal, JournalConfig, Opened};
 
 use std::path::PathBuf;
 
-/// Why the journal cannot be read or written.
+/// A failure to read or write the journal.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// A file operation failed. A failed sync is never tried again.
-    #[error("{action} {path}")]
+    /// A file operation failed. A failed sync is never retried.
+    #[error("failed to {action} {path}")]
     Io {
-        /// What was tried.
+        /// The operation.
         action: &'static str,
-        /// On which file.
+        /// The file.
         path: PathBuf,
-        /// Why it failed.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
     /// An acknowledged record is unreadable.
-    #[error(
-        "{path} is damaged at byte {offset}: {what}; the records behind it were acknowledged, so it is no torn tail"
-    )]
+    #[error("{path} is corrupt at byte {offset}: {reason}; this affects acknowledged data and is not a torn tail")]
+    //RENAME Damaged Corrupt
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where.
+        /// The offset of the corruption.
         offset: u64,
-        /// What is wrong.
-        what: &'static str,
+        /// The check that failed.
+        reason: &'static str,
     },
-    /// A file is of another kind or version.
-    #[error("{path} is not a journal of this version: {what}")]
+    /// A file has an unknown format or version.
+    #[error("{path} is not a journal of this version: {reason}")]
+    //RENAME Foreign Unsupported
     Foreign {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
+        /// The check that failed.
+        reason: &'static str,
     },
-    /// A record does not fit into a journal at all.
+    /// A record does not fit in the journal file.
     #[error("a record of {len} bytes is larger than the journal")]
     TooLarge {
-        /// Its size.
+        /// The record's size in bytes.
         len: usize,
     },
 }

@@ -1,8 +1,8 @@
 //! Conf changes, and a member's stages from bootstrap to removal.
 //!
-//! Members change by entries ([`MemberChange`]). Raft counts the new members from when the entry is applied. Who reads of
-//! its own removal serves no more, and votes no more; but the others may forget that it was committed, and want its vote then:
-//! they get the answer that it is. It is out when one of them says so that has it on its disk ([`Node::has_removed`]).
+//! Raft switches to the new configuration when a [`MemberChange`] is applied. A member that applies its own removal
+//! stops serving and voting. The others may lose their commit index and request its vote; it rejects the request and
+//! reports the commit index. It exits once another member confirms the removal from disk ([`Node::has_removed`]).
 
 use super::{CHANGE, Node, Output};
 use crate::raft::{ChangeError, MemberChange, MemberRole, Roster, Stage};
@@ -11,89 +11,96 @@ use bytes::Bytes;
 use raftstore::Input;
 use raftstore::eraftpb::{ConfChangeV2, Message, MessageType};
 
-/// Entries by which a learner may be behind when it is made a voter.
+/// Maximum number of entries that a learner may lag by when it is promoted.
+//RENAME BEHIND_MAX PROMOTION_LAG_MAX
 const BEHIND_MAX: u64 = 64;
 
 impl Node {
-    /// Whether the member is the whole group.
+    /// Returns whether this is the only member of the group.
     pub fn is_alone(&self) -> bool {
         self.roster.members().len() == 1 && self.is_sole_voter()
     }
 
-    /// Whether this member is the only one that votes.
+    /// Returns whether this member is the only voter.
     pub fn is_sole_voter(&self) -> bool {
         self.roster.is_sole_voter(self.id)
     }
 
-    /// The members as of the applied index.
+    /// Returns the membership at the applied index.
+    //RENAME roster membership
     pub fn roster(&self) -> &Roster {
         &self.roster
     }
 
-    /// Rises with each change of the roster.
+    /// Returns a counter that increases with each membership change.
+    //RENAME roster_version membership_version
     pub fn roster_version(&self) -> u64 {
         self.roster_version
     }
 
-    /// Whether this member was removed, as far as it knows by itself.
+    /// Returns whether this member knows of its own removal.
     pub fn is_leaving(&self) -> bool {
         self.leaving
     }
 
-    /// Whether this member was removed, and has nothing left to do but to end.
+    /// Returns whether another member has confirmed the removal, so that this one must exit.
+    //RENAME is_out is_removal_confirmed
     pub fn is_out(&self) -> bool {
         self.stage == Stage::Out
     }
 
-    /// How far this member has come, as it may be told to others.
+    /// Returns the stage to report to other members. [`Stage::Ready`] is reported only once it is durable.
     pub fn stage(&self) -> Stage {
         if self.stage == Stage::Ready { self.durable_stage } else { self.stage }
     }
 
-    /// None of the others has begun: this first member gets a folder that says so.
+    /// Persists [`Stage::Ready`]. An initial member calls this when it has seen that no other member is active.
     pub fn make_ready(&mut self) {
         if self.stage == Stage::Asking {
             (self.stage, self.image_wanted) = (Stage::Ready, true);
         }
     }
 
-    /// All of the others are ready, or some of them have begun: this first member takes part from here on.
+    /// Makes a ready member active. An initial member calls this when all others are ready or one is active.
+    //RENAME begin activate
     pub fn begin(&mut self) {
         if self.stage == Stage::Ready {
             (self.stage, self.image_wanted) = (Stage::Begun, true);
         }
     }
 
+    //RENAME has_begun is_active
     pub(super) fn has_begun(&self) -> bool {
         matches!(self.stage, Stage::Begun | Stage::Out)
     }
 
-    /// Whether `id` was removed, and this member will not forget it. See [`removed`](Self::removed).
+    /// Returns whether the removal of `id` is durable on this member. See [`removed`](Self::removed).
     pub fn has_removed(&self, id: u64) -> bool {
         self.removed().contains(&id)
     }
 
-    /// Who was removed, as far as this member will not forget it; nobody if it was removed itself. Two that were removed would
-    /// tell each other, both end, and leave those behind who know of neither.
+    /// Returns the ids whose removal is durable on this member, or none if it was removed itself. Otherwise two removed
+    /// members could confirm each other's removal and exit before the remaining members learn of either.
     pub fn removed(&self) -> &[u64] {
         if self.leaving { &[] } else { &self.removed }
     }
 
-    /// The answer of one that was removed to who wants its vote: no, and what is committed, its removal included. By a vote of
-    /// its own it could make a leader that knows of fewer changes than were made since; but who has the log and hears that
-    /// much stands again among the members that are left.
-    pub(super) fn tells_instead_of_voting(&self, asked: &Message) -> Option<Message> {
-        let (kind, term) = match asked.msg_type() {
-            MessageType::MsgRequestVote => (MessageType::MsgRequestVoteResponse, asked.term),
-            // It asks for the term after its own.
-            MessageType::MsgRequestPreVote => (MessageType::MsgRequestPreVoteResponse, asked.term.saturating_sub(1)),
+    /// Returns a removed member's rejection of a vote request. Its vote could elect a leader that has missed conf
+    /// changes. The rejection carries the commit index, so a candidate that has the log applies the removal and
+    /// campaigns again among the remaining members.
+    //RENAME tells_instead_of_voting reject_vote_if_removed
+    pub(super) fn tells_instead_of_voting(&self, request: &Message) -> Option<Message> {
+        let (kind, term) = match request.msg_type() {
+            MessageType::MsgRequestVote => (MessageType::MsgRequestVoteResponse, request.term),
+            // A pre-vote request carries the sender's term plus one.
+            MessageType::MsgRequestPreVote => (MessageType::MsgRequestPreVoteResponse, request.term.saturating_sub(1)),
             _ => return None,
         };
         let committed = self.peer.position(self.peer.committed()).filter(|_| self.leaving)?;
         Some(Message {
             msg_type: kind as i32,
             from: self.id,
-            to: asked.from,
+            to: request.from,
             term,
             reject: true,
             commit: committed.index,
@@ -102,13 +109,13 @@ impl Node {
         })
     }
 
-    /// Changes the members. Answered by [`Output::Changed`] or [`Output::NotChanged`], or by [`Node::leads`] being no
-    /// longer what it was. The numbers are apart from those of [`Node::propose`].
+    /// Proposes a membership change. It completes with [`Output::ConfChanged`] or [`Output::ConfChangeDropped`], or
+    /// when [`Node::leader_term`] changes. `number` is independent of the numbers passed to [`Node::propose`].
     ///
-    /// Only a leader whose lease the members as they are have confirmed begins a change: see [`Lease`].
+    /// The change is dropped unless the current members have confirmed the lease; see [`crate::raft::Lease`].
     pub fn propose_change(&mut self, number: u64, change: &MemberChange) {
-        let is_settled = self.is_sole_voter() || self.lease.is_confirmed();
-        if self.leads().is_none() || !is_settled {
+        let is_confirmed = self.is_sole_voter() || self.lease.is_confirmed();
+        if self.leads().is_none() || !is_confirmed {
             return self.outputs.push(Output::NotChanged(number));
         }
         let id = CHANGE | number;
@@ -119,29 +126,31 @@ impl Node {
         self.peer.handle(input);
     }
 
-    /// The learner that is to become a voter, if there is one and it has caught up.
+    /// Returns a joining learner that has caught up and can be promoted.
+    //RENAME ready_to_vote promotable_learner
     pub fn ready_to_vote(&self) -> Option<u64> {
         let joining = self.roster.members().iter().filter(|member| member.role == MemberRole::Joining);
         joining.map(|member| member.id).find(|id| self.has_caught_up(*id))
     }
 
-    /// Whether a member has nearly all of the log of this leader, and answers.
+    /// Returns whether `member` is responsive and has nearly all of this leader's log.
     pub fn has_caught_up(&self, member: u64) -> bool {
-        let patience = self.config.tick * self.config.raft.election_ticks;
-        let is_heard = self.heard(member).is_some_and(|heard| self.now.since(heard) < patience);
-        // Nothing that it has acknowledged is nothing on its disk, however short the log is.
+        let timeout = self.config.tick * self.config.raft.election_ticks;
+        let is_responsive = self.heard(member).is_some_and(|at| self.now.since(at) < timeout);
+        // A matched index of 0 means an empty disk, however short the log is.
         let has_most = |matched: u64| matched > 0 && matched + BEHIND_MAX >= self.peer.last_index();
-        let of = |(id, matched): &(PeerId, u64)| id.0 == member && has_most(*matched);
-        is_heard && self.leads().is_some() && self.peer.followers().iter().any(of)
+        let is_caught_up = |(id, matched): &(PeerId, u64)| id.0 == member && has_most(*matched);
+        is_responsive && self.leads().is_some() && self.peer.followers().iter().any(is_caught_up)
     }
 
-    /// Another member, which will not forget it, says that this one was removed.
+    /// Records that another member has durably applied this member's removal.
+    //RENAME was_removed confirm_removal
     pub fn was_removed(&mut self) {
         (self.leaving, self.stage, self.image_wanted) = (true, Stage::Out, true);
     }
 
-    /// Carries out a change of members that is committed. One that makes no sense any more is refused here, and raft is
-    /// told nothing of it.
+    /// Applies a committed membership change. A change that has become invalid is rejected and not passed to Raft.
+    //RENAME change_members apply_member_change
     pub(super) fn change_members(
         &mut self,
         change: &MemberChange,
@@ -161,8 +170,9 @@ impl Node {
         if let MemberChange::Remove { id } = change {
             self.heard.remove(id);
         }
-        // Who was removed is told so when this is on disk: until then its vote may be needed once more. And a start by the
-        // folder alone needs the URLs before anybody says what is committed.
+        // A removal is confirmed to the removed member only once it is in an image, because until then that member may
+        // have to reject a vote. URLs must be in an image because a restart needs them before it learns the commit
+        // index.
         self.image_wanted |= matches!(change, MemberChange::Remove { .. } | MemberChange::Describe { .. });
         if self.roster.voters().count() != voters_before {
             self.lease.members_changed();

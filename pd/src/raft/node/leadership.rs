@@ -8,14 +8,16 @@ use bytes::Bytes;
 use raftstore::Input;
 
 impl Node {
-    /// The term that this member leads, once its state holds all that was ever acknowledged.
+    /// Returns the term if this member is the leader, has applied all earlier terms, and is not giving up leadership.
+    //RENAME leads leader_term
     pub fn leads(&self) -> Option<u64> {
         let stays = self.handing_over.is_none() && !self.begin_anew && !self.leaving;
-        let leads = self.peer.is_leader_up_to_date() && stays;
-        leads.then(|| self.peer.term())
+        let is_leader = self.peer.is_leader_up_to_date() && stays;
+        is_leader.then(|| self.peer.term())
     }
 
-    /// What the member may answer as a leader.
+    /// Returns whether, and until when, this member may serve as leader.
+    //RENAME right lease_state
     pub fn right(&self) -> Right {
         match (self.leads(), self.lease.until()) {
             (None, _) => Right::Never,
@@ -25,19 +27,21 @@ impl Node {
         }
     }
 
-    /// Whether raft must not see time pass, because of this member's disk.
+    /// Returns whether Raft ticks are withheld because of this member's disk.
+    //RENAME holds_raft_clock suspends_ticks
     pub(super) fn holds_raft_clock(&self) -> bool {
         if self.config.faults.leads_with_stalled_disk {
             return false;
         }
         if self.peer.is_leader() {
-            // It steps back only when its writes are done. Without its heartbeats the others need not wait for that.
+            // The leader steps down only after its pending writes. Stopping heartbeats lets the others elect sooner.
             return self.begin_anew;
         }
         // A member that cannot write its vote does not campaign.
         self.stall.is_stalled() || self.leader().is_none() && self.stall.delays_election()
     }
 
+    //RENAME hand_over_if_stalled transfer_if_stalled
     pub(super) fn hand_over_if_stalled(&mut self, now: Instant) {
         if !self.stall.is_stalled() || self.config.faults.leads_with_stalled_disk {
             return;
@@ -58,41 +62,43 @@ impl Node {
         }
     }
 
-    /// Whether a write has been pending for too long.
+    /// Returns whether a write has been pending for too long.
     pub fn is_stalled(&self) -> bool {
         self.stall.is_stalled()
     }
 
-    /// How often this member has given its leadership up because of its disk.
+    /// Returns the number of leader transfers caused by a stalled disk.
     pub fn stall_transfers(&self) -> u64 {
         self.stall_transfers
     }
 
-    /// Asks the members whether this one still leads.
+    //RENAME ask renew_lease
     pub(super) fn ask(&mut self, now: Instant) {
         self.questions += 1;
         self.lease.asked(self.questions, now);
         self.peer.handle(Input::ReadIndex { id: QUESTION | self.questions });
     }
 
-    /// Try to lead now, without waiting for a time-out: for a member that votes alone.
+    /// Campaigns without waiting for the election timeout. Used by a sole voter.
     pub fn campaign(&mut self) {
         self.peer.handle(Input::Campaign);
     }
 
-    /// Hands leadership to `to`, or to whoever has most of the log. From here on this member does not lead. False if there
-    /// is nobody to hand it to, or nothing to hand over.
+    /// Transfers leadership to `to`, or else to the most up-to-date voter, and stops serving. Returns false if this
+    /// member is not the leader or there is no such voter.
+    //RENAME transfer transfer_leader
     pub fn transfer(&mut self, now: Instant, to: Option<u64>) -> bool {
         self.leads().is_some() && self.begin_transfer(now, to)
     }
 
-    /// The other voters, each with the index up to which it has written this leader's log.
+    /// Returns the other voters with their matched indexes.
     fn voting_followers(&self) -> Vec<(PeerId, u64)> {
         let mut others = self.peer.followers();
         others.retain(|(member, _)| self.roster.voters().any(|voter| voter == member.0));
         others
     }
 
+    //RENAME begin_transfer start_transfer
     fn begin_transfer(&mut self, now: Instant, to: Option<u64>) -> bool {
         let others = self.voting_followers();
         let best = others.iter().max_by_key(|(member, matched)| (*matched, self.heard(member.0)));
@@ -106,7 +112,8 @@ impl Node {
         true
     }
 
-    /// Steps back without a successor: what was proposed here will not be answered.
+    /// Steps down without a transferee. Pending proposals get no response.
+    //RENAME step_back step_down
     pub fn step_back(&mut self) {
         self.begin_anew |= self.peer.is_leader();
     }

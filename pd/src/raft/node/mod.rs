@@ -1,9 +1,8 @@
-//! The member's raft peer with its log, its lease and the state that comes of it. See the module above for the picture.
+//! A member's Raft peer, with its log, lease and applied state.
 //!
-//! A peer begins anew ([`raftstore::Peer::new`], as after a restart) in two cases, each with nothing being written: when a
-//! snapshot takes the place of its log, and when leadership was to be handed over and was not. In the second case a call
-//! to campaign may still be on its way, which the lease does not hold off; so the leader steps back, and the next term
-//! makes that call void.
+//! The peer is recreated ([`raftstore::Peer::new`], as on a restart) in two cases, both with no write in flight: when a
+//! snapshot replaces the log, and when a leader transfer times out. In the second case a `MsgTimeoutNow`, which
+//! bypasses the lease, may still be in flight. The leader steps down so that the next term invalidates that message.
 
 mod conf_change;
 mod leadership;
@@ -29,74 +28,82 @@ use raftstore::{Committed, Effect, InitError, Input, LogPosition, Peer, PeerInit
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// Marks the numbers of questions, which share a space with those of proposals.
+/// Marks the id of a lease renewal. Renewals, conf changes and proposals share one id space.
+//RENAME QUESTION RENEWAL_FLAG
 const QUESTION: u64 = 1 << 63;
-/// Marks the numbers of changes of members, which do so too.
+/// Marks the id of a membership change.
+//RENAME CHANGE CONF_CHANGE_FLAG
 const CHANGE: u64 = 1 << 62;
-/// The number of a probe of the others' disks. No question has it.
+/// The id of the empty entry that probes the followers' disks. Renewals count from 1, so none has this id.
+//RENAME PROBE PROBE_ID
 const PROBE: u64 = QUESTION;
-/// What a node is told at its start.
+
+/// Configuration of a [`Node`].
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// How long a tick is.
+    /// The tick interval.
     pub tick: Duration,
-    /// Time-outs in ticks, bounds of messages.
+    /// Timeouts in ticks, and message size limits.
     pub raft: RaftConfig,
-    /// Bytes of applied entries that stay in the log for members that lag. Those that lag more get a snapshot.
+    /// Bytes of applied entries kept for lagging members. A member that lags further gets a snapshot.
     pub keep_bytes: usize,
-    /// Election time-outs are drawn from it.
+    /// Seed for the randomized election timeout.
     pub seed: u64,
-    /// Planted mistakes.
+    /// Injected bugs.
     pub faults: Faults,
 }
 
-/// What is to be done for the node.
+/// An action or a result that the caller must handle.
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "messages are the common case and are handed over at once")]
+#[allow(clippy::large_enum_variant, reason = "messages are the common case and are consumed at once")]
 pub enum Output {
-    /// Send this to the member `to`; it may be lost.
+    /// Send this message. Delivery is not required.
     Send(Message),
-    /// The proposal of this number is committed, and in the state.
+    /// The proposal with this number is committed and applied.
     Committed(u64),
-    /// The proposal of this number is not taken, or will be overwritten.
+    /// The proposal with this number was dropped, or will be overwritten.
     Rejected(u64),
-    /// This member needs a snapshot.
+    /// The member with this id needs a snapshot.
     SnapshotWanted(u64),
-    /// The change of members of this number is committed: it is carried out, or, by all alike, is not.
+    /// The membership change with this number is committed. All members apply it with the same result.
+    //RENAME Changed ConfChanged
     Changed(u64, Result<(), ChangeError>),
-    /// The change of members of this number was not begun, or has given way to something else.
+    /// The membership change with this number was not proposed, or was overwritten.
+    //RENAME NotChanged ConfChangeDropped
     NotChanged(u64),
 }
 
-/// Why a node cannot go on.
+/// A fatal error of a [`Node`].
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The stored state is none that a correct run leaves behind.
-    #[error("the stored log makes no sense")]
+    /// The persisted Raft state is inconsistent.
+    #[error("the persisted Raft state is inconsistent")]
     Init(#[from] InitError),
-    /// A committed entry or a snapshot cannot be read: this member would differ from the others.
-    #[error("a committed change cannot be applied")]
+    /// A committed entry or a snapshot cannot be decoded. Skipping it would make this member diverge.
+    #[error("failed to apply a committed entry or a snapshot")]
     State(#[from] LoadError),
-    /// A committed change of members cannot be read: it is of a later version.
-    #[error("a committed change of members cannot be read")]
+    /// A committed membership change cannot be decoded, because a newer version wrote it.
+    #[error("failed to decode a committed membership change; it may need a newer version")]
+    //RENAME Members UnknownConfChange
     Members,
 }
 
-/// See the module.
+/// The Raft state machine of one PD member.
 pub struct Node {
     config: NodeConfig,
     id: u64,
+    //RENAME roster membership
     roster: Roster,
-    /// Rises with each change of the roster.
+    //RENAME roster_version membership_version
     roster_version: u64,
     /// This member has applied its own removal.
     leaving: bool,
-    /// How far this member has come, and how far its disk says so.
     stage: Stage,
     durable_stage: Stage,
-    /// Who was removed, as the image on disk says.
+    /// The removed ids in the image on disk.
     removed: Vec<u64>,
-    /// The same and the stage, as the image under way says.
+    /// The removed ids and the stage in the image being written.
+    //RENAME imaged image_in_flight
     imaged: Option<(Vec<u64>, Stage)>,
     peer: Peer,
     hard_state: HardState,
@@ -105,51 +112,55 @@ pub struct Node {
     state: State,
     lease: Lease,
     pending: Pending,
-    /// The last `Persist` of the piece that is under way.
+    /// The number of the last `Persist` effect in the write in flight.
     writing: Option<u64>,
     durable: u64,
-    /// Term and vote in the last piece that was begun.
+    /// The term and vote in the most recently started write.
     written_vote: (u64, u64),
     stall: StallDetector,
+    //RENAME held held_messages
     held: VecDeque<(u64, Vec<Message>)>,
     outputs: Vec<Output>,
     image_wanted: bool,
     incoming: Option<Snapshot>,
-    /// What to tell the sender of the snapshot that is being made durable; nothing else is heard meanwhile.
+    /// The response for the snapshot being persisted. Incoming messages are dropped until it is sent.
     installing: Option<Message>,
-    /// Leadership was to be handed over until then.
+    //RENAME handing_over transfer_deadline
     handing_over: Option<Instant>,
+    //RENAME begin_anew needs_reset
     begin_anew: bool,
     stall_transfers: u64,
+    //RENAME questions last_renewal
     questions: u64,
+    //RENAME heard last_contact
     heard: BTreeMap<u64, Instant>,
-    /// The latest moment that it was told.
+    /// The latest time passed in by the caller.
     now: Instant,
 }
 
 impl Node {
-    /// A node with what its disk holds. The first piece to be written is an image, which an empty disk of a first member has to
-    /// wait for: see [`Node::make_ready`].
+    /// Creates a node from its persistent state. The first write is an image; an initial member with an empty disk
+    /// delays it until [`Node::make_ready`].
     ///
-    /// What is known to be committed is applied at once: nobody may vote, or lead alone, by a roster of before.
+    /// Entries known to be committed are applied at once, so the node never votes or leads with an outdated membership.
     ///
     /// # Errors
-    /// [`NodeError::Init`] if that is nothing that a correct run leaves behind.
+    /// [`NodeError::Init`] if the persistent state is inconsistent.
     pub fn new(config: NodeConfig, stored: Stored) -> Result<Node, NodeError> {
-        let Stored { hard_state, roster, own_id, log, applied, state, stage } = stored;
-        let quiet = if config.faults.vote_after_restart { 0 } else { config.raft.election_ticks };
-        let init = init(&config, own_id, &roster, hard_state, &log, applied, quiet);
+        let Stored { hard_state, roster: membership, own_id, log, applied, state, stage } = stored;
+        let quiet_ticks = if config.faults.vote_after_restart { 0 } else { config.raft.election_ticks };
+        let init = init(&config, own_id, &membership, hard_state, &log, applied, quiet_ticks);
         let lease = Lease::new(Lease::longest(config.tick, config.raft.election_ticks));
         let mut node = Node {
             peer: Peer::new(init, &config.raft)?,
             id: own_id,
             roster_version: 0,
-            leaving: roster.find(own_id).is_none(),
+            leaving: membership.find(own_id).is_none(),
             stage,
             durable_stage: stage,
             removed: Vec::new(),
             imaged: None,
-            roster,
+            roster: membership,
             hard_state,
             log,
             applied,
@@ -177,46 +188,48 @@ impl Node {
         Ok(node)
     }
 
-    /// This member.
+    /// Returns this member's id.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// The state as of the applied index: what is committed, and nothing else.
+    /// Returns the state at the applied index. It contains only committed changes.
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Up to where the log is applied.
+    /// Returns the position of the last applied entry.
     pub fn applied(&self) -> LogPosition {
         self.applied
     }
 
-    /// The present term.
+    /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.peer.term()
     }
 
-    /// Who leads, as far as this member knows.
+    /// Returns the leader's id, if known.
     pub fn leader(&self) -> Option<u64> {
         self.peer.leader().map(|leader| leader.0)
     }
 
-    /// When a member was last heard.
+    /// Returns when the last message from `member` arrived.
+    //RENAME heard last_contact
     pub fn heard(&self, member: u64) -> Option<Instant> {
         self.heard.get(&member).copied()
     }
 
-    /// The connection that a member's messages came by is closed: it counts as not heard until the next one comes.
+    /// Clears the last contact time of `member`, whose incoming connection has closed.
+    //RENAME lost connection_closed
     pub fn lost(&mut self, member: u64) {
         self.heard.remove(&member);
     }
 
-    /// A tick has passed. Ticks that were missed are not made up for: a member's patience is in ticks that it lived.
+    /// Advances the clock by one tick. Missed ticks are not replayed, so a pause does not expire timeouts.
     pub fn tick(&mut self, now: Instant) {
         self.now = self.now.max(now);
         self.stall.tick(self.peer.is_leader());
-        // Who leaves disturbs nobody by standing for election.
+        // A removed member must not disrupt the group by campaigning.
         if !self.has_begun() || self.installing.is_some() || self.leaving && !self.peer.is_leader() {
             return;
         }
@@ -234,7 +247,7 @@ impl Node {
         }
     }
 
-    /// A message of a member, who may be one of whom this one has not heard yet.
+    /// Handles a Raft message. The sender may be missing from the local membership.
     pub fn step(&mut self, now: Instant, message: Message) {
         self.now = self.now.max(now);
         if self.has_begun() && self.installing.is_none() && !self.roster.was_removed(message.from) {
@@ -242,33 +255,33 @@ impl Node {
                 self.heard.insert(message.from, now);
             }
             match self.tells_instead_of_voting(&message) {
-                Some(answer) => self.outputs.push(Output::Send(answer)),
+                Some(rejection) => self.outputs.push(Output::Send(rejection)),
                 None if message.msg_type() == MessageType::MsgTimeoutNow && self.is_stalled() => {}
                 None => self.peer.handle(Input::Step(message)),
             }
         }
     }
 
-    /// Replicate `data`. Answered by [`Output::Committed`] or [`Output::Rejected`], or by [`Node::leads`] being no longer
-    /// what it was.
+    /// Proposes `data`. It completes with [`Output::Committed`] or [`Output::Rejected`], or when [`Node::leader_term`]
+    /// changes.
     pub fn propose(&mut self, number: u64, data: Bytes) {
         self.peer.handle(Input::Propose { id: number, data, context: Bytes::new() });
     }
 
-    /// A message to that member was lost.
+    /// Reports that a message to `member` was lost.
     pub fn unreachable(&mut self, member: u64) {
         self.peer.handle(Input::Unreachable { peer: PeerId(member) });
     }
 
-    /// What is to be done by now. To be asked after each round of inputs.
+    /// Returns the pending outputs. Call it after each batch of inputs.
     ///
     /// # Errors
     /// [`NodeError`]: the member must stop.
     pub fn poll(&mut self) -> Result<Vec<Output>, NodeError> {
         self.collect()?;
         if self.leads().is_some() && !self.is_sole_voter() && self.lease.until().is_none() && !self.lease.is_asked() {
-            // A new leader does not wait for its next tick. The moment it was told last is before this one: the lease is
-            // the shorter for it.
+            // A new leader requests its lease without waiting for a tick. `self.now` is in the past, which only
+            // shortens the lease.
             self.ask(self.now);
             self.collect()?;
         }
@@ -287,6 +300,7 @@ impl Node {
         Ok(std::mem::take(&mut self.outputs))
     }
 
+    //RENAME collect handle_effects
     fn collect(&mut self) -> Result<(), NodeError> {
         while let Some(effect) = self.peer.poll_effect() {
             match effect {
@@ -333,12 +347,13 @@ impl Node {
         Ok(())
     }
 
-    /// As after a restart: a follower of nobody, with the log and the state that it has.
+    /// Recreates the peer as on a restart: a follower without a leader, with the current log and state.
+    //RENAME begin_anew reset_peer
     fn begin_anew(&mut self) -> Result<(), NodeError> {
         let commit = self.peer.committed().min(self.log.last_index()).max(self.applied.index);
         let hard_state = HardState { commit, ..self.hard_state };
-        let quiet = self.config.raft.election_ticks;
-        let init = init(&self.config, self.id, &self.roster, hard_state, &self.log, self.applied, quiet);
+        let quiet_ticks = self.config.raft.election_ticks;
+        let init = init(&self.config, self.id, &self.roster, hard_state, &self.log, self.applied, quiet_ticks);
         self.peer = Peer::new(init, &self.config.raft)?;
         self.pending = Pending::default();
         self.held.clear();
@@ -349,19 +364,20 @@ impl Node {
     }
 }
 
+//RENAME init peer_init
 fn init(
     config: &NodeConfig,
     id: u64,
-    roster: &Roster,
+    membership: &Roster,
     hard_state: HardState,
     log: &Log,
     applied: LogPosition,
     quiet_ticks: u32,
 ) -> PeerInit {
     let own = metapb::Peer { id, store_id: id, ..metapb::Peer::default() };
-    let mut region = roster.region();
-    if roster.find(id).is_none() {
-        // It was removed: it stands for nothing, and votes for others as long as they ask.
+    let mut region = membership.region();
+    if membership.find(id).is_none() {
+        // A removed member runs as a learner, so it never campaigns.
         region.peers.push(metapb::Peer { role: metapb::PeerRole::Learner.into(), ..own });
     }
     PeerInit {

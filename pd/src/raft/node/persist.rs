@@ -1,7 +1,7 @@
 //! Batching of Raft's writes into journal records and images.
 //!
-//! Of what is to be written only one piece is under way at a time, record or image. Whatever raft wants written meanwhile
-//! gathers for the next one, and messages that promise something wait for the piece that contains it.
+//! At most one write, a record or an image, is in flight. Later Raft state accumulates for the next write. Votes and
+//! append responses are held until the write that they depend on is durable.
 
 use super::{Node, Output};
 use crate::raft::stall::WriteKind;
@@ -10,22 +10,22 @@ use bytes::{Bytes, BytesMut};
 use raftstore::Input;
 use raftstore::eraftpb::{Entry, HardState, Message};
 
-/// Batches of messages that may wait for the disk. Older ones are lost, which raft tolerates.
+/// Maximum number of message batches waiting for the disk. Older ones are dropped, which Raft tolerates.
 const HELD_MAX: usize = 4096;
 
-/// What is to be made durable; tell [`Node::written`] when it is.
+/// Data to persist. Call [`Node::finish_write`] when it is durable.
 #[derive(Debug)]
 pub enum Write {
-    /// A record behind the others.
+    /// A record to append to the journal.
     Record(Bytes),
-    /// An image in the place of everything.
+    /// An image that replaces the whole journal.
     Image(Bytes),
 }
 
-/// What raft wants written and is not under way yet.
+/// Raft state accumulated for the next write.
 #[derive(Default)]
 pub(super) struct Pending {
-    /// The last `Persist`; 0 for none.
+    /// The number of the last `Persist` effect, or 0 if there is none.
     number: u64,
     hard_state: bool,
     entries: Vec<Entry>,
@@ -45,7 +45,7 @@ impl Node {
             self.pending.hard_state = true;
         }
         for entry in &entries {
-            assert!(self.log.append(entry.clone()), "raft's entries join the log");
+            assert!(self.log.append(entry.clone()), "appended entries must be contiguous with the log");
         }
         self.pending.entries.extend(entries);
     }
@@ -62,12 +62,13 @@ impl Node {
         }
     }
 
-    /// Whether something waits to be written.
+    /// Returns whether [`Node::start_write`] has data to write.
     pub fn has_write(&self) -> bool {
         self.writing.is_none() && (self.image_wanted || !self.pending.is_empty())
     }
 
-    /// Begins the next piece to be written: a record if `fits` says that there is room for so many bytes.
+    /// Starts the next write: a record if no image is due and `fits` accepts its size, otherwise an image.
+    //RENAME begin_write start_write
     pub fn begin_write(&mut self, fits: impl Fn(usize) -> bool) -> Option<Write> {
         if !self.has_write() {
             return None;
@@ -106,20 +107,23 @@ impl Node {
         Stored::image(hard_state, &self.roster, self.id, &self.log, self.applied, &self.state, self.stage)
     }
 
-    /// The journal begins a write of its own, which holds up the next piece: a seal.
+    /// Reports that the journal has started to write a seal, which delays the next write.
+    //RENAME begin_seal start_seal
     pub fn begin_seal(&mut self) {
         self.stall.begin_write(WriteKind::default());
     }
 
-    /// The seal is written.
+    /// Reports that the seal is durable.
+    //RENAME sealed finish_seal
     pub fn sealed(&mut self) {
         self.stall.end_write();
     }
 
-    /// The piece that [`Node::begin_write`] began is durable.
+    /// Reports that the write returned by [`Node::start_write`] is durable.
+    //RENAME written finish_write
     pub fn written(&mut self) {
         self.stall.end_write();
-        let number = self.writing.take().expect("a piece was begun");
+        let number = self.writing.take().expect("a write is in flight");
         if let Some((removed, stage)) = self.imaged.take() {
             (self.removed, self.durable_stage) = (removed, stage);
         }
@@ -128,7 +132,7 @@ impl Node {
             self.peer.handle(Input::Persisted { number });
         }
         while self.held.front().is_some_and(|(after, _)| *after <= self.durable) {
-            let (_, messages) = self.held.pop_front().expect("just seen");
+            let (_, messages) = self.held.pop_front().expect("the queue is not empty");
             self.outputs.extend(messages.into_iter().map(Output::Send));
         }
         self.outputs.extend(self.installing.take().map(Output::Send));

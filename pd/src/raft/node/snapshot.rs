@@ -7,23 +7,24 @@ use bytes::Bytes;
 use raftstore::LogPosition;
 use raftstore::eraftpb::{HardState, Message, MessageType};
 
-/// A state on its way to a member that lacks the log for it.
+/// The state sent to a member that needs entries which the leader has truncated.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// Who sent it.
+    /// The sender's id.
     pub from: u64,
     /// The sender's term.
     pub term: u64,
-    /// The last entry whose effects it holds.
+    /// The last entry that the snapshot includes.
     pub position: LogPosition,
-    /// The members as of that entry.
+    /// The membership at that entry.
+    //RENAME roster membership
     pub roster: Roster,
-    /// The state, as a run of changes.
+    /// The state, encoded as a sequence of changes.
     pub data: Bytes,
 }
 
 impl Node {
-    /// The state as of the applied index, for a member that needs it.
+    /// Creates a snapshot at the applied index.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
             from: self.id,
@@ -34,7 +35,7 @@ impl Node {
         }
     }
 
-    /// A snapshot has come. One that tells nothing new is forgotten.
+    /// Queues a received snapshot for installation, or discards it if it is not needed.
     pub fn install(&mut self, snapshot: Snapshot) {
         let is_newer = |other: &Snapshot| other.position.index < snapshot.position.index;
         if !self.is_news(&snapshot) {
@@ -44,13 +45,13 @@ impl Node {
         }
     }
 
-    /// Tells the sender of a snapshot what this member has without it: it may have missed the answer to an earlier one, and would
-    /// send nothing but snapshots.
+    /// Reports the commit index to the sender of an unneeded snapshot. The sender may have missed the response to an
+    /// earlier snapshot and would otherwise keep sending them.
     fn decline(&mut self, snapshot: &Snapshot) {
-        // What is promised is on the disk. If not all is, the sender will ask again.
+        // Acknowledge only durable state. Without a response the sender retries.
         let is_durable = self.pending.is_empty() && self.writing.is_none() && self.held.is_empty();
-        let has_it = snapshot.position.index <= self.peer.committed();
-        if has_it && is_durable && self.has_begun() && !self.leaving && self.installing.is_none() {
+        let is_committed = snapshot.position.index <= self.peer.committed();
+        if is_committed && is_durable && self.has_begun() && !self.leaving && self.installing.is_none() {
             self.outputs.push(Output::Send(Message {
                 msg_type: MessageType::MsgAppendResponse as i32,
                 from: self.id,
@@ -62,19 +63,21 @@ impl Node {
         }
     }
 
-    /// If the log holds the snapshot's last entry, what follows it may have been acknowledged, and must stay. One that does
-    /// not know this member is of before it was added, or of after its removal.
+    /// Returns whether to install `snapshot`. If the log holds its last entry, later entries may have been acknowledged
+    /// and must stay. A snapshot that lacks this member predates its addition or follows its removal.
+    //RENAME is_news needs_snapshot
     pub(super) fn is_news(&self, snapshot: &Snapshot) -> bool {
         let position = snapshot.position;
-        let is_known = snapshot.roster.find(self.id).is_some();
-        is_known
+        let is_member = snapshot.roster.find(self.id).is_some();
+        is_member
             && self.has_begun()
             && !self.leaving
             && position.index > self.peer.committed()
             && self.log.term(position.index) != Some(position.term)
     }
 
-    /// A snapshot takes the place of the log and of the state.
+    /// Replaces the log and the state with `snapshot`.
+    //RENAME take_over apply_snapshot
     pub(super) fn take_over(&mut self, snapshot: Snapshot) -> Result<(), NodeError> {
         self.state = persistent_state::from_image(&snapshot.data)?;
         self.roster = snapshot.roster;
