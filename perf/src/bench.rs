@@ -7,14 +7,14 @@ use std::time::Duration;
 use executor::{IoChoice, run_one};
 
 use crate::calibrate::{self, Calibration, rocks};
-use crate::cell::Settings;
-use crate::parts::{self, Found, Part, Run, cores, mixed, pairs, replicas, restart, round, steady, trouble};
-use crate::report::{Machine, Report, page};
+use crate::case::Settings;
+use crate::report::{Machine, Report, html};
+use crate::scenarios::{self, Found, Part, Run, cores, disruptions, mixed, pairs, replicas, restart, round, steady};
 use crate::server::child::Folder;
 use crate::server::cpus::Cpus;
 use crate::server::empty;
-use crate::work::peers::PEERS;
-use crate::work::ycsb::{Parameters, WORKLOADS};
+use crate::workload::competitors::PEERS;
+use crate::workload::ycsb::{Parameters, WORKLOADS};
 
 /// What to measure, and how long.
 #[derive(clap::Args, Clone, Debug)]
@@ -91,7 +91,7 @@ pub(crate) fn run(args: &BenchArgs, security: net::TlsConfig) -> Result<(), Stri
         write(path, &serde_json::to_string(&report).map_err(|error| error.to_string())?)?;
     }
     if let Some(path) = &args.html {
-        write(path, &page::render(&report))?;
+        write(path, &html::render(&report))?;
     }
     result
 }
@@ -157,16 +157,16 @@ fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> 
     for io in &backends {
         if run.has(Part::Echo) {
             let (name, run) = (io.clone(), run.clone());
-            report.cells.extend(run_one(IoChoice::Epoll, move || parts::echo(run, name))?);
+            report.cells.extend(run_one(IoChoice::Epoll, move || scenarios::echo(run, name))?);
         }
         if [Part::Raw, Part::Open, Part::Txn, Part::Ycsb].into_iter().any(|part| run.has(part)) {
             let is_first = *io == backends[0];
-            apart(run, io, report, move |run, io| parts::node(run, io, is_first))?;
+            apart(run, io, report, move |run, io| scenarios::node(run, io, is_first))?;
         }
     }
     if !args.pd.is_empty() {
         let (run, pd) = (run.clone(), args.pd.clone());
-        keep(report, run_one(IoChoice::Epoll, move || parts::elsewhere(run, pd))?)?;
+        keep(report, run_one(IoChoice::Epoll, move || scenarios::elsewhere(run, pd))?)?;
     }
     alone(run, idle, report)?;
     let result = backends.first().map_or(Ok(()), |io| with_own_nodes(run, io, report));
@@ -244,7 +244,7 @@ fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<(), String
         results.push(apart(run, io, report, replicas::run));
     }
     if run.has(Part::Trouble) {
-        results.push(apart(run, io, report, trouble::run));
+        results.push(apart(run, io, report, disruptions::run));
     }
     if run.has(Part::Mixed) {
         results.push(apart(run, io, report, mixed::raw));

@@ -16,15 +16,15 @@
 
 mod bench;
 mod calibrate;
-mod cell;
+mod case;
 mod client;
 mod load;
-mod parts;
 mod report;
+mod scenarios;
 mod server;
 mod suite;
 mod versus;
-mod work;
+mod workload;
 
 use std::path::PathBuf;
 
@@ -73,7 +73,7 @@ pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<(), String> {
         PerfCommand::Show(args) => {
             let run = report::Report::load(&args.run)?;
             match &args.html {
-                Some(path) => bench::write(path, &report::page::render(&run)),
+                Some(path) => bench::write(path, &report::html::render(&run)),
                 None => {
                     print!("{}", run.render());
                     Ok(())

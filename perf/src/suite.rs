@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use base::Prng;
 
-use crate::cell::{self, Cell, Name, Section, Settings};
+use crate::case::{self, Cell, Name, Section, Settings};
 use crate::client::http2::GrpcConnection;
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::capacity::Search;
 use crate::load::pace::{Pace, Waiting};
 use crate::load::{Load, Work};
 use crate::server::cluster::Cluster;
-use crate::server::watched::Watched;
-use crate::work::calls::{self, CallWork, RawCall, TimestampWork};
-use crate::work::data::{RAW, VALUE_BYTES, key};
-use crate::work::raw::{self, EchoWork, RawOperation, RawWork};
-use crate::work::txn::{self, Kind, TxnWork};
-use crate::work::ycsb::{self, Parameters, Records, YcsbWork};
+use crate::server::monitor::Watched;
+use crate::workload::calls::{self, CallWork, RawCall, TimestampWork};
+use crate::workload::data::{RAW, VALUE_BYTES, key};
+use crate::workload::raw::{self, EchoWork, RawOperation, RawWork};
+use crate::workload::txn::{self, Kind, TxnWork};
+use crate::workload::ycsb::{self, Parameters, Records, YcsbWork};
 
 /// Operations in flight of the cells of each raw path.
 pub(crate) const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
@@ -125,7 +125,7 @@ impl Echo<'_> {
 
     async fn measure(&self, path: &str, in_flight: usize, crew: Vec<EchoWork>) -> Result<Cell, String> {
         let name = Name { section: Section::Raw, server: self.server, path, in_flight };
-        cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await
+        case::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await
     }
 }
 
@@ -198,7 +198,7 @@ impl Subject {
     ) -> Result<Cell, String> {
         let path = if section == Section::Replicas { replicated_path(way) } else { raw_path(way) };
         let crew = RawWork::crew(&self.client, way, raw::spread(way.1, in_flight), self.settings.keys, prng);
-        cell::measure(self.name(section, &path, in_flight), &self.watched, crew, Pace::Closed, &self.settings).await
+        case::measure(self.name(section, &path, in_flight), &self.watched, crew, Pace::Closed, &self.settings).await
     }
 
     /// Raw requests of many keys, and deletes.
@@ -212,7 +212,7 @@ impl Subject {
                 let path = format!("{}, {}", call.name(), carriage.name());
                 let crew = CallWork::crew(&self.client, (call, carriage), in_flight, keys, &mut prng);
                 let name = self.name(Section::Calls, &path, in_flight);
-                cells.push(cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
+                cells.push(case::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
             }
         }
         Ok(cells)
@@ -237,7 +237,7 @@ impl Subject {
                 let path = format!("{path}, {:.0}% of capacity", share * 100.0);
                 let name = self.name(Section::Open, &path, OPEN_IN_FLIGHT);
                 let pace = Pace::open(capacity * share, None, waiting(way.0));
-                cells.push(cell::measure(name, &self.watched, self.singles(way), pace, &self.settings).await?);
+                cells.push(case::measure(name, &self.watched, self.singles(way), pace, &self.settings).await?);
             }
         }
         Ok((capacities, cells))
@@ -252,7 +252,7 @@ impl Subject {
     pub(crate) async fn half_load<W: Work>(&self, path: &str, crew: Vec<W>) -> Result<f64, String> {
         let settings = Settings { window: self.settings.window / 4, ..self.settings };
         let name = self.name(Section::Mixed, path, MANY);
-        let cell = cell::measure(name, &self.watched, crew, Pace::Closed, &settings).await?;
+        let cell = case::measure(name, &self.watched, crew, Pace::Closed, &settings).await?;
         Ok(cell.operations_per_second / 2.0)
     }
 
@@ -265,7 +265,7 @@ impl Subject {
         waiting: Waiting,
     ) -> Result<Cell, String> {
         let name = self.name(Section::Mixed, path, OPEN_IN_FLIGHT);
-        cell::measure(name, &self.watched, crew, Pace::open(per_second, None, waiting), &self.settings).await
+        case::measure(name, &self.watched, crew, Pace::open(per_second, None, waiting), &self.settings).await
     }
 
     /// Whether the server keeps up with a rate: it answers as much as it is asked, soon enough.
@@ -275,7 +275,7 @@ impl Subject {
         let window = self.settings.window / 3;
         let observed = pace.keep(async {
             executor::sleep(window / 2).await;
-            cell::observe(&load, &self.watched, window).await
+            case::observe(&load, &self.watched, window).await
         });
         let observed = observed.await;
         load.stop().await?;
@@ -288,16 +288,16 @@ impl Subject {
         let way = RAW_PATHS[0];
         raw::read_all(&self.client, self.settings.keys).await?;
         let name = self.name(Section::Open, "raw get at full load", OPEN_IN_FLIGHT);
-        let full = cell::measure(name, &self.watched, self.singles(way), Pace::Closed, &self.settings).await?;
+        let full = case::measure(name, &self.watched, self.singles(way), Pace::Closed, &self.settings).await?;
         let peak = full.operations_per_second;
         let load = Load::start(self.singles(way), Pace::open(peak / 2.0, Some(PATIENCE), waiting(way.0)));
         let (pace, window) = (Rc::clone(&load.pace), self.settings.window);
         let observed = pace.keep(async {
             executor::sleep(self.settings.warm_up).await;
-            let before = cell::observe(&load, &self.watched, window).await?;
+            let before = case::observe(&load, &self.watched, window).await?;
             pace.change(peak * 2.0);
             executor::sleep(self.settings.warm_up).await;
-            let during = cell::observe(&load, &self.watched, window).await?;
+            let during = case::observe(&load, &self.watched, window).await?;
             pace.change(peak / 2.0);
             let begin = executor::now();
             while executor::now().since(begin) < RECOVERY_MAX {
@@ -349,7 +349,7 @@ impl Subject {
         let crew = TxnWork::crew(&self.client, kind, in_flight, (self.settings.keys, snapshot), prng);
         let ledger = crew[0].ledger();
         let before = if kind == Kind::Counter { txn::counted(&self.client).await? } else { 0 };
-        let cell = cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?;
+        let cell = case::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?;
         match kind {
             Kind::Counter => txn::check_counters(&self.client, before + ledger.get()).await?,
             Kind::Transfer => txn::check_accounts(&self.client).await?,
@@ -364,7 +364,7 @@ impl Subject {
         for in_flight in TIMESTAMPS_IN_FLIGHT {
             let name = self.name(Section::Timestamps, "timestamp", in_flight);
             let crew = TimestampWork::crew(&self.client, in_flight);
-            cells.push(cell::measure(name, &self.driver, crew, Pace::Closed, &self.settings).await?);
+            cells.push(case::measure(name, &self.driver, crew, Pace::Closed, &self.settings).await?);
         }
         Ok(cells)
     }
@@ -382,7 +382,7 @@ impl Subject {
             let path = format!("YCSB {letter}");
             let name = self.name(Section::Ycsb, &path, YCSB_IN_FLIGHT);
             let crew = YcsbWork::crew(&self.client, *parameters, &records, YCSB_IN_FLIGHT, &mut prng);
-            cells.push(cell::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
+            cells.push(case::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
         }
         Ok(cells)
     }

@@ -11,23 +11,23 @@ use std::time::Duration;
 use base::Prng;
 use executor::{IoChoice, run_one};
 
-use crate::cell::{self, Cell};
+use crate::case::{self, Cell};
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::pace::Pace;
 use crate::load::{Load, Work};
-use crate::parts::pairs::{Pairs, in_turn};
-use crate::parts::replicas;
 use crate::report::table::{Table, grouped, short};
+use crate::scenarios::pairs::{Pairs, in_turn};
+use crate::scenarios::replicas;
 use crate::server::child::Folder;
 use crate::server::cluster::ClusterConfig;
 use crate::server::cpus::Cpus;
-use crate::server::fleet::Fleet;
-use crate::server::watched::Watched;
+use crate::server::monitor::Watched;
+use crate::server::multi_node::Fleet;
 use crate::suite::{MANY, REPLICAS};
-use crate::work::calls::{CallWork, RawCall};
-use crate::work::data::{RAW, VALUE_BYTES, key};
-use crate::work::raw::{self, RawOperation, RawWork};
-use crate::work::txn::{self, Kind, TxnWork};
+use crate::workload::calls::{CallWork, RawCall};
+use crate::workload::data::{RAW, VALUE_BYTES, key};
+use crate::workload::raw::{self, RawOperation, RawWork};
+use crate::workload::txn::{self, Kind, TxnWork};
 
 /// Which builds, and under which load.
 #[derive(clap::Args)]
@@ -201,7 +201,7 @@ impl<'a> Side<'a> {
     /// System calls for one operation, counted apart from the turns since counting slows them. `None` without the right to trace.
     async fn system_calls(&mut self, path: Path) -> Result<Option<f64>, String> {
         let load = self.start(path);
-        let calls = cell::calls_per_operation(&self.watched.pids, &load).await;
+        let calls = case::calls_per_operation(&self.watched.pids, &load).await;
         load.stop().await?;
         Ok(calls.map(|[calls, _]| calls))
     }
@@ -210,10 +210,10 @@ impl<'a> Side<'a> {
         let load = self.start(path);
         let window = Duration::from_millis(self.args.millis);
         executor::sleep(window / 4).await;
-        let mut cell = cell::observe(&load, &self.watched, window).await;
+        let mut cell = case::observe(&load, &self.watched, window).await;
         if cell.is_err() && !load.has_failed() {
             // A disk may stand still for a whole turn.
-            cell = cell::observe(&load, &self.watched, window * 10).await;
+            cell = case::observe(&load, &self.watched, window * 10).await;
         }
         load.stop().await?;
         cell

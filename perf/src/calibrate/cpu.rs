@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proto::kvrpcpb::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
 use proto::rpc;
 
-use crate::work::data::{KEY_BYTES, VALUE_BYTES};
+use crate::workload::data::{KEY_BYTES, VALUE_BYTES};
 
 /// Seconds of one call of `work`, which is called for `window` and in rounds, so that the clock costs nothing.
 fn seconds_each(window: Duration, round: u32, mut work: impl FnMut()) -> f64 {
@@ -51,7 +51,7 @@ pub(super) fn crc(window: Duration) -> f64 {
 }
 
 pub(super) fn protobuf_get(window: Duration) -> f64 {
-    let (context, key) = (Some(crate::work::raw::like_a_clients()), Bytes::from_static(&[1; KEY_BYTES]));
+    let (context, key) = (Some(crate::workload::raw::like_a_clients()), Bytes::from_static(&[1; KEY_BYTES]));
     let request = rpc::encode(&RawGetRequest { context, key, ..Default::default() });
     let value = Bytes::from_static(&[2; VALUE_BYTES]);
     let each = seconds_each(window, 1000, || {
@@ -62,7 +62,7 @@ pub(super) fn protobuf_get(window: Duration) -> f64 {
 }
 
 pub(super) fn protobuf_put(window: Duration) -> f64 {
-    let (context, key) = (Some(crate::work::raw::like_a_clients()), Bytes::from_static(&[1; KEY_BYTES]));
+    let (context, key) = (Some(crate::workload::raw::like_a_clients()), Bytes::from_static(&[1; KEY_BYTES]));
     let value = Bytes::from_static(&[2; VALUE_BYTES]);
     let request = rpc::encode(&RawPutRequest { context, key, value, ..Default::default() });
     let each = seconds_each(window, 1000, || {

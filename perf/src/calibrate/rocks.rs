@@ -13,8 +13,8 @@ use shard::ShardConfig;
 use crate::client::http2::BATCH;
 use crate::load::latency::{Latency, LatencySummary};
 use crate::server::cpus::Cpus;
-use crate::server::procfs;
-use crate::work::data::{RAW, VALUE_BYTES, key};
+use crate::server::proc_stats;
+use crate::workload::data::{RAW, VALUE_BYTES, key};
 
 const CACHE_BYTES: usize = 256 << 20;
 /// Calls between two looks at the limit of time.
@@ -196,7 +196,7 @@ impl Bench {
 
 /// Of the whole process, in which nothing else works meanwhile.
 fn cpu_nanos() -> u64 {
-    procfs::process_cpu_nanos(std::process::id())
+    proc_stats::process_cpu_nanos(std::process::id())
 }
 
 fn engine_key(number: u64) -> Vec<u8> {

@@ -10,9 +10,9 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use proto::shallow::{self, Command};
 
+use crate::client::connection::{Connection, Protocol, Waiting};
 use crate::client::deframe::Deframer;
 use crate::client::frames::{self, Frame, RequestHeads, WINDOW_DEFAULT, kind};
-use crate::client::pump::{Connection, Protocol, Waiting};
 
 /// Commands of one message at most, unless a connection is told otherwise.
 pub(crate) const BATCH: usize = 32;

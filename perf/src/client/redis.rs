@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use crate::client::pump::{Connection, Protocol, Waiting};
+use crate::client::connection::{Connection, Protocol, Waiting};
 
 /// A connection to Redis.
 pub(crate) type RedisConnection = Connection<Resp>;

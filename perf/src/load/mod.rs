@@ -1,9 +1,9 @@
 //! Workers that do the same work again and again, and who counts what they did.
 
-mod alarm;
 pub(crate) mod capacity;
 pub(crate) mod latency;
 pub(crate) mod pace;
+mod timer;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use base::Instant;
 use futures_util::FutureExt as _;
 
-use super::alarm::Alarm;
+use super::timer::Alarm;
 
 /// The shortest sleep of a generator that [rests](Waiting::Rests).
 const REST: Duration = Duration::from_micros(500);

@@ -1,11 +1,11 @@
 //! Tables of what happens to nodes: when they are killed, and under a load that goes on.
 
-use crate::cell::Section;
-use crate::parts::failover::Failover;
-use crate::parts::steady::{SLOT_SECONDS, Slot};
+use crate::case::Section;
 use crate::report::Report;
 use crate::report::table::{Table, grouped, short};
 use crate::report::tables::percent;
+use crate::scenarios::failover::Failover;
+use crate::scenarios::steady::{SLOT_SECONDS, Slot};
 
 impl Report {
     /// Two lines for each cluster whose leaders were killed.
@@ -118,9 +118,9 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::parts::failover::Gaps;
-    use crate::parts::restart::Restart;
-    use crate::parts::steady::SteadyLoad;
+    use crate::scenarios::failover::Gaps;
+    use crate::scenarios::restart::Restart;
+    use crate::scenarios::steady::SteadyLoad;
 
     #[test]
     fn a_restart_is_told_with_what_there_was_to_replay() {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use base::Prng;
 
-use crate::cell::{Cell, Slice};
+use crate::case::{Cell, Slice};
 use crate::report::Report;
 use crate::report::table::{Table, short};
 

@@ -17,12 +17,12 @@
 
 use crate::calibrate::Calibration;
 use crate::calibrate::rocks::{self, RocksCell};
-use crate::cell::{Cell, Section};
+use crate::case::{Cell, Section};
 use crate::client::http2::BATCH;
 use crate::suite::REPLICAS;
-use crate::work::calls::{CALL_KEYS, RawCall};
-use crate::work::data::{KEY_BYTES, VALUE_BYTES};
-use crate::work::txn::{BATCH_KEYS, Kind, SCAN_ROWS};
+use crate::workload::calls::{CALL_KEYS, RawCall};
+use crate::workload::data::{KEY_BYTES, VALUE_BYTES};
+use crate::workload::txn::{BATCH_KEYS, Kind, SCAN_ROWS};
 
 /// Threads with a durable write in flight at most: a log for each core, and a few of each in flight.
 const WRITERS: [usize; 3] = [1, 4, 16];
@@ -216,7 +216,7 @@ fn largest(parts: &[(String, f64)]) -> &str {
 pub(crate) mod tests {
     use super::*;
     use crate::calibrate::DurableWrites;
-    use crate::cell::PerOperation;
+    use crate::case::PerOperation;
     use crate::load::latency::LatencySummary;
 
     /// Every piece costs a number that is easy to add.

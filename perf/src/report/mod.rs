@@ -1,13 +1,13 @@
 //! What a run found: as text for people, as JSON for programs.
 
-mod aims;
 mod clusters;
 pub(crate) mod compare;
+pub(crate) mod html;
 mod limits;
-pub(crate) mod page;
 mod plot;
 pub(crate) mod table;
 mod tables;
+mod targets;
 
 use std::fmt::Write as _;
 use std::fs;
@@ -15,14 +15,14 @@ use std::path::Path;
 
 use crate::calibrate::Calibration;
 use crate::calibrate::rocks::RocksCell;
-use crate::cell::{Cell, Settings};
-use crate::parts::failover::Failover;
-use crate::parts::mixed;
-use crate::parts::pairs::Pairs;
-use crate::parts::restart::Restart;
-use crate::parts::steady::SteadyLoad;
+use crate::case::{Cell, Settings};
 use crate::report::limits::Pieces;
 use crate::report::table::grouped;
+use crate::scenarios::failover::Failover;
+use crate::scenarios::mixed;
+use crate::scenarios::pairs::Pairs;
+use crate::scenarios::restart::Restart;
+use crate::scenarios::steady::SteadyLoad;
 use crate::server::cpus::Cpus;
 use crate::server::empty::EmptyNode;
 use crate::suite::{Capacity, Overload};
@@ -92,7 +92,7 @@ pub(crate) struct Report {
     pub(crate) pairs: Vec<Pairs>,
     pub(crate) rocks: Vec<RocksCell>,
     pub(crate) empty: Option<EmptyNode>,
-    /// See [`round`](crate::parts::round).
+    /// See [`round`](crate::scenarios::round).
     pub(crate) rounds: Vec<Report>,
 }
 
@@ -215,7 +215,7 @@ pub(crate) fn render_empty(empty: &EmptyNode) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cell::Section;
+    use crate::case::Section;
     use crate::load::latency::LatencySummary;
     use crate::report::limits::tests::{calibration, cell, rocks};
 

@@ -1,10 +1,10 @@
 //! The tables of a report, and what is said below them.
 
 use crate::calibrate::Calibration;
-use crate::cell::{Cell, Section};
+use crate::case::{Cell, Section};
 use crate::report::Report;
-use crate::report::aims::aims;
 use crate::report::table::{Table, grouped, short};
+use crate::report::targets::targets;
 
 /// A generator that uses this much of its CPU is what limits the rate.
 const GENERATOR_LIMIT: f64 = 0.95;

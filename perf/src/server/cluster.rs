@@ -7,8 +7,8 @@ use proto::kvrpcpb::RawGetRequest;
 
 use crate::client::tikv::{Carriage, Tikv, address};
 use crate::server::child::Child;
-use crate::server::watched::Watched;
-use crate::work::data::{RAW, key};
+use crate::server::monitor::Watched;
+use crate::workload::data::{RAW, key};
 
 /// A placement driver and one node.
 pub(crate) struct Cluster {

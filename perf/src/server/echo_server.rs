@@ -80,7 +80,7 @@ mod tests {
     use crate::client::tikv::Carriage;
     use crate::load::Work as _;
     use crate::server::metrics::Counters;
-    use crate::work::raw::{EchoWork, spread};
+    use crate::workload::raw::{EchoWork, spread};
 
     #[test]
     fn the_generator_and_our_server_understand_each_other() {

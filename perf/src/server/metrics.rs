@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::server::procfs::ProcSample;
+use crate::server::proc_stats::ProcSample;
 
 /// How long a page may take. A core that serves 256 requests at once answers within milliseconds.
 const PAGE_TIME: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use crate::client::tikv::{Tikv, address};
 use crate::server::child::{self, Child};
 use crate::server::cluster::ClusterConfig;
 use crate::server::cpus::Cpus;
-use crate::server::watched::Watched;
+use crate::server::monitor::Watched;
 
 /// How long replicas may take to be placed, or to catch up.
 const PLACING_TIME: Duration = Duration::from_secs(60);

@@ -11,7 +11,7 @@ use proto::shallow::tag;
 use crate::client::http2::{self, BATCH, GrpcConnection};
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::{self, Done, Work};
-use crate::work::data::{RAW, VALUE_BYTES, Values, key};
+use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
 
 /// What is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

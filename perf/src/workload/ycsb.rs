@@ -14,8 +14,8 @@ use proto::kvrpcpb::{RawGetRequest, RawPutRequest, RawScanRequest};
 
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::{Done, Work};
-use crate::work::data::Values;
-use crate::work::zipf::{self, Zipf};
+use crate::workload::data::Values;
+use crate::workload::zipf::{self, Zipf};
 
 /// Which records are asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,9 +7,9 @@ use crate::load::latency::{Latency, LatencySummary};
 use crate::load::pace::Pace;
 use crate::load::{Load, Work};
 use crate::server::metrics::Counters;
-use crate::server::procfs::{self, ProcSample};
+use crate::server::monitor::Watched;
+use crate::server::proc_stats::{self, ProcSample};
 use crate::server::syscalls::SyscallCounter;
-use crate::server::watched::Watched;
 
 /// Parts of a window: how they differ tells how much a difference between two runs is worth.
 const SLICES: u32 = 8;
@@ -166,8 +166,8 @@ impl Moment {
             server: if server.pids.is_empty() { counters.process() } else { server.sample()? },
             counters,
             counted,
-            generator: procfs::thread_cpu_nanos(),
-            machine: procfs::machine_cpu_nanos(),
+            generator: proc_stats::thread_cpu_nanos(),
+            machine: proc_stats::machine_cpu_nanos(),
             operations: recorder.operations.get(),
             retries: recorder.retries.get(),
             at: executor::now(),

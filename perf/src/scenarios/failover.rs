@@ -14,9 +14,9 @@ use executor::{Class, Task};
 use proto::kvrpcpb::{RawPutRequest, RawScanRequest};
 
 use crate::client::tikv::{Carriage, Tikv};
-use crate::server::fleet::Fleet;
-use crate::work::data::{RAW, key};
-use crate::work::raw;
+use crate::server::multi_node::Fleet;
+use crate::workload::data::{RAW, key};
+use crate::workload::raw;
 
 /// Ranges that are written.
 const RANGES: u64 = 24;

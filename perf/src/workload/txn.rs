@@ -27,7 +27,7 @@ use proto::kvrpcpb::{
 
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::{self, Done, Work};
-use crate::work::data::{VALUE_BYTES, Values, key};
+use crate::workload::data::{VALUE_BYTES, Values, key};
 
 pub(crate) use contended::{check_accounts, check_counters, counted};
 

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use base::Prng;
 
-use crate::cell::{self, Cell, Name, Section};
+use crate::case::{self, Cell, Name, Section};
 use crate::client::http2::BATCH;
 use crate::client::tikv::Carriage;
 use crate::load::pace::Pace;
-use crate::parts::pairs::Pairs;
-use crate::parts::{Found, Run, on_a_node};
+use crate::scenarios::pairs::Pairs;
+use crate::scenarios::{Found, Run, on_a_node};
 use crate::server::cluster::{Cluster, ClusterConfig};
-use crate::server::watched::Watched;
+use crate::server::monitor::Watched;
 use crate::suite::{MANY, RAW_PATHS, Subject, raw_path};
-use crate::work::raw::{self, RawOperation, RawWork};
+use crate::workload::raw::{self, RawOperation, RawWork};
 
 /// Shards, one for each core, and how many connections there are to them in turn.
 const SHARDS: usize = 4;
@@ -129,7 +129,7 @@ async fn measure(
     let (size, mut prng) = (raw::spread(way.1, in_flight), Prng::new(subject.settings.seed));
     let crew = RawWork::crew(&subject.client, way, size, subject.settings.keys, &mut prng);
     let name = Name { section: Section::Cores, server: &subject.name, path, in_flight };
-    cell::measure(name, &subject.watched, crew, Pace::Closed, &subject.settings).await
+    case::measure(name, &subject.watched, crew, Pace::Closed, &subject.settings).await
 }
 
 /// Who has to share a CPU with whom. The generator has the last one.

@@ -1,9 +1,9 @@
 //! Three nodes with a replica of everything: what replication costs, and what it is good for.
 
-use crate::parts::{Found, Run, failover};
+use crate::scenarios::{Found, Run, failover};
 use crate::server::cluster::ClusterConfig;
-use crate::server::fleet::Fleet;
-use crate::server::watched::Watched;
+use crate::server::monitor::Watched;
+use crate::server::multi_node::Fleet;
 use crate::suite::{REPLICAS, Subject};
 
 /// Nodes report every second, so that replicas are placed within seconds. Elections keep their usual time.

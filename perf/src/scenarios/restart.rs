@@ -6,12 +6,12 @@ use proto::kvrpcpb::RawGetRequest;
 use crate::client::tikv::Carriage;
 use crate::load::Load;
 use crate::load::pace::Pace;
-use crate::parts::{Found, Run};
+use crate::scenarios::{Found, Run};
 use crate::server::cluster::ClusterConfig;
-use crate::server::fleet::Fleet;
+use crate::server::multi_node::Fleet;
 use crate::suite::MANY;
-use crate::work::data::{RAW, VALUE_BYTES, key};
-use crate::work::raw::{self, RawOperation, RawWork};
+use crate::workload::data::{RAW, VALUE_BYTES, key};
+use crate::workload::raw::{self, RawOperation, RawWork};
 
 /// Log without a flush that is enough, and settings with which a node does not flush up to there.
 pub(crate) const UNFLUSHED_BYTES: u64 = 256 << 20;

@@ -12,19 +12,19 @@ use proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use proto::kvrpcpb::RawGetRequest;
 use proto::rpc;
 
-use crate::cell::{self, Cell, Name, Section, Settings};
+use crate::case::{self, Cell, Name, Section, Settings};
+use crate::client::connection::Connection;
 use crate::client::http2::{self, GrpcConnection, Http2};
-use crate::client::pump::Connection;
 use crate::client::redis::{self, RedisConnection, Resp};
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::pace::Pace;
 use crate::load::{self, Done, Work};
 use crate::server::child::Child;
 use crate::server::cpus::Cpus;
-use crate::server::watched::Watched;
+use crate::server::monitor::Watched;
 use crate::suite::Subject;
-use crate::work::data::{RAW, VALUE_BYTES, Values, key};
-use crate::work::raw::{self, RawOperation};
+use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
+use crate::workload::raw::{self, RawOperation};
 
 /// Requests at a time.
 const IN_FLIGHT: usize = 64;
@@ -148,7 +148,7 @@ impl Contender {
     /// What the server complains about.
     pub(crate) async fn measure(&self, operation: RawOperation, settings: &Settings) -> Result<Cell, String> {
         let name = Name { section: Section::Peers, server: &self.name, path: operation.name(), in_flight: IN_FLIGHT };
-        cell::measure(name, &self.watched, self.crew(operation, settings), Pace::Closed, settings).await
+        case::measure(name, &self.watched, self.crew(operation, settings), Pace::Closed, settings).await
     }
 
     fn crew(&self, operation: RawOperation, settings: &Settings) -> Vec<LineWork> {

@@ -5,10 +5,10 @@
 
 use base::Prng;
 
-use crate::cell::{Section, Settings};
-use crate::parts::{Found, Run, on_a_node, on_an_echo, replicas};
+use crate::case::{Section, Settings};
+use crate::scenarios::{Found, Run, on_a_node, on_an_echo, replicas};
 use crate::suite::{CARRIAGES, MANY, RAW_PATHS, Subject, TXN_MANY};
-use crate::work::txn::{self, Kind};
+use crate::workload::txn::{self, Kind};
 
 /// Batched puts are measured for so many times as long as the rest: flushes and compactions must be in it.
 const LONGER: u32 = 3;

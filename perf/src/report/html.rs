@@ -2,13 +2,13 @@
 
 use std::fmt::Write as _;
 
-use crate::cell::{Cell, Section};
-use crate::parts::failover::Failover;
-use crate::parts::pairs::Pairs;
-use crate::parts::steady::{SLOT_SECONDS, Slot};
+use crate::case::{Cell, Section};
 use crate::report::Report;
 use crate::report::clusters::slots;
 use crate::report::plot::{self, COLOURS, Scale, Series, escape};
+use crate::scenarios::failover::Failover;
+use crate::scenarios::pairs::Pairs;
+use crate::scenarios::steady::{SLOT_SECONDS, Slot};
 use crate::suite::MANY;
 
 /// Transactions in flight of the cells that plots show.
@@ -122,7 +122,7 @@ fn tails<'a>(cells: impl Iterator<Item = &'a Cell>) -> String {
 }
 
 /// How the parts of a window went, one after another.
-fn slices<'a>(cells: impl Iterator<Item = &'a Cell>, of: impl Fn(&crate::cell::Slice) -> f64) -> String {
+fn slices<'a>(cells: impl Iterator<Item = &'a Cell>, of: impl Fn(&crate::case::Slice) -> f64) -> String {
     let series = cells.map(|cell| {
         let each = cell.seconds / cell.slices.len().max(1) as f64;
         let points = cell.slices.iter().enumerate().map(|(at, slice)| ((at + 1) as f64 * each, of(slice)));
@@ -156,7 +156,7 @@ fn draw(series: impl Iterator<Item = Series>, (x, y): (Scale, Scale), name_x: im
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cell::Slice;
+    use crate::case::Slice;
     use crate::report::limits::tests::{calibration, cell, rocks};
 
     #[test]

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use base::Prng;
 
-use crate::cell::{Cell, Name, Section};
+use crate::case::{Cell, Name, Section};
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::pace::{Pace, Waiting};
 use crate::load::{Done, Load, Work};
-use crate::parts::{Found, Run, replicas};
+use crate::scenarios::{Found, Run, replicas};
 use crate::server::cluster::ClusterConfig;
-use crate::server::fleet::{Fleet, MAY_BE_SLOW};
+use crate::server::multi_node::{Fleet, MAY_BE_SLOW};
 use crate::suite::{OPEN_IN_FLIGHT, REPLICAS};
-use crate::work::data::{RAW, VALUE_BYTES, Values, key};
-use crate::work::raw;
+use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
+use crate::workload::raw;
 
 /// Regions of the keys, and what each key holds at first.
 const REGIONS: u64 = 24;

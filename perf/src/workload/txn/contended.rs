@@ -11,7 +11,7 @@ use proto::kvrpcpb::{BatchGetRequest, BatchRollbackRequest, GetRequest};
 use super::{SIDE_A, SIDE_B, Style, TxnWork};
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::Done;
-use crate::work::data::key;
+use crate::workload::data::key;
 
 /// Counters are the keys of the first region with the highest numbers.
 const COUNTER_FIRST: u64 = 1 << 40;

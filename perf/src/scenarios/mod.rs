@@ -1,6 +1,7 @@
 //! The parts of a run that are measured against servers, each with what it needs to know.
 
 pub(crate) mod cores;
+pub(crate) mod disruptions;
 pub(crate) mod failover;
 pub(crate) mod mixed;
 pub(crate) mod pairs;
@@ -8,26 +9,25 @@ pub(crate) mod replicas;
 pub(crate) mod restart;
 pub(crate) mod round;
 pub(crate) mod steady;
-pub(crate) mod trouble;
 
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::cell::{Cell, Settings};
+use crate::case::{Cell, Settings};
 use crate::client::http2::Http2;
 use crate::client::tikv::{Tikv, address};
-use crate::parts::failover::Failover;
-use crate::parts::pairs::Pairs;
-use crate::parts::restart::Restart;
-use crate::parts::steady::SteadyLoad;
+use crate::scenarios::failover::Failover;
+use crate::scenarios::pairs::Pairs;
+use crate::scenarios::restart::Restart;
+use crate::scenarios::steady::SteadyLoad;
 use crate::server::child::{Child, Folder};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::cpus::Cpus;
-use crate::server::watched::Watched;
+use crate::server::monitor::Watched;
 use crate::suite::{Capacity, Echo, MANY, Overload, Subject};
-use crate::work::data::{RAW, key};
-use crate::work::ycsb::Parameters;
+use crate::workload::data::{RAW, key};
+use crate::workload::ycsb::Parameters;
 
 /// Where a search for capacities begins if nothing is known.
 const GUESS: f64 = 20_000.0;

@@ -1,17 +1,17 @@
 //! What the project wants to reach, against what a run has measured.
 
 use crate::calibrate::rocks;
-use crate::cell::{Cell, Section};
-use crate::parts::steady::SteadyLoad;
-use crate::parts::{cores, mixed, restart};
+use crate::case::{Cell, Section};
 use crate::report::Report;
 use crate::report::compare::median;
 use crate::report::limits::Pieces;
 use crate::report::table::short;
+use crate::scenarios::steady::SteadyLoad;
+use crate::scenarios::{cores, mixed, restart};
 use crate::server::empty::EmptyNode;
 use crate::suite::{MANY, RAW_PATHS, TXN_MANY};
-use crate::work::raw::RawOperation;
-use crate::work::txn::Kind;
+use crate::workload::raw::RawOperation;
+use crate::workload::txn::Kind;
 
 /// How many percent the throughput of a steady load may vary, as its standard deviation over its mean.
 const STEADY_SPREAD_MAX: f64 = 2.0;
@@ -231,8 +231,8 @@ impl Look<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parts::steady::Slot;
     use crate::report::limits::tests::cell;
+    use crate::scenarios::steady::Slot;
 
     #[test]
     fn reads_beside_other_work_are_held_against_the_same_alone() {

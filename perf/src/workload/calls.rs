@@ -7,8 +7,8 @@ use proto::kvrpcpb::{KvPair, RawBatchGetRequest, RawBatchPutRequest, RawDeleteRe
 
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::{Done, Work};
-use crate::work::data::{RAW, VALUE_BYTES, Values, key};
-use crate::work::raw;
+use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
+use crate::workload::raw;
 
 /// Keys of a batch, and rows of a scan.
 pub(crate) const CALL_KEYS: usize = 100;

@@ -9,16 +9,16 @@ use base::codec::memcomparable;
 use bytes::Bytes;
 use proto::kvrpcpb::{RawScanRequest, ScanRequest};
 
-use crate::cell::Cell;
+use crate::case::Cell;
 use crate::client::tikv::{Carriage, Tikv};
 use crate::load::pace::{Pace, Waiting};
 use crate::load::{Done, Load, Work};
-use crate::parts::{Found, Run, on_a_node};
+use crate::scenarios::{Found, Run, on_a_node};
 use crate::server::cluster::ClusterConfig;
 use crate::suite::{MANY, OPEN_IN_FLIGHT, Subject};
-use crate::work::data::{RAW, Values, key};
-use crate::work::raw::{self, RawOperation, RawWork};
-use crate::work::txn::{self, Kind, TxnWork};
+use crate::workload::data::{RAW, Values, key};
+use crate::workload::raw::{self, RawOperation, RawWork};
+use crate::workload::txn::{self, Kind, TxnWork};
 
 /// What stands behind the comma in the name of a cell that others are held against.
 pub(crate) const ALONE: &str = "alone";

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use base::Prng;
 
-use crate::cell::{self, Name, Section, Settings};
+use crate::case::{self, Name, Section, Settings};
 use crate::client::tikv::Carriage;
 use crate::load::pace::{Pace, Waiting};
 use crate::load::{Done, Load, Work};
-use crate::parts::{Found, Run, on_a_node};
 use crate::report::compare::median;
+use crate::scenarios::{Found, Run, on_a_node};
 use crate::suite::{MANY, OPEN_IN_FLIGHT, Subject};
-use crate::work::raw::{RawOperation, RawWork};
+use crate::workload::raw::{RawOperation, RawWork};
 
 /// Length of a slot, of which there are two at least.
 pub(crate) const SLOT_SECONDS: u64 = 10;
@@ -44,7 +44,7 @@ pub(crate) struct Slot {
     pub(crate) cpu_micros: f64,
     /// CPUs that all processes kept busy that are neither the node nor the generator.
     pub(crate) other_cpus: f64,
-    /// As [`Cell::stalled_share`](crate::cell::Cell::stalled_share).
+    /// As [`Cell::stalled_share`](crate::case::Cell::stalled_share).
     #[serde(default)]
     pub(crate) stalled_share: f64,
     /// The node's memory at the end.
@@ -98,7 +98,7 @@ async fn against(subject: &Subject, seconds: u64, found: &mut Found) -> Result<(
     let name = Name { section: Section::Mixed, server: &subject.name, path, in_flight: MANY };
     // Long enough for flushes and compactions to be in it.
     let settings = Settings { window: subject.settings.window * 10, ..subject.settings };
-    let peak = cell::measure(name, &subject.watched, crew(subject, MANY), Pace::Closed, &settings).await?;
+    let peak = case::measure(name, &subject.watched, crew(subject, MANY), Pace::Closed, &settings).await?;
     let offered_per_second = peak.operations_per_second / 2.0;
     eprintln!("{}: raw get or put, {offered_per_second:.0}/s for {seconds} s", subject.name);
     let load =
@@ -116,7 +116,7 @@ async fn against(subject: &Subject, seconds: u64, found: &mut Found) -> Result<(
 /// Watches `count` slots, or until something fails.
 async fn observe(subject: &Subject, load: &Load, count: u64, slots: &mut Vec<Slot>) -> Result<(), String> {
     for _ in 0..count {
-        let cell = cell::observe(load, &subject.watched, Duration::from_secs(SLOT_SECONDS)).await?;
+        let cell = case::observe(load, &subject.watched, Duration::from_secs(SLOT_SECONDS)).await?;
         if load.has_failed() {
             break;
         }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::server::metrics::Counters;
-use crate::server::procfs::{self, ProcSample};
+use crate::server::proc_stats::{self, ProcSample};
 
 /// The server whose work is counted, as far as it can be watched. It may be several processes: then their work is one sum.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +31,7 @@ impl Watched {
 
     /// CPU time of those of its processes that are on this machine, in nanoseconds. It costs microseconds.
     pub(crate) fn cpu_nanos(&self) -> u64 {
-        self.pids.iter().copied().map(procfs::process_cpu_nanos).sum()
+        self.pids.iter().copied().map(proc_stats::process_cpu_nanos).sum()
     }
 
     /// What the kernel counts about its processes; nothing if none is on this machine.

@@ -1,13 +1,13 @@
 //! Ours beside others, in turn: A B, B A, A B … What the machine does meanwhile hits both of a pair, so their ratio is worth more
 //! than either figure.
 
-use crate::cell::{Cell, Settings};
+use crate::case::{Cell, Settings};
 use crate::client::tikv::Carriage;
-use crate::parts::{Found, Run, on_a_node, running};
 use crate::report::compare::median;
+use crate::scenarios::{Found, Run, on_a_node, running};
 use crate::suite::Subject;
-use crate::work::peers::{Contender, PEERS};
-use crate::work::raw::RawOperation;
+use crate::workload::competitors::{Contender, PEERS};
+use crate::workload::raw::RawOperation;
 
 /// Pairs of each comparison. A cell of them takes a quarter of the usual time.
 const PAIRS: usize = 5;
