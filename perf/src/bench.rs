@@ -1,4 +1,4 @@
-//! `basalt perf bench`: the run, part by part.
+//! `basalt perf bench`: runs the scenarios in order and writes the report.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,78 +9,82 @@ use executor::{IoChoice, run_one};
 use crate::calibrate::{self, Calibration, rocks};
 use crate::case::Settings;
 use crate::report::{Machine, Report, html};
-use crate::scenarios::{self, Found, Part, Run, cores, disruptions, mixed, pairs, replicas, restart, round, steady};
-use crate::server::child::Folder;
+use crate::scenarios::{
+    self, Results, Run, Scenario, cores, disruptions, mixed, pairs, replicas, restart, round, steady,
+};
+use crate::server::child::TempDir;
 use crate::server::cpus::Cpus;
 use crate::server::empty;
-use crate::workload::competitors::PEERS;
+use crate::workload::competitors::COMPETITORS;
 use crate::workload::ycsb::{Parameters, WORKLOADS};
 
-/// What to measure, and how long.
+/// Arguments of `basalt perf bench`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct BenchArgs {
-    /// A quarter of a second per cell instead of two, and fewer keys: a smoke test, not a measurement.
+    /// Run a smoke test: 0.25 seconds per benchmark case instead of 2, and fewer keys. The results are not meaningful.
     #[arg(long)]
     quick: bool,
-    /// Seconds per cell.
+    /// Seconds per benchmark case.
     #[arg(long)]
     seconds: Option<f64>,
-    /// Only these parts. Limits need echo, rocks and raw.
+    /// Run only these scenarios. Computing hardware limits requires echo, rocks and raw.
     #[arg(long, value_delimiter = ',')]
-    only: Vec<Part>,
-    /// Write the results to this file, too: `perf compare` and `perf show` read it.
+    only: Vec<Scenario>,
+    /// Also write the results as JSON to this file, for `perf compare` and `perf show`.
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Write a page with plots and tables to this file.
+    /// Write an HTML report with plots and tables to this file.
     #[arg(long)]
     html: Option<PathBuf>,
-    /// Measure a running cluster with this placement driver (`host:port`, several with commas) instead of nodes that are
-    /// started: ours, or any that speaks TiKV's protocol. It keeps the keys: `benchkey…`, `txnkey-…`, `user…`. The
-    /// parts that need nodes of their own are left out.
+    /// Measure a running TiKV-compatible cluster at these PD endpoints (comma-separated `host:port`) instead of
+    /// starting nodes. The benchmark's keys stay in the cluster: `benchkey…`, `txnkey-…`, `user…`. Scenarios that need
+    /// their own nodes are skipped.
     #[arg(long, value_delimiter = ',')]
     pd: Vec<String>,
-    /// The placement driver of a running TiKV cluster, which is measured in turn with a node of ours. It keeps the keys `benchkey…`.
+    /// PD endpoints of a running TiKV cluster to compare with a Basalt node. The keys `benchkey…` stay in the cluster.
     #[arg(long, value_delimiter = ',', value_name = "PD", conflicts_with = "pd")]
     tikv: Vec<String>,
-    /// I/O backends of the servers, in turn. The first gets all parts, the others echo and raw.
+    /// I/O backends to measure. The first runs all scenarios; the others run only echo and raw.
     #[arg(long, value_delimiter = ',', default_value = "uring,epoll")]
     io: Vec<IoChoice>,
-    /// Connections of the generator.
+    /// Number of client connections to each server.
     #[arg(long, default_value_t = 4)]
     connections: usize,
-    /// Number of keys that are read and written; default 100,000 (quick: 10,000).
+    /// Number of keys to read and write; default 100,000 (quick: 10,000).
     #[arg(long)]
     keys: Option<u64>,
-    /// Seconds of the steady load, in slots of ten; default 120 (quick: 20). An hour tells whether memory grows.
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(2 * steady::SLOT_SECONDS..))]
+    /// Duration of the steady load, in 10-second intervals; default 120 (quick: 20). Use an hour to detect memory
+    /// growth.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(2 * steady::INTERVAL_SECONDS..))]
     steady: Option<u64>,
-    /// How often the node that leads most of three is killed; default 30 (quick: 2). Each takes about five seconds.
+    /// Number of times to kill the node with the most leaders; default 30 (quick: 2). Each kill takes about five
+    /// seconds.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     kills: Option<u32>,
-    /// Rounds by whose median the aims of rates and latencies are judged; default 5 (quick: 1). Each takes about a minute.
+    /// Number of one-minute rounds; rate and latency targets are judged by their median; default 5 (quick: 1).
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Seed of keys and values.
+    /// Random seed for keys and values.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// YCSB's workloads, as letters.
+    /// Letters of the YCSB core workloads to run.
     #[arg(long, default_value = "ABCDEF")]
     ycsb: String,
-    /// A parameter of YCSB by its own name, as `recordcount=1000`; may be given again.
+    /// Set a YCSB parameter, for example `recordcount=1000`. May be repeated.
     #[arg(short = 'p', value_name = "NAME=VALUE")]
     parameters: Vec<String>,
-    /// Where the servers keep their data meanwhile; use a disk like that of production.
+    /// Directory for the servers' temporary data. Use the same kind of disk as in production.
     #[arg(long, default_value = "basalt-bench-data")]
     data_dir: PathBuf,
-    /// Allow a filesystem without O_DIRECT (tmpfs), where durable writes cost next to nothing.
+    /// Allow a filesystem without O_DIRECT (tmpfs), on which durable writes are almost free.
     #[arg(long)]
     allow_buffered: bool,
 }
 
-/// Runs all parts and prints the report.
+/// Runs the selected scenarios and prints the report.
 ///
 /// # Errors
-/// Why a part could not be finished. What was measured before is printed then.
+/// Fails if a scenario fails. The results measured until then are still printed.
 pub(crate) fn run(args: &BenchArgs, security: net::TlsConfig) -> Result<(), String> {
     let (run, idle) = plan(args, security)?;
     let mut report = Report::new(Machine::read(), run.cpus, run.settings);
@@ -99,16 +103,16 @@ pub(crate) fn run(args: &BenchArgs, security: net::TlsConfig) -> Result<(), Stri
 /// Writes a results file.
 ///
 /// # Errors
-/// What the kernel says.
+/// Fails if the file cannot be written.
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), String> {
-    std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
+    std::fs::write(path, text).map_err(|error| format!("failed to write {}: {error}", path.display()))
 }
 
-/// The run, and how long the empty node is watched.
+/// Returns the settings of the run, and how long to observe the idle node.
 fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration), String> {
     let seconds = args.seconds.unwrap_or(if args.quick { 0.25 } else { 2.0 });
     if !(0.05..=3600.0).contains(&seconds) || args.connections == 0 || args.keys == Some(0) {
-        return Err("a cell takes 0.05 to 3600 seconds, one connection and one key at least".into());
+        return Err("--seconds must be 0.05 to 3600, and --connections and --keys must be at least 1".into());
     }
     let window = Duration::from_secs_f64(seconds);
     let settings = Settings {
@@ -121,8 +125,8 @@ fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration), S
     let run = Run {
         settings,
         cpus: Cpus::choose()?,
-        folder: Arc::new(Folder::create(&args.data_dir)?),
-        parts: args.only.clone(),
+        dir: Arc::new(TempDir::create(&args.data_dir)?),
+        scenarios: args.only.clone(),
         ycsb: workloads(args)?,
         allow_buffered: args.allow_buffered,
         security,
@@ -138,7 +142,7 @@ fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration), S
 fn workloads(args: &BenchArgs) -> Result<Vec<(char, Parameters)>, String> {
     let workload = |letter: char| {
         if !WORKLOADS.contains(&letter) {
-            return Err(format!("YCSB has no core workload {letter}"));
+            return Err(format!("unknown YCSB core workload {letter}; use A to F"));
         }
         let mut parameters = Parameters::core(letter);
         if args.quick {
@@ -149,26 +153,26 @@ fn workloads(args: &BenchArgs) -> Result<Vec<(char, Parameters)>, String> {
     args.ycsb.to_ascii_uppercase().chars().map(workload).collect()
 }
 
-/// All parts, in the order in which they are told.
 fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> Result<(), String> {
-    eprintln!("the machine's pieces");
+    eprintln!("calibrating the machine");
     report.calibration = calibration(run)?;
-    let backends = if args.pd.is_empty() { usable(&args.io, report) } else { Vec::new() };
+    let backends = if args.pd.is_empty() { usable_backends(&args.io, report) } else { Vec::new() };
     for io in &backends {
-        if run.has(Part::Echo) {
+        if run.has(Scenario::Echo) {
             let (name, run) = (io.clone(), run.clone());
-            report.cells.extend(run_one(IoChoice::Epoll, move || scenarios::echo(run, name))?);
+            report.cases.extend(run_one(IoChoice::Epoll, move || scenarios::echo(run, name))?);
         }
-        if [Part::Raw, Part::Open, Part::Txn, Part::Ycsb].into_iter().any(|part| run.has(part)) {
+        if [Scenario::Raw, Scenario::Open, Scenario::Txn, Scenario::Ycsb].into_iter().any(|scenario| run.has(scenario))
+        {
             let is_first = *io == backends[0];
-            apart(run, io, report, move |run, io| scenarios::node(run, io, is_first))?;
+            run_scenario(run, io, report, move |run, io| scenarios::node(run, io, is_first))?;
         }
     }
     if !args.pd.is_empty() {
         let (run, pd) = (run.clone(), args.pd.clone());
-        keep(report, run_one(IoChoice::Epoll, move || scenarios::elsewhere(run, pd))?)?;
+        merge_results(report, run_one(IoChoice::Epoll, move || scenarios::external(run, pd))?)?;
     }
-    alone(run, idle, report)?;
+    run_standalone(run, idle, report)?;
     let result = backends.first().map_or(Ok(()), |io| with_own_nodes(run, io, report));
     report.calibration_after = calibration(run)?;
     result
@@ -177,116 +181,116 @@ fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> 
 fn calibration(run: &Run) -> Result<Calibration, String> {
     let run = run.clone();
     run_one(IoChoice::Epoll, move || async move {
-        calibrate::run(&run.folder.join("durable-writes"), run.cpus, run.settings.window / 8).await
+        calibrate::run(&run.dir.join("durable-writes"), run.cpus, run.settings.window / 8).await
     })
 }
 
-fn engine(run: &Run) -> Result<Vec<rocks::RocksCell>, String> {
+fn engine(run: &Run) -> Result<Vec<rocks::RocksCase>, String> {
     eprintln!("bare RocksDB");
     let run = run.clone();
     run_one(IoChoice::Epoll, move || async move {
         let Settings { keys, window, seed, .. } = run.settings;
-        rocks::measure(&run.folder.join("rocks"), run.cpus, keys, window, seed).await
+        rocks::measure(&run.dir.join("rocks"), run.cpus, keys, window, seed).await
     })
 }
 
-/// A small run of its own, whose cells take half of the usual time. Each piece stands next to what it is most of.
+/// Runs one round: a short run with half the usual window. Each calibration runs next to the cases it dominates.
 fn one_round(run: &Run, io: &str) -> Result<Report, String> {
     let settings = Settings { window: run.settings.window / 2, ..run.settings };
-    let run = &Run { settings, folder: Arc::new(Folder::create(&run.folder.join("round"))?), ..run.clone() };
+    let run = &Run { settings, dir: Arc::new(TempDir::create(&run.dir.join("round"))?), ..run.clone() };
     let mut report = Report::default();
-    apart(run, io, &mut report, round::echo)?;
+    run_scenario(run, io, &mut report, round::echo)?;
     report.calibration = calibration(run)?;
-    apart(run, io, &mut report, round::raw)?;
+    run_scenario(run, io, &mut report, round::raw)?;
     report.rocks = engine(run)?;
-    apart(run, io, &mut report, round::replicated)?;
-    apart(run, io, &mut report, round::txn)?;
-    apart(run, io, &mut report, mixed::raw)?;
+    run_scenario(run, io, &mut report, round::replicated)?;
+    run_scenario(run, io, &mut report, round::txn)?;
+    run_scenario(run, io, &mut report, mixed::raw)?;
     Ok(report)
 }
 
-/// The I/O backends that work here.
-fn usable(asked: &[IoChoice], report: &mut Report) -> Vec<String> {
-    let mut found = Vec::new();
-    for io in asked {
+/// Returns the requested I/O backends that this machine supports.
+fn usable_backends(requested: &[IoChoice], report: &mut Report) -> Vec<String> {
+    let mut backends = Vec::new();
+    for io in requested {
         match executor::preflight(*io, None) {
-            Ok(_) => found.push(io.to_string()),
-            Err(error) => report.note(format!("{io} was left out: {error}")),
+            Ok(_) => backends.push(io.to_string()),
+            Err(error) => report.note(format!("{io} was skipped: {error}")),
         }
     }
-    found
+    backends
 }
 
-fn keep(report: &mut Report, found: Found) -> Result<(), String> {
-    report.cells.extend(found.cells);
-    report.capacities.extend(found.capacities);
-    report.overloads.extend(found.overloads);
-    report.failovers.extend(found.failovers);
-    report.restarts.extend(found.restarts);
-    report.steady_loads.extend(found.steady_loads);
-    report.pairs.extend(found.pairs);
-    found.failure.map_or(Ok(()), Err)
+fn merge_results(report: &mut Report, results: Results) -> Result<(), String> {
+    report.cases.extend(results.cases);
+    report.capacities.extend(results.capacities);
+    report.overloads.extend(results.overloads);
+    report.failovers.extend(results.failovers);
+    report.restarts.extend(results.restarts);
+    report.steady_loads.extend(results.steady_loads);
+    report.pairs.extend(results.pairs);
+    results.failure.map_or(Ok(()), Err)
 }
 
-/// Parts whose nodes are started in a way of their own. One that fails does not keep the others from being measured.
+/// Runs the scenarios that start specially configured nodes. A failed scenario does not stop the others.
 fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<(), String> {
     let mut results = Vec::new();
-    if run.has(Part::Rounds) {
+    if run.has(Scenario::Rounds) {
         results.extend((0..run.rounds).map(|_| one_round(run, io).map(|round| report.rounds.push(round))));
     }
-    if run.has(Part::Peers) {
-        for peer in PEERS.into_iter().filter(|peer| !peer.is_there()) {
-            report.note(format!("{} is left out: {} is not installed", peer.name, peer.program));
+    if run.has(Scenario::Competitors) {
+        for competitor in COMPETITORS.into_iter().filter(|competitor| !competitor.is_installed()) {
+            report.note(format!("{} was skipped: {} is not installed", competitor.name, competitor.program));
         }
-        results.push(apart(run, io, report, pairs::run));
+        results.push(run_scenario(run, io, report, pairs::run));
     }
-    if run.has(Part::Replicas) {
-        results.push(apart(run, io, report, replicas::run));
+    if run.has(Scenario::Replicas) {
+        results.push(run_scenario(run, io, report, replicas::run));
     }
-    if run.has(Part::Trouble) {
-        results.push(apart(run, io, report, disruptions::run));
+    if run.has(Scenario::Disruptions) {
+        results.push(run_scenario(run, io, report, disruptions::run));
     }
-    if run.has(Part::Mixed) {
-        results.push(apart(run, io, report, mixed::raw));
-        results.push(apart(run, io, report, mixed::txn));
+    if run.has(Scenario::Mixed) {
+        results.push(run_scenario(run, io, report, mixed::raw));
+        results.push(run_scenario(run, io, report, mixed::txn));
     }
-    if run.has(Part::Restart) {
-        results.push(apart(run, io, report, restart::run));
+    if run.has(Scenario::Restart) {
+        results.push(run_scenario(run, io, report, restart::run));
     }
-    if run.has(Part::Steady) {
-        results.push(apart(run, io, report, steady::run));
+    if run.has(Scenario::Steady) {
+        results.push(run_scenario(run, io, report, steady::run));
     }
-    if run.has(Part::Cores) {
-        results.push(apart(run, io, report, cores::second_core));
-        results.push(apart(run, io, report, cores::connections));
+    if run.has(Scenario::Cores) {
+        results.push(run_scenario(run, io, report, cores::second_core));
+        results.push(run_scenario(run, io, report, cores::connections));
     }
     results.into_iter().collect()
 }
 
-/// Runs a part on a new thread, which is pinned to no CPU yet and ends the part's processes with itself.
-fn apart<F>(
+/// Runs a scenario on a new, unpinned thread. The scenario's child processes exit when that thread does.
+fn run_scenario<F>(
     run: &Run,
     io: &str,
     report: &mut Report,
-    part: impl FnOnce(Run, String) -> F + Send + 'static,
+    scenario: impl FnOnce(Run, String) -> F + Send + 'static,
 ) -> Result<(), String>
 where
-    F: Future<Output = Result<Found, String>> + 'static,
+    F: Future<Output = Result<Results, String>> + 'static,
 {
     let (run, io) = (run.clone(), io.to_owned());
-    keep(report, run_one(IoChoice::Epoll, move || part(run, io))?)
+    merge_results(report, run_one(IoChoice::Epoll, move || scenario(run, io))?)
 }
 
-/// What needs no cluster of its own.
-fn alone(run: &Run, idle: Duration, report: &mut Report) -> Result<(), String> {
-    if run.has(Part::Rocks) {
+/// Runs the bare RocksDB and idle node scenarios.
+fn run_standalone(run: &Run, idle: Duration, report: &mut Report) -> Result<(), String> {
+    if run.has(Scenario::Rocks) {
         report.rocks = engine(run)?;
     }
-    if run.has(Part::Empty) {
+    if run.has(Scenario::Empty) {
         eprintln!("empty node");
         let run = run.clone();
         report.empty = Some(run_one(IoChoice::Epoll, move || async move {
-            empty::measure(&run.folder.join("empty"), run.allow_buffered, &run.security, idle).await
+            empty::measure(&run.dir.join("empty"), run.allow_buffered, &run.security, idle).await
         })?);
     }
     Ok(())

@@ -2,17 +2,16 @@
 //!
 //! ```text
 //!   bench ── server: a node, an echo server, etcd or Redis, pinned to the first CPU
-//!     │        ▲ client: requests         ▲ /proc, /metrics
-//!     ├── parts ── suite: cell ┬ load: workers ── counters before and after   one line of a table
-//!     │                        └ pace: closed or open loop
-//!     ├── calibrate   what the machine and the engine take by themselves
-//!     └── report ── limits, aims ── page
+//!     │            ▲ client: requests         ▲ /proc, /metrics
+//!     ├── scenarios ── suite ── case ┬ load: workers, with counters sampled before and after
+//!     │                              └ pace: closed or open loop
+//!     ├── calibrate: base costs of the machine and of RocksDB
+//!     └── report ── limits, targets ── html
 //! ```
 //!
-//! The generator speaks HTTP/2 by itself: a full client costs as much CPU as the server, and would be what is measured. A
-//! worker is a task that does one thing of `work` again and again.
-//!
-//! It never: holds more requests in flight than it was told, or ends processes that it did not start.
+//! The generator has its own HTTP/2 client, because a full client uses as much CPU as the server and would become the
+//! bottleneck. A worker is a task that repeats one operation from `workload`. The generator never exceeds the
+//! configured number of requests in flight, and only stops processes that it started.
 
 mod bench;
 mod calibrate;
@@ -28,7 +27,7 @@ mod workload;
 
 use std::path::PathBuf;
 
-/// What `basalt perf` is asked to do.
+/// Arguments of `basalt perf`.
 #[derive(clap::Args)]
 pub struct PerfArgs {
     #[command(subcommand)]
@@ -37,34 +36,34 @@ pub struct PerfArgs {
 
 #[derive(clap::Subcommand)]
 enum PerfCommand {
-    /// Measure this machine's limits, then nodes on it or a running cluster, and print how far apart they are.
+    /// Benchmark local nodes or a running cluster, and compare the results with this machine's hardware limits.
     Bench(Box<bench::BenchArgs>),
-    /// Say what changed between two runs beyond their noise.
+    /// Report the differences between two runs that exceed their noise.
     Compare(report::compare::CompareArgs),
-    /// Measure several builds in many short turns, for differences that are smaller than the noise between two runs.
+    /// Measure several builds in short alternating intervals, to detect differences below the noise between runs.
     Versus(versus::VersusArgs),
-    /// Print an earlier run, or make a page of it.
+    /// Print a saved run, or render it as HTML.
     Show(ShowArgs),
-    /// The bare HTTP/2 echo, which `bench` starts.
+    /// Run the HTTP/2 echo server that `bench` uses as a baseline.
     #[command(hide = true)]
     EchoServer(server::echo_server::EchoServerArgs),
 }
 
-/// Which run, and where to.
+/// Arguments of `basalt perf show`.
 #[derive(clap::Args)]
 struct ShowArgs {
     /// Results of `perf bench --json`.
     run: PathBuf,
-    /// Write a page with plots and tables to this file.
+    /// Write an HTML report with plots and tables to this file.
     #[arg(long)]
     html: Option<PathBuf>,
 }
 
-/// Runs what was asked for. With `security`, the nodes that are measured have these certificates, and so has the
-/// generator; the bare echo stays without.
+/// Runs a `basalt perf` subcommand. The generator and the measured nodes use the certificates in `security`. The echo
+/// server never uses TLS.
 ///
 /// # Errors
-/// In words: what did not start, answer or fit.
+/// Fails if an argument is invalid, a file cannot be read or written, or a server does not start or returns an error.
 pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<(), String> {
     match args.command {
         PerfCommand::Bench(args) => bench::run(&args, security),

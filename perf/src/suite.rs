@@ -1,66 +1,63 @@
-//! The cells of a run, part by part, against one cluster.
+//! The benchmark cases that run against one cluster or echo server.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use base::Prng;
 
-use crate::case::{self, Cell, Name, Section, Settings};
+use crate::case::{self, Case, CaseName, Section, Settings};
 use crate::client::http2::GrpcConnection;
-use crate::client::tikv::{Carriage, Tikv};
+use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::capacity::Search;
-use crate::load::pace::{Pace, Waiting};
-use crate::load::{Load, Work};
+use crate::load::pace::{Pace, WaitMode};
+use crate::load::{Load, Worker};
 use crate::server::cluster::Cluster;
-use crate::server::monitor::Watched;
-use crate::workload::calls::{self, CallWork, RawCall, TimestampWork};
+use crate::server::monitor::Monitor;
+use crate::workload::calls::{self, CallWorker, RawCall, TimestampWorker};
 use crate::workload::data::{RAW, VALUE_BYTES, key};
-use crate::workload::raw::{self, EchoWork, RawOperation, RawWork};
-use crate::workload::txn::{self, Kind, TxnWork};
-use crate::workload::ycsb::{self, Parameters, Records, YcsbWork};
+use crate::workload::raw::{self, EchoWorker, RawOperation, RawWorker};
+use crate::workload::txn::{self, Kind, TxnWorker};
+use crate::workload::ycsb::{self, Parameters, Records, YcsbWorker};
 
-/// Operations in flight of the cells of each raw path.
+/// Concurrency levels for each raw path.
 pub(crate) const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
-/// Commands in a message of the echo, besides the usual 32.
+/// Echo batch sizes to measure in addition to the default of 32.
 const OTHER_BATCHES: [usize; 3] = [1, 8, 128];
-/// Operations in flight with several replicas.
+/// Concurrency levels for a replicated cluster.
 const REPLICATED_IN_FLIGHT: [usize; 3] = [16, 64, 256];
-/// Nodes that have a replica each, where there are several.
+/// Number of nodes, and of replicas per region, in a replicated cluster.
 pub(crate) const REPLICAS: usize = 3;
-/// Transactions in flight, and requests of many keys: one for latency, many for what they cost.
-const TXN_IN_FLIGHT: [usize; 2] = [1, TXN_MANY];
-pub(crate) const TXN_MANY: usize = 64;
-/// Those who wait for a timestamp.
+/// Concurrency levels for transactions and multi-key requests: one measures latency, the other CPU cost.
+const TXN_IN_FLIGHT: [usize; 2] = [1, TXN_CONCURRENCY];
+pub(crate) const TXN_CONCURRENCY: usize = 64;
 const TIMESTAMPS_IN_FLIGHT: [usize; 3] = [1, 64, 1024];
-/// Operations in flight of YCSB.
 const YCSB_IN_FLIGHT: usize = 64;
-/// Most operations in flight at a fixed rate.
+/// Maximum operations in flight in an open loop.
 pub(crate) const OPEN_IN_FLIGHT: usize = 512;
-/// Shares of the capacity at which latencies are measured.
-const SHARES: [f64; 3] = [0.5, 0.75, 0.9];
-/// How long a user waits for a free client at overload.
-const PATIENCE: Duration = Duration::from_millis(1);
-/// Longest that a server may take to be as fast again as before an overload.
+/// Fractions of the capacity at which latency is measured.
+const CAPACITY_SHARES: [f64; 3] = [0.5, 0.75, 0.9];
+/// Under overload, a request is dropped if no worker is free within this time.
+const QUEUE_TIMEOUT: Duration = Duration::from_millis(1);
+/// Maximum time to wait for latency to recover after an overload.
 const RECOVERY_MAX: Duration = Duration::from_secs(10);
 
-pub(crate) const CARRIAGES: [Carriage; 2] = [Carriage::Unary, Carriage::Batched];
-/// Operations in flight at which a server gives all that it has.
-pub(crate) const MANY: usize = 256;
+pub(crate) const RPC_MODES: [RpcMode; 2] = [RpcMode::Unary, RpcMode::Batched];
+/// Concurrency that saturates a server.
+pub(crate) const PEAK_IN_FLIGHT: usize = 256;
 
-pub(crate) const RAW_PATHS: [(RawOperation, Carriage); 4] = [
-    (RawOperation::Get, Carriage::Unary),
-    (RawOperation::Get, Carriage::Batched),
-    (RawOperation::Put, Carriage::Unary),
-    (RawOperation::Put, Carriage::Batched),
+pub(crate) const RAW_PATHS: [(RawOperation, RpcMode); 4] = [
+    (RawOperation::Get, RpcMode::Unary),
+    (RawOperation::Get, RpcMode::Batched),
+    (RawOperation::Put, RpcMode::Unary),
+    (RawOperation::Put, RpcMode::Batched),
 ];
 
-/// A server, and how to speak to it.
+/// The cluster under test, with its client and monitors.
 #[derive(Clone)]
 pub(crate) struct Subject {
     pub(crate) name: String,
-    pub(crate) watched: Watched,
-    /// Its placement driver.
-    pub(crate) driver: Watched,
+    pub(crate) monitor: Monitor,
+    pub(crate) pd_monitor: Monitor,
     pub(crate) client: Rc<Tikv>,
     pub(crate) settings: Settings,
 }
@@ -71,96 +68,97 @@ pub(crate) struct Capacity {
     pub(crate) server: String,
     pub(crate) path: String,
     pub(crate) operations_per_second: f64,
-    /// What its 99th percentile had to stay below, in microseconds.
+    /// The p99 limit in microseconds.
     pub(crate) p99_max: f64,
 }
 
-/// What twice the capacity does to a server.
+/// The results of offering twice the capacity.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Overload {
     pub(crate) server: String,
     pub(crate) path: String,
     pub(crate) offered_per_second: f64,
     pub(crate) operations_per_second: f64,
-    /// Of what was answered, in microseconds: at half of the capacity, and at twice.
+    /// p99 of the completed requests in microseconds, at half of the capacity and at twice the capacity.
     pub(crate) p99_before: f64,
     pub(crate) p99: f64,
-    /// Until the latency was no more than twice that of before.
+    /// Time until p99 was back within twice `p99_before`.
     pub(crate) recovery_seconds: f64,
 }
 
-/// The bare echo, and how to speak to it.
+/// The echo server under test, with its connections.
 pub(crate) struct Echo<'a> {
     pub(crate) server: &'a str,
-    pub(crate) watched: Watched,
+    pub(crate) monitor: Monitor,
     pub(crate) connections: Vec<Rc<GrpcConnection>>,
     pub(crate) settings: Settings,
 }
 
 impl Echo<'_> {
-    /// A closed loop.
+    /// Measures one closed-loop case.
     ///
     /// # Errors
-    /// What went wrong.
-    pub(crate) async fn cell(&self, carriage: Carriage, in_flight: usize) -> Result<Cell, String> {
-        let crew = EchoWork::crew(&self.connections, carriage, raw::spread(carriage, in_flight));
-        self.measure(&format!("echo, {}", carriage.name()), in_flight, crew).await
+    /// Fails if a request fails.
+    pub(crate) async fn case(&self, mode: RpcMode, in_flight: usize) -> Result<Case, String> {
+        let workers = EchoWorker::workers(&self.connections, mode, raw::spread(mode, in_flight));
+        self.measure(&format!("echo, {}", mode.name()), in_flight, workers).await
     }
 
-    /// The same with all loads, and with other numbers of commands in a message.
-    pub(crate) async fn cells(&self) -> Result<Vec<Cell>, String> {
-        let mut cells = Vec::new();
-        for carriage in CARRIAGES {
+    /// Measures every concurrency level and batch size.
+    pub(crate) async fn cases(&self) -> Result<Vec<Case>, String> {
+        let mut cases = Vec::new();
+        for mode in RPC_MODES {
             for in_flight in IN_FLIGHT {
-                cells.push(self.cell(carriage, in_flight).await?);
+                cases.push(self.case(mode, in_flight).await?);
             }
         }
         for commands in OTHER_BATCHES {
-            self.connections.iter().for_each(|connection| connection.look(|http| http.batch = commands));
-            let crew = EchoWork::crew(&self.connections, Carriage::Batched, (MANY / commands, commands));
-            cells.push(self.measure(&format!("echo, {commands} to a message"), MANY, crew).await?);
+            self.connections.iter().for_each(|connection| connection.inspect(|http| http.batch = commands));
+            let workers =
+                EchoWorker::workers(&self.connections, RpcMode::Batched, (PEAK_IN_FLIGHT / commands, commands));
+            cases.push(self.measure(&format!("echo, {commands} to a message"), PEAK_IN_FLIGHT, workers).await?);
         }
-        Ok(cells)
+        Ok(cases)
     }
 
-    async fn measure(&self, path: &str, in_flight: usize, crew: Vec<EchoWork>) -> Result<Cell, String> {
-        let name = Name { section: Section::Raw, server: self.server, path, in_flight };
-        case::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await
+    async fn measure(&self, path: &str, in_flight: usize, workers: Vec<EchoWorker>) -> Result<Case, String> {
+        let name = CaseName { section: Section::Raw, server: self.server, path, in_flight };
+        case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await
     }
 }
 
-/// The name of a path in tables.
-pub(crate) fn raw_path((operation, carriage): (RawOperation, Carriage)) -> String {
-    format!("raw {}, {}", operation.name(), carriage.name())
+/// Returns the name of a raw path in tables.
+pub(crate) fn raw_path((operation, mode): (RawOperation, RpcMode)) -> String {
+    format!("raw {}, {}", operation.name(), mode.name())
 }
 
-fn waiting(operation: RawOperation) -> Waiting {
-    if operation == RawOperation::Get { Waiting::Spins } else { Waiting::Rests }
+fn wait_mode(operation: RawOperation) -> WaitMode {
+    if operation == RawOperation::Get { WaitMode::Spin } else { WaitMode::Sleep }
 }
 
-fn replicated_path((operation, carriage): (RawOperation, Carriage)) -> String {
-    format!("raw {}, {REPLICAS} replicas, {}", operation.name(), carriage.name())
+fn replicated_path((operation, mode): (RawOperation, RpcMode)) -> String {
+    format!("raw {}, {REPLICAS} replicas, {}", operation.name(), mode.name())
 }
 
 impl Subject {
-    /// The node of a cluster of ours.
+    /// Returns the subject for the node of a local cluster.
     pub(crate) fn of(cluster: &Cluster, name: &str, settings: Settings) -> Subject {
-        let (watched, driver) = (cluster.watched.clone(), cluster.driver.clone());
-        Subject { name: name.to_owned(), watched, driver, client: Rc::clone(&cluster.client), settings }
+        let (monitor, pd_monitor) = (cluster.monitor.clone(), cluster.pd_monitor.clone());
+        Subject { name: name.to_owned(), monitor, pd_monitor, client: Rc::clone(&cluster.client), settings }
     }
 
     fn prng(&self) -> Prng {
         Prng::new(self.settings.seed)
     }
 
-    fn name<'a>(&'a self, section: Section, path: &'a str, in_flight: usize) -> Name<'a> {
-        Name { section, server: &self.name, path, in_flight }
+    fn name<'a>(&'a self, section: Section, path: &'a str, in_flight: usize) -> CaseName<'a> {
+        CaseName { section, server: &self.name, path, in_flight }
     }
 
     /// Writes the keys of the raw paths, and reads each once.
     ///
     /// # Errors
-    /// What the server complains about, as for all parts.
+    /// Fails if the server returns an error.
     pub(crate) async fn load_raw(&self) -> Result<(), String> {
         eprintln!("{}: loading {} keys", self.name, self.settings.keys);
         raw::write_all(&self.client, self.settings.keys, VALUE_BYTES, |number| key(RAW, number), &mut self.prng())
@@ -168,139 +166,146 @@ impl Subject {
         raw::read_all(&self.client, self.settings.keys).await
     }
 
-    /// Raw get and put in closed loops.
-    pub(crate) async fn raw(&self) -> Result<Vec<Cell>, String> {
+    /// Measures raw get and put in closed loops.
+    pub(crate) async fn raw(&self) -> Result<Vec<Case>, String> {
         self.raw_loops(Section::Raw, &IN_FLIGHT).await
     }
 
-    /// The same, where [`REPLICAS`] nodes have a replica each.
-    pub(crate) async fn replicated(&self) -> Result<Vec<Cell>, String> {
+    /// Measures raw get and put in closed loops on a cluster with [`REPLICAS`] replicas.
+    pub(crate) async fn replicated(&self) -> Result<Vec<Case>, String> {
         self.raw_loops(Section::Replicas, &REPLICATED_IN_FLIGHT).await
     }
 
-    async fn raw_loops(&self, section: Section, loads: &[usize]) -> Result<Vec<Cell>, String> {
-        let (mut cells, mut prng) = (Vec::new(), self.prng());
-        for way in RAW_PATHS {
+    async fn raw_loops(&self, section: Section, loads: &[usize]) -> Result<Vec<Case>, String> {
+        let (mut cases, mut prng) = (Vec::new(), self.prng());
+        for op_mode in RAW_PATHS {
             for in_flight in loads {
-                cells.push(self.raw_cell(section, way, *in_flight, &mut prng).await?);
+                cases.push(self.raw_case(section, op_mode, *in_flight, &mut prng).await?);
             }
         }
-        Ok(cells)
+        Ok(cases)
     }
 
-    /// One of those closed loops.
-    pub(crate) async fn raw_cell(
+    /// Measures one raw path in a closed loop.
+    pub(crate) async fn raw_case(
         &self,
         section: Section,
-        way: (RawOperation, Carriage),
+        op_mode: (RawOperation, RpcMode),
         in_flight: usize,
         prng: &mut Prng,
-    ) -> Result<Cell, String> {
-        let path = if section == Section::Replicas { replicated_path(way) } else { raw_path(way) };
-        let crew = RawWork::crew(&self.client, way, raw::spread(way.1, in_flight), self.settings.keys, prng);
-        case::measure(self.name(section, &path, in_flight), &self.watched, crew, Pace::Closed, &self.settings).await
+    ) -> Result<Case, String> {
+        let path = if section == Section::Replicas { replicated_path(op_mode) } else { raw_path(op_mode) };
+        let workers =
+            RawWorker::workers(&self.client, op_mode, raw::spread(op_mode.1, in_flight), self.settings.keys, prng);
+        case::measure(self.name(section, &path, in_flight), &self.monitor, workers, Pace::Closed, &self.settings).await
     }
 
-    /// Raw requests of many keys, and deletes.
-    pub(crate) async fn calls(&self) -> Result<Vec<Cell>, String> {
-        let (mut cells, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
+    /// Measures multi-key raw requests and deletes.
+    pub(crate) async fn calls(&self) -> Result<Vec<Case>, String> {
+        let (mut cases, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
         calls::prepare(&self.client, keys, &mut prng).await?;
         for call in RawCall::ALL {
-            for (carriage, in_flight) in
-                [(Carriage::Unary, 1), (Carriage::Unary, TXN_MANY), (Carriage::Batched, TXN_MANY)]
+            for (mode, in_flight) in
+                [(RpcMode::Unary, 1), (RpcMode::Unary, TXN_CONCURRENCY), (RpcMode::Batched, TXN_CONCURRENCY)]
             {
-                let path = format!("{}, {}", call.name(), carriage.name());
-                let crew = CallWork::crew(&self.client, (call, carriage), in_flight, keys, &mut prng);
+                let path = format!("{}, {}", call.name(), mode.name());
+                let workers = CallWorker::workers(&self.client, (call, mode), in_flight, keys, &mut prng);
                 let name = self.name(Section::Calls, &path, in_flight);
-                cells.push(case::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
+                cases.push(case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await?);
             }
         }
-        Ok(cells)
+        Ok(cases)
     }
 
-    /// The capacity of each raw path, from an estimate of each; and latencies at shares of it.
-    pub(crate) async fn open(&self, estimate: impl Fn(&str) -> f64) -> Result<(Vec<Capacity>, Vec<Cell>), String> {
+    /// Searches for each raw path's capacity, starting from `estimate`, and measures latency at fractions of it.
+    pub(crate) async fn open(&self, estimate: impl Fn(&str) -> f64) -> Result<(Vec<Capacity>, Vec<Case>), String> {
         raw::read_all(&self.client, self.settings.keys).await?;
-        let (mut capacities, mut cells) = (Vec::new(), Vec::new());
-        for way in RAW_PATHS {
-            let path = raw_path(way);
-            let p99_max = if way.0 == RawOperation::Get { 1000.0 } else { 5000.0 };
-            let mut search = Search::new(estimate(&path) * SHARES[2]);
+        let (mut capacities, mut cases) = (Vec::new(), Vec::new());
+        for op_mode in RAW_PATHS {
+            let path = raw_path(op_mode);
+            let p99_max = if op_mode.0 == RawOperation::Get { 1000.0 } else { 5000.0 };
+            let mut search = Search::new(estimate(&path) * CAPACITY_SHARES[2]);
             while let Some(rate) = search.next() {
-                search.tell(self.sustains(way, rate, p99_max).await?);
+                search.record(self.sustains(op_mode, rate, p99_max).await?);
             }
             let capacity = search.found();
             eprintln!("{}: {path}: capacity {capacity:.0}/s with p99 under {p99_max:.0} µs", self.name);
             let server = self.name.clone();
             capacities.push(Capacity { server, path: path.clone(), operations_per_second: capacity, p99_max });
-            for share in SHARES.into_iter().filter(|_| capacity > 0.0) {
+            for share in CAPACITY_SHARES.into_iter().filter(|_| capacity > 0.0) {
                 let path = format!("{path}, {:.0}% of capacity", share * 100.0);
                 let name = self.name(Section::Open, &path, OPEN_IN_FLIGHT);
-                let pace = Pace::open(capacity * share, None, waiting(way.0));
-                cells.push(case::measure(name, &self.watched, self.singles(way), pace, &self.settings).await?);
+                let pace = Pace::open(capacity * share, None, wait_mode(op_mode.0));
+                cases.push(
+                    case::measure(name, &self.monitor, self.open_loop_workers(op_mode), pace, &self.settings).await?,
+                );
             }
         }
-        Ok((capacities, cells))
+        Ok((capacities, cases))
     }
 
-    /// Workers of one operation each, for fixed rates: what is due together travels together.
-    fn singles(&self, way: (RawOperation, Carriage)) -> Vec<RawWork> {
-        RawWork::crew(&self.client, way, (OPEN_IN_FLIGHT, 1), self.settings.keys, &mut self.prng())
+    /// Returns open-loop workers with one operation each. Batched requests that are due together share a message.
+    fn open_loop_workers(&self, op_mode: (RawOperation, RpcMode)) -> Vec<RawWorker> {
+        RawWorker::workers(&self.client, op_mode, (OPEN_IN_FLIGHT, 1), self.settings.keys, &mut self.prng())
     }
 
-    /// Half of what a crew of [`MANY`] workers does a second in a closed loop, from a short look.
-    pub(crate) async fn half_load<W: Work>(&self, path: &str, crew: Vec<W>) -> Result<f64, String> {
+    /// Briefly runs [`PEAK_IN_FLIGHT`] workers in a closed loop and returns half of their throughput.
+    pub(crate) async fn half_load<W: Worker>(&self, path: &str, workers: Vec<W>) -> Result<f64, String> {
         let settings = Settings { window: self.settings.window / 4, ..self.settings };
-        let name = self.name(Section::Mixed, path, MANY);
-        let cell = case::measure(name, &self.watched, crew, Pace::Closed, &settings).await?;
-        Ok(cell.operations_per_second / 2.0)
+        let name = self.name(Section::Mixed, path, PEAK_IN_FLIGHT);
+        let case = case::measure(name, &self.monitor, workers, Pace::Closed, &settings).await?;
+        Ok(case.operations_per_second / 2.0)
     }
 
-    /// What a crew of [`OPEN_IN_FLIGHT`] workers does so many times a second, whatever the server does.
-    pub(crate) async fn paced<W: Work>(
+    /// Measures [`OPEN_IN_FLIGHT`] workers in an open loop at `per_second`.
+    pub(crate) async fn paced<W: Worker>(
         &self,
         path: &str,
-        crew: Vec<W>,
+        workers: Vec<W>,
         per_second: f64,
-        waiting: Waiting,
-    ) -> Result<Cell, String> {
+        wait_mode: WaitMode,
+    ) -> Result<Case, String> {
         let name = self.name(Section::Mixed, path, OPEN_IN_FLIGHT);
-        case::measure(name, &self.watched, crew, Pace::open(per_second, None, waiting), &self.settings).await
+        case::measure(name, &self.monitor, workers, Pace::open(per_second, None, wait_mode), &self.settings).await
     }
 
-    /// Whether the server keeps up with a rate: it answers as much as it is asked, soon enough.
-    async fn sustains(&self, way: (RawOperation, Carriage), rate: f64, p99_max: f64) -> Result<bool, String> {
-        let load = Load::start(self.singles(way), Pace::open(rate, None, waiting(way.0)));
+    /// Returns whether the server completes requests at `rate` with a p99 of at most `p99_max`.
+    async fn sustains(&self, op_mode: (RawOperation, RpcMode), rate: f64, p99_max: f64) -> Result<bool, String> {
+        let load = Load::start(self.open_loop_workers(op_mode), Pace::open(rate, None, wait_mode(op_mode.0)));
         let pace = Rc::clone(&load.pace);
         let window = self.settings.window / 3;
-        let observed = pace.keep(async {
+        let observed = pace.drive(async {
             executor::sleep(window / 2).await;
-            case::observe(&load, &self.watched, window).await
+            case::observe(&load, &self.monitor, window).await
         });
         let observed = observed.await;
         load.stop().await?;
-        // A backlog that grows by a hundredth is a second late after two minutes. Without any answer there is no cell.
-        Ok(observed.is_ok_and(|cell| cell.latency.p99 <= p99_max && cell.operations_per_second >= rate * 0.99))
+        // A 1% shortfall builds a one-second backlog in two minutes. A window without responses also counts as failed.
+        Ok(observed.is_ok_and(|case| case.latency.p99 <= p99_max && case.operations_per_second >= rate * 0.99))
     }
 
-    /// Unary gets at twice what a closed loop has reached just before, between two spells at half of that.
+    /// Measures the closed-loop peak of unary gets, then offers half of it, twice it, and half of it again.
     pub(crate) async fn overload(&self) -> Result<Overload, String> {
-        let way = RAW_PATHS[0];
+        let op_mode = RAW_PATHS[0];
         raw::read_all(&self.client, self.settings.keys).await?;
         let name = self.name(Section::Open, "raw get at full load", OPEN_IN_FLIGHT);
-        let full = case::measure(name, &self.watched, self.singles(way), Pace::Closed, &self.settings).await?;
+        let full =
+            case::measure(name, &self.monitor, self.open_loop_workers(op_mode), Pace::Closed, &self.settings).await?;
         let peak = full.operations_per_second;
-        let load = Load::start(self.singles(way), Pace::open(peak / 2.0, Some(PATIENCE), waiting(way.0)));
+        let load = Load::start(
+            self.open_loop_workers(op_mode),
+            Pace::open(peak / 2.0, Some(QUEUE_TIMEOUT), wait_mode(op_mode.0)),
+        );
         let (pace, window) = (Rc::clone(&load.pace), self.settings.window);
-        let observed = pace.keep(async {
+        let observed = pace.drive(async {
             executor::sleep(self.settings.warm_up).await;
-            let before = case::observe(&load, &self.watched, window).await?;
-            pace.change(peak * 2.0);
+            let before = case::observe(&load, &self.monitor, window).await?;
+            pace.set_rate(peak * 2.0);
             executor::sleep(self.settings.warm_up).await;
-            let during = case::observe(&load, &self.watched, window).await?;
-            pace.change(peak / 2.0);
-            let begin = executor::now();
-            while executor::now().since(begin) < RECOVERY_MAX {
+            let during = case::observe(&load, &self.monitor, window).await?;
+            pace.set_rate(peak / 2.0);
+            let started = executor::now();
+            while executor::now().since(started) < RECOVERY_MAX {
                 load.recorder.resume();
                 executor::sleep(Duration::from_millis(50)).await;
                 let latency = load.recorder.pause();
@@ -308,14 +313,14 @@ impl Subject {
                     break;
                 }
             }
-            Ok((before, during, executor::now().since(begin)))
+            Ok((before, during, executor::now().since(started)))
         });
         let observed: Result<_, String> = observed.await;
         load.stop().await?;
         let (before, during, recovery) = observed?;
         Ok(Overload {
             server: self.name.clone(),
-            path: raw_path(way),
+            path: raw_path(op_mode),
             offered_per_second: peak * 2.0,
             operations_per_second: during.operations_per_second,
             p99_before: before.latency.p99,
@@ -324,56 +329,56 @@ impl Subject {
         })
     }
 
-    /// Transactions of all kinds; those that read come first, while each key has one version.
-    pub(crate) async fn transactions(&self) -> Result<Vec<Cell>, String> {
-        let (mut cells, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
+    /// Measures every kind of transaction. Reads run first, while each key has only one version.
+    pub(crate) async fn transactions(&self) -> Result<Vec<Case>, String> {
+        let (mut cases, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
         eprintln!("{}: loading {keys} keys for transactions into each of two regions", self.name);
         let snapshot = txn::prepare(&self.client, keys, &mut prng).await?;
         for kind in Kind::ALL {
             for in_flight in TXN_IN_FLIGHT {
-                cells.push(self.txn_cell(kind, in_flight, snapshot, &mut prng).await?);
+                cases.push(self.txn_case(kind, in_flight, snapshot, &mut prng).await?);
             }
         }
-        Ok(cells)
+        Ok(cases)
     }
 
-    /// One kind in a closed loop, on keys that were prepared before `snapshot`. Sums that it must keep are checked.
-    pub(crate) async fn txn_cell(
+    /// Measures one kind in a closed loop on keys loaded before `snapshot`, then checks the workload's invariant.
+    pub(crate) async fn txn_case(
         &self,
         kind: Kind,
         in_flight: usize,
         snapshot: u64,
         prng: &mut Prng,
-    ) -> Result<Cell, String> {
+    ) -> Result<Case, String> {
         let name = self.name(Section::Transactions, kind.name(), in_flight);
-        let crew = TxnWork::crew(&self.client, kind, in_flight, (self.settings.keys, snapshot), prng);
-        let ledger = crew[0].ledger();
-        let before = if kind == Kind::Counter { txn::counted(&self.client).await? } else { 0 };
-        let cell = case::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?;
+        let workers = TxnWorker::workers(&self.client, kind, in_flight, (self.settings.keys, snapshot), prng);
+        let increments = workers[0].increments();
+        let before = if kind == Kind::Counter { txn::counter_sum(&self.client).await? } else { 0 };
+        let case = case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await?;
         match kind {
-            Kind::Counter => txn::check_counters(&self.client, before + ledger.get()).await?,
+            Kind::Counter => txn::check_counters(&self.client, before + increments.get()).await?,
             Kind::Transfer => txn::check_accounts(&self.client).await?,
             _ => {}
         }
-        Ok(cell)
+        Ok(case)
     }
 
-    /// Timestamps, of which the placement driver does the work.
-    pub(crate) async fn timestamps(&self) -> Result<Vec<Cell>, String> {
-        let mut cells = Vec::new();
+    /// Measures TSO requests, with PD as the monitored server.
+    pub(crate) async fn timestamps(&self) -> Result<Vec<Case>, String> {
+        let mut cases = Vec::new();
         for in_flight in TIMESTAMPS_IN_FLIGHT {
             let name = self.name(Section::Timestamps, "timestamp", in_flight);
-            let crew = TimestampWork::crew(&self.client, in_flight);
-            cells.push(case::measure(name, &self.driver, crew, Pace::Closed, &self.settings).await?);
+            let workers = TimestampWorker::workers(&self.client, in_flight);
+            cases.push(case::measure(name, &self.pd_monitor, workers, Pace::Closed, &self.settings).await?);
         }
-        Ok(cells)
+        Ok(cases)
     }
 
-    /// YCSB's workloads, one after another on the same records.
-    pub(crate) async fn ycsb(&self, workloads: &[(char, Parameters)]) -> Result<Vec<Cell>, String> {
-        let (mut cells, mut prng) = (Vec::new(), self.prng());
+    /// Runs the YCSB workloads in order on the same records.
+    pub(crate) async fn ycsb(&self, workloads: &[(char, Parameters)]) -> Result<Vec<Case>, String> {
+        let (mut cases, mut prng) = (Vec::new(), self.prng());
         let Some((_, first)) = workloads.first() else {
-            return Ok(cells);
+            return Ok(cases);
         };
         eprintln!("{}: loading {} records of {} bytes", self.name, first.recordcount, first.record_bytes());
         raw::write_all(&self.client, first.recordcount, first.record_bytes(), ycsb::key, &mut prng).await?;
@@ -381,9 +386,9 @@ impl Subject {
         for (letter, parameters) in workloads {
             let path = format!("YCSB {letter}");
             let name = self.name(Section::Ycsb, &path, YCSB_IN_FLIGHT);
-            let crew = YcsbWork::crew(&self.client, *parameters, &records, YCSB_IN_FLIGHT, &mut prng);
-            cells.push(case::measure(name, &self.watched, crew, Pace::Closed, &self.settings).await?);
+            let workers = YcsbWorker::workers(&self.client, *parameters, &records, YCSB_IN_FLIGHT, &mut prng);
+            cases.push(case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await?);
         }
-        Ok(cells)
+        Ok(cases)
     }
 }

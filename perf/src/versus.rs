@@ -1,8 +1,8 @@
-//! `basalt perf versus`: what a change brings, where that is less than two runs differ by.
+//! `basalt perf versus`: compares builds whose difference is smaller than the noise between two runs.
 //!
-//! Each build has a cluster of its own on the server's CPU, and all stay up. They get the same closed loop for a tenth of a second
-//! each, round after round, so that whatever the machine does hits all of them. Flushes and compactions outlast
-//! such a turn, and take from the next build's: where builds differ in those, turns must be of seconds (`--millis`).
+//! Each build runs its own cluster on the server's CPU, and all clusters stay up. In every round each build gets the
+//! same closed loop for 100 ms, so machine noise affects all builds alike. Flushes and compactions outlast such an
+//! interval and slow the next build. If builds differ in those, use intervals of seconds (`--millis`).
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -11,52 +11,52 @@ use std::time::Duration;
 use base::Prng;
 use executor::{IoChoice, run_one};
 
-use crate::case::{self, Cell};
-use crate::client::tikv::{Carriage, Tikv};
+use crate::case::{self, Case};
+use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::pace::Pace;
-use crate::load::{Load, Work};
+use crate::load::{Load, Worker};
 use crate::report::table::{Table, grouped, short};
-use crate::scenarios::pairs::{Pairs, in_turn};
+use crate::scenarios::pairs::{Pairs, alternate};
 use crate::scenarios::replicas;
-use crate::server::child::Folder;
+use crate::server::child::TempDir;
 use crate::server::cluster::ClusterConfig;
 use crate::server::cpus::Cpus;
-use crate::server::monitor::Watched;
-use crate::server::multi_node::Fleet;
-use crate::suite::{MANY, REPLICAS};
-use crate::workload::calls::{CallWork, RawCall};
+use crate::server::monitor::Monitor;
+use crate::server::multi_node::MultiNode;
+use crate::suite::{PEAK_IN_FLIGHT, REPLICAS};
+use crate::workload::calls::{CallWorker, RawCall};
 use crate::workload::data::{RAW, VALUE_BYTES, key};
-use crate::workload::raw::{self, RawOperation, RawWork};
-use crate::workload::txn::{self, Kind, TxnWork};
+use crate::workload::raw::{self, RawOperation, RawWorker};
+use crate::workload::txn::{self, Kind, TxnWorker};
 
-/// Which builds, and under which load.
+/// Arguments of `basalt perf versus`.
 #[derive(clap::Args)]
 pub(crate) struct VersusArgs {
-    /// Builds of `basalt`, or scripts that `exec` one with other settings. The others are held against the first.
+    /// `basalt` binaries, or scripts that `exec` one with other settings. The first is the baseline.
     #[arg(required = true, num_args = 2..)]
     builds: Vec<PathBuf>,
-    /// What is measured, in this order.
+    /// Request types to measure, in this order.
     #[arg(long, value_delimiter = ',', default_value = "get,batched-get,put,batched-put")]
     paths: Vec<Path>,
     /// Operations in flight.
-    #[arg(long, default_value_t = MANY as u16, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = PEAK_IN_FLIGHT as u16, value_parser = clap::value_parser!(u16).range(1..))]
     in_flight: u16,
-    /// Turns of each build on each path.
+    /// Number of intervals per build and request type.
     #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Milliseconds of a turn.
+    /// Length of an interval in milliseconds.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(10..))]
     millis: u64,
-    /// Number of keys that are read and written.
+    /// Number of keys to read and write.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1000..))]
     keys: u64,
-    /// Three nodes with a replica each, instead of one.
+    /// Run three nodes with three replicas instead of a single node.
     #[arg(long)]
     replicated: bool,
     /// I/O backend of the nodes.
     #[arg(long, default_value = "auto")]
     io: IoChoice,
-    /// Where the nodes keep their data meanwhile.
+    /// Directory for the nodes' temporary data.
     #[arg(long, default_value = "basalt-bench-data")]
     data_dir: PathBuf,
 }
@@ -80,94 +80,95 @@ impl Path {
     }
 }
 
-/// Measures, and prints a table.
+/// Runs the comparison and prints a table.
 ///
 /// # Errors
-/// Which build does not start, or what one complains about.
+/// Fails if a build does not start or returns an error.
 pub(crate) fn run(args: VersusArgs, security: net::TlsConfig) -> Result<(), String> {
-    let (cpus, folder) = (Cpus::choose()?, Folder::create(&args.data_dir)?);
+    let (cpus, dir) = (Cpus::choose()?, TempDir::create(&args.data_dir)?);
     if cpus.is_shared() {
-        eprintln!("servers and generator share one CPU: rates mean little");
+        eprintln!("the servers and the generator share one CPU; throughput results are unreliable");
     }
     let table = run_one(IoChoice::Epoll, move || async move {
-        let folders: Vec<_> = (0..args.builds.len()).map(|number| folder.join(&format!("build-{number}"))).collect();
-        let (io, mut fleets) = (args.io.to_string(), Vec::new());
-        for (build, folder) in args.builds.iter().zip(&folders) {
+        let dirs: Vec<_> = (0..args.builds.len()).map(|number| dir.join(&format!("build-{number}"))).collect();
+        let (io, mut clusters) = (args.io.to_string(), Vec::new());
+        for (build, dir) in args.builds.iter().zip(&dirs) {
             let config = ClusterConfig {
                 build: Some(build),
                 io: &io,
                 cores: 1,
-                folder,
+                dir,
                 allow_buffered: false,
                 connections: 4,
                 security: &security,
                 settings: replicas::SETTINGS,
             };
-            fleets.push(Fleet::start(config, cpus, if args.replicated { REPLICAS } else { 1 }).await?);
+            clusters.push(MultiNode::start(config, cpus, if args.replicated { REPLICAS } else { 1 }).await?);
         }
-        let table = compare(&args, &fleets).await;
-        for fleet in fleets {
-            fleet.stop().await;
+        let table = compare(&args, &clusters).await;
+        for cluster in clusters {
+            cluster.stop().await;
         }
         table
     })?;
     println!(
-        "{}Medians of the turns. ×: over the first build's in the same round, with the quartiles. \
-         Allocations, context switches and system calls are for one operation.",
+        "{}Medians over all rounds. ×: ratio to the first build in the same round, with quartiles. \
+         Allocations, context switches and system calls are per operation.",
         table.render()
     );
     Ok(())
 }
 
-async fn compare(args: &VersusArgs, fleets: &[Fleet<'_>]) -> Result<Table, String> {
+async fn compare(args: &VersusArgs, clusters: &[MultiNode<'_>]) -> Result<Table, String> {
     let mut sides = Vec::new();
-    for fleet in fleets {
-        sides.push(Side::load(args, fleet).await?);
+    for cluster in clusters {
+        sides.push(Side::load(args, cluster).await?);
     }
     let mut table =
-        Table::new(&["path", "build", "ops/s", "×", "CPU µs", "×", "p50 µs", "allocations", "switches", "calls"], 2);
+        Table::new(&["path", "build", "ops/s", "×", "CPU µs", "×", "p50 µs", "allocations", "switches", "syscalls"], 2);
     for path in &args.paths {
         eprintln!("{path:?}");
-        let cells = in_turn(sides.len(), args.rounds.into(), async |side| sides[side].turn(*path).await).await?;
-        for ((build, own), side) in args.builds.iter().zip(&cells).zip(&mut sides) {
+        let cases =
+            alternate(sides.len(), args.rounds.into(), async |side| sides[side].measure_interval(*path).await).await?;
+        for ((build, own), side) in args.builds.iter().zip(&cases).zip(&mut sides) {
             let names = [format!("{path:?}"), build.display().to_string()];
             let calls = side.system_calls(*path).await?.map_or_else(|| "-".to_owned(), short);
-            table.row(names.into_iter().chain(figures(&Pairs::of(own, &cells[0]))).chain([calls]).collect());
+            table.row(names.into_iter().chain(figures(&Pairs::of(own, &cases[0]))).chain([calls]).collect());
         }
     }
     Ok(table)
 }
 
 fn figures(pairs: &Pairs) -> [String; 7] {
-    type Figure = fn(&Cell) -> f64;
+    type Figure = fn(&Case) -> f64;
     let median = |of: Figure| pairs.medians(of)[0];
     let ratio = |of: Figure| {
         let [low, middle, high] = [0.25, 0.5, 0.75].map(|share| pairs.quantile(share, of)).map(|[a, b]| of(a) / of(b));
         format!("{middle:.2} ({low:.2} to {high:.2})")
     };
-    let (rate, cpu): (Figure, Figure) = (|cell| cell.operations_per_second, |cell| cell.per_operation.cpu_micros);
-    let (p50, allocations) = (median(|cell| cell.latency.p50), median(|cell| cell.per_operation.allocations));
-    let switches = median(|cell| cell.per_operation.context_switches);
+    let (rate, cpu): (Figure, Figure) = (|case| case.operations_per_second, |case| case.per_operation.cpu_micros);
+    let (p50, allocations) = (median(|case| case.latency.p50), median(|case| case.per_operation.allocations));
+    let switches = median(|case| case.per_operation.context_switches);
     let [cpu_micros, p50, allocations, switches] = [median(cpu), p50, allocations, switches].map(short);
     [grouped(median(rate)), ratio(rate), cpu_micros, ratio(cpu), p50, allocations, switches]
 }
 
-/// The cluster of one build, with its keys.
+/// The cluster of one build, with its keys loaded.
 struct Side<'a> {
     args: &'a VersusArgs,
     client: Rc<Tikv>,
-    watched: Watched,
-    /// A timestamp at which the transactions' keys are there.
+    monitor: Monitor,
+    /// A timestamp at which the transactional keys are visible.
     snapshot: u64,
     prng: Prng,
 }
 
 impl<'a> Side<'a> {
-    async fn load(args: &'a VersusArgs, fleet: &Fleet<'_>) -> Result<Side<'a>, String> {
+    async fn load(args: &'a VersusArgs, cluster: &MultiNode<'_>) -> Result<Side<'a>, String> {
         if args.replicated {
-            fleet.replicate().await?;
+            cluster.replicate().await?;
         }
-        let (client, mut prng, mut snapshot) = (fleet.client().await?, Prng::new(1), 0);
+        let (client, mut prng, mut snapshot) = (cluster.client().await?, Prng::new(1), 0);
         if args.paths.iter().any(|path| !path.is_raw()) {
             snapshot = txn::prepare(&client, args.keys, &mut prng).await?;
         }
@@ -175,22 +176,22 @@ impl<'a> Side<'a> {
             raw::write_all(&client, args.keys, VALUE_BYTES, |number| key(RAW, number), &mut prng).await?;
             raw::read_all(&client, args.keys).await?;
         }
-        Ok(Side { args, client, watched: fleet.watched()?, snapshot, prng })
+        Ok(Side { args, client, monitor: cluster.monitor()?, snapshot, prng })
     }
 
     fn start(&mut self, path: Path) -> Load {
         let (client, keys, many) = (&self.client, self.args.keys, usize::from(self.args.in_flight));
         let prng = &mut self.prng;
-        let raw = |operation, carriage, prng| {
-            closed(RawWork::crew(client, (operation, carriage), raw::spread(carriage, many), keys, prng))
+        let raw = |operation, mode, prng| {
+            closed(RawWorker::workers(client, (operation, mode), raw::spread(mode, many), keys, prng))
         };
-        let txn = |kind, prng| closed(TxnWork::crew(client, kind, many, (keys, self.snapshot), prng));
+        let txn = |kind, prng| closed(TxnWorker::workers(client, kind, many, (keys, self.snapshot), prng));
         match path {
-            Path::Get => raw(RawOperation::Get, Carriage::Unary, prng),
-            Path::BatchedGet => raw(RawOperation::Get, Carriage::Batched, prng),
-            Path::Put => raw(RawOperation::Put, Carriage::Unary, prng),
-            Path::BatchedPut => raw(RawOperation::Put, Carriage::Batched, prng),
-            Path::Scan => closed(CallWork::crew(client, (RawCall::Scan, Carriage::Unary), many, keys, prng)),
+            Path::Get => raw(RawOperation::Get, RpcMode::Unary, prng),
+            Path::BatchedGet => raw(RawOperation::Get, RpcMode::Batched, prng),
+            Path::Put => raw(RawOperation::Put, RpcMode::Unary, prng),
+            Path::BatchedPut => raw(RawOperation::Put, RpcMode::Batched, prng),
+            Path::Scan => closed(CallWorker::workers(client, (RawCall::Scan, RpcMode::Unary), many, keys, prng)),
             Path::SnapshotGet => txn(Kind::Get, prng),
             Path::SnapshotScan => txn(Kind::Scan, prng),
             Path::OnePhase => txn(Kind::OnePhase, prng),
@@ -198,28 +199,28 @@ impl<'a> Side<'a> {
         }
     }
 
-    /// System calls for one operation, counted apart from the turns since counting slows them. `None` without the right to trace.
+    /// Returns system calls per operation, traced in a separate interval. Returns `None` if tracing is not permitted.
     async fn system_calls(&mut self, path: Path) -> Result<Option<f64>, String> {
         let load = self.start(path);
-        let calls = case::calls_per_operation(&self.watched.pids, &load).await;
+        let calls = case::calls_per_operation(&self.monitor.pids, &load).await;
         load.stop().await?;
         Ok(calls.map(|[calls, _]| calls))
     }
 
-    async fn turn(&mut self, path: Path) -> Result<Cell, String> {
+    async fn measure_interval(&mut self, path: Path) -> Result<Case, String> {
         let load = self.start(path);
         let window = Duration::from_millis(self.args.millis);
         executor::sleep(window / 4).await;
-        let mut cell = case::observe(&load, &self.watched, window).await;
-        if cell.is_err() && !load.has_failed() {
-            // A disk may stand still for a whole turn.
-            cell = case::observe(&load, &self.watched, window * 10).await;
+        let mut case = case::observe(&load, &self.monitor, window).await;
+        if case.is_err() && !load.has_failed() {
+            // A disk stall can last a whole interval, so retry with a longer one.
+            case = case::observe(&load, &self.monitor, window * 10).await;
         }
         load.stop().await?;
-        cell
+        case
     }
 }
 
-fn closed(crew: Vec<impl Work>) -> Load {
-    Load::start(crew, Pace::Closed)
+fn closed(workers: Vec<impl Worker>) -> Load {
+    Load::start(workers, Pace::Closed)
 }

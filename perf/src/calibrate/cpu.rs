@@ -1,4 +1,4 @@
-//! What a CPU does by itself.
+//! CPU microbenchmarks: system call, memory copy, CRC-32C and protobuf.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use proto::rpc;
 
 use crate::workload::data::{KEY_BYTES, VALUE_BYTES};
 
-/// Seconds of one call of `work`, which is called for `window` and in rounds, so that the clock costs nothing.
+/// Returns the mean seconds per call of `work` over `window`. Reads the clock only once every `round` calls.
 fn seconds_each(window: Duration, round: u32, mut work: impl FnMut()) -> f64 {
-    let begin = executor::now();
+    let started = executor::now();
     let mut calls = 0u64;
     loop {
         (0..round).for_each(|_| work());
         calls += u64::from(round);
-        let spent = executor::now().since(begin);
+        let spent = executor::now().since(started);
         if spent >= window {
             return spent.as_secs_f64() / calls as f64;
         }
@@ -25,13 +25,13 @@ fn seconds_each(window: Duration, round: u32, mut work: impl FnMut()) -> f64 {
 
 pub(super) fn syscall(window: Duration) -> f64 {
     let call = || {
-        // SAFETY: it takes nothing and cannot fail. libc's own `getppid` calls the kernel each time, too.
+        // SAFETY: `getppid` takes no arguments and cannot fail.
         black_box(unsafe { libc::syscall(libc::SYS_getppid) });
     };
     seconds_each(window, 1000, call) * 1e9
 }
 
-/// Copies `bytes` bytes again and again; returns bytes a second.
+/// Copies `bytes` bytes repeatedly and returns bytes per second.
 pub(super) fn copy(bytes: usize, window: Duration) -> f64 {
     let (source, mut target) = (vec![1u8; bytes], vec![0u8; bytes]);
     let round = ((1 << 20) / bytes).max(1) as u32;
@@ -51,7 +51,7 @@ pub(super) fn crc(window: Duration) -> f64 {
 }
 
 pub(super) fn protobuf_get(window: Duration) -> f64 {
-    let (context, key) = (Some(crate::workload::raw::like_a_clients()), Bytes::from_static(&[1; KEY_BYTES]));
+    let (context, key) = (Some(crate::workload::raw::typical_context()), Bytes::from_static(&[1; KEY_BYTES]));
     let request = rpc::encode(&RawGetRequest { context, key, ..Default::default() });
     let value = Bytes::from_static(&[2; VALUE_BYTES]);
     let each = seconds_each(window, 1000, || {
@@ -62,7 +62,7 @@ pub(super) fn protobuf_get(window: Duration) -> f64 {
 }
 
 pub(super) fn protobuf_put(window: Duration) -> f64 {
-    let (context, key) = (Some(crate::workload::raw::like_a_clients()), Bytes::from_static(&[1; KEY_BYTES]));
+    let (context, key) = (Some(crate::workload::raw::typical_context()), Bytes::from_static(&[1; KEY_BYTES]));
     let value = Bytes::from_static(&[2; VALUE_BYTES]);
     let request = rpc::encode(&RawPutRequest { context, key, value, ..Default::default() });
     let each = seconds_each(window, 1000, || {
@@ -77,12 +77,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_call_counts() {
+    fn every_call_is_counted() {
         let mut calls = 0u32;
         let each = seconds_each(Duration::from_millis(5), 10, || {
             calls += 1;
-            let begin = executor::now();
-            while executor::now().since(begin) < Duration::from_micros(100) {}
+            let started = executor::now();
+            while executor::now().since(started) < Duration::from_micros(100) {}
         });
         assert!(calls >= 10 && calls.is_multiple_of(10));
         assert!(each >= 100e-6, "{each}");

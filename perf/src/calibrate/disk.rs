@@ -1,4 +1,4 @@
-//! Durable writes as a log makes them: into a file that has its length already, around the page cache.
+//! Measures durable writes in the Raft log's pattern: direct I/O into a preallocated file.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -12,58 +12,58 @@ use executor::AlignedBuf;
 use super::DurableWrites;
 use crate::load::latency::Latency;
 
-/// What each writer goes round in.
+/// Size of the file range that each writer overwrites in a cycle.
 const AREA_BYTES: u64 = 1 << 20;
-/// Writes in flight, and their size.
-const CELLS: [(usize, usize); 6] =
+/// Writes in flight and write size of each case.
+const CASES: [(usize, usize); 6] =
     [(1, 4 << 10), (4, 4 << 10), (16, 4 << 10), (1, 64 << 10), (4, 64 << 10), (16, 64 << 10)];
 
-/// Measures each of [`CELLS`] for `window` in a new file, with a thread for each write in flight.
+/// Measures each of [`CASES`] for `window` in a new file, with one thread per write in flight.
 pub(super) fn durable_writes(path: &Path, window: Duration) -> io::Result<Vec<DurableWrites>> {
-    let most = CELLS.iter().map(|(in_flight, _)| *in_flight as u64).max().unwrap_or(1);
-    // Written, not only made long: the first write into a hole costs more.
+    let writers_max = CASES.iter().map(|(in_flight, _)| *in_flight as u64).max().unwrap_or(1);
+    // Write zeros instead of only setting the length: the first write into a hole is slower.
     let filled = File::create(path)?;
     let zeros = vec![0; AREA_BYTES as usize];
-    for area in 0..most {
+    for area in 0..writers_max {
         filled.write_all_at(&zeros, area * AREA_BYTES)?;
     }
     filled.sync_all()?;
     let file = open(path)?;
-    let cells: io::Result<Vec<_>> =
-        CELLS.iter().map(|(in_flight, bytes)| cell(&file, *in_flight, *bytes, window)).collect();
+    let cases: io::Result<Vec<_>> =
+        CASES.iter().map(|(in_flight, bytes)| case(&file, *in_flight, *bytes, window)).collect();
     std::fs::remove_file(path)?;
-    cells
+    cases
 }
 
 fn open(path: &Path) -> io::Result<File> {
     let open = |flags| OpenOptions::new().write(true).custom_flags(flags).open(path);
-    // tmpfs has no O_DIRECT; whoever allows such folders knows what its durability is worth.
+    // tmpfs does not support O_DIRECT, so fall back to buffered synchronous writes.
     open(libc::O_DSYNC | libc::O_DIRECT).or_else(|_| open(libc::O_DSYNC))
 }
 
-fn cell(file: &File, in_flight: usize, bytes: usize, window: Duration) -> io::Result<DurableWrites> {
-    let begin = executor::now();
+fn case(file: &File, in_flight: usize, bytes: usize, window: Duration) -> io::Result<DurableWrites> {
+    let started = executor::now();
     let written: io::Result<Vec<Latency>> = thread::scope(|scope| {
         let writers: Vec<_> =
             (0..in_flight).map(|writer| scope.spawn(move || write(file, writer as u64, bytes, window))).collect();
-        writers.into_iter().map(|writer| writer.join().expect("it does not panic")).collect()
+        writers.into_iter().map(|writer| writer.join().expect("the writer thread panicked")).collect()
     });
     let mut all = Latency::new();
     written?.iter().for_each(|latency| all.merge(latency));
-    let per_second = all.count() as f64 / executor::now().since(begin).as_secs_f64();
+    let per_second = all.count() as f64 / executor::now().since(started).as_secs_f64();
     Ok(DurableWrites { in_flight, bytes, per_second, latency: all.summary() })
 }
 
 fn write(file: &File, writer: u64, bytes: usize, window: Duration) -> io::Result<Latency> {
     let (buffer, mut latency) = (AlignedBuf::zeroed(bytes), Latency::new());
-    let begin = executor::now();
-    let mut last = begin;
+    let started = executor::now();
+    let mut last = started;
     for at in (0..AREA_BYTES).step_by(bytes).cycle() {
         file.write_all_at(buffer.as_slice(), writer * AREA_BYTES + at)?;
         let now = executor::now();
         latency.record(now.since(last), 1);
         last = now;
-        if now.since(begin) >= window {
+        if now.since(started) >= window {
             break;
         }
     }

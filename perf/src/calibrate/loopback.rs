@@ -1,4 +1,4 @@
-//! The least that a request over TCP takes on this machine.
+//! Measures the TCP round-trip time over loopback, the lower bound for any request.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -10,23 +10,23 @@ use crate::server::cpus::Cpus;
 
 const MESSAGE_BYTES: usize = 100;
 
-/// A message there and back, again and again: one thread on the server's CPU, one on the generator's.
+/// Echoes a message repeatedly between a thread on the server's CPU and a thread on the generator's CPU.
 pub(super) fn round_trips(cpus: Cpus, window: Duration) -> io::Result<LatencySummary> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     thread::scope(|scope| {
-        let server = scope.spawn(move || answer(&listener, cpus));
+        let server = scope.spawn(move || run_server(&listener, cpus));
         let client = scope.spawn(move || {
             cpus.pin_to_generator();
-            ask(&TcpStream::connect(address)?, window)
+            run_client(&TcpStream::connect(address)?, window)
         });
-        let latency = client.join().expect("it does not panic")?;
-        server.join().expect("it does not panic")?;
+        let latency = client.join().expect("the client thread panicked")?;
+        server.join().expect("the server thread panicked")?;
         Ok(latency.summary())
     })
 }
 
-fn answer(listener: &TcpListener, cpus: Cpus) -> io::Result<()> {
+fn run_server(listener: &TcpListener, cpus: Cpus) -> io::Result<()> {
     cpus.pin_to_server();
     let (mut stream, _) = listener.accept()?;
     stream.set_nodelay(true)?;
@@ -37,12 +37,12 @@ fn answer(listener: &TcpListener, cpus: Cpus) -> io::Result<()> {
     Ok(())
 }
 
-fn ask(mut stream: &TcpStream, window: Duration) -> io::Result<Latency> {
+fn run_client(mut stream: &TcpStream, window: Duration) -> io::Result<Latency> {
     stream.set_nodelay(true)?;
     let (mut latency, mut message) = (Latency::new(), [0; MESSAGE_BYTES]);
-    let begin = executor::now();
-    let mut last = begin;
-    while last.since(begin) < window {
+    let started = executor::now();
+    let mut last = started;
+    while last.since(started) < window {
         stream.write_all(&message)?;
         stream.read_exact(&mut message)?;
         let now = executor::now();

@@ -1,4 +1,4 @@
-//! What this machine takes for the pieces that every server is made of, measured in the run whose results they judge.
+//! Calibration: measures the cost of basic operations on this machine, in the same run as the results they bound.
 
 mod cpu;
 mod disk;
@@ -13,26 +13,26 @@ use executor::Class;
 use crate::load::latency::LatencySummary;
 use crate::server::cpus::Cpus;
 
-/// The pieces. Times are of one CPU that does nothing else.
+/// Costs of basic operations, measured on one otherwise idle CPU.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Calibration {
-    /// A system call that does nothing, in nanoseconds.
+    /// Duration of a trivial system call.
     pub(crate) syscall_nanos: f64,
-    /// Copying 4 KiB that are in the cache, and memory that is not, in bytes a second.
+    /// Copy bandwidth for 4 KiB in the CPU cache (hot), and for uncached memory (cold).
     pub(crate) copy_hot_bytes_per_second: f64,
     pub(crate) copy_cold_bytes_per_second: f64,
-    /// CRC-32C of one stream.
+    /// CRC-32C throughput on a single stream.
     pub(crate) crc_bytes_per_second: f64,
-    /// Decoding the request of a raw get, and encoding its answer; then the same of a raw put. In nanoseconds.
+    /// Time to decode the request and encode the response of a raw get, and of a raw put.
     pub(crate) protobuf_get_nanos: f64,
     pub(crate) protobuf_put_nanos: f64,
-    /// 100 bytes there and back over TCP on this machine, by threads that block. In microseconds.
+    /// Round-trip time of 100 bytes over loopback TCP between blocking threads, in microseconds.
     pub(crate) loopback: LatencySummary,
     pub(crate) durable: Vec<DurableWrites>,
 }
 
-/// Durable writes into a file that has its length, around the page cache.
+/// Throughput and latency of durable direct writes into a preallocated file.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct DurableWrites {
     pub(crate) in_flight: usize,
@@ -43,23 +43,23 @@ pub(crate) struct DurableWrites {
 }
 
 impl Calibration {
-    /// Durable writes of `bytes` bytes at most with `in_flight` at a time at most, if there were some.
+    /// Returns the measurement closest to writes of `bytes` bytes with at most `in_flight` concurrent writes.
     pub(crate) fn durable(&self, in_flight: usize, bytes: f64) -> Option<&DurableWrites> {
-        let fits = |cell: &&DurableWrites| cell.in_flight <= in_flight;
-        // The smallest size that holds the bytes; for more than all sizes, the largest.
-        let size = self.durable.iter().map(|cell| cell.bytes).filter(|size| *size as f64 >= bytes).min();
-        let size = size.or_else(|| self.durable.iter().map(|cell| cell.bytes).max())?;
-        self.durable.iter().filter(|cell| cell.bytes == size).filter(fits).max_by_key(|cell| cell.in_flight)
+        let fits = |case: &&DurableWrites| case.in_flight <= in_flight;
+        // Use the smallest measured size that holds the bytes, or else the largest size.
+        let size = self.durable.iter().map(|case| case.bytes).filter(|size| *size as f64 >= bytes).min();
+        let size = size.or_else(|| self.durable.iter().map(|case| case.bytes).max())?;
+        self.durable.iter().filter(|case| case.bytes == size).filter(fits).max_by_key(|case| case.in_flight)
     }
 }
 
-/// Measures all pieces; `window` is for each. `file` is made for the durable writes, and removed.
+/// Runs each microbenchmark for `window`. Creates `file` for the durable writes and removes it afterwards.
 ///
 /// # Errors
-/// What the kernel refuses.
+/// Fails on an I/O error.
 pub(crate) async fn run(file: &Path, cpus: Cpus, window: Duration) -> Result<Calibration, String> {
     let file = file.to_owned();
-    // On a helper, since all of it takes the thread for as long as it likes.
+    // The microbenchmarks block their thread, so they run on the blocking pool.
     executor::blocking(Class::Background, move || {
         cpus.pin_to_server();
         Ok(Calibration {
@@ -69,8 +69,10 @@ pub(crate) async fn run(file: &Path, cpus: Cpus, window: Duration) -> Result<Cal
             crc_bytes_per_second: cpu::crc(window),
             protobuf_get_nanos: cpu::protobuf_get(window),
             protobuf_put_nanos: cpu::protobuf_put(window),
-            loopback: loopback::round_trips(cpus, window).map_err(|error| format!("loopback: {error}"))?,
-            durable: disk::durable_writes(&file, window).map_err(|error| format!("durable writes: {error}"))?,
+            loopback: loopback::round_trips(cpus, window)
+                .map_err(|error| format!("failed to measure loopback: {error}"))?,
+            durable: disk::durable_writes(&file, window)
+                .map_err(|error| format!("failed to measure durable writes: {error}"))?,
         })
     })
     .await
@@ -81,15 +83,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_durable_write_that_comes_nearest_is_taken() {
-        let cell = |in_flight, bytes| DurableWrites { in_flight, bytes, ..Default::default() };
-        let durable = vec![cell(1, 4096), cell(4, 4096), cell(16, 4096), cell(1, 65_536)];
+    fn selects_the_closest_durable_write_measurement() {
+        let case = |in_flight, bytes| DurableWrites { in_flight, bytes, ..Default::default() };
+        let durable = vec![case(1, 4096), case(4, 4096), case(16, 4096), case(1, 65_536)];
         let calibration = Calibration { durable, ..Default::default() };
-        let found = |in_flight, bytes| calibration.durable(in_flight, bytes).map(|cell| (cell.in_flight, cell.bytes));
+        let found = |in_flight, bytes| calibration.durable(in_flight, bytes).map(|case| (case.in_flight, case.bytes));
         assert_eq!(found(1, 100.0), Some((1, 4096)));
         assert_eq!(found(8, 4096.0), Some((4, 4096)));
         assert_eq!(found(8, 4097.0), Some((1, 65_536)));
         assert_eq!(found(8, 1e9), Some((1, 65_536)));
-        assert_eq!(Calibration::default().durable(1, 1.0).map(|cell| cell.bytes), None);
+        assert_eq!(Calibration::default().durable(1, 1.0).map(|case| case.bytes), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Bare RocksDB: the engine's calls on the server's CPU, with nothing around them.
+//! Measures RocksDB alone by calling the engine directly on the server's CPU.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,55 +17,53 @@ use crate::server::proc_stats;
 use crate::workload::data::{RAW, VALUE_BYTES, key};
 
 const CACHE_BYTES: usize = 256 << 20;
-/// Calls between two looks at the limit of time.
+/// Number of calls between checks of the deadline.
 const ROUND: u64 = 64;
 
-/// One kind of call.
+/// Results for one kind of RocksDB call.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub(crate) struct RocksCell {
+pub(crate) struct RocksCase {
     pub(crate) call: String,
-    /// Keys of one call.
     pub(crate) keys_per_call: usize,
     pub(crate) keys_per_second: f64,
-    /// CPU time in microseconds per key. That of puts has their flushes and compactions in it, as a server's has.
+    /// CPU microseconds per key. For puts this includes flushes and compactions, as it does in a server.
     pub(crate) cpu_micros: f64,
-    /// Of a whole call, in microseconds, the reading of the clock included.
+    /// Latency of a whole call in microseconds, including one clock read.
     pub(crate) latency: LatencySummary,
 }
 
-/// The calls that are compared with a server's operations.
+/// Names of the calls that the cost model uses.
 pub(crate) const GET: &str = "get, memtable";
 pub(crate) const MULTI_GET: &str = "multi_get, memtable";
 pub(crate) const PUT: &str = "put";
 pub(crate) const PUT_BATCH: &str = "put, batched";
-/// A new iterator, placed on a key; and one that goes on from there.
+/// `SEEK` creates an iterator and seeks to a key. `SCAN` also advances it.
 pub(crate) const SEEK: &str = "seek";
 pub(crate) const SCAN: &str = "scan";
-/// Rows of a scan.
 pub(crate) const SCAN_ROWS: usize = 100;
 
 /// Measures get, seek, scan and put, each for `window`, over `keys` keys.
 ///
 /// # Errors
-/// What the engine says.
+/// Fails on an engine error.
 pub(crate) async fn measure(
-    folder: &Path,
+    dir: &Path,
     cpus: Cpus,
     keys: u64,
     window: Duration,
     seed: u64,
-) -> Result<Vec<RocksCell>, String> {
-    let folder = folder.to_owned();
-    // On a helper, since the calls take the thread for as long as they like.
+) -> Result<Vec<RocksCase>, String> {
+    let dir = dir.to_owned();
+    // The calls block their thread, so they run on the blocking pool.
     executor::blocking(Class::Background, move || {
         cpus.pin_to_server();
         let cache = BlockCache::new(CACHE_BYTES);
-        let engine = RocksEngine::open(&folder, &cache, &RocksOptions::default()).map(Engine::Rocks);
+        let engine = RocksEngine::open(&dir, &cache, &RocksOptions::default()).map(Engine::Rocks);
         let engine = engine.map_err(|error| error.to_string())?;
         let mut bench = Bench { engine, keys, window, prng: Prng::new(seed), flush_bytes: u64::MAX };
-        let cells = bench.run();
+        let cases = bench.run();
         let closed = bench.engine.close().map_err(|error| error.to_string());
-        closed.and(cells)
+        closed.and(cases)
     })
     .await
 }
@@ -75,16 +73,16 @@ struct Bench {
     keys: u64,
     window: Duration,
     prng: Prng,
-    /// Memtables of this size are flushed.
+    /// Memtable size that triggers a flush.
     flush_bytes: u64,
 }
 
 impl Bench {
-    fn run(&mut self) -> Result<Vec<RocksCell>, String> {
+    fn run(&mut self) -> Result<Vec<RocksCase>, String> {
         for number in 0..self.keys {
             self.put(std::iter::once(number))?;
         }
-        let mut cells = vec![
+        let mut cases = vec![
             self.time(GET, 1, Bench::get)?,
             self.time(MULTI_GET, BATCH, Bench::multi_get)?,
             self.time(SEEK, 1, Bench::scan)?,
@@ -94,14 +92,14 @@ impl Bench {
         for number in 0..self.keys {
             self.look_up(number, Tier::Disk)?;
         }
-        cells.push(self.time("get, block cache", 1, Bench::get)?);
-        cells.push(self.time("multi_get, block cache", BATCH, Bench::multi_get)?);
-        cells.push(self.time(PUT, 1, Bench::put_random)?);
-        cells.push(self.time(PUT_BATCH, BATCH, Bench::put_random)?);
-        Ok(cells)
+        cases.push(self.time("get, block cache", 1, Bench::get)?);
+        cases.push(self.time("multi_get, block cache", BATCH, Bench::multi_get)?);
+        cases.push(self.time(PUT, 1, Bench::put_random)?);
+        cases.push(self.time(PUT_BATCH, BATCH, Bench::put_random)?);
+        Ok(cases)
     }
 
-    /// Flushes, and sets the next flush to where a shard would have it.
+    /// Flushes, and sets the next flush threshold as a shard would.
     fn flush(&mut self) -> Result<(), String> {
         self.engine.flush().map_err(|error| error.to_string())?;
         let shard = ShardConfig::default();
@@ -109,17 +107,17 @@ impl Bench {
         Ok(())
     }
 
-    /// Calls `call` for the window. Each call is for `keys` keys.
+    /// Runs `call` repeatedly for the window, with `keys` keys per call.
     fn time(
         &mut self,
         name: &str,
         keys: usize,
         call: impl Fn(&mut Bench, usize) -> Result<(), String>,
-    ) -> Result<RocksCell, String> {
+    ) -> Result<RocksCase, String> {
         let mut latency = Latency::new();
-        let (begin, cpu) = (executor::now(), cpu_nanos());
-        let mut last = begin;
-        while last.since(begin) < self.window {
+        let (started, cpu) = (executor::now(), cpu_nanos());
+        let mut last = started;
+        while last.since(started) < self.window {
             for _ in 0..ROUND {
                 call(self, keys)?;
                 let now = executor::now();
@@ -133,10 +131,10 @@ impl Bench {
         }
         let count = (latency.count() * keys as u64) as f64;
         let cpu = cpu_nanos().saturating_sub(cpu) as f64;
-        Ok(RocksCell {
+        Ok(RocksCase {
             call: name.to_owned(),
             keys_per_call: keys,
-            keys_per_second: count / last.since(begin).as_secs_f64(),
+            keys_per_second: count / last.since(started).as_secs_f64(),
             cpu_micros: cpu / count / 1000.0,
             latency: latency.summary(),
         })
@@ -155,12 +153,12 @@ impl Bench {
     fn multi_get(&mut self, keys: usize) -> Result<(), String> {
         let count = self.keys;
         let keys: Vec<_> = (0..keys).map(|_| engine_key(self.prng.below(count))).collect();
-        // All is in memory, but only in this tier is it one call of RocksDB.
+        // All data is in memory, but only `Tier::Disk` issues a single RocksDB MultiGet.
         let found = self.engine.multi_get(Cf::Default, &keys, Tier::Disk);
         found.into_iter().try_for_each(check)
     }
 
-    /// `rows` rows from anywhere on, by a new iterator over a new snapshot.
+    /// Scans `rows` rows from a random key, with a new iterator on a new snapshot.
     fn scan(&mut self, rows: usize) -> Result<(), String> {
         let first = self.prng.below(self.keys.saturating_sub(rows as u64).max(1));
         let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Cache, true);
@@ -170,8 +168,8 @@ impl Bench {
         }
         match found {
             Ok(found) if found || (rows as u64) > self.keys => Ok(()),
-            Ok(_) => Err("RocksDB lost a key".into()),
-            Err(error) => Err(format!("RocksDB: {error}")),
+            Ok(_) => Err("a loaded key is missing from RocksDB".into()),
+            Err(error) => Err(format!("RocksDB scan failed: {error}")),
         }
     }
 
@@ -181,7 +179,7 @@ impl Bench {
         self.put((0..keys).map(|_| prng.below(count)))
     }
 
-    /// One batch. As a helper, so that a full memtable delays it rather than ends the run.
+    /// Writes one batch in blocking mode, so that a full memtable delays the write instead of failing the run.
     fn put(&mut self, numbers: impl Iterator<Item = u64>) -> Result<(), String> {
         let mut batch = self.engine.batch();
         for number in numbers {
@@ -190,11 +188,11 @@ impl Bench {
             batch.put(Cf::Default, &engine_key(number), &value);
         }
         let written = self.engine.write(batch, WriteMode::Blocking);
-        written.map_err(|_| "RocksDB refused a write".to_owned())
+        written.map_err(|_| "RocksDB rejected a write".to_owned())
     }
 }
 
-/// Of the whole process, in which nothing else works meanwhile.
+/// Returns the CPU time of the whole process, which is otherwise idle.
 fn cpu_nanos() -> u64 {
     proc_stats::process_cpu_nanos(std::process::id())
 }
@@ -206,7 +204,7 @@ fn engine_key(number: u64) -> Vec<u8> {
 fn check<E: std::fmt::Display>(found: Result<Option<bytes::Bytes>, E>) -> Result<(), String> {
     match found {
         Ok(Some(value)) if value.len() == VALUE_BYTES => Ok(()),
-        Ok(_) => Err("RocksDB lost a key".into()),
-        Err(error) => Err(format!("RocksDB: {error}")),
+        Ok(_) => Err("a loaded key is missing from RocksDB".into()),
+        Err(error) => Err(format!("RocksDB read failed: {error}")),
     }
 }

@@ -1,6 +1,6 @@
-//! Carries the bytes of one connection between its socket and a protocol that does no I/O by itself.
+//! Moves the bytes of one connection between its socket and a sans-I/O protocol.
 //!
-//! Requests are written when the tasks that had something to ask have run: what is ready together travels in one write.
+//! The socket is written after all runnable tasks have queued their requests, so concurrent requests share one write.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -12,94 +12,94 @@ use std::task::{Context, Poll, Waker};
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use executor::{Class, Task};
 
-/// Bytes that wait to be taken apart; many frames of the largest size.
+/// Size of the receive buffer. It holds many frames of the maximum size.
 const INPUT_BYTES: usize = 256 << 10;
 
-/// A client's half of a protocol: bytes in, bytes out.
+/// The client side of a sans-I/O protocol.
 pub(crate) trait Protocol: 'static {
-    /// What is to be sent; whoever takes it leaves the buffer empty.
+    /// Returns the bytes to send. The caller empties the buffer when it takes them.
     fn output(&mut self) -> &mut Vec<u8>;
-    /// Takes what has arrived; returns how many bytes it took. The rest is no whole message yet.
+    /// Parses received bytes and returns how many were consumed. The remainder is an incomplete message.
     ///
     /// # Errors
-    /// What the server must not send. The connection ends with it.
+    /// Fails on a protocol violation, which closes the connection.
     fn receive(&mut self, bytes: &[u8]) -> Result<usize, String>;
-    /// The connection has ended: tells everybody who waits why.
-    fn end(&mut self, why: &str);
+    /// Fails all pending requests with `reason` after the connection has closed.
+    fn close(&mut self, reason: &str);
 }
 
-/// A connection in use. It closes when this is dropped.
+/// An open connection. Dropping it closes the socket.
 pub(crate) struct Connection<P> {
     protocol: Rc<RefCell<P>>,
-    bell: Rc<RefCell<Option<Waker>>>,
-    pump: Option<Task<()>>,
+    waker_slot: Rc<RefCell<Option<Waker>>>,
+    io_task: Option<Task<()>>,
 }
 
 impl<P: Protocol> Connection<P> {
-    /// Connects to `address` and begins with what `protocol` has to say.
+    /// Connects to `address` and sends the initial output of `protocol`.
     ///
     /// # Errors
-    /// Why it cannot be reached.
+    /// Fails if the server is unreachable.
     pub(crate) async fn open(address: SocketAddr, tls: Option<&net::Tls>, protocol: P) -> Result<Self, String> {
         let stream = net::Transport::dial(&address.to_string(), tls).await;
-        let stream = stream.map_err(|error| format!("{address}: {error}"))?;
-        let (protocol, bell) = (Rc::new(RefCell::new(protocol)), Rc::new(RefCell::new(None)));
-        let (shared, rung) = (Rc::clone(&protocol), Rc::clone(&bell));
-        let pump = executor::spawn_local(Class::Foreground, async move {
-            let mut pump = Pump { stream, input: vec![0; INPUT_BYTES], filled: 0, output: Vec::new(), sent: 0 };
-            let why = poll_fn(|cx| {
-                rung.replace(Some(cx.waker().clone()));
-                pump.poll(cx, &shared)
+        let stream = stream.map_err(|error| format!("failed to connect to {address}: {error}"))?;
+        let (protocol, waker_slot) = (Rc::new(RefCell::new(protocol)), Rc::new(RefCell::new(None)));
+        let (shared, task_waker) = (Rc::clone(&protocol), Rc::clone(&waker_slot));
+        let io_task = executor::spawn_local(Class::Foreground, async move {
+            let mut io_task = SocketIo { stream, input: vec![0; INPUT_BYTES], filled: 0, output: Vec::new(), sent: 0 };
+            let reason = poll_fn(|cx| {
+                task_waker.replace(Some(cx.waker().clone()));
+                io_task.poll(cx, &shared)
             });
-            let why = format!("{address}: {}", why.await);
-            shared.borrow_mut().end(&why);
+            let reason = format!("{address}: {}", reason.await);
+            shared.borrow_mut().close(&reason);
         });
-        Ok(Connection { protocol, bell, pump: Some(pump) })
+        Ok(Connection { protocol, waker_slot, io_task: Some(io_task) })
     }
 
-    /// Speaks to the protocol, which may have something to send then.
-    pub(crate) fn with<T>(&self, speak: impl FnOnce(&mut P) -> T) -> T {
-        let said = speak(&mut self.protocol.borrow_mut());
-        if let Some(waker) = self.bell.take() {
+    /// Calls `f` on the protocol and wakes the I/O task to send any new output.
+    pub(crate) fn with<T>(&self, f: impl FnOnce(&mut P) -> T) -> T {
+        let result = f(&mut self.protocol.borrow_mut());
+        if let Some(waker) = self.waker_slot.take() {
             waker.wake();
         }
-        said
+        result
     }
 
-    /// Looks at the protocol; it has nothing new to send.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&mut P) -> T) -> T {
-        look(&mut self.protocol.borrow_mut())
+    /// Calls `f` on the protocol without waking the I/O task. `f` must not queue output.
+    pub(crate) fn inspect<T>(&self, f: impl FnOnce(&mut P) -> T) -> T {
+        f(&mut self.protocol.borrow_mut())
     }
 }
 
 impl<P> Drop for Connection<P> {
     fn drop(&mut self) {
-        if let Some(pump) = self.pump.take() {
-            pump.cancel();
+        if let Some(io_task) = self.io_task.take() {
+            io_task.cancel();
         }
     }
 }
 
-/// Somebody who waits for an answer, and what there is of it.
+/// A response that may be incomplete, and the task that waits for it.
 #[derive(Default)]
-pub(crate) struct Waiting<T> {
-    pub(crate) answer: T,
-    pub(crate) is_over: bool,
+pub(crate) struct PendingResponse<T> {
+    pub(crate) response: T,
+    pub(crate) is_finished: bool,
     waker: Option<Waker>,
 }
 
-impl<T> Waiting<T> {
-    /// Nothing more will come.
+impl<T> PendingResponse<T> {
+    /// Marks the response as finished and wakes the task.
     pub(crate) fn finish(&mut self) {
-        self.is_over = true;
+        self.is_finished = true;
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
 
-    /// Whether it is over; if not, the task is woken when it is.
+    /// Returns `Ready` if the response is finished, or else registers the task's waker.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_over {
+        if self.is_finished {
             return Poll::Ready(());
         }
         self.waker = Some(cx.waker().clone());
@@ -107,7 +107,7 @@ impl<T> Waiting<T> {
     }
 }
 
-struct Pump {
+struct SocketIo {
     stream: net::Transport,
     input: Vec<u8>,
     filled: usize,
@@ -115,8 +115,8 @@ struct Pump {
     sent: usize,
 }
 
-impl Pump {
-    /// Moves what can be moved. Ready when the connection has ended, with the reason.
+impl SocketIo {
+    /// Sends and receives until the socket would block. Returns `Ready` with the reason when the connection closes.
     fn poll(&mut self, cx: &mut Context<'_>, protocol: &RefCell<impl Protocol>) -> Poll<String> {
         loop {
             if let Err(error) = self.send(cx, protocol) {
@@ -132,7 +132,7 @@ impl Pump {
                 Poll::Ready(Ok(())) => self.filled += buffer.filled().len(),
             }
             match protocol.borrow_mut().receive(&self.input[..self.filled]) {
-                Err(why) => return Poll::Ready(why),
+                Err(reason) => return Poll::Ready(reason),
                 Ok(taken) => {
                     self.input.copy_within(taken..self.filled, 0);
                     self.filled -= taken;
@@ -141,7 +141,7 @@ impl Pump {
         }
     }
 
-    /// Writes until there is nothing left, or no room.
+    /// Writes until the output is empty or the socket would block.
     fn send(&mut self, cx: &mut Context<'_>, protocol: &RefCell<impl Protocol>) -> std::io::Result<()> {
         loop {
             if self.sent == self.output.len() {

@@ -1,15 +1,15 @@
-//! gRPC messages out of the DATA frames of one stream.
+//! Reassembles gRPC messages from the DATA frames of one stream.
 
-/// What stands before each message: whether it is compressed, and its length.
+/// Length of the gRPC message prefix: a compression flag and the message length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// The prefix of `message`, which is not compressed.
+/// Returns the prefix of an uncompressed `message`.
 pub(crate) fn message_prefix(message: &[u8]) -> [u8; PREFIX_BYTES] {
     let [a, b, c, d] = (message.len() as u32).to_be_bytes();
     [0, a, b, c, d]
 }
 
-/// Keeps what is there of a message until it is whole. Bounded by one message, which the caller's server bounds.
+/// Buffers an incomplete message. The server's message size limit bounds the buffer.
 #[derive(Default)]
 pub(crate) struct Deframer {
     partial: Vec<u8>,
@@ -19,7 +19,7 @@ impl Deframer {
     /// Calls `each` for every message that `data` completes.
     ///
     /// # Errors
-    /// A compressed message, which nobody asked for, and what `each` says.
+    /// Fails on a compressed message, which the client never requests, or if `each` fails.
     pub(crate) fn feed(
         &mut self,
         data: &[u8],
@@ -37,20 +37,20 @@ impl Deframer {
     }
 }
 
-/// Bytes of whole messages at the front of `bytes`, after `each` has seen them.
+/// Calls `each` on the complete messages at the front of `bytes` and returns the number of bytes consumed.
 fn take_messages(bytes: &[u8], each: &mut impl FnMut(&[u8]) -> Result<(), String>) -> Result<usize, String> {
     let mut at = 0;
     while let Some(prefix) = bytes[at..].first_chunk::<PREFIX_BYTES>() {
         if prefix[0] != 0 {
-            return Err("the server compressed an answer".into());
+            return Err("the server sent a compressed response".into());
         }
         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-        let begin = at + PREFIX_BYTES;
-        let Some(message) = bytes.get(begin..begin + length) else {
+        let start = at + PREFIX_BYTES;
+        let Some(message) = bytes.get(start..start + length) else {
             break;
         };
         each(message)?;
-        at = begin + length;
+        at = start + length;
     }
     Ok(at)
 }
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_out_whole_however_they_are_cut() {
+    fn reassembles_messages_split_at_any_offset() {
         let mut bytes = framed(b"one");
         bytes.extend(framed(b""));
         bytes.extend(framed(b"three"));

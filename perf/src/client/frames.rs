@@ -1,9 +1,9 @@
-//! HTTP/2 as the load generator speaks it: requests out of constant header blocks, frames taken apart, and no header
-//! decoding. Source: RFC 9113 (frames), RFC 7541 (header compression).
+//! Minimal HTTP/2 framing for the load generator. It encodes constant request headers and parses frames, but never
+//! decodes headers. See RFC 9113 (frames) and RFC 7541 (HPACK).
 
 use crate::client::deframe::{PREFIX_BYTES, message_prefix};
 
-/// Frame types that the generator knows.
+/// Frame types that the generator handles.
 pub(crate) mod kind {
     pub(crate) const DATA: u8 = 0;
     pub(crate) const HEADERS: u8 = 1;
@@ -15,22 +15,22 @@ pub(crate) mod kind {
     pub(crate) const CONTINUATION: u8 = 9;
 }
 
-/// `END_STREAM` of DATA and HEADERS; `ACK` of SETTINGS and PING.
+/// `END_STREAM` of DATA and HEADERS.
 pub(crate) const FLAG_END_STREAM: u8 = 1;
-/// The same bit, by its other name.
+/// `ACK` of SETTINGS and PING.
 pub(crate) const FLAG_ACK: u8 = 1;
 const FLAG_END_HEADERS: u8 = 4;
-/// `PADDED`: servers of gRPC do not pad.
+/// `PADDED`. gRPC servers do not pad.
 pub(crate) const FLAG_PADDED: u8 = 8;
 
-/// Window of a connection and of a stream before anything is said.
+/// Initial flow-control window of a connection and of a stream.
 pub(crate) const WINDOW_DEFAULT: i64 = 65_535;
 const WINDOW_MAX: u32 = (1 << 31) - 1;
-const HEAD_BYTES: usize = 9;
-/// What a frame may carry unless the peer allows more.
+const HEADER_BYTES: usize = 9;
+/// Default `SETTINGS_MAX_FRAME_SIZE`.
 const PAYLOAD_MAX: usize = 16_384;
 
-/// One frame that arrived.
+/// A received frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Frame<'a> {
     pub(crate) kind: u8,
@@ -39,101 +39,100 @@ pub(crate) struct Frame<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-/// Takes the first frame off `bytes`: the frame, and how many bytes it took. `None` if it is not all there yet.
+/// Parses the first frame of `bytes`. Returns the frame and its encoded length, or `None` if it is incomplete.
 pub(crate) fn next_frame(bytes: &[u8]) -> Option<(Frame<'_>, usize)> {
-    let head = bytes.first_chunk::<HEAD_BYTES>()?;
-    let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
-    let payload = bytes.get(HEAD_BYTES..HEAD_BYTES + length)?;
-    let frame = Frame { kind: head[3], flags: head[4], stream: number(&head[5..]) & WINDOW_MAX, payload };
-    Some((frame, HEAD_BYTES + length))
+    let header = bytes.first_chunk::<HEADER_BYTES>()?;
+    let length = usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2]);
+    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + length)?;
+    let frame = Frame { kind: header[3], flags: header[4], stream: read_u32(&header[5..]) & WINDOW_MAX, payload };
+    Some((frame, HEADER_BYTES + length))
 }
 
-/// The big-endian number at the front of `bytes`; 0 if they are too few.
-pub(crate) fn number(bytes: &[u8]) -> u32 {
+/// Reads a big-endian `u32` from the front of `bytes`. Returns 0 if `bytes` is too short.
+pub(crate) fn read_u32(bytes: &[u8]) -> u32 {
     bytes.first_chunk::<4>().map_or(0, |four| u32::from_be_bytes(*four))
 }
 
-/// The new `SETTINGS_INITIAL_WINDOW_SIZE`, if this SETTINGS payload has one.
+/// Returns `SETTINGS_INITIAL_WINDOW_SIZE` if this SETTINGS payload sets it.
 pub(crate) fn initial_window(settings: &[u8]) -> Option<i64> {
     let is_window = |setting: &&[u8]| setting[..2] == [0, 4];
     let found = settings.chunks_exact(6).rfind(is_window);
-    found.map(|setting| i64::from(number(&setting[2..])))
+    found.map(|setting| i64::from(read_u32(&setting[2..])))
 }
 
-fn put_head(out: &mut Vec<u8>, length: usize, kind: u8, flags: u8, stream: u32) {
+fn put_header(out: &mut Vec<u8>, length: usize, kind: u8, flags: u8, stream: u32) {
     debug_assert!(length <= PAYLOAD_MAX);
     out.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
     out.extend_from_slice(&[kind, flags]);
     out.extend_from_slice(&stream.to_be_bytes());
 }
 
-/// What a client says first: the preface, its settings (no push, the largest window) and the connection's window.
-pub(crate) fn put_opening(out: &mut Vec<u8>) {
+/// Writes the client preface, SETTINGS (no push, maximum window) and a WINDOW_UPDATE for the connection.
+pub(crate) fn put_preface(out: &mut Vec<u8>) {
     out.extend_from_slice(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
-    put_head(out, 12, kind::SETTINGS, 0, 0);
+    put_header(out, 12, kind::SETTINGS, 0, 0);
     out.extend_from_slice(&[0, 2, 0, 0, 0, 0]);
     out.extend_from_slice(&[0, 4]);
     out.extend_from_slice(&WINDOW_MAX.to_be_bytes());
     put_window_update(out, 0, WINDOW_MAX - WINDOW_DEFAULT as u32);
 }
 
-/// Gives the peer `bytes` more to send, on `stream` or, for 0, on the connection.
+/// Grants the server `bytes` more of the window of `stream`. Stream 0 is the connection.
 pub(crate) fn put_window_update(out: &mut Vec<u8>, stream: u32, bytes: u32) {
-    put_head(out, 4, kind::WINDOW_UPDATE, 0, stream);
+    put_header(out, 4, kind::WINDOW_UPDATE, 0, stream);
     out.extend_from_slice(&bytes.to_be_bytes());
 }
 
-/// Confirms the peer's settings.
+/// Acknowledges the server's SETTINGS.
 pub(crate) fn put_settings_ack(out: &mut Vec<u8>) {
-    put_head(out, 0, kind::SETTINGS, FLAG_ACK, 0);
+    put_header(out, 0, kind::SETTINGS, FLAG_ACK, 0);
 }
 
-/// Answers a ping.
-pub(crate) fn put_pong(out: &mut Vec<u8>, payload: &[u8]) {
-    put_head(out, payload.len(), kind::PING, FLAG_ACK, 0);
+/// Acknowledges a PING.
+pub(crate) fn put_ping_ack(out: &mut Vec<u8>, payload: &[u8]) {
+    put_header(out, payload.len(), kind::PING, FLAG_ACK, 0);
     out.extend_from_slice(payload);
 }
 
-/// One gRPC message, not compressed, on `stream`; `end` if none follows. Long ones are cut into several frames.
-///
-/// Returns how many bytes of the windows it takes.
+/// Writes an uncompressed gRPC message to `stream` in one or more frames, and closes the stream if `end` is set.
+/// Returns the flow-control bytes consumed.
 pub(crate) fn put_message(out: &mut Vec<u8>, stream: u32, message: &[u8], end: bool) -> i64 {
     let prefix = message_prefix(message);
     let last = |rest: usize| if end && rest == 0 { FLAG_END_STREAM } else { 0 };
     let (first, mut rest) = message.split_at(message.len().min(PAYLOAD_MAX - prefix.len()));
-    put_head(out, prefix.len() + first.len(), kind::DATA, last(rest.len()), stream);
+    put_header(out, prefix.len() + first.len(), kind::DATA, last(rest.len()), stream);
     out.extend_from_slice(&prefix);
     out.extend_from_slice(first);
     while !rest.is_empty() {
         let (part, after) = rest.split_at(rest.len().min(PAYLOAD_MAX));
-        put_head(out, part.len(), kind::DATA, last(after.len()), stream);
+        put_header(out, part.len(), kind::DATA, last(after.len()), stream);
         out.extend_from_slice(part);
         rest = after;
     }
     message_window(message)
 }
 
-/// What [`put_message`] takes of the windows.
+/// Returns the flow-control bytes that [`put_message`] consumes for `message`.
 pub(crate) fn message_window(message: &[u8]) -> i64 {
     (message.len() + PREFIX_BYTES) as i64
 }
 
-/// The header blocks of one connection's calls.
+/// HPACK encoder for the request headers of one connection.
 ///
-/// The first block that needs a field puts it into the server's table; later ones name it there, in a byte each.
+/// The first use of a field adds it to the server's dynamic table. Later uses encode its index in one byte.
 #[derive(Default)]
-pub(crate) struct RequestHeads {
-    /// Fields in the table, oldest first, whose newest has number 62.
+pub(crate) struct RequestHeaders {
+    /// The dynamic table, oldest field first.
     table: Vec<(&'static str, &'static str)>,
 }
 
-/// Number of the newest entry of the dynamic table (RFC 7541, 2.3.3).
+/// Index of the newest entry of the dynamic table (RFC 7541, 2.3.3).
 const TABLE_NEWEST: usize = 62;
-/// Entries that surely fit into the 4096 bytes of a table: ours have 32 bytes more than their text, which is short.
+/// Number of entries that always fit in a 4096-byte table. Each takes 32 bytes plus its short name and value.
 const TABLE_MAX: usize = 40;
 
-impl RequestHeads {
-    /// Begins a call of `path` on `stream`. Paths are shorter than 127 bytes, and 30 at most on one connection.
+impl RequestHeaders {
+    /// Writes the HEADERS of a call to `path`. A connection may use up to 30 paths, each shorter than 127 bytes.
     pub(crate) fn put(&mut self, out: &mut Vec<u8>, stream: u32, path: &'static str) {
         // `:method: POST` and `:scheme: http`, from the static table.
         let mut block = vec![0x83, 0x86];
@@ -142,17 +141,20 @@ impl RequestHeads {
         {
             self.put_field(&mut block, field);
         }
-        put_head(out, block.len(), kind::HEADERS, FLAG_END_HEADERS, stream);
+        put_header(out, block.len(), kind::HEADERS, FLAG_END_HEADERS, stream);
         out.extend_from_slice(&block);
     }
 
-    /// A field by its number in the table; or in full, after which it is there (RFC 7541, 6.1 and 6.2.1).
+    /// Encodes a field by its index, or as a literal with incremental indexing (RFC 7541, 6.1 and 6.2.1).
     fn put_field(&mut self, block: &mut Vec<u8>, (name, value): (&'static str, &'static str)) {
         if let Some(at) = self.table.iter().position(|field| *field == (name, value)) {
             block.push(0x80 | (TABLE_NEWEST + self.table.len() - 1 - at) as u8);
             return;
         }
-        assert!(self.table.len() < TABLE_MAX && name.len() < 127 && value.len() < 127, "it fits, with one length byte");
+        assert!(
+            self.table.len() < TABLE_MAX && name.len() < 127 && value.len() < 127,
+            "header table full or field too long"
+        );
         block.push(0x40);
         for text in [name, value] {
             block.push(text.len() as u8);
@@ -167,14 +169,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_apart_as_they_were_put_together() {
+    fn frames_round_trip() {
         let mut bytes = Vec::new();
         assert_eq!(put_message(&mut bytes, 7, b"hello", true), 10);
         put_window_update(&mut bytes, 0, 99);
-        let (first, taken) = next_frame(&bytes).expect("whole");
+        let (first, taken) = next_frame(&bytes).expect("a complete frame");
         assert_eq!(first, Frame { kind: kind::DATA, flags: FLAG_END_STREAM, stream: 7, payload: b"\0\0\0\0\x05hello" });
-        let (second, rest) = next_frame(&bytes[taken..]).expect("whole");
-        assert_eq!((second.kind, number(second.payload)), (kind::WINDOW_UPDATE, 99));
+        let (second, rest) = next_frame(&bytes[taken..]).expect("a complete frame");
+        assert_eq!((second.kind, read_u32(second.payload)), (kind::WINDOW_UPDATE, 99));
         assert_eq!(taken + rest, bytes.len());
         for end in 0..taken {
             assert_eq!(next_frame(&bytes[..end]), None);
@@ -182,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_initial_window_counts() {
+    fn the_last_initial_window_setting_wins() {
         let settings = [0, 3, 0, 0, 4, 0, 0, 4, 0, 0, 1, 0, 0, 4, 0, 0x20, 0, 0];
         assert_eq!(initial_window(&settings), Some(2 << 20));
         assert_eq!(initial_window(&settings[..6]), None);
     }
 
     #[test]
-    fn a_long_message_takes_several_frames_of_which_the_last_ends() {
+    fn a_long_message_spans_frames_and_only_the_last_ends_the_stream() {
         let message: Vec<u8> = (0..40_000).map(|at| (at % 251) as u8).collect();
         let mut bytes = Vec::new();
         put_message(&mut bytes, 1, &message, true);
@@ -204,17 +206,17 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_call_spells_its_headers_out() {
-        let mut heads = RequestHeads::default();
+    fn only_the_first_call_sends_literal_headers() {
+        let mut headers = RequestHeaders::default();
         let mut block = |path| {
             let mut out = Vec::new();
-            heads.put(&mut out, 1, path);
-            out.split_off(HEAD_BYTES)
+            headers.put(&mut out, 1, path);
+            out.split_off(HEADER_BYTES)
         };
         assert!(block("/a.B/C").windows(6).any(|window| window == b"/a.B/C"));
         assert_eq!(block("/a.B/C"), [0x83, 0x86, 0x80 | 65, 0x80 | 64, 0x80 | 63, 0x80 | 62]);
         let other = block("/a.B/D");
-        assert!(other.ends_with(&[b'D', 0x80 | 65, 0x80 | 64, 0x80 | 63]), "a new path moves the others up: {other:?}");
+        assert!(other.ends_with(&[b'D', 0x80 | 65, 0x80 | 64, 0x80 | 63]), "a new path shifts the indexes: {other:?}");
         assert_eq!(block("/a.B/C")[2..], [0x80 | 66, 0x80 | 65, 0x80 | 64, 0x80 | 63]);
     }
 }

@@ -1,5 +1,5 @@
-//! The client's half of gRPC on one connection: unary calls, and commands that travel together on one stream, as TiKV's
-//! clients send them. Bytes in, bytes out; [`Connection`] carries them.
+//! A sans-I/O gRPC client for one connection, driven by [`Connection`]. It supports unary calls and a BatchCommands
+//! stream like that of TiKV's clients.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -10,86 +10,86 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use proto::shallow::{self, Command};
 
-use crate::client::connection::{Connection, Protocol, Waiting};
+use crate::client::connection::{Connection, PendingResponse, Protocol};
 use crate::client::deframe::Deframer;
-use crate::client::frames::{self, Frame, RequestHeads, WINDOW_DEFAULT, kind};
+use crate::client::frames::{self, Frame, RequestHeaders, WINDOW_DEFAULT, kind};
 
-/// Commands of one message at most, unless a connection is told otherwise.
+/// Default maximum number of commands per BatchCommands message.
 pub(crate) const BATCH: usize = 32;
-/// Bytes received after which the server is given as many to send again; far below the window.
+/// Number of received bytes that triggers a WINDOW_UPDATE. It is far below the window size.
 const WINDOW_STEP: u32 = 8 << 20;
 
-/// A connection that speaks gRPC.
+/// A gRPC connection.
 pub(crate) type GrpcConnection = Connection<Http2>;
 
-/// The answer to a unary call, as it arrives.
+/// The response to a unary call, possibly incomplete.
 #[derive(Default)]
 struct Unary {
-    parts: Deframer,
+    deframer: Deframer,
     message: Option<Bytes>,
 }
 
-/// See the module.
+/// The client state of one HTTP/2 connection.
 pub(crate) struct Http2 {
     out: Vec<u8>,
-    heads: RequestHeads,
+    headers: RequestHeaders,
     next_stream: u32,
-    calls: BTreeMap<u32, Waiting<Unary>>,
+    calls: BTreeMap<u32, PendingResponse<Unary>>,
     batch_path: &'static str,
-    /// The stream of commands that travel together, once there were some.
+    /// The BatchCommands stream, opened on first use.
     batch_stream: Option<u32>,
-    /// Commands that leave with the next write.
-    gathered: Vec<Command>,
-    /// Commands of one message at most.
+    /// Commands queued for the next write.
+    queued: Vec<Command>,
+    /// Maximum number of commands per message.
     pub(crate) batch: usize,
     next_command: u64,
-    /// Groups of commands by the number of their first.
-    groups: BTreeMap<u64, (usize, Waiting<Vec<Command>>)>,
-    /// Messages of commands that have arrived in part.
-    answers: Deframer,
-    /// What the server's windows have no room for: stream, message, whether it ends the stream.
-    held: VecDeque<(u32, Bytes, bool)>,
+    /// Size and responses of each group of commands, keyed by the ID of its first command.
+    groups: BTreeMap<u64, (usize, PendingResponse<Vec<Command>>)>,
+    /// Reassembles the responses on the batch stream.
+    responses: Deframer,
+    /// Messages blocked by flow control: stream ID, message, and whether the message ends the stream.
+    blocked: VecDeque<(u32, Bytes, bool)>,
     window: i64,
     batch_window: i64,
     batch_window_initial: i64,
     received: u32,
-    /// The part of it that came on the batches' stream: a stream is given no more than it has used.
+    /// The part of `received` that came on the batch stream. A stream is only granted the window it has consumed.
     batch_received: u32,
-    /// Why nothing more will come.
-    ended: Option<String>,
+    /// Why the connection closed.
+    closed: Option<String>,
 }
 
 impl Http2 {
-    /// `batch_path` is the method that takes commands together.
+    /// `batch_path` is the gRPC method of the batch stream.
     pub(crate) fn new(batch_path: &'static str) -> Http2 {
         let mut out = Vec::new();
-        frames::put_opening(&mut out);
+        frames::put_preface(&mut out);
         Http2 {
             out,
-            heads: RequestHeads::default(),
+            headers: RequestHeaders::default(),
             next_stream: 1,
             calls: BTreeMap::new(),
             batch_path,
             batch_stream: None,
-            gathered: Vec::new(),
+            queued: Vec::new(),
             batch: BATCH,
             next_command: 0,
             groups: BTreeMap::new(),
-            answers: Deframer::default(),
-            held: VecDeque::new(),
+            responses: Deframer::default(),
+            blocked: VecDeque::new(),
             window: WINDOW_DEFAULT,
             batch_window: WINDOW_DEFAULT,
             batch_window_initial: WINDOW_DEFAULT,
             received: 0,
             batch_received: 0,
-            ended: None,
+            closed: None,
         }
     }
 
-    /// Connects `count` times.
+    /// Opens `count` connections.
     ///
     /// # Errors
-    /// Why the server cannot be reached.
+    /// Fails if the server is unreachable.
     pub(crate) async fn connect(
         address: SocketAddr,
         tls: Option<&net::Tls>,
@@ -103,44 +103,44 @@ impl Http2 {
         Ok(connections)
     }
 
-    fn begin_call(&mut self, path: &'static str, message: Bytes) -> u32 {
+    fn start_call(&mut self, path: &'static str, message: Bytes) -> u32 {
         let stream = self.open_stream(path);
-        self.calls.insert(stream, Waiting::default());
+        self.calls.insert(stream, PendingResponse::default());
         self.send(stream, message, true);
         stream
     }
 
-    /// Streams are opened in the order of their numbers, or the server takes the lower ones for closed.
+    /// Streams must be opened in ID order, or the server treats the lower IDs as closed.
     fn open_stream(&mut self, path: &'static str) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
-        self.heads.put(&mut self.out, stream, path);
+        self.headers.put(&mut self.out, stream, path);
         stream
     }
 
-    fn begin_commands(&mut self, commands: impl IntoIterator<Item = (u32, Bytes)>) -> u64 {
+    fn start_commands(&mut self, commands: impl IntoIterator<Item = (u32, Bytes)>) -> u64 {
         let first = self.next_command;
         for (tag, body) in commands {
-            self.gathered.push(Command { id: self.next_command, tag, body });
+            self.queued.push(Command { id: self.next_command, tag, body });
             self.next_command += 1;
         }
-        self.groups.insert(first, ((self.next_command - first) as usize, Waiting::default()));
+        self.groups.insert(first, ((self.next_command - first) as usize, PendingResponse::default()));
         first
     }
 
     fn send(&mut self, stream: u32, message: Bytes, end: bool) {
-        self.held.push_back((stream, message, end));
-        self.send_held();
+        self.blocked.push_back((stream, message, end));
+        self.send_blocked();
     }
 
-    fn send_held(&mut self) {
-        while let Some((stream, message, _)) = self.held.front() {
+    fn send_blocked(&mut self) {
+        while let Some((stream, message, _)) = self.blocked.front() {
             let is_batch = self.batch_stream == Some(*stream);
-            let room = if is_batch { self.window.min(self.batch_window) } else { self.window };
-            if room < frames::message_window(message) {
+            let available = if is_batch { self.window.min(self.batch_window) } else { self.window };
+            if available < frames::message_window(message) {
                 return;
             }
-            if let Some((stream, message, end)) = self.held.pop_front() {
+            if let Some((stream, message, end)) = self.blocked.pop_front() {
                 let taken = frames::put_message(&mut self.out, stream, &message, end);
                 self.window -= taken;
                 self.batch_window -= if is_batch { taken } else { 0 };
@@ -151,9 +151,9 @@ impl Http2 {
     fn frame(&mut self, frame: &Frame<'_>) -> Result<(), String> {
         let is_end = frame.flags & frames::FLAG_END_STREAM != 0;
         match frame.kind {
-            kind::DATA if frame.flags & frames::FLAG_PADDED != 0 => Err("padded data".into()),
+            kind::DATA if frame.flags & frames::FLAG_PADDED != 0 => Err("the server sent a padded DATA frame".into()),
             kind::DATA => {
-                self.give_window(frame.stream, frame.payload.len() as u32);
+                self.replenish_window(frame.stream, frame.payload.len() as u32);
                 self.data(frame)?;
                 if is_end { self.stream_ended(frame.stream) } else { Ok(()) }
             }
@@ -164,45 +164,46 @@ impl Http2 {
                     self.batch_window_initial = window;
                 }
                 frames::put_settings_ack(&mut self.out);
-                self.send_held();
+                self.send_blocked();
                 Ok(())
             }
             kind::PING if frame.flags & frames::FLAG_ACK == 0 => {
-                frames::put_pong(&mut self.out, frame.payload);
+                frames::put_ping_ack(&mut self.out, frame.payload);
                 Ok(())
             }
             kind::WINDOW_UPDATE => {
-                let more = i64::from(frames::number(frame.payload));
+                let more = i64::from(frames::read_u32(frame.payload));
                 match frame.stream {
                     0 => self.window += more,
                     stream if self.batch_stream == Some(stream) => self.batch_window += more,
                     _ => {}
                 }
-                self.send_held();
+                self.send_blocked();
                 Ok(())
             }
-            // A server may reset a call that it has answered.
+            // A server may reset a stream after it has sent the response.
             kind::RST_STREAM if !self.is_open(frame.stream) => Ok(()),
             kind::RST_STREAM => {
-                let code = frames::number(frame.payload);
+                let code = frames::read_u32(frame.payload);
                 Err(format!("the server reset a call (HTTP/2 error {code})"))
             }
-            // The last stream that the server takes, the code, and a text for people (RFC 9113, 6.8).
+            // The payload is the last stream ID, the error code and debug text (RFC 9113, 6.8).
             kind::GOAWAY => {
-                let (code, why) = frame.payload.get(4..).and_then(|rest| rest.split_at_checked(4)).unwrap_or_default();
-                let (code, why) = (frames::number(code), String::from_utf8_lossy(why));
-                Err(format!("the server closes the connection (HTTP/2 error {code}) {why}"))
+                let (code, reason) =
+                    frame.payload.get(4..).and_then(|rest| rest.split_at_checked(4)).unwrap_or_default();
+                let (code, reason) = (frames::read_u32(code), String::from_utf8_lossy(reason));
+                Err(format!("the server sent GOAWAY (HTTP/2 error {code}) {reason}"))
             }
-            kind::CONTINUATION => Err("headers over 16 KiB".into()),
+            kind::CONTINUATION => Err("the response headers exceed 16 KiB".into()),
             _ => Ok(()),
         }
     }
 
     fn is_open(&self, stream: u32) -> bool {
-        self.batch_stream == Some(stream) || self.calls.get(&stream).is_some_and(|call| !call.is_over)
+        self.batch_stream == Some(stream) || self.calls.get(&stream).is_some_and(|call| !call.is_finished)
     }
 
-    fn give_window(&mut self, stream: u32, received: u32) {
+    fn replenish_window(&mut self, stream: u32, received: u32) {
         self.received += received;
         self.batch_received += if self.batch_stream == Some(stream) { received } else { 0 };
         if self.received >= WINDOW_STEP {
@@ -216,40 +217,40 @@ impl Http2 {
 
     fn data(&mut self, frame: &Frame<'_>) -> Result<(), String> {
         if self.batch_stream != Some(frame.stream) {
-            let call = self.calls.get_mut(&frame.stream).ok_or("data of no open call")?;
-            let Unary { parts, message } = &mut call.answer;
-            return parts.feed(frame.payload, &mut |bytes| match message.replace(Bytes::copy_from_slice(bytes)) {
+            let call = self.calls.get_mut(&frame.stream).ok_or("received DATA on an unknown stream")?;
+            let Unary { deframer, message } = &mut call.response;
+            return deframer.feed(frame.payload, &mut |bytes| match message.replace(Bytes::copy_from_slice(bytes)) {
                 None => Ok(()),
-                Some(_) => Err("a second answer to a call".into()),
+                Some(_) => Err("received a second response to a unary call".into()),
             });
         }
-        let mut answered = Vec::new();
-        self.answers.feed(frame.payload, &mut |message| {
-            let answers = shallow::batch_answers(&Bytes::copy_from_slice(message));
-            answered.extend(answers.map_err(|error| format!("a batch of answers: {error}"))?);
+        let mut decoded = Vec::new();
+        self.responses.feed(frame.payload, &mut |message| {
+            let batch = shallow::batch_answers(&Bytes::copy_from_slice(message));
+            decoded.extend(batch.map_err(|error| format!("invalid batch response: {error}"))?);
             Ok(())
         })?;
-        answered.into_iter().try_for_each(|answer| self.answered(answer))
+        decoded.into_iter().try_for_each(|response| self.on_response(response))
     }
 
-    /// One more command of a group has its answer. A group may be answered in parts and out of order.
-    fn answered(&mut self, answer: Command) -> Result<(), String> {
-        let group = self.groups.range_mut(..=answer.id).next_back();
-        let (first, (count, waiting)) = group.ok_or("an answer to nothing")?;
-        if answer.id >= first + *count as u64 || waiting.is_over {
-            return Err("an answer to nothing".into());
+    /// Records the response to one command. A group's responses may arrive in several messages and in any order.
+    fn on_response(&mut self, response: Command) -> Result<(), String> {
+        let group = self.groups.range_mut(..=response.id).next_back();
+        let (first, (count, pending)) = group.ok_or("received a response with an unknown request ID")?;
+        if response.id >= first + *count as u64 || pending.is_finished {
+            return Err("received a response with an unknown request ID".into());
         }
-        waiting.answer.push(answer);
-        if waiting.answer.len() == *count {
-            waiting.answer.sort_unstable_by_key(|answer| answer.id);
-            waiting.finish();
+        pending.response.push(response);
+        if pending.response.len() == *count {
+            pending.response.sort_unstable_by_key(|response| response.id);
+            pending.finish();
         }
         Ok(())
     }
 
     fn stream_ended(&mut self, stream: u32) -> Result<(), String> {
         if self.batch_stream == Some(stream) {
-            return Err("the server ended the stream of commands".into());
+            return Err("the server closed the BatchCommands stream".into());
         }
         if let Some(call) = self.calls.get_mut(&stream) {
             call.finish();
@@ -260,11 +261,11 @@ impl Http2 {
 
 impl Protocol for Http2 {
     fn output(&mut self) -> &mut Vec<u8> {
-        if !self.gathered.is_empty() && self.ended.is_none() {
+        if !self.queued.is_empty() && self.closed.is_none() {
             let stream = self.batch_stream.unwrap_or_else(|| self.open_stream(self.batch_path));
             self.batch_stream = Some(stream);
-            let gathered = std::mem::take(&mut self.gathered);
-            for message in gathered.chunks(self.batch) {
+            let queued = std::mem::take(&mut self.queued);
+            for message in queued.chunks(self.batch) {
                 self.send(stream, shallow::encode_batch_request(message), false);
             }
         }
@@ -280,14 +281,14 @@ impl Protocol for Http2 {
         Ok(taken)
     }
 
-    fn end(&mut self, why: &str) {
-        self.ended = Some(why.to_owned());
-        self.calls.values_mut().for_each(Waiting::finish);
-        self.groups.values_mut().for_each(|(_, waiting)| waiting.finish());
+    fn close(&mut self, reason: &str) {
+        self.closed = Some(reason.to_owned());
+        self.calls.values_mut().for_each(PendingResponse::finish);
+        self.groups.values_mut().for_each(|(_, pending)| pending.finish());
     }
 }
 
-/// The answer to a unary call, to be awaited.
+/// Future for the response to a unary call.
 pub(crate) struct Call {
     connection: Rc<GrpcConnection>,
     stream: u32,
@@ -296,7 +297,7 @@ pub(crate) struct Call {
 
 /// Calls the method `path` with an encoded message.
 pub(crate) fn call(connection: &Rc<GrpcConnection>, path: &'static str, message: Bytes) -> Call {
-    let stream = connection.with(|http| http.begin_call(path, message));
+    let stream = connection.with(|http| http.start_call(path, message));
     Call { connection: Rc::clone(connection), stream, path }
 }
 
@@ -304,27 +305,27 @@ impl Future for Call {
     type Output = Result<Bytes, String>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.connection.look(|http| {
-            let call = http.calls.get_mut(&self.stream).expect("it is removed when it is ready, which it is once");
-            if call.poll(cx).is_pending() && http.ended.is_none() {
+        self.connection.inspect(|http| {
+            let call = http.calls.get_mut(&self.stream).expect("polled after completion");
+            if call.poll(cx).is_pending() && http.closed.is_none() {
                 return Poll::Pending;
             }
-            let answer = http.calls.remove(&self.stream).and_then(|call| call.answer.message);
-            let failed = || format!("{}: the call ended with an error status", self.path);
-            Poll::Ready(answer.ok_or_else(|| http.ended.clone().unwrap_or_else(failed)))
+            let response = http.calls.remove(&self.stream).and_then(|call| call.response.message);
+            let failed = || format!("{}: the call returned an error status", self.path);
+            Poll::Ready(response.ok_or_else(|| http.closed.clone().unwrap_or_else(failed)))
         })
     }
 }
 
-/// The answers to a group of commands, in their order, to be awaited.
+/// Future for the responses to a group of commands, in request order.
 pub(crate) struct Commands {
     connection: Rc<GrpcConnection>,
     first: u64,
 }
 
-/// Sends commands (their tag, and their encoded request) together with others that are ready now.
+/// Queues commands, given as tag and encoded request, for the next write to the batch stream.
 pub(crate) fn commands(connection: &Rc<GrpcConnection>, commands: impl IntoIterator<Item = (u32, Bytes)>) -> Commands {
-    let first = connection.with(|http| http.begin_commands(commands));
+    let first = connection.with(|http| http.start_commands(commands));
     Commands { connection: Rc::clone(connection), first }
 }
 
@@ -332,15 +333,15 @@ impl Future for Commands {
     type Output = Result<Vec<Command>, String>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.connection.look(|http| {
-            let (count, waiting) = http.groups.get_mut(&self.first).expect("it is removed when it is ready, once");
-            if waiting.poll(cx).is_pending() && http.ended.is_none() {
+        self.connection.inspect(|http| {
+            let (count, pending) = http.groups.get_mut(&self.first).expect("polled after completion");
+            if pending.poll(cx).is_pending() && http.closed.is_none() {
                 return Poll::Pending;
             }
-            let whole = waiting.answer.len() == *count;
-            let group = http.groups.remove(&self.first).filter(|_| whole);
-            let failed = || http.ended.clone().unwrap_or_default();
-            Poll::Ready(group.map(|(_, waiting)| waiting.answer).ok_or_else(failed))
+            let is_complete = pending.response.len() == *count;
+            let group = http.groups.remove(&self.first).filter(|_| is_complete);
+            let failed = || http.closed.clone().unwrap_or_default();
+            Poll::Ready(group.map(|(_, pending)| pending.response).ok_or_else(failed))
         })
     }
 }
@@ -359,7 +360,7 @@ mod tests {
         http
     }
 
-    /// Frames that it puts out: kind, stream, payload.
+    /// Takes the output and returns the kind, stream and payload of each frame.
     fn frames_out(http: &mut Http2) -> Vec<(u8, u32, Vec<u8>)> {
         let bytes = std::mem::take(http.output());
         let (mut at, mut seen) = (0, Vec::new());
@@ -371,14 +372,14 @@ mod tests {
         seen
     }
 
-    /// Of a connection that has made no call before.
+    /// ID of the batch stream if no unary call came first.
     const BATCH_STREAM: u32 = 1;
 
     fn trailers(stream: u32) -> Vec<u8> {
         [&[0, 0, 0, kind::HEADERS, frames::FLAG_END_STREAM][..], &stream.to_be_bytes()].concat()
     }
 
-    fn answers(ids: &[u64]) -> Vec<u8> {
+    fn responses(ids: &[u64]) -> Vec<u8> {
         let command = |id: &u64| Command { id: *id, tag: tag::RAW_PUT, body: Bytes::new() };
         let commands: Vec<_> = ids.iter().map(command).collect();
         let mut out = Vec::new();
@@ -387,63 +388,63 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_over_when_its_stream_is() {
+    fn a_call_finishes_when_its_stream_ends() {
         let mut http = http2();
-        let stream = http.begin_call(CALL, Bytes::from_static(b"ask"));
+        let stream = http.start_call(CALL, Bytes::from_static(b"request"));
         let kinds: Vec<_> = frames_out(&mut http).iter().map(|frame| (frame.0, frame.1)).collect();
         assert_eq!(kinds, [(kind::HEADERS, stream), (kind::DATA, stream)]);
-        let mut answer = Vec::new();
-        frames::put_message(&mut answer, stream, b"echo", false);
-        assert_eq!(http.receive(&answer), Ok(answer.len()));
-        assert!(!http.calls[&stream].is_over);
-        http.receive(&trailers(stream)).expect("a good end");
-        assert!(http.calls[&stream].is_over);
-        assert_eq!(http.calls[&stream].answer.message.as_deref(), Some(&b"echo"[..]));
-        assert!(http.receive(&answer).is_err(), "a second answer");
+        let mut response = Vec::new();
+        frames::put_message(&mut response, stream, b"echo", false);
+        assert_eq!(http.receive(&response), Ok(response.len()));
+        assert!(!http.calls[&stream].is_finished);
+        http.receive(&trailers(stream)).expect("valid trailers");
+        assert!(http.calls[&stream].is_finished);
+        assert_eq!(http.calls[&stream].response.message.as_deref(), Some(&b"echo"[..]));
+        assert!(http.receive(&response).is_err(), "a second response");
     }
 
     #[test]
-    fn groups_are_answered_in_parts_and_out_of_order() {
+    fn a_group_accepts_partial_and_reordered_responses() {
         let mut http = http2();
         let commands = |count| (0..count).map(|_| (tag::RAW_PUT, Bytes::new()));
-        let (one, two) = (http.begin_commands(commands(3)), http.begin_commands(commands(2)));
+        let (one, two) = (http.start_commands(commands(3)), http.start_commands(commands(2)));
         let sent = frames_out(&mut http);
         assert_eq!(sent.len(), 2, "headers, and one message for both groups");
-        http.receive(&answers(&[4, 0])).expect("answers");
-        assert!(!http.groups[&one].1.is_over && !http.groups[&two].1.is_over);
-        http.receive(&answers(&[3, 2])).expect("answers");
-        assert!(!http.groups[&one].1.is_over && http.groups[&two].1.is_over);
-        http.receive(&answers(&[1])).expect("answers");
-        let ids: Vec<_> = http.groups[&one].1.answer.iter().map(|answer| answer.id).collect();
+        http.receive(&responses(&[4, 0])).expect("valid responses");
+        assert!(!http.groups[&one].1.is_finished && !http.groups[&two].1.is_finished);
+        http.receive(&responses(&[3, 2])).expect("valid responses");
+        assert!(!http.groups[&one].1.is_finished && http.groups[&two].1.is_finished);
+        http.receive(&responses(&[1])).expect("valid responses");
+        let ids: Vec<_> = http.groups[&one].1.response.iter().map(|response| response.id).collect();
         assert_eq!(ids, [0, 1, 2]);
-        assert!(http.receive(&answers(&[1])).is_err(), "answered before");
-        assert!(http.receive(&answers(&[9])).is_err(), "never asked");
+        assert!(http.receive(&responses(&[1])).is_err(), "a duplicate response");
+        assert!(http.receive(&responses(&[9])).is_err(), "an unknown request ID");
     }
 
     #[test]
-    fn streams_are_opened_in_the_order_of_their_numbers() {
+    fn streams_are_opened_in_id_order() {
         let mut http = http2();
-        http.begin_call(CALL, Bytes::new());
-        http.begin_commands([(tag::RAW_GET, Bytes::new())]);
+        http.start_call(CALL, Bytes::new());
+        http.start_commands([(tag::RAW_GET, Bytes::new())]);
         http.output();
-        http.begin_call(CALL, Bytes::new());
+        http.start_call(CALL, Bytes::new());
         let opened = frames_out(&mut http).into_iter().filter(|frame| frame.0 == kind::HEADERS);
         assert_eq!(opened.map(|frame| frame.1).collect::<Vec<_>>(), [1, 3, 5]);
     }
 
     #[test]
-    fn more_commands_than_a_message_holds_take_several() {
+    fn commands_beyond_the_batch_size_use_another_message() {
         let mut http = http2();
-        http.begin_commands((0..BATCH + 1).map(|_| (tag::RAW_GET, Bytes::new())));
+        http.start_commands((0..BATCH + 1).map(|_| (tag::RAW_GET, Bytes::new())));
         assert_eq!(frames_out(&mut http).len(), 3);
     }
 
     #[test]
-    fn what_has_no_room_in_the_window_waits_for_it() {
+    fn a_message_larger_than_the_window_waits_for_an_update() {
         let mut http = http2();
         http.batch_window = 10;
-        http.begin_commands([(tag::RAW_GET, Bytes::from_static(b"longer than that"))]);
-        assert_eq!(frames_out(&mut http).len(), 1, "headers alone");
+        http.start_commands([(tag::RAW_GET, Bytes::from_static(b"longer than that"))]);
+        assert_eq!(frames_out(&mut http).len(), 1, "only HEADERS");
         let mut update = Vec::new();
         frames::put_window_update(&mut update, BATCH_STREAM, 1000);
         http.receive(&update).expect("an update");
@@ -451,18 +452,18 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_given_no_more_window_than_it_has_used() {
+    fn a_stream_is_granted_only_the_window_it_consumed() {
         let mut http = http2();
-        http.begin_commands([(tag::RAW_GET, Bytes::new())]);
+        http.start_commands([(tag::RAW_GET, Bytes::new())]);
         frames_out(&mut http);
-        http.give_window(BATCH_STREAM, 7);
-        http.give_window(BATCH_STREAM + 2, WINDOW_STEP);
-        let updates: Vec<_> = frames_out(&mut http).iter().map(|frame| (frame.1, frames::number(&frame.2))).collect();
+        http.replenish_window(BATCH_STREAM, 7);
+        http.replenish_window(BATCH_STREAM + 2, WINDOW_STEP);
+        let updates: Vec<_> = frames_out(&mut http).iter().map(|frame| (frame.1, frames::read_u32(&frame.2))).collect();
         assert_eq!(updates, [(0, WINDOW_STEP + 7), (BATCH_STREAM, 7)]);
     }
 
     #[test]
-    fn pings_and_settings_are_answered() {
+    fn pings_and_settings_are_acknowledged() {
         let mut http = http2();
         let ping = [&[0, 0, 8, kind::PING, 0, 0, 0, 0, 0][..], b"12345678"].concat();
         let settings = [0, 0, 6, kind::SETTINGS, 0, 0, 0, 0, 0, 0, 4, 0, 1, 0, 0];
@@ -475,11 +476,11 @@ mod tests {
     }
 
     #[test]
-    fn an_end_reaches_all_who_wait() {
+    fn closing_finishes_all_pending_requests() {
         let mut http = http2();
-        let stream = http.begin_call(CALL, Bytes::new());
-        let group = http.begin_commands([(tag::RAW_GET, Bytes::new())]);
-        http.end("gone");
-        assert!(http.calls[&stream].is_over && http.groups[&group].1.is_over);
+        let stream = http.start_call(CALL, Bytes::new());
+        let group = http.start_commands([(tag::RAW_GET, Bytes::new())]);
+        http.close("gone");
+        assert!(http.calls[&stream].is_finished && http.groups[&group].1.is_finished);
     }
 }

@@ -1,5 +1,4 @@
-//! How the generator speaks: protocols that do no I/O by themselves, the pump that carries their bytes, and a client of
-//! clusters that speak TiKV's protocol.
+//! The generator's clients: sans-I/O protocols, the connection that drives them, and a TiKV client.
 
 pub(crate) mod connection;
 mod deframe;

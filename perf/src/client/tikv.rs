@@ -1,8 +1,7 @@
-//! A client of a cluster that speaks TiKV's protocol, ours or another: it knows where regions are, and sends requests the
-//! way that clients do, each as a call of its own or together with others.
+//! A client for any TiKV-compatible cluster. It caches regions and sends requests as unary calls or through
+//! BatchCommands.
 //!
-//! It is made to cost little beside a server, so it has none of the cares of a real client: an error that is not about a
-//! region ends the load.
+//! The client is kept minimal to use little CPU. It retries only region errors; any other error stops the load.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,44 +20,44 @@ use proto::{errorpb, rpc};
 use crate::client::http2::{self, GrpcConnection, Http2};
 
 const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
-/// Attempts until a region has a leader that answers; with the pauses between them a few seconds.
+/// Attempts to reach a region's leader. With the backoff, they take a few seconds.
 const ATTEMPTS: u32 = 500;
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// How requests travel.
+/// How requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Carriage {
-    /// Each is a call of its own.
+pub(crate) enum RpcMode {
+    /// One gRPC call per request.
     Unary,
-    /// Those that are ready together share a message of BatchCommands.
+    /// Concurrent requests share a BatchCommands message.
     Batched,
 }
 
-impl Carriage {
-    /// Its name in tables.
+impl RpcMode {
+    /// Returns the name used in tables.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Carriage::Unary => "unary",
-            Carriage::Batched => "batched",
+            RpcMode::Unary => "unary",
+            RpcMode::Batched => "batched",
         }
     }
 }
 
-/// A request that goes to one region.
+/// A request addressed to one region.
 pub(crate) trait RegionRequest: prost::Message {
-    type Answer: prost::Message + Default;
-    /// Its method, and its number among batched commands.
+    type Response: prost::Message + Default;
+    /// The gRPC method, and the field number in BatchCommands.
     const PATH: &'static str;
     const TAG: u32;
 
     fn set_context(&mut self, context: Context);
-    fn region_error(answer: &Self::Answer) -> Option<&errorpb::Error>;
+    fn region_error(response: &Self::Response) -> Option<&errorpb::Error>;
 }
 
 macro_rules! requests {
     ($($request:ident, $answer:ident, $method:literal, $tag:expr;)+) => {$(
         impl RegionRequest for kv::$request {
-            type Answer = kv::$answer;
+            type Response = kv::$answer;
             const PATH: &'static str = concat!("/tikvpb.Tikv/", $method);
             const TAG: u32 = $tag;
 
@@ -66,8 +65,8 @@ macro_rules! requests {
                 self.context = Some(context);
             }
 
-            fn region_error(answer: &kv::$answer) -> Option<&errorpb::Error> {
-                answer.region_error.as_ref()
+            fn region_error(response: &kv::$answer) -> Option<&errorpb::Error> {
+                response.region_error.as_ref()
             }
         }
     )+};
@@ -86,186 +85,185 @@ requests! {
     PrewriteRequest, PrewriteResponse, "KvPrewrite", tag::PREWRITE;
     CommitRequest, CommitResponse, "KvCommit", tag::COMMIT;
     BatchRollbackRequest, BatchRollbackResponse, "KvBatchRollback", tag::BATCH_ROLLBACK;
-    // It cannot travel in a batch.
+    // BatchCommands does not support SplitRegion.
     SplitRegionRequest, SplitRegionResponse, "SplitRegion", 0;
 }
 
 /// A region, and the connections to its leader's store.
-struct Place {
+struct CachedRegion {
     end: Bytes,
     context: Context,
     connections: Rc<Vec<Rc<GrpcConnection>>>,
 }
 
-/// Commands for one store, by their tags, and which requests they are.
-type Message = (Rc<GrpcConnection>, Vec<(u32, Bytes)>, Vec<usize>);
+/// The commands for one store: its connection, their tags and bodies, and their indexes in the request list.
+type StoreBatch = (Rc<GrpcConnection>, Vec<(u32, Bytes)>, Vec<usize>);
 
-/// See the module.
+/// A TiKV client with a region cache and a connection pool per store.
 pub(crate) struct Tikv {
     pd: PdClient,
     tls: Option<net::Tls>,
     connections: usize,
     stores: RefCell<BTreeMap<u64, Rc<Vec<Rc<GrpcConnection>>>>>,
-    /// Held by the one worker that connects. Hundreds that begin at once would each open all connections, more than a server
-    /// takes.
+    /// Held while connecting. Otherwise hundreds of workers would each open a pool and exceed the server's connection
+    /// limit.
     connecting: Mutex<()>,
-    /// By the regions' first keys.
-    places: RefCell<BTreeMap<Vec<u8>, Rc<Place>>>,
+    /// The region cache, keyed by start key.
+    regions: RefCell<BTreeMap<Vec<u8>, Rc<CachedRegion>>>,
 }
 
 impl Tikv {
-    /// A client of the cluster whose placement driver is one of `pd`, with so many connections to each store.
+    /// Connects to the cluster at the PD endpoints `pd`. The client opens `connections` connections to each store.
     ///
     /// # Errors
-    /// If no placement driver answers.
+    /// Fails if no PD endpoint responds.
     pub(crate) async fn connect(pd: &[String], tls: Option<net::Tls>, connections: usize) -> Result<Tikv, String> {
         let channels = net::ChannelConfig { tls: tls.clone(), ..Default::default() };
         let pd = PdClient::connect(pd, channels).await.map_err(|error| error.to_string())?;
         Ok(Tikv::new(pd, tls, connections))
     }
 
-    /// A client of the same cluster with so many connections to each store. Both share the one to the placement driver.
+    /// Returns a client with `connections` connections to each store. It shares this client's PD connection.
     pub(crate) fn with_connections(&self, connections: usize) -> Tikv {
         Tikv::new(self.pd.clone(), self.tls.clone(), connections)
     }
 
     fn new(pd: PdClient, tls: Option<net::Tls>, connections: usize) -> Tikv {
-        let (stores, places) = (RefCell::default(), RefCell::default());
-        Tikv { pd, tls, connections, stores, connecting: Mutex::new(()), places }
+        let (stores, regions) = (RefCell::default(), RefCell::default());
+        Tikv { pd, tls, connections, stores, connecting: Mutex::new(()), regions }
     }
 
-    /// A new timestamp. All who ask at the same time share a request.
+    /// Returns a new timestamp. Concurrent callers share one TSO request.
     ///
     /// # Errors
-    /// If the placement driver gives none.
+    /// Fails if the TSO request fails.
     pub(crate) async fn timestamp(&self) -> Result<u64, String> {
         self.pd.timestamps(1).await.map_err(|error| error.to_string())
     }
 
-    /// The region of a key as it is stored.
+    /// Returns the ID of the region that contains the encoded `key`.
     ///
     /// # Errors
-    /// If nobody knows.
+    /// Fails if the region cannot be located.
     pub(crate) async fn region_id(&self, key: &[u8]) -> Result<u64, String> {
         Ok(self.locate(key).await?.context.region_id)
     }
 
-    /// The store that leads the region of a key as it is stored.
+    /// Returns the store ID of the leader of the region that contains the encoded `key`.
     ///
     /// # Errors
-    /// If nobody knows.
+    /// Fails if the region cannot be located.
     pub(crate) async fn leader(&self, key: &[u8]) -> Result<u64, String> {
         Ok(self.locate(key).await?.context.peer.as_ref().map_or(0, |peer| peer.store_id))
     }
 
-    /// Where the leader of `key`'s region serves its metrics.
+    /// Returns the status address of the store that leads the region of `key`.
     ///
     /// # Errors
-    /// If nobody knows.
+    /// Fails if the region or its store cannot be located.
     pub(crate) async fn status_address(&self, key: &[u8]) -> Result<SocketAddr, String> {
         let store = self.pd.store(self.leader(key).await?).await.map_err(|error| error.to_string())?;
         address(&store.status_address)
     }
 
-    /// Forgets where `key` is, and the connections to there: those to a node that has ended stay broken. For loads that go on
-    /// after an error.
-    pub(crate) fn forget(&self, key: &[u8]) {
-        if let Some(place) = self.take_place(key) {
-            self.stores.borrow_mut().retain(|_, known| !Rc::ptr_eq(known, &place.connections));
+    /// Drops the cached region of `key` and the connections to its store. A load that continues after an error must
+    /// call this, because broken connections are not reopened.
+    pub(crate) fn disconnect(&self, key: &[u8]) {
+        if let Some(cached) = self.remove_region(key) {
+            self.stores.borrow_mut().retain(|_, pool| !Rc::ptr_eq(pool, &cached.connections));
         }
     }
 
-    /// Sends a request to the region of `key` (as it is stored) and waits for the answer. Workers with different numbers use
-    /// different connections as far as there are some.
+    /// Sends a request to the region of the encoded `key` and returns the response. The worker number selects the
+    /// connection.
     ///
     /// # Errors
-    /// What the server complains about, other than the region's place.
-    pub(crate) async fn ask<R: RegionRequest>(
+    /// Fails on a transport error, or if region errors persist.
+    pub(crate) async fn send<R: RegionRequest>(
         &self,
-        (worker, carriage): (usize, Carriage),
+        (worker, mode): (usize, RpcMode),
         key: &[u8],
         mut request: R,
-    ) -> Result<R::Answer, String> {
+    ) -> Result<R::Response, String> {
         let mut last = String::new();
         for _ in 0..ATTEMPTS {
-            let place = self.locate(key).await?;
-            request.set_context(place.context.clone());
-            let connection = &place.connections[worker % place.connections.len()];
-            let body = match carriage {
-                Carriage::Unary => http2::call(connection, R::PATH, rpc::encode(&request)).await?,
-                Carriage::Batched => {
-                    let answers = http2::commands(connection, [(R::TAG, rpc::encode(&request))]).await?;
-                    answer_body::<R>(answers.into_iter().next())?
+            let cached = self.locate(key).await?;
+            request.set_context(cached.context.clone());
+            let connection = &cached.connections[worker % cached.connections.len()];
+            let body = match mode {
+                RpcMode::Unary => http2::call(connection, R::PATH, rpc::encode(&request)).await?,
+                RpcMode::Batched => {
+                    let responses = http2::commands(connection, [(R::TAG, rpc::encode(&request))]).await?;
+                    response_body::<R>(responses.into_iter().next())?
                 }
             };
-            let answer = rpc::decode::<R::Answer>(body).map_err(|status| status.to_string())?;
-            match R::region_error(&answer) {
-                None => return Ok(answer),
+            let response = rpc::decode::<R::Response>(body).map_err(|status| status.to_string())?;
+            match R::region_error(&response) {
+                None => return Ok(response),
                 Some(error) => last = format!("{error:?}"),
             }
-            self.mislaid(key).await;
+            self.invalidate(key).await;
         }
-        Err(format!("{}: {last}", R::PATH))
+        Err(format!("{} failed after {ATTEMPTS} attempts: {last}", R::PATH))
     }
 
-    /// Sends requests to the regions of their keys, all at the same time and in one message for each store. Returns their
-    /// answers in any order.
+    /// Sends requests concurrently, in one batch per store. Returns the responses in any order.
     ///
     /// # Errors
-    /// As [`Tikv::ask`].
-    pub(crate) async fn ask_all<R: RegionRequest + Clone>(
+    /// As [`Tikv::send`].
+    pub(crate) async fn send_all<R: RegionRequest + Clone>(
         &self,
         worker: usize,
         requests: Vec<(Bytes, R)>,
-    ) -> Result<Vec<R::Answer>, String> {
-        let mut messages: Vec<Message> = Vec::with_capacity(1);
+    ) -> Result<Vec<R::Response>, String> {
+        let mut batches: Vec<StoreBatch> = Vec::with_capacity(1);
         for (number, (key, request)) in requests.iter().enumerate() {
-            let place = self.locate(key).await?;
+            let cached = self.locate(key).await?;
             let mut request = request.clone();
-            request.set_context(place.context.clone());
-            let connection = &place.connections[worker % place.connections.len()];
-            let at = messages.iter().position(|(other, ..)| Rc::ptr_eq(other, connection)).unwrap_or_else(|| {
-                messages.push((Rc::clone(connection), Vec::with_capacity(requests.len()), Vec::new()));
-                messages.len() - 1
+            request.set_context(cached.context.clone());
+            let connection = &cached.connections[worker % cached.connections.len()];
+            let at = batches.iter().position(|(other, ..)| Rc::ptr_eq(other, connection)).unwrap_or_else(|| {
+                batches.push((Rc::clone(connection), Vec::with_capacity(requests.len()), Vec::new()));
+                batches.len() - 1
             });
-            messages[at].1.push((R::TAG, rpc::encode(&request)));
-            messages[at].2.push(number);
+            batches[at].1.push((R::TAG, rpc::encode(&request)));
+            batches[at].2.push(number);
         }
-        let sent: Vec<_> = messages
+        let sent: Vec<_> = batches
             .into_iter()
             .map(|(connection, commands, numbers)| (http2::commands(&connection, commands), numbers))
             .collect();
-        let mut answers = Vec::with_capacity(requests.len());
-        for (waiting, numbers) in sent {
-            for (answer, number) in waiting.await?.into_iter().zip(numbers) {
-                let answer = rpc::decode::<R::Answer>(answer_body::<R>(Some(answer))?);
-                let answer = answer.map_err(|status| status.to_string())?;
-                answers.push(if R::region_error(&answer).is_none() {
-                    answer
+        let mut responses = Vec::with_capacity(requests.len());
+        for (pending, numbers) in sent {
+            for (response, number) in pending.await?.into_iter().zip(numbers) {
+                let response = rpc::decode::<R::Response>(response_body::<R>(Some(response))?);
+                let response = response.map_err(|status| status.to_string())?;
+                responses.push(if R::region_error(&response).is_none() {
+                    response
                 } else {
                     let (key, request) = &requests[number];
-                    self.mislaid(key).await;
-                    self.ask((worker, Carriage::Batched), key, request.clone()).await?
+                    self.invalidate(key).await;
+                    self.send((worker, RpcMode::Batched), key, request.clone()).await?
                 });
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 
-    /// A region is elsewhere, or not ready: the next look asks the placement driver.
-    pub(crate) async fn mislaid(&self, key: &[u8]) {
-        self.take_place(key);
+    /// Drops the cached region of `key` and backs off. The next request reloads the region from PD.
+    pub(crate) async fn invalidate(&self, key: &[u8]) {
+        self.remove_region(key);
         executor::sleep(PAUSE).await;
     }
 
-    fn take_place(&self, key: &[u8]) -> Option<Rc<Place>> {
-        let start = place_before(&self.places.borrow(), key).map(|(start, _)| start.clone());
-        start.and_then(|start| self.places.borrow_mut().remove(&start))
+    fn remove_region(&self, key: &[u8]) -> Option<Rc<CachedRegion>> {
+        let start = region_at_or_before(&self.regions.borrow(), key).map(|(start, _)| start.clone());
+        start.and_then(|start| self.regions.borrow_mut().remove(&start))
     }
 
-    async fn locate(&self, key: &[u8]) -> Result<Rc<Place>, String> {
-        if let Some(place) = self.known(key) {
-            return Ok(place);
+    async fn locate(&self, key: &[u8]) -> Result<Rc<CachedRegion>, String> {
+        if let Some(cached) = self.cached_region(key) {
+            return Ok(cached);
         }
         for _ in 0..ATTEMPTS {
             let found = self.pd.region(Bytes::copy_from_slice(key)).await.map_err(|error| error.to_string())?;
@@ -277,29 +275,29 @@ impl Tikv {
                     peer: Some(leader),
                     ..Context::default()
                 };
-                let place = Rc::new(Place { end: region.end_key, context, connections });
-                self.places.borrow_mut().insert(region.start_key.to_vec(), Rc::clone(&place));
-                return Ok(place);
+                let cached = Rc::new(CachedRegion { end: region.end_key, context, connections });
+                self.regions.borrow_mut().insert(region.start_key.to_vec(), Rc::clone(&cached));
+                return Ok(cached);
             }
             executor::sleep(PAUSE).await;
         }
-        Err("the placement driver knows no leader of a region".into())
+        Err("PD reports no leader for the region".into())
     }
 
-    fn known(&self, key: &[u8]) -> Option<Rc<Place>> {
-        let places = self.places.borrow();
-        let (_, place) = place_before(&places, key)?;
-        (place.end.is_empty() || key < &place.end[..]).then(|| Rc::clone(place))
+    fn cached_region(&self, key: &[u8]) -> Option<Rc<CachedRegion>> {
+        let regions = self.regions.borrow();
+        let (_, cached) = region_at_or_before(&regions, key)?;
+        (cached.end.is_empty() || key < &cached.end[..]).then(|| Rc::clone(cached))
     }
 
     async fn store(&self, id: u64) -> Result<Rc<Vec<Rc<GrpcConnection>>>, String> {
-        let known = || self.stores.borrow().get(&id).cloned();
-        if let Some(known) = known() {
-            return Ok(known);
+        let pool = || self.stores.borrow().get(&id).cloned();
+        if let Some(pool) = pool() {
+            return Ok(pool);
         }
         let _connecting = self.connecting.lock().await;
-        if let Some(known) = known() {
-            return Ok(known);
+        if let Some(pool) = pool() {
+            return Ok(pool);
         }
         let store = self.pd.store(id).await.map_err(|error| error.to_string())?;
         let address = address(&store.address)?;
@@ -309,26 +307,29 @@ impl Tikv {
     }
 }
 
-/// The place that begins at `key` or last before it.
-fn place_before<'a>(places: &'a BTreeMap<Vec<u8>, Rc<Place>>, key: &[u8]) -> Option<(&'a Vec<u8>, &'a Rc<Place>)> {
-    places.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
+/// Returns the cached region with the greatest start key at or before `key`.
+fn region_at_or_before<'a>(
+    regions: &'a BTreeMap<Vec<u8>, Rc<CachedRegion>>,
+    key: &[u8],
+) -> Option<(&'a Vec<u8>, &'a Rc<CachedRegion>)> {
+    regions.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
 }
 
-fn answer_body<R: RegionRequest>(answer: Option<shallow::Command>) -> Result<Bytes, String> {
-    match answer {
-        Some(answer) if answer.tag == R::TAG => Ok(answer.body),
-        Some(answer) => Err(format!("{}: an answer of kind {}", R::PATH, answer.tag)),
-        None => Err(format!("{}: no answer", R::PATH)),
+fn response_body<R: RegionRequest>(response: Option<shallow::Command>) -> Result<Bytes, String> {
+    match response {
+        Some(response) if response.tag == R::TAG => Ok(response.body),
+        Some(response) => Err(format!("{}: unexpected response tag {}", R::PATH, response.tag)),
+        None => Err(format!("{}: no response", R::PATH)),
     }
 }
 
-/// An address, with or without a scheme. Names are looked up.
+/// Resolves `host:port`, with or without a URL scheme.
 ///
 /// # Errors
-/// If it is none.
+/// Fails if the address is malformed or does not resolve.
 pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {
     use std::net::ToSocketAddrs as _;
     let bare = text.split_once("://").map_or(text, |(_, address)| address);
     let found = bare.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
-    found.ok_or_else(|| format!("{text:?} is no address"))
+    found.ok_or_else(|| format!("failed to resolve the address {text:?}"))
 }

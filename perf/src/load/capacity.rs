@@ -1,56 +1,56 @@
-//! The highest rate that a server sustains: found by trying rates in open loops, each half as far off as the last.
+//! Binary search for the highest open-loop rate that a server sustains.
 
-/// How near the highest good rate and the lowest bad one come.
-const NEAR: f64 = 1.04;
-/// How much higher, or lower, the next rate is while only one side is known.
-const STRIDE: f64 = 1.3;
-/// A rate is too high if it fails so often: once may be the machine's fault.
-const STRIKES: u32 = 2;
-/// Rates that are tried at most.
-const TRIALS: u32 = 20;
+/// The search ends when the lowest failed rate is within this factor of the highest sustained rate.
+const TOLERANCE: f64 = 1.04;
+/// Factor between successive rates until both bounds are known.
+const STEP_FACTOR: f64 = 1.3;
+/// Consecutive failures after which a rate counts as too high. A single failure may be noise.
+const FAILURES_MAX: u32 = 2;
+/// Maximum number of trials.
+const TRIALS_MAX: u32 = 20;
 
-/// A search that is told how each rate went.
+/// The state of a capacity search.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Search {
     good: f64,
     bad: f64,
     rate: f64,
-    strikes: u32,
+    failures: u32,
     trials: u32,
 }
 
 impl Search {
-    /// Begins at `estimate` operations a second, which may be far off.
+    /// Starts at `estimate` operations per second. The estimate may be far off.
     pub(crate) fn new(estimate: f64) -> Search {
-        Search { good: 0.0, bad: f64::INFINITY, rate: estimate.max(1.0), strikes: 0, trials: 0 }
+        Search { good: 0.0, bad: f64::INFINITY, rate: estimate.max(1.0), failures: 0, trials: 0 }
     }
 
-    /// The rate to try next; `None` when the search is over.
+    /// Returns the next rate to try, or `None` when the search is finished.
     pub(crate) fn next(&self) -> Option<f64> {
-        let is_over = self.bad <= self.good * NEAR || self.trials >= TRIALS || self.rate < 1.0;
-        (!is_over).then_some(self.rate)
+        let is_finished = self.bad <= self.good * TOLERANCE || self.trials >= TRIALS_MAX || self.rate < 1.0;
+        (!is_finished).then_some(self.rate)
     }
 
-    /// What came of the last rate.
-    pub(crate) fn tell(&mut self, is_sustained: bool) {
+    /// Records the outcome of the last trial.
+    pub(crate) fn record(&mut self, is_sustained: bool) {
         self.trials += 1;
-        self.strikes = if is_sustained { 0 } else { self.strikes + 1 };
+        self.failures = if is_sustained { 0 } else { self.failures + 1 };
         if is_sustained {
             self.good = self.good.max(self.rate);
-        } else if self.strikes < STRIKES {
+        } else if self.failures < FAILURES_MAX {
             return;
         } else {
             self.bad = self.rate;
-            self.strikes = 0;
+            self.failures = 0;
         }
         self.rate = match (self.good, self.bad) {
-            (good, f64::INFINITY) => good * STRIDE,
-            (0.0, bad) => bad / STRIDE,
+            (good, f64::INFINITY) => good * STEP_FACTOR,
+            (0.0, bad) => bad / STEP_FACTOR,
             (good, bad) => (good * bad).sqrt(),
         };
     }
 
-    /// The highest rate that was sustained; 0 if none was.
+    /// Returns the highest sustained rate, or 0 if no rate was sustained.
     pub(crate) fn found(&self) -> f64 {
         self.good
     }
@@ -64,45 +64,45 @@ mod tests {
     use base::{Instant, Prng};
     use std::time::Duration;
 
-    /// A server with one queue that takes `service` for a request, and now and then is away for `stall`.
-    struct Modelled {
+    /// A single-queue server model that takes `service` per request and occasionally pauses for `stall`.
+    struct ModelServer {
         service: Duration,
         stall: Duration,
         stall_one_in: u64,
         prng: Prng,
     }
 
-    impl Modelled {
-        /// Whether a second at this rate has its 99th percentile below a millisecond.
+    impl ModelServer {
+        /// Returns whether one second at this rate has a p99 below 1 ms.
         fn sustains(&mut self, per_second: f64) -> bool {
             let (mut schedule, mut latency) = (Schedule::new(Instant(0), per_second), Latency::new());
             let (mut free, is_stalled) = (Instant(0), self.prng.one_in(self.stall_one_in));
             for number in 0..per_second as u64 {
                 let due = schedule.next();
-                let away = if is_stalled && number == 100 { self.stall } else { Duration::ZERO };
+                let pause = if is_stalled && number == 100 { self.stall } else { Duration::ZERO };
                 // Between half and one and a half times the mean.
-                free = free.max(due) + away + self.service.mul_f64(0.5 + self.prng.unit());
+                free = free.max(due) + pause + self.service.mul_f64(0.5 + self.prng.unit());
                 latency.record(free.since(due), 1);
             }
             latency.quantile(0.99) < 1000.0
         }
     }
 
-    fn search(mut server: Modelled, estimate: f64) -> (f64, u32) {
+    fn search(mut server: ModelServer, estimate: f64) -> (f64, u32) {
         let mut search = Search::new(estimate);
         while let Some(rate) = search.next() {
-            search.tell(server.sustains(rate));
+            search.record(server.sustains(rate));
         }
         (search.found(), search.trials)
     }
 
     #[test]
-    fn the_capacity_of_a_modelled_server_is_found_from_any_estimate() {
+    fn finds_the_capacity_of_a_model_server_from_any_estimate() {
         for seed in 0..20 {
             for estimate in [3_000.0, 20_000.0, 90_000.0] {
                 let service = Duration::from_micros(50);
                 let prng = Prng::new(seed);
-                let server = Modelled { service, stall: Duration::ZERO, stall_one_in: 0, prng };
+                let server = ModelServer { service, stall: Duration::ZERO, stall_one_in: 0, prng };
                 let (found, trials) = search(server, estimate);
                 assert!((18_500.0..20_400.0).contains(&found), "{found} of 20,000 after {trials} trials");
             }
@@ -110,21 +110,21 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_that_is_not_the_rates_fault_does_not_lower_it_much() {
+    fn random_stalls_barely_lower_the_result() {
         let mut near = 0;
         for seed in 0..100 {
             let (service, stall) = (Duration::from_micros(50), Duration::from_millis(30));
-            let (found, _) = search(Modelled { service, stall, stall_one_in: 10, prng: Prng::new(seed) }, 15_000.0);
+            let (found, _) = search(ModelServer { service, stall, stall_one_in: 10, prng: Prng::new(seed) }, 15_000.0);
             near += u32::from(found > 18_000.0);
         }
-        assert!(near >= 90, "only {near} of 100 searches came near");
+        assert!(near >= 90, "only {near} of 100 searches were accurate");
     }
 
     #[test]
-    fn a_server_that_sustains_nothing_ends_the_search() {
+    fn the_search_ends_if_no_rate_is_sustained() {
         let mut search = Search::new(10.0);
         while search.next().is_some() {
-            search.tell(false);
+            search.record(false);
         }
         assert_eq!(search.found(), 0.0);
     }

@@ -1,17 +1,17 @@
-//! How long requests took.
+//! Latency histograms.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// Longest latency that is told apart: a minute. Longer ones count as that.
+/// Longer latencies are recorded as this value: one minute.
 const LIMIT_NANOS: u64 = 60_000_000_000;
 
-/// Latencies in nanoseconds, three digits exact. Merged by adding, never by averaging.
+/// A histogram of nanosecond latencies with three significant digits.
 #[derive(Clone)]
 pub(crate) struct Latency(Histogram<u64>);
 
-/// What a table and a results file tell of it, in microseconds.
+/// The percentiles shown in tables and stored in reports, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct LatencySummary {
     pub(crate) mean: f64,
@@ -25,7 +25,7 @@ pub(crate) struct LatencySummary {
 
 impl Latency {
     pub(crate) fn new() -> Latency {
-        Latency(Histogram::new_with_bounds(1, LIMIT_NANOS, 3).expect("bounds that make sense"))
+        Latency(Histogram::new_with_bounds(1, LIMIT_NANOS, 3).expect("valid bounds"))
     }
 
     /// Adds `count` requests that took `time` each.
@@ -34,7 +34,7 @@ impl Latency {
         self.0.saturating_record_n(nanos.max(1), count);
     }
 
-    /// Adds all of another.
+    /// Adds all samples of `other`.
     pub(crate) fn merge(&mut self, other: &Latency) {
         self.0.add(&other.0).expect("equal bounds");
     }
@@ -43,17 +43,17 @@ impl Latency {
         self.0.len()
     }
 
-    /// In microseconds. `quantile` from 0 to 1.
+    /// Returns the latency at `quantile` (0 to 1) in microseconds.
     pub(crate) fn quantile(&self, quantile: f64) -> f64 {
         self.0.value_at_quantile(quantile) as f64 / 1000.0
     }
 
-    /// Points of a plot by percentile: `(how many requests are slower, as one in so many; microseconds)`.
+    /// Returns points `(n, micros)` for a percentile plot: one request in `n` is slower than `micros`.
     pub(crate) fn tail(&self) -> Vec<(f64, f64)> {
         const ONE_IN: [f64; 13] = [1.1, 1.5, 2.0, 4.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 1e4, 1e5];
-        // Past the last request there is only the slowest one, again and again.
-        let told = ONE_IN.into_iter().take_while(|one_in| *one_in <= self.count() as f64);
-        told.map(|one_in| (one_in, self.quantile(1.0 - 1.0 / one_in))).collect()
+        // Percentiles beyond the sample count would only repeat the maximum.
+        let covered = ONE_IN.into_iter().take_while(|one_in| *one_in <= self.count() as f64);
+        covered.map(|one_in| (one_in, self.quantile(1.0 - 1.0 / one_in))).collect()
     }
 
     pub(crate) fn summary(&self) -> LatencySummary {
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_latencies_are_those_of_all() {
+    fn a_merged_histogram_has_all_samples() {
         let (mut fast, mut slow) = (Latency::new(), Latency::new());
         fast.record(Duration::from_micros(100), 990);
         slow.record(Duration::from_millis(5), 9);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_goes_no_further_than_its_requests() {
+    fn the_tail_stops_at_the_sample_count() {
         let mut latency = Latency::new();
         latency.record(Duration::from_micros(10), 150);
         latency.record(Duration::from_micros(90), 50);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_bounds_counts_at_the_bound() {
+    fn out_of_range_latencies_are_clamped() {
         let mut latency = Latency::new();
         latency.record(Duration::from_secs(3600), 1);
         latency.record(Duration::ZERO, 1);

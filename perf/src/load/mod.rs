@@ -1,4 +1,4 @@
-//! Workers that do the same work again and again, and who counts what they did.
+//! Runs workers in a loop and records their throughput and latency.
 
 pub(crate) mod capacity;
 pub(crate) mod latency;
@@ -15,45 +15,45 @@ use executor::{Class, Task};
 use crate::load::latency::Latency;
 use crate::load::pace::Pace;
 
-/// How long the answers to the last requests may take.
-const DRAIN_TIME: Duration = Duration::from_secs(20);
+/// Timeout for the requests still in flight at the end of a window or a load.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What one worker does: a request, or a transaction of several.
-pub(crate) trait Work: 'static {
-    /// Does it once.
+/// A worker that repeats one request or one transaction.
+pub(crate) trait Worker: 'static {
+    /// Runs the request or transaction once.
     ///
     /// # Errors
-    /// What the server complains about. That ends the load.
-    fn once(&mut self) -> impl Future<Output = Result<Done, String>>;
+    /// Fails if the server returns an error, which stops the load.
+    fn run_once(&mut self) -> impl Future<Output = Result<Completion, String>>;
 }
 
-/// What was done.
+/// The result of one iteration of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Done {
-    /// Operations that this counts for.
+pub(crate) struct Completion {
+    /// Number of operations completed.
     pub(crate) operations: u64,
-    /// Attempts that had to be made again, as others were in the way.
+    /// Number of retries caused by conflicts or timeouts.
     pub(crate) retries: u64,
-    /// When the user had what it had asked for. The worker may have gone on to clean up.
+    /// When the application would have had its result. Later cleanup by the worker is not part of the latency.
     pub(crate) at: Instant,
 }
 
-impl Done {
-    /// `operations` of which the last is done now, at the first attempt.
-    pub(crate) fn now(operations: u64) -> Done {
-        Done { operations, retries: 0, at: executor::now() }
+impl Completion {
+    /// Returns a completion of `operations` at the current time, without retries.
+    pub(crate) fn now(operations: u64) -> Completion {
+        Completion { operations, retries: 0, at: executor::now() }
     }
 }
 
-/// What all workers of a load have done.
+/// Counters and latencies of all workers of a load.
 pub(crate) struct Recorder {
     pub(crate) operations: Cell<u64>,
     pub(crate) retries: Cell<u64>,
-    /// Latencies count for requests that were due from this moment on, and before that one.
+    /// Latency is recorded for requests scheduled in `since..until`.
     since: Cell<Instant>,
     until: Cell<Instant>,
-    /// When the request was due that each worker waits for.
-    under_way: Vec<Cell<Instant>>,
+    /// The scheduled time of each worker's request in flight.
+    in_flight: Vec<Cell<Instant>>,
     latency: RefCell<Latency>,
     is_stopping: Cell<bool>,
 }
@@ -67,20 +67,20 @@ impl Recorder {
             retries: Cell::new(0),
             since: Cell::new(NEVER),
             until: Cell::new(NEVER),
-            under_way: vec![Cell::new(NEVER); workers],
+            in_flight: vec![Cell::new(NEVER); workers],
             latency: RefCell::new(Latency::new()),
             is_stopping: Cell::new(false),
         }
     }
 
-    /// Latencies count from now on.
+    /// Starts recording latencies.
     pub(crate) fn resume(&self) {
         self.since.set(executor::now());
         self.until.set(NEVER);
     }
 
-    /// Goes on counting in `next`, and returns what was counted so far. It takes no time that requests would notice.
-    pub(crate) fn cut(&self, next: Latency) -> Latency {
+    /// Swaps in the histogram `next` and returns the previous one. This is fast enough not to delay requests.
+    pub(crate) fn swap_histogram(&self, next: Latency) -> Latency {
         self.latency.replace(next)
     }
 
@@ -88,14 +88,14 @@ impl Recorder {
         (self.since.get()..self.until.get()).contains(&due)
     }
 
-    /// Latencies do not count: the generator has something else to do, and they would be its own. Returns those since
+    /// Stops recording latencies, so that other work by the generator cannot distort them. Returns the latencies since
     /// [`Recorder::resume`].
     pub(crate) fn pause(&self) -> Latency {
         self.since.set(NEVER);
         self.latency.replace(Latency::new())
     }
 
-    fn done(&self, done: &Done, due: Instant) {
+    fn done(&self, done: &Completion, due: Instant) {
         self.operations.set(self.operations.get() + done.operations);
         self.retries.set(self.retries.get() + done.retries);
         if self.counts(due) {
@@ -104,7 +104,7 @@ impl Recorder {
     }
 }
 
-/// Workers at work.
+/// A set of running workers.
 pub(crate) struct Load {
     pub(crate) recorder: Rc<Recorder>,
     pub(crate) pace: Rc<Pace>,
@@ -112,19 +112,19 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Sets all of `workers` to work.
-    pub(crate) fn start<W: Work>(workers: Vec<W>, pace: Pace) -> Load {
+    /// Spawns a task for each worker.
+    pub(crate) fn start<W: Worker>(workers: Vec<W>, pace: Pace) -> Load {
         let (recorder, pace) = (Rc::new(Recorder::new(workers.len())), Rc::new(pace));
         let running = workers.into_iter().enumerate().map(|(number, mut worker)| {
             let (recorder, pace) = (Rc::clone(&recorder), Rc::clone(&pace));
             executor::spawn_local(Class::Foreground, async move {
-                // Asked before the turn as well: nobody wakes those who begin to wait after the end.
+                // Check before waiting too: `stop` wakes only the workers that are already waiting.
                 while !recorder.is_stopping.get() {
-                    let due = pace.turn().await;
+                    let due = pace.next_due().await;
                     if !recorder.is_stopping.get() {
-                        recorder.under_way[number].set(due);
-                        let done = worker.once().await;
-                        recorder.under_way[number].set(NEVER);
+                        recorder.in_flight[number].set(due);
+                        let done = worker.run_once().await;
+                        recorder.in_flight[number].set(NEVER);
                         recorder.done(&done?, due);
                     }
                 }
@@ -135,31 +135,31 @@ impl Load {
         Load { recorder, pace, running }
     }
 
-    /// As [`Recorder::pause`], once all that is due by now has its answer: those that are still under way are the slowest.
+    /// Waits for the requests in flight, which include the slowest, and then calls [`Recorder::pause`].
     ///
     /// # Errors
-    /// If that takes longer than 20 s.
-    pub(crate) async fn stragglers(&self) -> Result<Latency, String> {
+    /// Fails if they take longer than 20 s.
+    pub(crate) async fn drain(&self) -> Result<Latency, String> {
         let (recorder, end) = (&self.recorder, executor::now());
         recorder.until.set(end);
-        while recorder.under_way.iter().any(|due| due.get() < end) {
-            if executor::now().since(end) > DRAIN_TIME {
-                return Err(unanswered());
+        while recorder.in_flight.iter().any(|due| due.get() < end) {
+            if executor::now().since(end) > DRAIN_TIMEOUT {
+                return Err(drain_timeout());
             }
             executor::sleep(Duration::from_millis(1)).await;
         }
         Ok(recorder.pause())
     }
 
-    /// Whether a worker has ended, which it does by itself only if something failed.
+    /// Returns whether a worker has exited, which happens before `stop` only on an error.
     pub(crate) fn has_failed(&self) -> bool {
         self.running.iter().any(Task::is_done)
     }
 
-    /// Begins nothing more and waits for what is under way.
+    /// Stops issuing requests and waits for those in flight.
     ///
     /// # Errors
-    /// The first thing that a worker met.
+    /// Returns the first worker error, or a timeout.
     pub(crate) async fn stop(self) -> Result<(), String> {
         self.recorder.is_stopping.set(true);
         self.pace.wake_all();
@@ -169,19 +169,19 @@ impl Load {
             }
             Ok(())
         };
-        let ended = executor::timeout(DRAIN_TIME, all).await;
-        ended.map_err(|_| unanswered())?
+        let ended = executor::timeout(DRAIN_TIMEOUT, all).await;
+        ended.map_err(|_| drain_timeout())?
     }
 }
 
-fn unanswered() -> String {
-    format!("requests unanswered after {} s", DRAIN_TIME.as_secs())
+fn drain_timeout() -> String {
+    format!("requests did not complete within {} s", DRAIN_TIMEOUT.as_secs())
 }
 
-/// Does every piece of `work` once, all at the same time.
+/// Runs all futures concurrently, each in its own task.
 ///
 /// # Errors
-/// The first thing that went wrong.
+/// Returns the first error.
 pub(crate) async fn all<F>(work: impl IntoIterator<Item = F>) -> Result<(), String>
 where
     F: Future<Output = Result<(), String>> + 'static,
@@ -197,20 +197,20 @@ where
 mod tests {
     use super::*;
 
-    struct Nap;
+    struct Sleeper;
 
-    impl Work for Nap {
-        async fn once(&mut self) -> Result<Done, String> {
+    impl Worker for Sleeper {
+        async fn run_once(&mut self) -> Result<Completion, String> {
             executor::sleep(Duration::from_millis(1)).await;
-            // The user had it before it asked.
-            Ok(Done { operations: 2, retries: 0, at: Instant(0) })
+            // Complete before the scheduled time, so that the latency is zero.
+            Ok(Completion { operations: 2, retries: 0, at: Instant(0) })
         }
     }
 
     #[test]
-    fn only_what_was_due_after_the_resumption_has_a_latency() {
-        let (counted, told, cleaning) = executor::run_one(executor::IoChoice::Epoll, || async {
-            let load = Load::start(vec![Nap, Nap], Pace::Closed);
+    fn latency_is_recorded_only_after_resume() {
+        let (counted, recorded, latency_max) = executor::run_one(executor::IoChoice::Epoll, || async {
+            let load = Load::start(vec![Sleeper, Sleeper], Pace::Closed);
             executor::sleep(Duration::from_millis(20)).await;
             assert_eq!(load.recorder.pause().count(), 0, "warm-up");
             let before = load.recorder.operations.get();
@@ -218,41 +218,41 @@ mod tests {
             executor::sleep(Duration::from_millis(50)).await;
             let latency = load.recorder.pause();
             let counted = load.recorder.operations.get() - before;
-            load.stop().await.expect("naps do not fail");
+            load.stop().await.expect("no worker error");
             (counted, latency.count(), latency.quantile(1.0))
         });
-        assert!(told > 0 && told <= counted, "{told} of {counted}");
-        assert!(cleaning < 1.0, "what comes after `at` is not latency: {cleaning} µs");
+        assert!(recorded > 0 && recorded <= counted, "{recorded} of {counted}");
+        assert!(latency_max < 1.0, "time after `at` must not count as latency: {latency_max} µs");
     }
 
     #[test]
-    fn a_worker_that_is_busy_at_the_end_does_not_wait_for_another_turn() {
+    fn a_busy_worker_stops_without_waiting_for_its_next_request() {
         let ended = executor::run_one(executor::IoChoice::Epoll, || async {
-            // The next turn is an hour away.
-            let load = Load::start(vec![Nap], Pace::open(1.0 / 3600.0, None, pace::Waiting::Spins));
+            // The next request is scheduled an hour later.
+            let load = Load::start(vec![Sleeper], Pace::open(1.0 / 3600.0, None, pace::WaitMode::Spin));
             executor::yield_now().await;
-            let begun = executor::timeout(Duration::from_secs(10), load.stop());
-            begun.await.map_err(|_| "it waits")
+            let stopped = executor::timeout(Duration::from_secs(10), load.stop());
+            stopped.await.map_err(|_| "stop timed out")
         });
         assert_eq!(ended, Ok(Ok(())));
     }
 
-    struct Fails;
+    struct Failing;
 
-    impl Work for Fails {
-        async fn once(&mut self) -> Result<Done, String> {
+    impl Worker for Failing {
+        async fn run_once(&mut self) -> Result<Completion, String> {
             Err("no".into())
         }
     }
 
     #[test]
-    fn a_failure_is_told() {
+    fn stop_returns_a_worker_error() {
         let ended = executor::run_one(executor::IoChoice::Epoll, || async {
-            Load::start(vec![Fails], Pace::Closed).stop().await
+            Load::start(vec![Failing], Pace::Closed).stop().await
         });
-        assert_eq!(ended, Ok(()), "stopped before its first turn");
+        assert_eq!(ended, Ok(()), "stopped before its first request");
         let ended = executor::run_one(executor::IoChoice::Epoll, || async {
-            let load = Load::start(vec![Fails], Pace::Closed);
+            let load = Load::start(vec![Failing], Pace::Closed);
             while !load.has_failed() {
                 executor::yield_now().await;
             }

@@ -1,8 +1,8 @@
-//! When requests begin: as soon as the last one has its answer (closed loop), or at a fixed rate, whatever the server
-//! does (open loop).
+//! Request pacing. A closed loop sends the next request when the previous one completes. An open loop sends requests at
+//! a fixed rate, regardless of the server.
 //!
-//! In an open loop latency counts from the moment a request was due, not from when somebody had time to send it. So a
-//! stall of the server shows in all requests that would have been sent meanwhile ("coordinated omission" hides them).
+//! In an open loop, latency is measured from the scheduled time instead of the send time. This avoids coordinated
+//! omission: a server stall affects every request that was scheduled during it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -14,96 +14,96 @@ use std::time::Duration;
 use base::Instant;
 use futures_util::FutureExt as _;
 
-use super::timer::Alarm;
+use super::timer::Timer;
 
-/// The shortest sleep of a generator that [rests](Waiting::Rests).
-const REST: Duration = Duration::from_micros(500);
-/// A generator that is later than this has not had its CPU.
+/// The shortest sleep in [`WaitMode::Sleep`].
+const MIN_SLEEP: Duration = Duration::from_micros(500);
+/// A generator that wakes up later than this counts as stalled.
 const STALL: Duration = Duration::from_millis(2);
 
-/// What the generator does until the next request is due.
+/// How the generator waits for the next scheduled request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waiting {
-    /// It looks at the clock and at its sockets, and is on time to some microseconds.
-    Spins,
-    /// It sleeps, for [`REST`] at least. Requests may leave so much late, which counts as their latency.
+pub(crate) enum WaitMode {
+    /// Busy-polls the clock and the sockets. Accurate to a few microseconds.
+    Spin,
+    /// Sleeps for at least [`MIN_SLEEP`]. Requests may be sent that much late, which counts towards their latency.
     ///
-    /// For loads that write. A virtual machine may have a quota of as many CPUs as it shows, of which its disk takes some as well:
-    /// with all of them busy, one such was stopped for 15 ms in every 100 (docs/performance.md).
-    Rests,
+    /// Used for write loads. A VM's CPU quota may also cover its disk emulation, so spinning can cause throttling. One
+    /// VM with all CPUs busy was paused for 15 ms in every 100 ms.
+    Sleep,
 }
 
-/// Moments at equal distances, each given out once.
+/// A sequence of evenly spaced send times.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schedule {
-    begin: Instant,
+    origin: Instant,
     per_second: f64,
-    given: u64,
+    issued: u64,
 }
 
 impl Schedule {
-    pub(crate) fn new(begin: Instant, per_second: f64) -> Schedule {
-        Schedule { begin, per_second, given: 0 }
+    pub(crate) fn new(origin: Instant, per_second: f64) -> Schedule {
+        Schedule { origin, per_second, issued: 0 }
     }
 
-    /// The moment with the number `number`, from 0. Distances do not add up rounding errors.
-    fn moment(&self, number: u64) -> Instant {
-        self.begin + Duration::from_secs_f64(number as f64 / self.per_second)
+    /// Returns the send time of request `number`, counted from 0. Rounding errors do not accumulate.
+    fn send_time(&self, number: u64) -> Instant {
+        self.origin + Duration::from_secs_f64(number as f64 / self.per_second)
     }
 
-    /// The next moment.
+    /// Takes the next send time.
     pub(crate) fn next(&mut self) -> Instant {
-        self.given += 1;
-        self.moment(self.given - 1)
+        self.issued += 1;
+        self.send_time(self.issued - 1)
     }
 
-    /// Passes over the moments that are more than `patience` ago.
-    pub(crate) fn skip(&mut self, now: Instant, patience: Duration) {
-        while self.moment(self.given) + patience < now {
-            self.given += 1;
+    /// Skips the send times that are more than `queue_timeout` in the past.
+    pub(crate) fn skip(&mut self, now: Instant, queue_timeout: Duration) {
+        while self.send_time(self.issued) + queue_timeout < now {
+            self.issued += 1;
         }
     }
 }
 
-/// What the workers of a load go by.
+/// Decides when workers send requests.
 pub(crate) enum Pace {
-    /// At once.
+    /// Immediately after the previous response.
     Closed,
-    /// At moments that come whether the server is ready or not.
+    /// At scheduled times, whether or not the server keeps up.
     Open(OpenLoop),
 }
 
-/// The moments, and who waits for them.
+/// The schedule of an open loop and the workers that wait for it.
 pub(crate) struct OpenLoop {
     schedule: RefCell<Schedule>,
-    /// In the order of their moments.
+    /// Ordered by send time.
     sleepers: RefCell<VecDeque<(Instant, Waker)>>,
-    /// Requests that nobody had time for within this are given up: the user has gone. Without it they are late.
-    patience: Option<Duration>,
-    waiting: Waiting,
+    /// Requests that find no free worker within this time are dropped. With `None` they are sent late.
+    queue_timeout: Option<Duration>,
+    wait_mode: WaitMode,
     stalled: Cell<Duration>,
 }
 
 impl Pace {
-    /// `per_second` requests a second, from now on.
-    pub(crate) fn open(per_second: f64, patience: Option<Duration>, waiting: Waiting) -> Pace {
+    /// Returns an open loop of `per_second` requests per second that starts now.
+    pub(crate) fn open(per_second: f64, queue_timeout: Option<Duration>, wait_mode: WaitMode) -> Pace {
         Pace::Open(OpenLoop {
             schedule: RefCell::new(Schedule::new(executor::now(), per_second)),
             sleepers: RefCell::default(),
-            patience,
-            waiting,
+            queue_timeout,
+            wait_mode,
             stalled: Cell::default(),
         })
     }
 
-    /// Another rate from now on. What was given out stays due when it was.
-    pub(crate) fn change(&self, per_second: f64) {
+    /// Changes the rate. Requests that are already scheduled keep their send times.
+    pub(crate) fn set_rate(&self, per_second: f64) {
         if let Pace::Open(open) = self {
             open.schedule.replace(Schedule::new(executor::now(), per_second));
         }
     }
 
-    /// Requests that are due each second; `None` in a closed loop.
+    /// Returns the offered rate per second, or `None` in a closed loop.
     pub(crate) fn offered(&self) -> Option<f64> {
         match self {
             Pace::Closed => None,
@@ -111,14 +111,14 @@ impl Pace {
         }
     }
 
-    /// Returns when the next request is due, with that moment: in the past if all workers were busy then. In an open loop
-    /// it returns only while [`Pace::keep`] runs.
-    pub(crate) async fn turn(&self) -> Instant {
+    /// Waits until the next request is due and returns its scheduled time, which is in the past if all workers were
+    /// busy. An open loop makes progress only while [`Pace::drive`] runs.
+    pub(crate) async fn next_due(&self) -> Instant {
         let Pace::Open(open) = self else {
             return executor::now();
         };
-        if let Some(patience) = open.patience {
-            open.schedule.borrow_mut().skip(executor::now(), patience);
+        if let Some(queue_timeout) = open.queue_timeout {
+            open.schedule.borrow_mut().skip(executor::now(), queue_timeout);
         }
         let due = open.schedule.borrow_mut().next();
         let mut is_queued = false;
@@ -133,16 +133,16 @@ impl Pace {
         .await
     }
 
-    /// Does `work`, and wakes workers meanwhile when they are due.
-    pub(crate) async fn keep<T>(&self, work: impl Future<Output = T>) -> T {
+    /// Runs `work` while waking workers at their scheduled times.
+    pub(crate) async fn drive<T>(&self, work: impl Future<Output = T>) -> T {
         let Pace::Open(open) = self else { return work.await };
         futures_util::select_biased! {
             done = work.fuse() => done,
-            never = open.keep().fuse() => match never {},
+            never = open.drive().fuse() => match never {},
         }
     }
 
-    /// For how long the generator has stood still so far, as far as it has noticed: in an open loop.
+    /// Returns the total stall time that the generator has detected. Always zero in a closed loop.
     pub(crate) fn stalled(&self) -> Duration {
         match self {
             Pace::Closed => Duration::ZERO,
@@ -150,7 +150,7 @@ impl Pace {
         }
     }
 
-    /// Wakes everybody, due or not.
+    /// Wakes all workers, due or not.
     pub(crate) fn wake_all(&self) {
         if let Pace::Open(open) = self {
             open.wake_until(Instant(u64::MAX));
@@ -159,10 +159,10 @@ impl Pace {
 }
 
 impl OpenLoop {
-    async fn keep(&self) -> Infallible {
-        if self.waiting == Waiting::Rests {
-            let Err(error) = self.rest().await;
-            eprintln!("the generator has no timer, and spins: {error}");
+    async fn drive(&self) -> Infallible {
+        if self.wait_mode == WaitMode::Sleep {
+            let Err(error) = self.sleep_loop().await;
+            eprintln!("the generator's timer failed, falling back to busy-waiting: {error}");
         }
         loop {
             let before = executor::now();
@@ -171,17 +171,17 @@ impl OpenLoop {
         }
     }
 
-    async fn rest(&self) -> std::io::Result<Infallible> {
-        let alarm = Alarm::new()?;
+    async fn sleep_loop(&self) -> std::io::Result<Infallible> {
+        let timer = Timer::new()?;
         loop {
-            let soonest = executor::now() + REST;
+            let soonest = executor::now() + MIN_SLEEP;
             let next = self.sleepers.borrow().front().map_or(soonest, |(due, _)| soonest.max(*due));
-            alarm.sleep_until(next).await?;
+            timer.sleep_until(next).await?;
             self.wake_due(next);
         }
     }
 
-    /// Wakes those who are due, as was meant to be done at `planned`.
+    /// Wakes the workers that are due, and records a stall if the `planned` wake-up time is long past.
     fn wake_due(&self, planned: Instant) {
         let now = executor::now();
         if now.since(planned) > STALL {
@@ -203,15 +203,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_schedule_keeps_its_rate_however_late_it_is_asked() {
+    fn a_schedule_does_not_drift() {
         let mut schedule = Schedule::new(Instant(1_000), 3.0);
-        let moments: Vec<u64> = (0..3_000_001).map(|_| schedule.next().0).collect();
-        assert_eq!(moments[..3], [1_000, 333_334_333, 666_667_667]);
-        assert_eq!(moments[3_000_000], 1_000_000_000_001_000, "a million seconds later, to the nanosecond");
+        let send_times: Vec<u64> = (0..3_000_001).map(|_| schedule.next().0).collect();
+        assert_eq!(send_times[..3], [1_000, 333_334_333, 666_667_667]);
+        assert_eq!(send_times[3_000_000], 1_000_000_000_001_000, "a million seconds later, to the nanosecond");
     }
 
     #[test]
-    fn only_what_is_older_than_the_patience_is_given_up() {
+    fn only_requests_older_than_the_queue_timeout_are_dropped() {
         let mut schedule = Schedule::new(Instant(0), 1000.0);
         let ms = |count: u64| Instant(count * 1_000_000);
         schedule.skip(ms(5), Duration::from_millis(10));
@@ -221,13 +221,13 @@ mod tests {
     }
 
     #[test]
-    fn a_generator_that_rests_is_never_early_and_notices_that_it_was_held_up() {
+    fn a_sleeping_generator_is_never_early_and_detects_stalls() {
         executor::run_one(executor::IoChoice::Epoll, || async {
-            let pace = std::rc::Rc::new(Pace::open(100.0, None, Waiting::Rests));
+            let pace = std::rc::Rc::new(Pace::open(100.0, None, WaitMode::Sleep));
             let same = pace.clone();
             let worker = executor::spawn_local(executor::Class::Foreground, async move {
                 for number in 0.. {
-                    assert!(same.turn().await <= executor::now());
+                    assert!(same.next_due().await <= executor::now());
                     if number == 3 {
                         std::thread::sleep(Duration::from_millis(50));
                     }
@@ -237,26 +237,26 @@ mod tests {
                     assert!(number < 1000, "{:?}", same.stalled());
                 }
             });
-            pace.keep(worker).await;
+            pace.drive(worker).await;
         });
     }
 
     #[test]
-    fn an_open_loop_counts_from_when_a_request_was_due() {
-        // One worker whose requests take 3 ms, due every 2 ms: each is a millisecond later than the one before.
+    fn open_loop_latency_starts_at_the_scheduled_time() {
+        // Requests take 3 ms and are due every 2 ms, so the single worker falls 1 ms further behind with each.
         let lateness = executor::run_one(executor::IoChoice::Epoll, || async {
-            let pace = Pace::open(500.0, None, Waiting::Spins);
+            let pace = Pace::open(500.0, None, WaitMode::Spin);
             let work = async {
                 let mut seen = Vec::new();
                 for _ in 0..10 {
-                    let due = pace.turn().await;
-                    let begun = executor::now();
-                    while executor::now().since(begun) < Duration::from_millis(3) {}
+                    let due = pace.next_due().await;
+                    let started = executor::now();
+                    while executor::now().since(started) < Duration::from_millis(3) {}
                     seen.push(executor::now().since(due));
                 }
                 seen
             };
-            pace.keep(work).await
+            pace.drive(work).await
         });
         for (number, late) in lateness.iter().enumerate() {
             assert!(*late >= Duration::from_millis(3 + number as u64), "{number}: {lateness:?}");

@@ -1,35 +1,35 @@
-//! Tables of what happens to nodes: when they are killed, and under a load that goes on.
+//! Tables for the failover, disruption, restart and steady-load scenarios.
 
 use crate::case::Section;
 use crate::report::Report;
 use crate::report::table::{Table, grouped, short};
 use crate::report::tables::percent;
 use crate::scenarios::failover::Failover;
-use crate::scenarios::steady::{SLOT_SECONDS, Slot};
+use crate::scenarios::steady::{INTERVAL_SECONDS, Interval};
 
 impl Report {
-    /// Two lines for each cluster whose leaders were killed.
+    /// Two rows for each cluster whose leaders were killed.
     pub(super) fn failover(&self) -> Table {
         let head = [
             "server",
-            "until writable",
-            "times",
+            "unavailable",
+            "samples",
             "p50 ms",
             "p90",
             "p99",
             "max",
             "kills",
-            "writes, none lost",
-            "regions, all replicas equal",
+            "writes verified",
+            "regions verified",
         ];
         let mut table = Table::new(&head, 2);
-        for found in &self.failovers {
-            let counts = [f64::from(found.kills), found.writes as f64, found.regions as f64].map(grouped);
+        for failover in &self.failovers {
+            let counts = [f64::from(failover.kills), failover.writes as f64, failover.regions as f64].map(grouped);
             let lines =
-                [("a range that it led", &found.gaps_millis, &counts[..]), ("all ranges", &found.whole_millis, &[])];
-            for (what, gaps, counts) in lines.into_iter().filter(|(_, gaps, _)| gaps.count() > 0) {
-                let mut row = vec![found.server.clone(), what.to_owned(), gaps.count().to_string()];
-                row.extend([0.5, 0.9, 0.99, 1.0].map(|quantile| short(gaps.quantile(quantile))));
+                [("its ranges", &failover.range_millis, &counts[..]), ("all ranges", &failover.all_ranges_millis, &[])];
+            for (scope, outages, counts) in lines.into_iter().filter(|(_, outages, _)| outages.count() > 0) {
+                let mut row = vec![failover.server.clone(), scope.to_owned(), outages.count().to_string()];
+                row.extend([0.5, 0.9, 0.99, 1.0].map(|quantile| short(outages.quantile(quantile))));
                 row.extend_from_slice(counts);
                 table.row(row);
             }
@@ -37,44 +37,44 @@ impl Report {
         table
     }
 
-    /// How many kills were over within which time.
-    pub(super) fn gaps(&self) -> Table {
+    /// A histogram of the recovery time per kill.
+    pub(super) fn outages(&self) -> Table {
         let mut table = Table::new(&["server", "ms", "kills", ""], 2);
         table.text_last();
-        for found in &self.failovers {
-            for (slot, count) in slots(found) {
-                table.row(vec![found.server.clone(), slot, count.to_string(), "▪".repeat(count)]);
+        for failover in &self.failovers {
+            for (bucket, count) in buckets(failover) {
+                table.row(vec![failover.server.clone(), bucket, count.to_string(), "▪".repeat(count)]);
             }
         }
         table
     }
 
-    /// One line for each thing that happened to a cluster while it was written to.
-    pub(super) fn trouble(&self) -> Table {
-        let mut table = Table::new(&["server", "while", "seconds", "puts", "p50", "p90", "p99", "max", ""], 2);
+    /// One row for each disruption.
+    pub(super) fn disruptions(&self) -> Table {
+        let mut table = Table::new(&["server", "event", "seconds", "puts", "p50", "p90", "p99", "max", ""], 2);
         table.text_last();
-        for cell in self.section(Section::Trouble) {
-            let (latency, puts) = (&cell.latency, grouped(cell.operations as f64));
-            let mut row = vec![cell.server.clone(), cell.path.clone(), short(cell.seconds), puts];
+        for case in self.section(Section::Disruptions) {
+            let (latency, puts) = (&case.latency, grouped(case.operations as f64));
+            let mut row = vec![case.server.clone(), case.path.clone(), short(case.seconds), puts];
             row.extend([latency.p50, latency.p90, latency.p99, latency.max].map(|micros| short(micros / 1000.0)));
-            row.push(cell.note.clone());
+            row.push(case.note.clone());
             table.row(row);
         }
         table
     }
 
-    /// One line for each node that was killed and started again.
+    /// One row for each restart.
     pub(super) fn restart(&self) -> Table {
-        let mut table = Table::new(&["server", "MiB unflushed", "seconds until ready", "until the first answer"], 1);
-        for found in &self.restarts {
-            let mebibytes = (found.unflushed_bytes >> 20).to_string();
-            let seconds = [found.ready_seconds, found.answer_seconds].map(short);
-            table.row([vec![found.server.clone(), mebibytes], seconds.to_vec()].concat());
+        let mut table = Table::new(&["server", "MiB unflushed", "seconds to ready", "seconds to first response"], 1);
+        for restart in &self.restarts {
+            let mebibytes = (restart.unflushed_bytes >> 20).to_string();
+            let seconds = [restart.ready_seconds, restart.response_seconds].map(short);
+            table.row([vec![restart.server.clone(), mebibytes], seconds.to_vec()].concat());
         }
         table
     }
 
-    /// One line for each node under a steady load.
+    /// One row for each node under a steady load.
     pub(super) fn steady(&self) -> Table {
         let head = [
             "server",
@@ -86,31 +86,33 @@ impl Report {
             "growth %",
             "p99 µs, first half",
             "second half",
-            "others, most",
-            "S, most",
+            "max other CPU",
+            "max stall",
         ];
         let mut table = Table::new(&head, 1);
         for load in &self.steady_loads {
-            let seconds = load.slots.len() as u64 * SLOT_SECONDS;
+            let seconds = load.intervals.len() as u64 * INTERVAL_SECONDS;
             let mut row = vec![load.server.clone(), grouped(load.offered_per_second), seconds.to_string()];
-            let spreads =
-                [load.spread_percent(|slot| slot.operations_per_second), load.spread_percent(|slot| slot.cpu_micros)];
+            let spreads = [
+                load.spread_percent(|interval| interval.operations_per_second),
+                load.spread_percent(|interval| interval.cpu_micros),
+            ];
             row.extend(spreads.map(short));
-            row.push(short(load.median(3..4, Slot::resident_mebibytes)));
+            row.push(short(load.median(3..4, Interval::resident_mebibytes)));
             row.push(load.growth_percent().map_or_else(String::new, short));
-            row.extend([0..2, 2..4].map(|half| short(load.median(half, |slot| slot.p99))));
-            row.push(percent(load.slots.iter().map(|slot| slot.other_cpus).fold(0.0, f64::max)));
-            row.push(percent(load.slots.iter().map(|slot| slot.stalled_share).fold(0.0, f64::max)));
+            row.extend([0..2, 2..4].map(|half| short(load.median(half, |interval| interval.p99))));
+            row.push(percent(load.intervals.iter().map(|interval| interval.other_cpus).fold(0.0, f64::max)));
+            row.push(percent(load.intervals.iter().map(|interval| interval.stalled_share).fold(0.0, f64::max)));
             table.row(row);
         }
         table
     }
 }
 
-/// After how many kills every range was writable within which time.
-pub(super) fn slots(found: &Failover) -> Vec<(String, usize)> {
-    let slots = found.whole_millis.histogram().into_iter();
-    slots.map(|(from, to, count)| (format!("{from:.0} to {to:.0}"), count)).collect()
+/// Returns the labelled histogram buckets of the time until all ranges were writable.
+pub(super) fn buckets(failover: &Failover) -> Vec<(String, usize)> {
+    let buckets = failover.all_ranges_millis.histogram().into_iter();
+    buckets.map(|(from, to, count)| (format!("{from:.0} to {to:.0}"), count)).collect()
 }
 
 #[cfg(test)]
@@ -118,22 +120,22 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::scenarios::failover::Gaps;
+    use crate::scenarios::failover::Outages;
     use crate::scenarios::restart::Restart;
     use crate::scenarios::steady::SteadyLoad;
 
     #[test]
-    fn a_restart_is_told_with_what_there_was_to_replay() {
-        let (unflushed_bytes, ready_seconds, answer_seconds) = (112 << 20, 1.25, 1.5);
-        let restart = Restart { server: "uring".into(), unflushed_bytes, ready_seconds, answer_seconds };
+    fn the_restart_table_shows_the_replayed_size() {
+        let (unflushed_bytes, ready_seconds, response_seconds) = (112 << 20, 1.25, 1.5);
+        let restart = Restart { server: "uring".into(), unflushed_bytes, ready_seconds, response_seconds };
         let table = Report { restarts: vec![restart], ..Report::default() }.restart().render();
         let row: Vec<_> = table.lines().last().into_iter().flat_map(str::split_ascii_whitespace).collect();
         assert_eq!(row, ["uring", "112", "1.25", "1.50"]);
     }
 
     #[test]
-    fn a_steady_load_is_told_by_what_changed() {
-        let slot = |p99, mebibytes: u64| Slot {
+    fn the_steady_table_shows_spread_and_growth() {
+        let interval = |p99, mebibytes: u64| Interval {
             operations_per_second: 9000.0,
             p99,
             cpu_micros: 20.0,
@@ -141,29 +143,29 @@ mod tests {
             stalled_share: p99 / 10_000.0,
             resident_bytes: mebibytes << 20,
         };
-        let slots = vec![slot(400.0, 80), slot(300.0, 100), slot(500.0, 101), slot(500.0, 102)];
-        let load = SteadyLoad { server: "uring".into(), offered_per_second: 9000.0, slots };
+        let intervals = vec![interval(400.0, 80), interval(300.0, 100), interval(500.0, 101), interval(500.0, 102)];
+        let load = SteadyLoad { server: "uring".into(), offered_per_second: 9000.0, intervals };
         let table = Report { steady_loads: vec![load], ..Report::default() }.steady().render();
         let row: Vec<_> = table.lines().last().into_iter().flat_map(str::split_ascii_whitespace).collect();
         assert_eq!(row, ["uring", "9,000", "40", "0", "0", "102", "2.00", "350", "500", "10%", "5%"]);
     }
 
     #[test]
-    fn gaps_are_told_as_quantiles_and_counted() {
-        let gaps = |millis: &[u64]| millis.iter().copied().map(Duration::from_millis).collect();
-        let (gaps_millis, whole_millis) = (gaps(&[640, 660, 710]), gaps(&[645, 710]));
+    fn outages_are_shown_as_quantiles_and_a_histogram() {
+        let outages = |millis: &[u64]| millis.iter().copied().map(Duration::from_millis).collect();
+        let (range_millis, all_ranges_millis) = (outages(&[640, 660, 710]), outages(&[645, 710]));
         let failover =
-            Failover { server: "uring".into(), kills: 2, writes: 12_345, regions: 26, gaps_millis, whole_millis };
+            Failover { server: "uring".into(), kills: 2, writes: 12_345, regions: 26, range_millis, all_ranges_millis };
         let mut report = Report { failovers: vec![failover], ..Report::default() };
         let rows = |table: Table| -> Vec<String> {
             table.rows().0[1..].iter().map(|row| row.join(" ").trim_end().to_owned()).collect()
         };
-        let of_ranges = "uring a range that it led 3 660 710 710 710 2 12,345 26";
+        let of_ranges = "uring its ranges 3 660 710 710 710 2 12,345 26";
         assert_eq!(rows(report.failover()), [of_ranges, "uring all ranges 2 645 710 710 710"]);
         let counted = ["640 to 650 1 ▪", "650 to 660 0", "660 to 670 0", "670 to 680 0"];
-        assert_eq!(rows(report.gaps())[..4], counted.map(|row| format!("uring {row}")));
-        report.failovers[0].whole_millis = Gaps::default();
-        assert_eq!(rows(report.failover()), [of_ranges], "an older run did not look at all ranges");
-        assert!(report.gaps().is_empty());
+        assert_eq!(rows(report.outages())[..4], counted.map(|row| format!("uring {row}")));
+        report.failovers[0].all_ranges_millis = Outages::default();
+        assert_eq!(rows(report.failover()), [of_ranges], "older reports lack the all-ranges times");
+        assert!(report.outages().is_empty());
     }
 }

@@ -1,42 +1,42 @@
-//! `basalt perf compare`: what differs between two runs by more than their noise.
+//! `basalt perf compare`: reports the differences between two runs that exceed their noise.
 //!
-//! A run divides each cell into slices. The median slice of one run over that of the other is the change; how far it would
-//! move if other slices had been seen (bootstrap; Efron, 1979) is the noise within the runs. What the machine itself did
-//! between them, its calibrated pieces tell.
+//! Each case is divided into slices. The change is the ratio of the median slices of the two runs. Bootstrap resampling
+//! (Efron, 1979) estimates the noise within the runs. The calibrations show how much the machine itself drifted between
+//! the runs.
 
 use std::path::PathBuf;
 
 use base::Prng;
 
-use crate::case::{Cell, Slice};
+use crate::case::{Case, Slice};
 use crate::report::Report;
 use crate::report::table::{Table, short};
 
-/// Which runs.
+/// Arguments of `basalt perf compare`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct CompareArgs {
-    /// Results of `perf bench --json`: those before.
+    /// The baseline results, from `perf bench --json`.
     before: PathBuf,
-    /// And those after.
+    /// The new results.
     after: PathBuf,
 }
 
-/// Changes below this are not told, however sure: they come from where the linker puts things.
+/// Smaller changes are never reported, because code layout alone can cause them.
 const CHANGE_MIN: f64 = 0.03;
-/// Samples of the bootstrap, and how many of them may lie beyond each end of the interval.
+/// Number of bootstrap samples, and how many of them fall outside each end of the confidence interval.
 const SAMPLES: usize = 1000;
-const BEYOND: usize = 5;
+const OUTLIERS: usize = 5;
 
 /// Prints the comparison.
 ///
 /// # Errors
-/// If one of the files is not a run's.
+/// Fails if a file is not a valid report.
 pub(crate) fn run(args: &CompareArgs) -> Result<(), String> {
     print!("{}", compare(&Report::load(&args.before)?, &Report::load(&args.after)?));
     Ok(())
 }
 
-/// How much more there is after than before: a ratio, and the interval in which it lies 99 times in 100.
+/// The ratio of after to before, with its 99% confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Change {
     ratio: f64,
@@ -45,29 +45,29 @@ struct Change {
 }
 
 impl Change {
-    /// `None` if there is nothing to divide.
+    /// Returns `None` if either median is zero.
     fn between(before: &[f64], after: &[f64]) -> Option<Change> {
         let ratio = median(after.to_vec()) / median(before.to_vec());
         if !ratio.is_finite() || ratio <= 0.0 {
             return None;
         }
         let mut prng = Prng::new(1);
-        let mut again = |samples: &[f64]| {
+        let mut resample = |samples: &[f64]| {
             median(samples.iter().map(|_| samples[prng.below(samples.len() as u64) as usize]).collect())
         };
-        let mut ratios: Vec<f64> = (0..SAMPLES).map(|_| again(after) / again(before)).collect();
+        let mut ratios: Vec<f64> = (0..SAMPLES).map(|_| resample(after) / resample(before)).collect();
         ratios.sort_by(f64::total_cmp);
-        Some(Change { ratio, low: ratios[BEYOND], high: ratios[SAMPLES - 1 - BEYOND] })
+        Some(Change { ratio, low: ratios[OUTLIERS], high: ratios[SAMPLES - 1 - OUTLIERS] })
     }
 
-    /// Whether it is more than noise, on a machine that has itself changed by `drift`.
-    fn is_real(&self, drift: f64) -> bool {
+    /// Returns whether the change exceeds both the noise and the machine's `drift`.
+    fn is_significant(&self, drift: f64) -> bool {
         let least = CHANGE_MIN.max(drift);
         (self.low > 1.0 || self.high < 1.0) && (self.ratio > 1.0 + least || self.ratio < 1.0 / (1.0 + least))
     }
 }
 
-/// The middle of the samples, or between the two in the middle; 0 without samples.
+/// Returns the median, or 0 without samples.
 pub(crate) fn median(mut samples: Vec<f64>) -> f64 {
     samples.sort_by(f64::total_cmp);
     match samples.len() {
@@ -77,7 +77,7 @@ pub(crate) fn median(mut samples: Vec<f64>) -> f64 {
     }
 }
 
-/// What is compared: its name, whether more is better, and where it stands.
+/// A compared metric: its name, whether higher is better, and its accessor.
 type Metric = (&'static str, bool, fn(&Slice) -> f64);
 
 const METRICS: [Metric; 3] = [
@@ -86,9 +86,9 @@ const METRICS: [Metric; 3] = [
     ("CPU µs", false, |slice| slice.cpu_micros),
 ];
 
-/// How far the machine's own pieces are apart: the median of their changes.
+/// Returns the median relative change between the calibrations of two runs.
 fn drift(before: &Report, after: &Report) -> f64 {
-    let pieces = |report: &Report| {
+    let costs = |report: &Report| {
         let machine = &report.calibration;
         [
             machine.syscall_nanos,
@@ -98,26 +98,26 @@ fn drift(before: &Report, after: &Report) -> f64 {
             machine.loopback.p50,
         ]
     };
-    let apart = pieces(before).into_iter().zip(pieces(after)).filter(|(a, b)| *a > 0.0 && *b > 0.0);
-    median(apart.map(|(a, b)| (b / a).max(a / b) - 1.0).collect())
+    let both = costs(before).into_iter().zip(costs(after)).filter(|(a, b)| *a > 0.0 && *b > 0.0);
+    median(both.map(|(a, b)| (b / a).max(a / b) - 1.0).collect())
 }
 
 fn compare(before: &Report, after: &Report) -> String {
     let drift = drift(before, after);
     let mut table = Table::new(&["", "server", "path", "load", "", "before", "after", "ratio", "99% interval"], 5);
     let (mut compared, mut changed) = (0, 0);
-    for new in &after.cells {
-        let Some(old) = before.cells.iter().find(|old| old.is_like(new)) else {
+    for new in &after.cases {
+        let Some(old) = before.cases.iter().find(|old| old.is_same_case(new)) else {
             continue;
         };
         for (name, more_is_better, of) in METRICS {
-            let values = |cell: &Cell| cell.slices.iter().map(of).collect::<Vec<_>>();
+            let values = |case: &Case| case.slices.iter().map(of).collect::<Vec<_>>();
             let (one, other) = (values(old), values(new));
             let Some(change) = Change::between(&one, &other) else {
                 continue;
             };
             compared += 1;
-            if change.is_real(drift) {
+            if change.is_significant(drift) {
                 changed += 1;
                 table.row(vec![
                     if (change.ratio > 1.0) == more_is_better { "better".into() } else { "WORSE".into() },
@@ -135,8 +135,8 @@ fn compare(before: &Report, after: &Report) -> String {
     }
     let rows = if changed == 0 { String::new() } else { table.render() };
     format!(
-        "{rows}{changed} of {compared} figures changed beyond the noise. The machine's own pieces are {:.1}% apart (median): \
-         smaller changes are not told.\n",
+        "{rows}{changed} of {compared} metrics changed beyond the noise. The calibrations differ by {:.1}% (median); \
+         smaller changes are not reported.\n",
         drift * 100.0
     )
 }
@@ -145,52 +145,52 @@ fn compare(before: &Report, after: &Report) -> String {
 mod tests {
     use super::*;
 
-    /// Slices around `mean`, up to `noise` off.
+    /// Returns slices that deviate from `mean` by up to the fraction `noise`.
     fn slices(mean: f64, noise: f64, prng: &mut Prng) -> Vec<f64> {
         (0..8).map(|_| mean * (1.0 + noise * (2.0 * prng.unit() - 1.0))).collect()
     }
 
-    fn told(shift: f64, noise: f64) -> usize {
+    fn times_reported(shift: f64, noise: f64) -> usize {
         let mut prng = Prng::new(5);
-        let mut is_told = || {
+        let mut is_reported = || {
             let (before, after) = (slices(1000.0, noise, &mut prng), slices(1000.0 * shift, noise, &mut prng));
-            Change::between(&before, &after).is_some_and(|change| change.is_real(0.0))
+            Change::between(&before, &after).is_some_and(|change| change.is_significant(0.0))
         };
-        (0..200).filter(|_| is_told()).count()
+        (0..200).filter(|_| is_reported()).count()
     }
 
     #[test]
-    fn noise_is_hardly_ever_taken_for_a_change() {
+    fn noise_is_rarely_reported_as_a_change() {
         for noise in [0.01, 0.05, 0.2] {
-            assert!(told(1.0, noise) <= 6, "{noise}: {} of 200", told(1.0, noise));
+            assert!(times_reported(1.0, noise) <= 6, "{noise}: {} of 200", times_reported(1.0, noise));
         }
     }
 
     #[test]
-    fn a_change_that_is_larger_than_the_noise_is_told() {
+    fn a_change_larger_than_the_noise_is_reported() {
         for (shift, noise) in [(1.1, 0.03), (0.8, 0.05), (2.0, 0.3)] {
-            assert!(told(shift, noise) >= 190, "{shift}, {noise}: {} of 200", told(shift, noise));
+            assert!(times_reported(shift, noise) >= 190, "{shift}, {noise}: {} of 200", times_reported(shift, noise));
         }
-        assert_eq!(told(1.02, 0.001), 0, "too small to matter");
+        assert_eq!(times_reported(1.02, 0.001), 0, "too small to matter");
     }
 
     #[test]
-    fn a_slower_machine_excuses_what_it_explains() {
+    fn a_change_within_the_machine_drift_is_not_reported() {
         let change = Change { ratio: 0.9, low: 0.89, high: 0.91 };
-        assert!(change.is_real(0.05) && !change.is_real(0.15));
+        assert!(change.is_significant(0.05) && !change.is_significant(0.15));
     }
 
     #[test]
-    fn only_cells_of_both_runs_are_compared() {
-        let cell = |path: &str, rate: f64| Cell {
+    fn only_cases_in_both_runs_are_compared() {
+        let case = |path: &str, rate: f64| Case {
             path: path.into(),
             slices: vec![Slice { operations_per_second: rate, p99: 0.0, cpu_micros: 10.0 }; 8],
-            ..Cell::default()
+            ..Case::default()
         };
-        let before = Report { cells: vec![cell("a", 100.0), cell("gone", 1.0)], ..Report::default() };
-        let after = Report { cells: vec![cell("a", 150.0), cell("new", 1.0)], ..Report::default() };
+        let before = Report { cases: vec![case("a", 100.0), case("gone", 1.0)], ..Report::default() };
+        let after = Report { cases: vec![case("a", 150.0), case("new", 1.0)], ..Report::default() };
         let text = compare(&before, &after);
         assert!(text.contains("better") && text.contains("1.50") && !text.contains("new"), "{text}");
-        assert!(text.contains("1 of 2 figures"), "{text}");
+        assert!(text.contains("1 of 2 metrics"), "{text}");
     }
 }

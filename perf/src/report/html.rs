@@ -1,21 +1,21 @@
-//! The report as one page that needs nothing else: plots, then all tables.
+//! Renders a report as a self-contained HTML page: plots, then all tables.
 
 use std::fmt::Write as _;
 
-use crate::case::{Cell, Section};
+use crate::case::{Case, Section};
 use crate::report::Report;
-use crate::report::clusters::slots;
+use crate::report::clusters::buckets;
 use crate::report::plot::{self, COLOURS, Scale, Series, escape};
 use crate::scenarios::failover::Failover;
 use crate::scenarios::pairs::Pairs;
-use crate::scenarios::steady::{SLOT_SECONDS, Slot};
-use crate::suite::MANY;
+use crate::scenarios::steady::{INTERVAL_SECONDS, Interval};
+use crate::suite::PEAK_IN_FLIGHT;
 
-/// Transactions in flight of the cells that plots show.
-const TXN_MANY: usize = 64;
+/// Concurrency of the transaction cases that are plotted.
+const TXN_CONCURRENCY: usize = 64;
 
 const HEAD: &str = "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
-<meta name=\"viewport\" content=\"width=device-width\">\n<title>Basalt: a benchmark run</title>\n<style>\n\
+<meta name=\"viewport\" content=\"width=device-width\">\n<title>Basalt benchmark report</title>\n<style>\n\
 :root{color-scheme:light dark;--text:#1c2024;--soft:#667;--grid:#dde1e6;--bar:#3b6ea8;\
 --c0:#2f6db3;--c1:#c8553d;--c2:#2a8c6a;--c3:#8a5bb0;--c4:#b7860b;--c5:#4b5563;--c6:#c2417c;--c7:#0e8ba0}\n\
 @media(prefers-color-scheme:dark){:root{--text:#e3e6ea;--soft:#98a1ab;--grid:#333a42;--bar:#6fa3dc;\
@@ -31,13 +31,13 @@ margin-right:.4em}\n\
 th,td{padding:.2em .8em .2em 0;text-align:right;white-space:nowrap;border-bottom:1px solid var(--grid)}\n\
 th{color:var(--soft);font-weight:500}.text{text-align:left}.missed{color:var(--c1);font-weight:600}\n</style>\n";
 
-/// Writes the page.
+/// Returns the HTML page.
 pub(crate) fn render(report: &Report) -> String {
     let mut out =
-        format!("{HEAD}<h1>Basalt: a benchmark run</h1>\n<p>{}</p>\n<div class=\"plots\">", escape(&report.headline()));
+        format!("{HEAD}<h1>Basalt benchmark report</h1>\n<p>{}</p>\n<div class=\"plots\">", escape(&report.headline()));
     for (title, plot) in plots(report) {
         if !plot.is_empty() {
-            // Writing to a string cannot fail, here and below.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(out, "<figure><h2>{}</h2>{plot}</figure>", escape(title));
         }
     }
@@ -61,80 +61,82 @@ pub(crate) fn render(report: &Report) -> String {
         let _ = writeln!(out, "</table></div><p>{}</p>", escape(legend));
     }
     if let Some(empty) = &report.empty {
-        let _ = writeln!(out, "<h2>An empty node</h2><p>{}</p>", escape(&crate::report::render_empty(empty)));
+        let _ = writeln!(out, "<h2>Empty node</h2><p>{}</p>", escape(&crate::report::render_empty(empty)));
     }
     out
 }
 
 fn plots(report: &Report) -> Vec<(&'static str, String)> {
     let in_section = |section, in_flight: Option<usize>| {
-        let is_it = move |cell: &&Cell| cell.section == section && in_flight.is_none_or(|many| cell.in_flight == many);
-        report.cells.iter().filter(is_it)
+        let is_match =
+            move |case: &&Case| case.section == section && in_flight.is_none_or(|many| case.in_flight == many);
+        report.cases.iter().filter(is_match)
     };
-    let raw = || in_section(Section::Raw, Some(MANY)).filter(|cell| !cell.path.starts_with("echo"));
-    let at_half = || in_section(Section::Open, None).filter(|cell| cell.path.contains("50%"));
+    let raw = || in_section(Section::Raw, Some(PEAK_IN_FLIGHT)).filter(|case| !case.path.starts_with("echo"));
+    let at_half = || in_section(Section::Open, None).filter(|case| case.path.contains("50%"));
     let txn = |in_flight| in_section(Section::Transactions, Some(in_flight));
-    let others = || in_section(Section::Calls, Some(TXN_MANY)).chain(in_section(Section::Replicas, Some(MANY)));
-    let closed = || raw().chain(others()).chain(txn(TXN_MANY));
-    let pieces = report.pieces();
-    let eta = |cell: &Cell| pieces.limit(cell).map(|limit| (named(cell), limit.eta));
-    let cpu = |cell: &Cell| (named(cell), cell.per_operation.cpu_micros);
+    let others =
+        || in_section(Section::Calls, Some(TXN_CONCURRENCY)).chain(in_section(Section::Replicas, Some(PEAK_IN_FLIGHT)));
+    let closed = || raw().chain(others()).chain(txn(TXN_CONCURRENCY));
+    let model = report.cost_model();
+    let eta = |case: &Case| model.limit(case).map(|limit| (named(case), limit.eta));
+    let cpu = |case: &Case| (named(case), case.per_operation.cpu_micros);
     vec![
-        ("Measured rate over the machine's limit (η)", plot::bars(&closed().filter_map(eta).collect::<Vec<_>>(), true)),
-        ("Server CPU for an operation, µs", plot::bars(&closed().map(cpu).collect::<Vec<_>>(), false)),
-        ("Kills of the node that leads most, by ms until every range was writable", plot::bars(&gaps(report), false)),
-        ("Latency by percentile at half of the capacity, µs", tails(at_half())),
+        ("Efficiency η: throughput / hardware limit", plot::bars(&closed().filter_map(eta).collect::<Vec<_>>(), true)),
+        ("Server CPU per operation, µs", plot::bars(&closed().map(cpu).collect::<Vec<_>>(), false)),
+        ("Failover: kills by recovery time, ms", plot::bars(&outages(report), false)),
+        ("Latency by percentile at 50% of capacity, µs", tails(at_half())),
         ("Latency by percentile, one transaction at a time, µs", tails(txn(1))),
         ("Raw requests over time, 256 in flight: operations/s", slices(raw(), |slice| slice.operations_per_second)),
-        ("The same: p99, µs", slices(raw(), |slice| slice.p99)),
-        ("Steady load over time: operations/s", steady(report, |slot| slot.operations_per_second)),
-        ("The same: p99, µs", steady(report, |slot| slot.p99)),
-        ("The same: resident memory, MiB", steady(report, Slot::resident_mebibytes)),
-        ("Our rate over that of others, 64 in flight", plot::bars(&beside(report), true)),
+        ("Raw requests over time, 256 in flight: p99, µs", slices(raw(), |slice| slice.p99)),
+        ("Steady load over time: operations/s", steady(report, |interval| interval.operations_per_second)),
+        ("Steady load over time: p99, µs", steady(report, |interval| interval.p99)),
+        ("Steady load over time: resident memory, MiB", steady(report, Interval::resident_mebibytes)),
+        ("Throughput relative to other stores, 64 in flight", plot::bars(&competitor_ratios(report), true)),
     ]
 }
 
-fn beside(report: &Report) -> Vec<(String, f64)> {
-    let bar = |pairs: &Pairs| Some((named(&pairs.0.first()?[1]), pairs.ratio(|cell| cell.operations_per_second)?[1]));
+fn competitor_ratios(report: &Report) -> Vec<(String, f64)> {
+    let bar = |pairs: &Pairs| Some((named(&pairs.0.first()?[1]), pairs.ratio(|case| case.operations_per_second)?[1]));
     report.pairs.iter().filter_map(bar).collect()
 }
 
-fn gaps(report: &Report) -> Vec<(String, f64)> {
-    let of = |found: &Failover| {
-        let server = found.server.clone();
-        slots(found).into_iter().map(move |(slot, count)| (format!("{server}: {slot}"), count as f64))
+fn outages(report: &Report) -> Vec<(String, f64)> {
+    let of = |failover: &Failover| {
+        let server = failover.server.clone();
+        buckets(failover).into_iter().map(move |(bucket, count)| (format!("{server}: {bucket}"), count as f64))
     };
     report.failovers.iter().flat_map(of).collect()
 }
 
-fn named(cell: &Cell) -> String {
-    format!("{}: {}", cell.server, cell.path)
+fn named(case: &Case) -> String {
+    format!("{}: {}", case.server, case.path)
 }
 
-/// Latencies by how rare they are.
-fn tails<'a>(cells: impl Iterator<Item = &'a Cell>) -> String {
+/// Plots latency by percentile.
+fn tails<'a>(cases: impl Iterator<Item = &'a Case>) -> String {
     let percentile = |one_in: f64| match 100.0 - 100.0 / one_in {
         percent if one_in >= 100.0 => format!("{percent}%"),
         percent => format!("{percent:.0}%"),
     };
-    let series = cells.map(|cell| Series { name: named(cell), points: cell.tail.clone() });
+    let series = cases.map(|case| Series { name: named(case), points: case.tail.clone() });
     draw(series, (Scale::Logarithmic, Scale::Logarithmic), percentile)
 }
 
-/// How the parts of a window went, one after another.
-fn slices<'a>(cells: impl Iterator<Item = &'a Cell>, of: impl Fn(&crate::case::Slice) -> f64) -> String {
-    let series = cells.map(|cell| {
-        let each = cell.seconds / cell.slices.len().max(1) as f64;
-        let points = cell.slices.iter().enumerate().map(|(at, slice)| ((at + 1) as f64 * each, of(slice)));
-        Series { name: named(cell), points: points.collect() }
+/// Plots a metric over the slices of each case.
+fn slices<'a>(cases: impl Iterator<Item = &'a Case>, of: impl Fn(&crate::case::Slice) -> f64) -> String {
+    let series = cases.map(|case| {
+        let each = case.seconds / case.slices.len().max(1) as f64;
+        let points = case.slices.iter().enumerate().map(|(at, slice)| ((at + 1) as f64 * each, of(slice)));
+        Series { name: named(case), points: points.collect() }
     });
     draw(series, (Scale::Linear, Scale::Logarithmic), |seconds| format!("{seconds:.1} s"))
 }
 
-/// How the slots of steady loads went.
-fn steady(report: &Report, of: impl Fn(&Slot) -> f64) -> String {
+/// Plots a metric over the intervals of each steady load.
+fn steady(report: &Report, of: impl Fn(&Interval) -> f64) -> String {
     let series = report.steady_loads.iter().map(|load| {
-        let points = (1..).zip(&load.slots).map(|(end, slot)| ((end * SLOT_SECONDS) as f64, of(slot)));
+        let points = (1..).zip(&load.intervals).map(|(end, interval)| ((end * INTERVAL_SECONDS) as f64, of(interval)));
         Series { name: load.server.clone(), points: points.collect() }
     });
     draw(series, (Scale::Linear, Scale::Linear), |seconds| format!("{seconds} s"))
@@ -157,14 +159,14 @@ fn draw(series: impl Iterator<Item = Series>, (x, y): (Scale, Scale), name_x: im
 mod tests {
     use super::*;
     use crate::case::Slice;
-    use crate::report::limits::tests::{calibration, cell, rocks};
+    use crate::report::limits::tests::{calibration, case, rocks};
 
     #[test]
-    fn a_page_has_its_plots_and_tables_and_needs_no_other_file() {
+    fn the_page_has_plots_and_tables_and_is_self_contained() {
         let slices = vec![Slice { operations_per_second: 5.0, p99: 7.0, cpu_micros: 1.0 }; 3];
-        let get = Cell { slices, seconds: 3.0, ..cell("raw get, unary", 256, 20.0) };
-        let cells = vec![cell("echo, unary", 1, 8.0), cell("echo, unary", 256, 8.0), get];
-        let page = render(&Report { cells, calibration: calibration(), rocks: rocks(), ..Report::default() });
+        let get = Case { slices, seconds: 3.0, ..case("raw get, unary", 256, 20.0) };
+        let cases = vec![case("echo, unary", 1, 8.0), case("echo, unary", 256, 8.0), get];
+        let page = render(&Report { cases, calibration: calibration(), rocks: rocks(), ..Report::default() });
         assert_eq!(page.matches("<svg").count(), 4, "η, CPU, rate and p99 over time");
         assert!(page.contains("<td>0.50</td>"), "η in the table");
         assert!(!page.contains("src=") && !page.contains("href=") && !page.contains("url("));

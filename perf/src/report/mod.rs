@@ -1,4 +1,4 @@
-//! What a run found: as text for people, as JSON for programs.
+//! The results of a run, stored as JSON and rendered as text or HTML. JSON field names are a stable format.
 
 mod clusters;
 pub(crate) mod compare;
@@ -14,9 +14,9 @@ use std::fs;
 use std::path::Path;
 
 use crate::calibrate::Calibration;
-use crate::calibrate::rocks::RocksCell;
-use crate::case::{Cell, Settings};
-use crate::report::limits::Pieces;
+use crate::calibrate::rocks::RocksCase;
+use crate::case::{Case, Settings};
+use crate::report::limits::CostModel;
 use crate::report::table::grouped;
 use crate::scenarios::failover::Failover;
 use crate::scenarios::mixed;
@@ -40,7 +40,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Looks around.
+    /// Reads the machine's description from `/proc`.
     pub(crate) fn read() -> Machine {
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let (cpuinfo, meminfo) = (text("/proc/cpuinfo"), text("/proc/meminfo"));
@@ -61,7 +61,7 @@ impl Machine {
     }
 }
 
-/// Processes that ran or wanted to, on average over 1, 5 and 15 minutes.
+/// Returns the 1, 5 and 15 minute load averages.
 fn load() -> String {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let numbers: Vec<&str> = text.split_ascii_whitespace().take(3).collect();
@@ -73,24 +73,27 @@ fn load() -> String {
 #[serde(default)]
 pub(crate) struct Report {
     version: String,
-    began_unix_seconds: u64,
+    #[serde(rename = "began_unix_seconds")]
+    started_unix_seconds: u64,
     machine: Machine,
     placement: String,
-    seconds_per_cell: f64,
+    #[serde(rename = "seconds_per_cell")]
+    seconds_per_case: f64,
     keys: u64,
     seed: u64,
     notes: Vec<String>,
-    /// Before everything else, and after it: what lies between is how much the machine itself has changed.
+    /// Calibrations at the start and the end of the run. Their difference shows how much the machine drifted.
     pub(crate) calibration: Calibration,
     pub(crate) calibration_after: Calibration,
-    pub(crate) cells: Vec<Cell>,
+    #[serde(rename = "cells")]
+    pub(crate) cases: Vec<Case>,
     pub(crate) capacities: Vec<Capacity>,
     pub(crate) overloads: Vec<Overload>,
     pub(crate) failovers: Vec<Failover>,
     pub(crate) restarts: Vec<Restart>,
     pub(crate) steady_loads: Vec<SteadyLoad>,
     pub(crate) pairs: Vec<Pairs>,
-    pub(crate) rocks: Vec<RocksCell>,
+    pub(crate) rocks: Vec<RocksCase>,
     pub(crate) empty: Option<EmptyNode>,
     /// See [`round`](crate::scenarios::round).
     pub(crate) rounds: Vec<Report>,
@@ -104,10 +107,10 @@ impl Report {
         }
         Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            began_unix_seconds: executor::unix_time().seconds(),
+            started_unix_seconds: executor::unix_time().seconds(),
             machine,
             placement: cpus.describe(),
-            seconds_per_cell: settings.window.as_secs_f64(),
+            seconds_per_case: settings.window.as_secs_f64(),
             keys: settings.keys,
             seed: settings.seed,
             notes,
@@ -118,52 +121,52 @@ impl Report {
     /// Reads the JSON of an earlier run.
     ///
     /// # Errors
-    /// If there is none.
+    /// Fails if the file is unreadable or is not a report.
     pub(crate) fn load(path: &Path) -> Result<Report, String> {
-        let text = fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        serde_json::from_str(&text).map_err(|error| format!("{} is no report: {error}", path.display()))
+        let text = fs::read_to_string(path).map_err(|error| format!("failed to read {}: {error}", path.display()))?;
+        serde_json::from_str(&text).map_err(|error| format!("{} is not a benchmark report: {error}", path.display()))
     }
 
-    /// Adds a remark on the run.
+    /// Adds a note to the report's header.
     pub(crate) fn note(&mut self, note: String) {
         self.notes.push(note);
     }
 
-    /// The run is over.
+    /// Records the load average at the end of the run.
     pub(crate) fn finish(&mut self) {
         self.machine.load_after = load();
     }
 
-    /// What limits are computed from.
-    pub(crate) fn pieces(&self) -> Pieces<'_> {
-        Pieces { calibration: &self.calibration, rocks: &self.rocks, cells: &self.cells }
+    /// Returns the base costs from which limits are computed.
+    pub(crate) fn cost_model(&self) -> CostModel<'_> {
+        CostModel { calibration: &self.calibration, rocks: &self.rocks, cases: &self.cases }
     }
 
-    /// A cell in a closed loop.
-    pub(crate) fn cell(&self, server: &str, path: &str, in_flight: usize) -> Option<&Cell> {
-        let is_it = |cell: &&Cell| {
-            (cell.server.as_str(), cell.path.as_str(), cell.in_flight) == (server, path, in_flight)
-                && cell.offered_per_second.is_none()
+    /// Finds a closed-loop case.
+    pub(crate) fn case(&self, server: &str, path: &str, in_flight: usize) -> Option<&Case> {
+        let is_match = |case: &&Case| {
+            (case.server.as_str(), case.path.as_str(), case.in_flight) == (server, path, in_flight)
+                && case.offered_per_second.is_none()
         };
-        self.cells.iter().find(is_it)
+        self.cases.iter().find(is_match)
     }
 
-    /// The p50, p99 and p99.9 of requests beside other work, as multiples of those of the same requests alone. `None` for all other
-    /// cells.
-    pub(crate) fn over_alone(&self, cell: &Cell) -> Option<[f64; 3]> {
-        let (what, _) = cell.path.rsplit_once(", ").filter(|(_, how)| *how != mixed::ALONE)?;
-        let path = format!("{what}, {}", mixed::ALONE);
-        let alone = &self.cells.iter().find(|other| other.server == cell.server && other.path == path)?.latency;
-        let beside = &cell.latency;
-        Some([beside.p50 / alone.p50, beside.p99 / alone.p99, beside.p999 / alone.p999])
+    /// Returns the p50, p99 and p99.9 of a case with background load, relative to the same case without it. Returns
+    /// `None` for other cases.
+    pub(crate) fn relative_to_baseline(&self, case: &Case) -> Option<[f64; 3]> {
+        let (requests, _) = case.path.rsplit_once(", ").filter(|(_, suffix)| *suffix != mixed::ALONE)?;
+        let path = format!("{requests}, {}", mixed::ALONE);
+        let baseline = &self.cases.iter().find(|other| other.server == case.server && other.path == path)?.latency;
+        let loaded = &case.latency;
+        Some([loaded.p50 / baseline.p50, loaded.p99 / baseline.p99, loaded.p999 / baseline.p999])
     }
 
-    /// What was measured, where and when, in a few lines.
+    /// Returns the report's header: version, machine, settings and notes.
     pub(crate) fn headline(&self) -> String {
         let machine = &self.machine;
         let mut out = format!(
-            "basalt {} on {} × {}, {} MiB, Linux {}, load {} before and {} after\n{}; {} keys of 16 bytes, values of 128, \
-             {} s a cell\n",
+            "basalt {} on {} × {}, {} MiB, Linux {}, load {} before and {} after\n{}; {} keys of 16 bytes, 128-byte values, \
+             {} s per case\n",
             self.version,
             machine.cpus,
             machine.cpu_model,
@@ -173,16 +176,16 @@ impl Report {
             machine.load_after,
             self.placement,
             grouped(self.keys as f64),
-            self.seconds_per_cell,
+            self.seconds_per_case,
         );
         for note in &self.notes {
-            // Writing to a string cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(out, "Note: {note}.");
         }
         out
     }
 
-    /// The report as text.
+    /// Renders the report as text.
     pub(crate) fn render(&self) -> String {
         let mut out = format!("\n{}", self.headline());
         for (title, table, legend) in self.tables() {
@@ -195,12 +198,12 @@ impl Report {
     }
 }
 
-/// The empty node in two lines.
+/// Renders the results of the empty node in two lines.
 pub(crate) fn render_empty(empty: &EmptyNode) -> String {
     format!(
         "Empty node, {} cores: {:.0} MiB resident, {:.2}% of a CPU, {:.0} context switches/s, \
-         {} threads, watched {:.0} s\n\
-         Start of the cluster to the first answer: {:.0} ms on an empty folder, {:.0} ms the second time\n",
+         {} threads, observed for {:.0} s\n\
+         Cluster start to first response: {:.0} ms with an empty data directory, {:.0} ms on restart\n",
         empty.cores,
         empty.resident_bytes as f64 / f64::from(1 << 20),
         empty.cpus * 100.0,
@@ -217,17 +220,18 @@ mod tests {
     use super::*;
     use crate::case::Section;
     use crate::load::latency::LatencySummary;
-    use crate::report::limits::tests::{calibration, cell, rocks};
+    use crate::report::limits::tests::{calibration, case, rocks};
+    use crate::scenarios::steady::Interval;
 
     fn report() -> Report {
-        let cells = vec![cell("echo, unary", 1, 8.0), cell("echo, unary", 256, 8.0), cell("raw get, unary", 256, 20.0)];
-        Report { cells, calibration: calibration(), rocks: rocks(), ..Report::default() }
+        let cases = vec![case("echo, unary", 1, 8.0), case("echo, unary", 256, 8.0), case("raw get, unary", 256, 20.0)];
+        Report { cases, calibration: calibration(), rocks: rocks(), ..Report::default() }
     }
 
     #[test]
-    fn a_generator_that_is_the_limit_is_marked() {
+    fn a_saturated_generator_is_flagged() {
         let mut report = report();
-        (report.cells[2].generator_cpus, report.cells[2].other_cpus) = (0.96, 0.2);
+        (report.cases[2].generator_cpus, report.cases[2].other_cpus) = (0.96, 0.2);
         let text = report.render();
         let line = text.lines().find(|line| line.contains("raw get, unary")).expect("a row");
         let rate = text.lines().find(|line| line.ends_with("G!"));
@@ -236,52 +240,71 @@ mod tests {
     }
 
     #[test]
-    fn the_share_of_the_limit_stands_beside_the_rate() {
+    fn efficiency_and_bottleneck_are_shown() {
         let text = report().render();
-        assert!(text.contains("0.50    20.0   10.0  CPU, most of it HTTP/2"), "{text}");
+        assert!(text.contains("0.50    20.0     10.0  CPU, mostly HTTP/2"), "{text}");
     }
 
     #[test]
-    fn requests_beside_other_work_stand_beside_the_same_alone() {
-        let at_half = |path: &str, times: f64| Cell {
+    fn latency_under_background_load_is_relative_to_the_baseline() {
+        let at_half = |path: &str, times: f64| Case {
             section: Section::Mixed,
             latency: LatencySummary { p50: 100.0 * times, p99: 200.0 * times, p999: 400.0, ..Default::default() },
             note: if times > 1.0 { "70 rows/s".into() } else { String::new() },
-            ..cell(path, 512, 10.0)
+            ..case(path, 512, 10.0)
         };
-        let cells = vec![
+        let cases = vec![
             at_half("1PC at half load, alone", 1.0),
             at_half("1PC at half load, beside full scans", 1.5),
             at_half("snapshot get at half load, beside full scans", 1.5),
         ];
-        let text = Report { cells, ..Report::default() }.render();
+        let text = Report { cases, ..Report::default() }.render();
         let ends: Vec<bool> = text.lines().map(|line| line.ends_with("1.50, 1.50, 1.00 × alone; 70 rows/s")).collect();
-        assert_eq!(ends.iter().filter(|ends| **ends).count(), 1, "nothing is known of the get alone: {text}");
+        assert_eq!(ends.iter().filter(|ends| **ends).count(), 1, "the get has no baseline: {text}");
     }
 
     #[test]
-    fn tables_without_rows_are_left_out() {
+    fn empty_tables_are_omitted() {
         assert_eq!(Report::default().tables().len(), 0);
     }
 
     #[test]
-    fn a_report_is_the_same_after_a_trip_through_json() {
-        let text = serde_json::to_string(&report()).expect("plain data");
-        let back: Report = serde_json::from_str(&text).expect("our own");
+    fn a_report_round_trips_through_json() {
+        let text = serde_json::to_string(&report()).expect("serializable");
+        let back: Report = serde_json::from_str(&text).expect("a valid report");
         assert_eq!(back.render(), report().render());
     }
 
     #[test]
-    fn results_of_older_runs_can_still_be_read() {
-        let mut old = serde_json::to_value(report()).expect("plain data");
+    fn older_reports_can_be_read() {
+        let mut old = serde_json::to_value(report()).expect("serializable");
         let fields = old.as_object_mut().expect("an object");
         for name in ["failovers", "restarts", "steady_loads", "rounds"] {
-            fields.remove(name).expect("it is newer");
+            fields.remove(name).expect("a newer field");
         }
-        for cell in old["cells"].as_array_mut().expect("a list") {
-            cell.as_object_mut().and_then(|cell| cell.remove("note")).expect("it is newer");
+        for case in old["cells"].as_array_mut().expect("a list") {
+            case.as_object_mut().and_then(|case| case.remove("note")).expect("a newer field");
         }
-        let back: Report = serde_json::from_value(old).expect("our own");
+        let back: Report = serde_json::from_value(old).expect("a valid report");
         assert_eq!(back.render(), report().render());
+    }
+
+    #[test]
+    fn json_keeps_the_released_names() {
+        let released = serde_json::json!({
+            "began_unix_seconds": 7,
+            "seconds_per_cell": 2.0,
+            "cells": [{ "section": "trouble" }, { "section": "peers" }],
+            "failovers": [{ "gaps_millis": [1.0], "whole_millis": [2.0] }],
+            "restarts": [{ "answer_seconds": 1.5 }],
+            "steady_loads": [{ "slots": [Interval::default()] }],
+        });
+        let report: Report = serde_json::from_value(released.clone()).expect("a valid report");
+        let written = serde_json::to_value(report).expect("serializable");
+        let fields = "began_unix_seconds seconds_per_cell cells/0/section cells/1/section failovers/0/gaps_millis \
+            failovers/0/whole_millis restarts/0/answer_seconds steady_loads/0/slots";
+        for field in fields.split(' ').map(|field| format!("/{field}")) {
+            assert_eq!(written.pointer(&field), released.pointer(&field), "{field}");
+        }
     }
 }

@@ -1,12 +1,11 @@
-//! A table of text, numbers to the right.
+//! Text tables with right-aligned numbers, and number formatting.
 
-/// Rows under a head line.
+/// A header row followed by data rows.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
-    /// How many columns, from the first, are text and stand to the left.
+    /// Number of leading columns that hold left-aligned text.
     text_columns: usize,
-    /// Whether the last column is text, too.
     is_last_text: bool,
 }
 
@@ -16,28 +15,28 @@ impl Table {
         Table { rows: vec![head.iter().map(|name| (*name).to_owned()).collect()], text_columns, is_last_text: false }
     }
 
-    /// The last column holds text as well.
+    /// Marks the last column as text too.
     pub(crate) fn text_last(&mut self) {
         self.is_last_text = true;
     }
 
-    /// Whether it has no row but the names.
+    /// Returns whether the table has no data rows.
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.len() <= 1
     }
 
-    /// All rows, the names first; and whether a column holds text.
+    /// Returns all rows, header first, and a predicate for the text columns.
     pub(crate) fn rows(&self) -> (&[Vec<String>], impl Fn(usize) -> bool + '_) {
         let last = self.rows.first().map_or(0, Vec::len).saturating_sub(1);
         (&self.rows, move |column| column < self.text_columns || (self.is_last_text && column == last))
     }
 
-    /// Adds a row; cells that are missing stay empty.
+    /// Adds a row. Missing cells stay empty.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
         self.rows.push(cells);
     }
 
-    /// The lines of the table, each ended.
+    /// Renders the table with a newline after each row.
     pub(crate) fn render(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |column: usize| {
@@ -63,7 +62,7 @@ impl Table {
     }
 }
 
-/// A number with about three digits.
+/// Formats a number with about three significant digits.
 pub(crate) fn short(value: f64) -> String {
     match value.abs() {
         size if size >= 99.95 => format!("{value:.0}"),
@@ -73,7 +72,7 @@ pub(crate) fn short(value: f64) -> String {
     }
 }
 
-/// A whole number with a comma at the thousands.
+/// Formats a number as an integer with thousands separators.
 pub(crate) fn grouped(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut out = String::new();

@@ -1,93 +1,85 @@
-//! The tables of a report, and what is said below them.
+//! The tables of a report and their legends.
 
 use crate::calibrate::Calibration;
-use crate::case::{Cell, Section};
+use crate::case::{Case, Section};
 use crate::report::Report;
 use crate::report::table::{Table, grouped, short};
 use crate::report::targets::targets;
 
-/// A generator that uses this much of its CPU is what limits the rate.
+/// CPU usage at which the generator is flagged as the bottleneck.
 const GENERATOR_LIMIT: f64 = 0.95;
-/// Other processes that use more than this of a CPU disturb.
+/// CPU usage at which other processes are flagged as interference.
 const DISTURBANCE: f64 = 0.1;
 
 impl Report {
-    pub(super) fn section(&self, section: Section) -> Vec<&Cell> {
-        self.cells.iter().filter(|cell| cell.section == section).collect()
+    pub(super) fn section(&self, section: Section) -> Vec<&Case> {
+        self.cases.iter().filter(|case| case.section == section).collect()
     }
 
-    /// Every table that has rows: title, table, legend.
+    /// Returns the title, table and legend of every non-empty table.
     pub(crate) fn tables(&self) -> Vec<(&'static str, Table, &'static str)> {
         let tables = vec![
-            ("Aims", self.aims(), AIM_LEGEND),
-            ("Rates and latencies (µs)", rates(&self.section(Section::Raw)), RATE_LEGEND),
-            ("Raw requests of many keys, and deletes (µs)", rates(&self.section(Section::Calls)), CALL_LEGEND),
-            ("Distance to the machine's limit", self.distance(), DISTANCE_LEGEND),
+            ("Targets", self.targets(), TARGET_LEGEND),
+            ("Throughput and latency (µs)", rates(&self.section(Section::Raw)), RATE_LEGEND),
+            ("Multi-key raw requests and deletes (µs)", rates(&self.section(Section::Calls)), CALL_LEGEND),
+            ("Efficiency relative to the hardware limit", self.efficiency(), EFFICIENCY_LEGEND),
             ("Capacity", self.capacity(), ""),
-            (
-                "With three replicas on one CPU and one disk (µs)",
-                rates(&self.section(Section::Replicas)),
-                REPLICA_LEGEND,
-            ),
-            (
-                "When the node that leads most is killed: until ranges are writable again",
-                self.failover(),
-                FAILOVER_LEGEND,
-            ),
-            ("Kills by the time until every range was writable", self.gaps(), ""),
-            ("Puts while something happens to the cluster (ms)", self.trouble(), TROUBLE_LEGEND),
-            ("A node that was killed, and started again", self.restart(), RESTART_LEGEND),
-            ("Under a steady load", self.steady(), STEADY_LEGEND),
-            ("More cores, and more connections (µs)", rates(&self.section(Section::Cores)), CORES_LEGEND),
-            ("At fixed rates (µs)", rates(&self.section(Section::Open)), OPEN_LEGEND),
-            ("At twice the capacity", self.overload(), OVERLOAD_LEGEND),
-            ("Short requests beside other work (µs)", self.mixed(), MIXED_LEGEND),
+            ("Three replicas on one CPU and one disk (µs)", rates(&self.section(Section::Replicas)), REPLICA_LEGEND),
+            ("Failover: time until ranges are writable again", self.failover(), FAILOVER_LEGEND),
+            ("Failover: kills by recovery time", self.outages(), ""),
+            ("Put latency during disruptions (ms)", self.disruptions(), DISRUPTION_LEGEND),
+            ("Restart after a crash", self.restart(), RESTART_LEGEND),
+            ("Steady load", self.steady(), STEADY_LEGEND),
+            ("Scaling with cores and connections (µs)", rates(&self.section(Section::Cores)), CORES_LEGEND),
+            ("Latency at fixed rates (µs)", rates(&self.section(Section::Open)), OPEN_LEGEND),
+            ("Overload at twice the capacity", self.overload(), OVERLOAD_LEGEND),
+            ("Short requests with background load (µs)", self.mixed(), MIXED_LEGEND),
             ("Transactions (µs)", rates(&self.section(Section::Transactions)), ""),
-            ("What a transaction costs the server", self.transactions(), TXN_LEGEND),
+            ("Server cost per transaction", self.transactions(), TXN_LEGEND),
             ("Timestamps (µs)", rates(&self.section(Section::Timestamps)), TIMESTAMP_LEGEND),
             ("YCSB (µs)", rates(&self.section(Section::Ycsb)), YCSB_LEGEND),
-            ("Others, in turn with ours", self.peers(), PEER_LEGEND),
-            ("The server's work for an operation", self.work(), WORK_LEGEND),
-            ("Bare RocksDB, write-ahead log off, one thread", self.engine(), ""),
-            ("The machine's pieces, before and after", self.machine_pieces(), ""),
+            ("Comparison with other stores", self.competitors(), COMPETITOR_LEGEND),
+            ("Server cost per operation", self.cost(), COST_LEGEND),
+            ("RocksDB alone, WAL disabled, one thread", self.engine(), ""),
+            ("Machine calibration, before and after the run", self.calibrations(), ""),
         ];
         tables.into_iter().filter(|(_, table, _)| !table.is_empty()).collect()
     }
 
-    fn aims(&self) -> Table {
-        let mut table = Table::new(&["", "server", "", "measured", "aim", "in rounds"], 3);
-        for aim in aims(self) {
-            let mark = if aim.is_reached() { "reached" } else { "MISSED" };
-            let spread = aim.spread.map(|both| both.map(short).join(" to ")).unwrap_or_default();
+    fn targets(&self) -> Table {
+        let mut table = Table::new(&["", "server", "", "measured", "target", "range over rounds"], 3);
+        for target in targets(self) {
+            let mark = if target.is_reached() { "reached" } else { "MISSED" };
+            let spread = target.spread.map(|both| both.map(short).join(" to ")).unwrap_or_default();
             table.row(vec![
                 mark.into(),
-                aim.server.clone(),
-                aim.what.clone(),
-                short(aim.measured),
-                aim.bound(),
+                target.server.clone(),
+                target.name.clone(),
+                short(target.measured),
+                target.bound(),
                 spread,
             ]);
         }
         table
     }
 
-    fn distance(&self) -> Table {
+    fn efficiency(&self) -> Table {
         let mut table =
-            Table::new(&["server", "path", "in flight", "ops/s", "limit", "η", "CPU µs", "least", "bound by"], 2);
+            Table::new(&["server", "path", "in flight", "ops/s", "limit", "η", "CPU µs", "minimum", "bottleneck"], 2);
         table.text_last();
-        let pieces = self.pieces();
-        for cell in &self.cells {
-            if let Some(limit) = pieces.limit(cell) {
+        let cost_model = self.cost_model();
+        for case in &self.cases {
+            if let Some(limit) = cost_model.limit(case) {
                 table.row(vec![
-                    cell.server.clone(),
-                    cell.path.clone(),
-                    cell.in_flight.to_string(),
-                    grouped(cell.operations_per_second),
+                    case.server.clone(),
+                    case.path.clone(),
+                    case.in_flight.to_string(),
+                    grouped(case.operations_per_second),
                     grouped(limit.operations_per_second),
                     format!("{:.2}", limit.eta),
-                    short(cell.per_operation.cpu_micros),
+                    short(case.per_operation.cpu_micros),
                     short(limit.cpu_micros()),
-                    limit.binding,
+                    limit.bottleneck,
                 ]);
             }
         }
@@ -104,7 +96,7 @@ impl Report {
     }
 
     fn overload(&self) -> Table {
-        let head = ["server", "path", "offered/s", "answered/s", "p99 µs", "before", "normal after s"];
+        let head = ["server", "path", "offered/s", "completed/s", "p99 µs", "p99 before", "recovery s"];
         let mut table = Table::new(&head, 2);
         for overload in &self.overloads {
             table.row(vec![
@@ -121,15 +113,15 @@ impl Report {
     }
 
     fn mixed(&self) -> Table {
-        let told = |cell: &Cell| match self.over_alone(cell) {
+        let annotated = |case: &Case| match self.relative_to_baseline(case) {
             Some(ratios) => {
-                let note = format!("{} × alone; {}", ratios.map(short).join(", "), cell.note);
-                Cell { note: note.trim_end_matches("; ").to_owned(), ..cell.clone() }
+                let note = format!("{} × alone; {}", ratios.map(short).join(", "), case.note);
+                Case { note: note.trim_end_matches("; ").to_owned(), ..case.clone() }
             }
-            None => cell.clone(),
+            None => case.clone(),
         };
-        let cells: Vec<Cell> = self.section(Section::Mixed).into_iter().map(told).collect();
-        rates(&cells.iter().collect::<Vec<_>>())
+        let cases: Vec<Case> = self.section(Section::Mixed).into_iter().map(annotated).collect();
+        rates(&cases.iter().collect::<Vec<_>>())
     }
 
     fn transactions(&self) -> Table {
@@ -138,24 +130,24 @@ impl Report {
             "path",
             "in flight",
             "CPU µs",
-            "of raw get",
-            "of raw put",
+            "vs raw get",
+            "vs raw put",
             "durable writes",
             "gets",
             "iterators",
             "seeks",
             "steps",
-            "changes",
+            "mutations",
             "retries",
         ];
         let mut table = Table::new(&head, 2);
-        for cell in self.section(Section::Transactions) {
-            let each = &cell.per_operation;
+        for case in self.section(Section::Transactions) {
+            let each = &case.per_operation;
             let over = |path| {
-                let raw = self.cell(&cell.server, path, cell.in_flight);
+                let raw = self.case(&case.server, path, case.in_flight);
                 raw.map_or_else(String::new, |raw| format!("{:.2} ×", each.cpu_micros / raw.per_operation.cpu_micros))
             };
-            let mut row = vec![cell.server.clone(), cell.path.clone(), cell.in_flight.to_string()];
+            let mut row = vec![case.server.clone(), case.path.clone(), case.in_flight.to_string()];
             row.extend([short(each.cpu_micros), over("raw get, unary"), over("raw put, unary")]);
             let counts = [
                 each.durable_writes,
@@ -164,7 +156,7 @@ impl Report {
                 each.engine_seeks,
                 each.engine_steps,
                 each.engine_writes,
-                cell.retries_per_operation,
+                case.retries_per_operation,
             ];
             row.extend(counts.map(short));
             table.row(row);
@@ -172,30 +164,30 @@ impl Report {
         table
     }
 
-    fn peers(&self) -> Table {
-        let mut table = Table::new(&["other", "ours", "", "theirs", "ours", "ours / theirs", "spread", "limit"], 3);
+    fn competitors(&self) -> Table {
+        let mut table = Table::new(&["other", "Basalt", "", "other", "Basalt", "Basalt / other", "range", "limit"], 3);
         for pairs in &self.pairs {
             let Some([ours, theirs]) = pairs.0.first() else { continue };
-            let mut row = |figure: &str, of: fn(&Cell) -> f64, limit: Option<f64>| {
-                let Some([least, median, most]) = pairs.ratio(of).map(|ratios| ratios.map(short)) else { return };
+            let mut row = |figure: &str, of: fn(&Case) -> f64, limit: Option<f64>| {
+                let Some([min, median, max]) = pairs.ratio(of).map(|ratios| ratios.map(short)) else { return };
                 let number = |value: f64| if value < 1000.0 { short(value) } else { grouped(value) };
                 let [of_ours, of_theirs] = pairs.medians(of).map(number);
                 let mut row = vec![theirs.server.clone(), ours.server.clone(), format!("{}: {figure}", ours.path)];
-                row.extend([of_theirs, of_ours, median, format!("{least} to {most}")]);
+                row.extend([of_theirs, of_ours, median, format!("{min} to {max}")]);
                 row.extend(limit.map(number));
                 table.row(row);
             };
-            let limit = ours.server.split_once(", ").and_then(|(server, carriage)| {
-                self.pieces().limit(self.cell(server, &format!("raw {}, {carriage}", ours.path), ours.in_flight)?)
+            let limit = ours.server.split_once(", ").and_then(|(server, mode)| {
+                self.cost_model().limit(self.case(server, &format!("raw {}, {mode}", ours.path), ours.in_flight)?)
             });
-            row("ops/s", |cell| cell.operations_per_second, limit.as_ref().map(|limit| limit.operations_per_second));
-            row("CPU µs", |cell| cell.per_operation.cpu_micros, limit.as_ref().map(|limit| limit.cpu_micros()));
-            row("p99 µs", |cell| cell.latency.p99, None);
+            row("ops/s", |case| case.operations_per_second, limit.as_ref().map(|limit| limit.operations_per_second));
+            row("CPU µs", |case| case.per_operation.cpu_micros, limit.as_ref().map(|limit| limit.cpu_micros()));
+            row("p99 µs", |case| case.latency.p99, None);
         }
         table
     }
 
-    fn work(&self) -> Table {
+    fn cost(&self) -> Table {
         let head = [
             "server",
             "path",
@@ -203,8 +195,8 @@ impl Report {
             "CPU µs",
             "kernel µs",
             "switches",
-            "calls",
-            "ring calls",
+            "syscalls",
+            "io_uring calls",
             "allocations",
             "socket reads",
             "socket writes",
@@ -216,8 +208,8 @@ impl Report {
             "MiB resident",
         ];
         let mut table = Table::new(&head, 2);
-        for cell in self.cells.iter().filter(|cell| cell.section != Section::Trouble) {
-            let each = &cell.per_operation;
+        for case in self.cases.iter().filter(|case| case.section != Section::Disruptions) {
+            let each = &case.per_operation;
             let numbers = [
                 each.cpu_micros,
                 each.system_micros,
@@ -232,9 +224,9 @@ impl Report {
                 each.durable_writes,
                 each.log_bytes,
                 each.device_bytes,
-                cell.server_resident_bytes as f64 / f64::from(1 << 20),
+                case.server_resident_bytes as f64 / f64::from(1 << 20),
             ];
-            let mut row = vec![cell.server.clone(), cell.path.clone(), cell.load()];
+            let mut row = vec![case.server.clone(), case.path.clone(), case.load()];
             row.extend(numbers.map(short));
             table.row(row);
         }
@@ -242,23 +234,23 @@ impl Report {
     }
 
     fn engine(&self) -> Table {
-        let head = ["call", "keys a call", "keys/s", "CPU µs/key", "call p50", "p99", "p99.9"];
+        let head = ["call", "keys/call", "keys/s", "CPU µs/key", "call p50", "p99", "p99.9"];
         let mut table = Table::new(&head, 1);
-        for cell in &self.rocks {
+        for case in &self.rocks {
             table.row(vec![
-                cell.call.clone(),
-                cell.keys_per_call.to_string(),
-                grouped(cell.keys_per_second),
-                short(cell.cpu_micros),
-                short(cell.latency.p50),
-                short(cell.latency.p99),
-                short(cell.latency.p999),
+                case.call.clone(),
+                case.keys_per_call.to_string(),
+                grouped(case.keys_per_second),
+                short(case.cpu_micros),
+                short(case.latency.p50),
+                short(case.latency.p99),
+                short(case.latency.p999),
             ]);
         }
         table
     }
 
-    fn machine_pieces(&self) -> Table {
+    fn calibrations(&self) -> Table {
         let mut table = Table::new(&["", "before", "after", ""], 1);
         table.text_last();
         let both = [&self.calibration, &self.calibration_after];
@@ -269,23 +261,23 @@ impl Report {
             table.row(vec![name, short(of(both[0])), short(of(both[1])), unit.into()]);
         };
         row("system call".into(), &|machine| machine.syscall_nanos, "ns");
-        row("copy in the cache".into(), &|machine| machine.copy_hot_bytes_per_second / 1e9, "GB/s");
-        row("copy of memory".into(), &|machine| machine.copy_cold_bytes_per_second / 1e9, "GB/s");
+        row("copy, cached".into(), &|machine| machine.copy_hot_bytes_per_second / 1e9, "GB/s");
+        row("copy, uncached".into(), &|machine| machine.copy_cold_bytes_per_second / 1e9, "GB/s");
         row("CRC-32C".into(), &|machine| machine.crc_bytes_per_second / 1e9, "GB/s");
         row("protobuf of a get".into(), &|machine| machine.protobuf_get_nanos, "ns");
         row("protobuf of a put".into(), &|machine| machine.protobuf_put_nanos, "ns");
         row("loopback round trip, p50".into(), &|machine| machine.loopback.p50, "µs");
-        for (at, cell) in self.calibration.durable.iter().enumerate() {
-            let name = format!("durable writes of {} KiB, {} at a time", cell.bytes >> 10, cell.in_flight);
-            row(name.clone(), &|machine| machine.durable.get(at).map_or(0.0, |cell| cell.per_second), "/s");
-            row(format!("{name}, p50"), &|machine| machine.durable.get(at).map_or(0.0, |cell| cell.latency.p50), "µs");
+        for (at, case) in self.calibration.durable.iter().enumerate() {
+            let name = format!("durable writes of {} KiB, {} in flight", case.bytes >> 10, case.in_flight);
+            row(name.clone(), &|machine| machine.durable.get(at).map_or(0.0, |case| case.per_second), "/s");
+            row(format!("{name}, p50"), &|machine| machine.durable.get(at).map_or(0.0, |case| case.latency.p50), "µs");
         }
         table
     }
 }
 
-/// One line for each cell.
-fn rates(cells: &[&Cell]) -> Table {
+/// One row for each case.
+fn rates(cases: &[&Case]) -> Table {
     let head = [
         "server",
         "path",
@@ -299,85 +291,85 @@ fn rates(cells: &[&Cell]) -> Table {
         "max",
         "server CPU",
         "generator CPU",
-        "others",
+        "other CPU",
         "",
     ];
     let mut table = Table::new(&head, 2);
     table.text_last();
-    for cell in cells {
+    for case in cases {
         let mut marks = String::new();
-        // At a fixed rate the generator may be always busy: it looks at the clock.
-        if cell.generator_cpus >= GENERATOR_LIMIT && cell.offered_per_second.is_none() {
+        // In an open loop the generator may busy-wait, so high CPU usage does not mean that it is saturated.
+        if case.generator_cpus >= GENERATOR_LIMIT && case.offered_per_second.is_none() {
             marks.push('G');
         }
-        if cell.other_cpus >= DISTURBANCE {
+        if case.other_cpus >= DISTURBANCE {
             marks.push('!');
         }
-        if cell.stalled_share > 0.0 {
-            marks += &format!(" S {:.1}%", cell.stalled_share * 100.0);
+        if case.stalled_share > 0.0 {
+            marks += &format!(" S {:.1}%", case.stalled_share * 100.0);
         }
-        let latency = &cell.latency;
-        let mut row = vec![cell.server.clone(), cell.path.clone(), cell.load(), grouped(cell.operations_per_second)];
+        let latency = &case.latency;
+        let mut row = vec![case.server.clone(), case.path.clone(), case.load(), grouped(case.operations_per_second)];
         row.extend([latency.p50, latency.p90, latency.p99, latency.p999, latency.p9999, latency.max].map(short));
-        row.extend([cell.server_cpus, cell.generator_cpus, cell.other_cpus].map(percent));
-        row.push(format!("{marks} {}", cell.note).trim().to_owned());
+        row.extend([case.server_cpus, case.generator_cpus, case.other_cpus].map(percent));
+        row.push(format!("{marks} {}", case.note).trim().to_owned());
         table.row(row);
     }
     table
 }
 
 const RATE_LEGEND: &str = "\
-Closed loop; load is operations in flight, batched ones 32 to a message. CPU: 100% is one CPU; others are all processes\n\
-that belong to neither. G: the generator is the limit, the server could do more. !: others disturb.\n";
+Closed loop. load: operations in flight; batched requests go 32 per message. CPU: 100% is one CPU; other CPU is all\n\
+remaining processes. G: the generator is the bottleneck. !: other processes interfered.\n";
 const CALL_LEGEND: &str =
-    "An operation is a request, however many keys it has: a call of its own, or a command of BatchCommands.\n";
-const DISTANCE_LEGEND: &str = "\
-The limit is what the pieces allow that were measured in this run (formulas: perf/src/report/limits.rs); η is the measured\n\
-share of it; least is the CPU time of the pieces.\n";
+    "An operation is one request with any number of keys: a unary call or one command in BatchCommands.\n";
+const EFFICIENCY_LEGEND: &str = "\
+limit: the highest throughput that the base costs measured in this run allow (see docs/performance.md).\n\
+η: ops/s divided by limit. minimum: the CPU µs that the base costs add up to.\n";
 const REPLICA_LEGEND: &str = "\
-Three processes, whose work is counted together; one of them leads. A put is answered once two of the three logs have it.\n";
+Costs are summed over three processes, one of which is the leader. A put completes once two of the three logs have it.\n";
 const FAILOVER_LEGEND: &str = "\
-kill -9 of the node that leads most of 24 ranges, each of which is written all the time: from the kill to the acknowledgement\n\
-of the first write that began after it. Afterwards every acknowledged write is looked for, and all replicas are compared in\n\
-full. Usual timers; all processes share one CPU.\n";
-const TROUBLE_LEGEND: &str = "\
-400 puts a second to 24 regions, from when each was due until it was acknowledged; one without an answer is made again after 400 ms.\n\
-The node is the one that leads most of three. Joining ends when all have every region and lead their share, without store limits.\n";
+kill -9 of the node that leads most of 24 continuously written ranges. Times run from the kill to the acknowledgement\n\
+of the first write started after it. Afterwards every acknowledged write is read back and all replicas are compared in\n\
+full. Default election timeouts; all processes share one CPU.\n";
+const DISRUPTION_LEGEND: &str = "\
+400 puts/s to 24 regions, timed from the scheduled send to the acknowledgement; a put is retried after 400 ms. Faults hit\n\
+the node with the most leaders. Joining ends when all regions are replicated and leaders are balanced (no store limits).\n";
 const RESTART_LEGEND: &str = "\
-kill -9 after a minute of puts, or with 256 MiB of log that no flush covers. Counted from the start of the process.\n";
+kill -9 after one minute of puts or 256 MiB of unflushed Raft log. Times run from the start of the new process.\n";
 const STEADY_LEGEND: &str = "\
-Raw gets and puts, as many of each, in an open loop at half of what a closed loop reaches; those that find no free one of 512\n\
-clients within 100 ms are given up. Spread: standard deviation over mean of slots of ten seconds. Growth: from the second\n\
-quarter of the time to the last; in a run of minutes memtables that fill are part of it. Others: CPU of other processes in\n\
-the slot where it was most. S: as at fixed rates, below.\n";
+Equal numbers of raw gets and puts in an open loop at half of the closed-loop peak. A request is dropped if none of 512\n\
+clients is free within 100 ms. spread: standard deviation / mean over 10-second intervals. growth: from the second\n\
+quarter of the run to the last; in short runs it includes filling memtables. max other CPU and max stall: the highest\n\
+CPU usage of other processes, and share of time the generator was stalled, in any interval.\n";
 const CORES_LEGEND: &str = "\
-Closed loops over 8 regions, which the node spreads over its shards, one for each core. The node may use all CPUs.\n";
-const AIM_LEGEND: &str = "\
-In rounds: measured is the median of short runs, each with its own calibration. The tables below are not of those.\n";
+Closed loops over 8 regions, which the node balances over its shards (one per core). The node may use all CPUs.\n";
+const TARGET_LEGEND: &str = "\
+With a range, measured is the median of short rounds that each have their own calibration. The tables below exclude them.\n";
 const OPEN_LEGEND: &str = "\
-Open loop: requests are due at equal distances, whatever the server does, and latency counts from when they were due.\n\
-Where something is written they leave up to half a millisecond late, which is in their latency. S: for so much of the time the\n\
-generator itself was held up; the same share of the requests says nothing about the server.\n";
+Open loop: requests are scheduled at a fixed rate, and latency is measured from the scheduled time. Write loads are sent\n\
+up to 0.5 ms late, which is included in their latency. S: the share of time the generator itself was stalled; the\n\
+latencies of that share of the requests do not reflect the server.\n";
 const OVERLOAD_LEGEND: &str = "\
-Requests that find no free one of 512 clients within a millisecond are given up; latency is that of the answered ones.\n";
+A request is dropped if none of 512 clients is free within 1 ms. Latency covers the completed requests only.\n";
 const MIXED_LEGEND: &str = "\
-Half of what a closed loop reaches, in an open loop; all of the server's threads share one CPU. Beside them one client scans\n\
-all of their keys again and again; beside raw gets another one overwrites values of 16 KiB, which the engine flushes and\n\
-compacts. × alone: p50, p99 and p99.9 as multiples of those of the same requests alone.\n";
+Open loop at half of the closed-loop peak; all server threads share one CPU. In the background one client scans all keys\n\
+repeatedly. With raw gets, another client overwrites 16 KiB values to cause flushes and compactions. × alone: p50, p99\n\
+and p99.9 relative to the same requests without background load.\n";
 const TXN_LEGEND: &str = "\
-Of the node alone; the placement driver gives the timestamps. Gets to changes are calls of RocksDB. Ratios are to raw\n\
-requests with as many in flight.\n";
+Costs of the node only, without PD's TSO. The columns from gets to mutations count RocksDB calls. Ratios compare CPU time\n\
+with raw requests at the same concurrency.\n";
 const TIMESTAMP_LEGEND: &str = "\
-All who wait share a request on one stream, as in clients. The server is the placement driver.\n";
-const YCSB_LEGEND: &str = "64 in flight, sent together as clients of TiKV do. A: half updates, B: 5%, C: reads, D: reads of the \
-newest, E: scans,\nF: half read-modify-write.\n";
-const PEER_LEGEND: &str = "\
-Five pairs in turn, 64 in flight over 10,000 keys, each server on the same CPU (but for a cluster that was named). Medians, and the\n\
-least and greatest ratio of a pair. etcd makes every put durable, as we do. limit: of this machine, for our path.\n";
-const WORK_LEGEND: &str = "\
-CPU and switches are those of all threads of the server. calls: system calls, counted by the kernel's trace point in a\n\
-window of their own; where tracing is not allowed, read and write calls alone. ring calls: io_uring_enter among them.\n\
-allocations: of Rust code on the cores. disk bytes: what /proc counts as sent to a disk.\n";
+Concurrent callers share one TSO request on one stream, as in TiKV's clients. The server is PD.\n";
+const YCSB_LEGEND: &str = "64 in flight, through BatchCommands. A: 50% updates, B: 5% updates, C: reads only, D: reads of the \
+    latest records,\nE: scans, F: 50% read-modify-write.\n";
+const COMPETITOR_LEGEND: &str = "\
+Medians of five alternating pairs with 64 in flight over 10,000 keys; all servers but --tikv share one CPU. range: the\n\
+lowest and highest ratio of a pair. etcd syncs every put, as Basalt does. limit: the hardware limit of Basalt's path.\n";
+const COST_LEGEND: &str = "\
+CPU and context switches cover all server threads. syscalls: counted by a kernel tracepoint in a separate window; only\n\
+read and write calls if tracing is not permitted. io_uring calls: the io_uring_enter calls among them.\n\
+allocations: by Rust code on the cores. disk bytes: write_bytes in /proc/PID/io.\n";
 
 pub(super) fn percent(cpus: f64) -> String {
     format!("{:.0}%", cpus * 100.0)

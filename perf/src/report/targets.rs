@@ -1,88 +1,88 @@
-//! What the project wants to reach, against what a run has measured.
+//! The project's performance targets, evaluated against a run.
 
 use crate::calibrate::rocks;
-use crate::case::{Cell, Section};
+use crate::case::{Case, Section};
 use crate::report::Report;
 use crate::report::compare::median;
-use crate::report::limits::Pieces;
+use crate::report::limits::CostModel;
 use crate::report::table::short;
 use crate::scenarios::steady::SteadyLoad;
 use crate::scenarios::{cores, mixed, restart};
 use crate::server::empty::EmptyNode;
-use crate::suite::{MANY, RAW_PATHS, TXN_MANY};
+use crate::suite::{PEAK_IN_FLIGHT, RAW_PATHS, TXN_CONCURRENCY};
 use crate::workload::raw::RawOperation;
 use crate::workload::txn::Kind;
 
-/// How many percent the throughput of a steady load may vary, as its standard deviation over its mean.
+/// Maximum throughput variation under a steady load: standard deviation in percent of the mean.
 const STEADY_SPREAD_MAX: f64 = 2.0;
-/// How many percent more memory a node may have late in a steady load than early. The aim is no growth; the rest is left to
-/// memtables that happen to be fuller.
+/// Maximum memory growth under a steady load, in percent. The goal is zero; the margin allows for fuller memtables.
 const STEADY_GROWTH_MAX: f64 = 5.0;
 
-/// One aim.
-#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Aim {
-    pub(crate) what: String,
+/// A target and the value measured for it.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Target {
+    pub(crate) name: String,
     pub(crate) server: String,
     pub(crate) measured: f64,
-    /// The least and the most of the rounds, if that is their median.
+    /// The minimum and maximum over all rounds, if `measured` is their median.
     pub(crate) spread: Option<[f64; 2]>,
     pub(crate) bound: f64,
-    /// Whether more is better.
-    pub(crate) is_floor: bool,
+    /// Whether `bound` is a lower bound.
+    pub(crate) is_lower_bound: bool,
 }
 
-impl Aim {
+impl Target {
     pub(crate) fn is_reached(&self) -> bool {
-        if self.is_floor { self.measured >= self.bound } else { self.measured <= self.bound }
+        if self.is_lower_bound { self.measured >= self.bound } else { self.measured <= self.bound }
     }
 
-    /// `≥ 0.85`.
+    /// Formats the bound, for example `≥ 0.85`.
     pub(crate) fn bound(&self) -> String {
-        format!("{} {}", if self.is_floor { '≥' } else { '≤' }, short(self.bound))
+        format!("{} {}", if self.is_lower_bound { '≥' } else { '≤' }, short(self.bound))
     }
 }
 
-/// Aims of which a run has measured all that they need, for each of our servers. What its rounds have measured is judged by them.
-pub(crate) fn aims(report: &Report) -> Vec<Aim> {
-    let in_rounds: Vec<Aim> = report.rounds.iter().flat_map(measured_once).collect();
-    let mut aims: Vec<Aim> = Vec::new();
-    for aim in in_rounds.iter().chain(&measured_once(report)) {
-        let is_same = |other: &Aim| other.what == aim.what && other.server == aim.server;
-        if aims.iter().any(is_same) {
+/// Evaluates every target that the run has the data for, per server. Results from rounds take precedence.
+pub(crate) fn targets(report: &Report) -> Vec<Target> {
+    let in_rounds: Vec<Target> = report.rounds.iter().flat_map(measured_once).collect();
+    let mut targets: Vec<Target> = Vec::new();
+    for target in in_rounds.iter().chain(&measured_once(report)) {
+        let is_same = |other: &Target| other.name == target.name && other.server == target.server;
+        if targets.iter().any(is_same) {
             continue;
         }
         let all = in_rounds.iter().filter(|other| is_same(other)).map(|other| other.measured);
         let spread = all.clone().reduce(f64::min).zip(all.clone().reduce(f64::max)).map(Into::into);
-        let measured = if spread.is_some() { median(all.collect()) } else { aim.measured };
-        aims.push(Aim { measured, spread, ..aim.clone() });
+        let measured = if spread.is_some() { median(all.collect()) } else { target.measured };
+        targets.push(Target { measured, spread, ..target.clone() });
     }
-    aims
+    targets
 }
 
-fn measured_once(report: &Report) -> Vec<Aim> {
-    let cells = report.cells.iter().filter(|cell| cell.section != Section::Peers).map(|cell| &cell.server);
-    let killed = report.failovers.iter().map(|found| &found.server).chain(report.restarts.iter().map(|it| &it.server));
+fn measured_once(report: &Report) -> Vec<Target> {
+    let cases = report.cases.iter().filter(|case| case.section != Section::Competitors).map(|case| &case.server);
+    let killed =
+        report.failovers.iter().map(|found| &found.server).chain(report.restarts.iter().map(|result| &result.server));
     let steady = report.steady_loads.iter().map(|load| &load.server);
     let mut servers: Vec<&str> = Vec::new();
-    for server in cells.chain(killed).chain(steady) {
+    for server in cases.chain(killed).chain(steady) {
         if !servers.contains(&server.as_str()) {
             servers.push(server);
         }
     }
-    let of_servers = servers.into_iter().flat_map(|server| Look { report, server }.all());
-    of_servers.chain(report.empty.iter().flat_map(of_an_empty_node)).collect()
+    let of_servers = servers.into_iter().flat_map(|server| Evaluator { report, server }.all());
+    of_servers.chain(report.empty.iter().flat_map(empty_node_targets)).collect()
 }
 
-fn of_an_empty_node(empty: &EmptyNode) -> [Aim; 3] {
-    let at_most = |what: &str, measured, bound| {
+fn empty_node_targets(empty: &EmptyNode) -> [Target; 3] {
+    let at_most = |name: &str, measured, bound| {
         let server = format!("{} cores", empty.cores);
-        Aim { what: format!("empty node: {what}"), server, measured, spread: None, bound, is_floor: false }
+        Target { name: format!("empty node: {name}"), server, measured, spread: None, bound, is_lower_bound: false }
     };
     [
         at_most("MiB resident", empty.resident_bytes as f64 / f64::from(1 << 20), 80.0),
         at_most("% of a CPU", empty.cpus * 100.0, 0.5),
-        at_most("seconds to the first answer, the second time", empty.second_start_millis / 1000.0, 0.5),
+        at_most("seconds to first response on restart", empty.second_start_millis / 1000.0, 0.5),
     ]
 }
 
@@ -98,74 +98,80 @@ fn ratio(one: Option<f64>, other: Option<f64>) -> Option<f64> {
     Some(one? / other?)
 }
 
-struct Look<'a> {
+struct Evaluator<'a> {
     report: &'a Report,
     server: &'a str,
 }
 
-impl Look<'_> {
-    fn all(&self) -> Vec<Aim> {
+impl Evaluator<'_> {
+    fn all(&self) -> Vec<Target> {
         let (get, put) = (Kind::Get.name(), Kind::OnePhase.name());
-        let aims = [
+        let targets = [
             ("batched raw get: η", self.eta("raw get, batched"), at_least(0.85)),
             ("batched raw get: operations/s", self.rate("raw get, batched"), at_least(250_000.0)),
             ("unary raw get: η", self.eta("raw get, unary"), at_least(0.75)),
-            ("unary raw get: CPU / (echo + RocksDB's get)", self.get_over_floor(), at_most(1.5)),
+            ("unary raw get: CPU / (echo + RocksDB get)", self.get_over_floor(), at_most(1.5)),
             ("batched raw put: η", self.eta("raw put, batched"), at_least(0.75)),
             ("batched raw put: operations/s", self.rate("raw put, batched"), at_least(100_000.0)),
             ("batched raw put, 3 replicas: η", self.eta("raw put, 3 replicas, batched"), at_least(0.65)),
             ("killed leader: seconds until every range is writable, p99", self.failover(), at_most(1.0)),
-            ("killed with unflushed data: seconds to the first answer", self.restart(), at_most(3.0)),
+            ("restart with unflushed data: seconds to first response", self.restart(), at_most(3.0)),
             ("steady load: spread of operations/s, %", self.steady_spread(), at_most(STEADY_SPREAD_MAX)),
-            ("steady load: growth of memory, %", self.steady_growth(), at_most(STEADY_GROWTH_MAX)),
-            ("one raw get: p50 / echo's", self.over_echo(|latency| latency.p50), at_most(1.5)),
-            ("one raw get: p99 / echo's", self.over_echo(|latency| latency.p99), at_most(2.0)),
-            ("one raw put: p50 / its floor", self.put_over_floor(), at_most(1.3)),
+            ("steady load: memory growth, %", self.steady_growth(), at_most(STEADY_GROWTH_MAX)),
+            ("single raw get: p50 / echo p50", self.over_echo(|latency| latency.p50), at_most(1.5)),
+            ("single raw get: p99 / echo p99", self.over_echo(|latency| latency.p99), at_most(2.0)),
+            ("single raw put: p50 / minimum latency", self.put_over_floor(), at_most(1.3)),
             (
-                "twice the capacity: rate / peak",
-                self.overload(|it| it.operations_per_second / (it.offered_per_second / 2.0)),
+                "2× overload: throughput / peak",
+                self.overload(|result| result.operations_per_second / (result.offered_per_second / 2.0)),
                 at_least(0.95),
             ),
-            ("twice the capacity: p99 / at half load", self.overload(|it| it.p99 / it.p99_before), at_most(3.0)),
-            ("after it: seconds to normal", self.overload(|it| it.recovery_seconds), at_most(2.0)),
-            ("raw get beside scans and compactions: p99.9 / alone", self.beside_over_alone(), at_most(2.0)),
-            ("snapshot get: CPU / raw get's", self.cpu_ratio(get, "raw get, unary"), at_most(1.5)),
-            ("1PC: CPU / raw put's", self.cpu_ratio(put, "raw put, unary"), at_most(2.0)),
-            ("async commit: p50 / 2PC's", self.commit_ratio(), at_most(0.6)),
+            (
+                "2× overload: p99 / p99 at half load",
+                self.overload(|result| result.p99 / result.p99_before),
+                at_most(3.0),
+            ),
+            ("2× overload: seconds to recover", self.overload(|result| result.recovery_seconds), at_most(2.0)),
+            ("raw get during scans and compactions: p99.9 / baseline", self.background_slowdown(), at_most(2.0)),
+            ("snapshot get: CPU / raw get CPU", self.cpu_ratio(get, "raw get, unary"), at_most(1.5)),
+            ("1PC: CPU / raw put CPU", self.cpu_ratio(put, "raw put, unary"), at_most(2.0)),
+            ("async commit: p50 / 2PC p50", self.commit_ratio(), at_most(0.6)),
         ];
-        let aims = aims.into_iter().map(|(what, measured, bound)| (what.to_owned(), measured, bound));
-        let aims = aims.chain(self.of_cores()).filter_map(|(what, measured, (bound, is_floor))| {
-            Some(Aim { what, server: self.server.into(), measured: measured?, spread: None, bound, is_floor })
+        let targets = targets.into_iter().map(|(name, measured, bound)| (name.to_owned(), measured, bound));
+        let targets = targets.chain(self.scaling_targets()).filter_map(|(name, measured, (bound, is_lower_bound))| {
+            Some(Target { name, server: self.server.into(), measured: measured?, spread: None, bound, is_lower_bound })
         });
-        aims.collect()
+        targets.collect()
     }
 
-    fn cell(&self, path: &str, in_flight: usize) -> Option<&Cell> {
-        self.report.cell(self.server, path, in_flight)
+    fn case(&self, path: &str, in_flight: usize) -> Option<&Case> {
+        self.report.case(self.server, path, in_flight)
     }
 
     fn eta(&self, path: &str) -> Option<f64> {
-        self.report.pieces().limit(self.cell(path, MANY)?).map(|limit| limit.eta)
+        self.report.cost_model().limit(self.case(path, PEAK_IN_FLIGHT)?).map(|limit| limit.eta)
     }
 
     fn rate(&self, path: &str) -> Option<f64> {
-        self.cell(path, MANY).map(|cell| cell.operations_per_second)
+        self.case(path, PEAK_IN_FLIGHT).map(|case| case.operations_per_second)
     }
 
     fn get_over_floor(&self) -> Option<f64> {
-        let (cell, pieces): (_, Pieces<'_>) = (self.cell("raw get, unary", MANY)?, self.report.pieces());
-        let floor = pieces.echo(cell, MANY, false)?.per_operation.cpu_micros + pieces.engine(rocks::GET)?;
-        Some(cell.per_operation.cpu_micros / floor)
+        let (case, cost_model): (_, CostModel<'_>) =
+            (self.case("raw get, unary", PEAK_IN_FLIGHT)?, self.report.cost_model());
+        let floor =
+            cost_model.echo(case, PEAK_IN_FLIGHT, false)?.per_operation.cpu_micros + cost_model.engine(rocks::GET)?;
+        Some(case.per_operation.cpu_micros / floor)
     }
 
     fn over_echo(&self, of: impl Fn(&crate::load::latency::LatencySummary) -> f64) -> Option<f64> {
-        Some(of(&self.cell("raw get, unary", 1)?.latency) / of(&self.cell("echo, unary", 1)?.latency))
+        Some(of(&self.case("raw get, unary", 1)?.latency) / of(&self.case("echo, unary", 1)?.latency))
     }
 
     fn put_over_floor(&self) -> Option<f64> {
-        let cell = self.cell("raw put, unary", 1)?;
-        let floor = 1e6 / self.report.pieces().limit(cell)?.operations_per_second;
-        Some(cell.latency.p50 / floor)
+        let case = self.case("raw put, unary", 1)?;
+        let floor = 1e6 / self.report.cost_model().limit(case)?.operations_per_second;
+        Some(case.latency.p50 / floor)
     }
 
     fn overload(&self, of: impl Fn(&crate::suite::Overload) -> f64) -> Option<f64> {
@@ -174,30 +180,36 @@ impl Look<'_> {
 
     fn failover(&self) -> Option<f64> {
         let found = self.report.failovers.iter().find(|found| found.server == self.server)?;
-        (found.whole_millis.count() > 0).then(|| found.whole_millis.quantile(0.99) / 1000.0)
+        (found.all_ranges_millis.count() > 0).then(|| found.all_ranges_millis.quantile(0.99) / 1000.0)
     }
 
-    /// What a second core costs, and what few connections to four do.
-    fn of_cores(&self) -> Vec<(String, Option<f64>, (f64, bool))> {
-        let mut aims = Vec::new();
-        for way in RAW_PATHS {
-            let cpu = |many| self.cell(&cores::path(many, way), MANY).map(|cell| cell.per_operation.cpu_micros);
-            aims.push((format!("{}: CPU / 1 core's", cores::path(2, way)), ratio(cpu(2), cpu(1)), at_most(1.1)));
+    /// Returns the targets for the CPU overhead of a second core, and for few connections to four cores.
+    fn scaling_targets(&self) -> Vec<(String, Option<f64>, (f64, bool))> {
+        let mut targets = Vec::new();
+        for op_mode in RAW_PATHS {
+            let cpu =
+                |many| self.case(&cores::path(many, op_mode), PEAK_IN_FLIGHT).map(|case| case.per_operation.cpu_micros);
+            targets.push((
+                format!("{}: CPU / CPU with 1 core", cores::path(2, op_mode)),
+                ratio(cpu(2), cpu(1)),
+                at_most(1.1),
+            ));
         }
-        let [few @ .., most] = cores::CONNECTIONS;
+        let [few @ .., max_connections] = cores::CONNECTIONS;
         for operation in [RawOperation::Get, RawOperation::Put] {
-            let path = |connections| cores::path_over(connections, operation);
-            let rate = |many| self.cell(&path(many), cores::OVER_CONNECTIONS).map(|cell| cell.operations_per_second);
-            let what = |few| format!("{}: rate / that of {most}", path(few));
-            aims.extend(few.map(|few| (what(few), ratio(rate(few), rate(most)), at_least(0.8))));
+            let path = |connections| cores::connections_path(connections, operation);
+            let rate =
+                |many| self.case(&path(many), cores::CONNECTIONS_IN_FLIGHT).map(|case| case.operations_per_second);
+            let name = |few| format!("{}: throughput / throughput with {max_connections}", path(few));
+            targets.extend(few.map(|few| (name(few), ratio(rate(few), rate(max_connections)), at_least(0.8))));
         }
-        aims
+        targets
     }
 
     fn restart(&self) -> Option<f64> {
         let found = self.report.restarts.iter().find(|found| found.server == self.server)?;
-        // With less to replay it proves nothing.
-        (found.unflushed_bytes >= restart::UNFLUSHED_BYTES).then_some(found.answer_seconds)
+        // A shorter replay does not test the target.
+        (found.unflushed_bytes >= restart::UNFLUSHED_BYTES).then_some(found.response_seconds)
     }
 
     fn steady(&self) -> Option<&SteadyLoad> {
@@ -205,25 +217,25 @@ impl Look<'_> {
     }
 
     fn steady_spread(&self) -> Option<f64> {
-        self.steady().map(|load| load.spread_percent(|slot| slot.operations_per_second))
+        self.steady().map(|load| load.spread_percent(|interval| interval.operations_per_second))
     }
 
     fn steady_growth(&self) -> Option<f64> {
         self.steady()?.growth_percent()
     }
 
-    fn beside_over_alone(&self) -> Option<f64> {
-        let is_it = |cell: &&Cell| cell.server == self.server && cell.path == mixed::GETS_BESIDE;
-        self.report.over_alone(self.report.cells.iter().find(is_it)?).map(|[.., p999]| p999)
+    fn background_slowdown(&self) -> Option<f64> {
+        let is_match = |case: &&Case| case.server == self.server && case.path == mixed::GETS_WITH_BACKGROUND;
+        self.report.relative_to_baseline(self.report.cases.iter().find(is_match)?).map(|[.., p999]| p999)
     }
 
     fn cpu_ratio(&self, path: &str, raw: &str) -> Option<f64> {
-        let cpu = |path| self.cell(path, TXN_MANY).map(|cell| cell.per_operation.cpu_micros);
+        let cpu = |path| self.case(path, TXN_CONCURRENCY).map(|case| case.per_operation.cpu_micros);
         Some(cpu(path)? / cpu(raw)?)
     }
 
     fn commit_ratio(&self) -> Option<f64> {
-        let p50 = |kind: Kind| self.cell(kind.name(), 1).map(|cell| cell.latency.p50);
+        let p50 = |kind: Kind| self.case(kind.name(), 1).map(|case| case.latency.p50);
         Some(p50(Kind::AsyncCommit)? / p50(Kind::TwoPhase)?)
     }
 }
@@ -231,51 +243,57 @@ impl Look<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::limits::tests::cell;
-    use crate::scenarios::steady::Slot;
+    use crate::report::limits::tests::case;
+    use crate::scenarios::steady::Interval;
 
     #[test]
-    fn reads_beside_other_work_are_held_against_the_same_alone() {
+    fn reads_with_background_load_are_compared_with_the_baseline() {
         let at_half = |path: &str, p999| {
             let latency = crate::load::latency::LatencySummary { p999, ..Default::default() };
-            Cell { latency, offered_per_second: Some(1000.0), ..cell(path, 512, 10.0) }
+            Case { latency, offered_per_second: Some(1000.0), ..case(path, 512, 10.0) }
         };
-        let cells = vec![at_half("raw get at half load, alone", 400.0), at_half(mixed::GETS_BESIDE, 1200.0)];
-        let found = aims(&Report { cells, ..Report::default() });
+        let cases = vec![at_half("raw get at half load, alone", 400.0), at_half(mixed::GETS_WITH_BACKGROUND, 1200.0)];
+        let found = targets(&Report { cases, ..Report::default() });
         assert!(found.len() == 1 && !found[0].is_reached() && (found[0].measured - 3.0).abs() < 1e-9, "{found:?}");
     }
 
     #[test]
     fn a_steady_load_is_judged_by_its_throughput_and_its_memory() {
-        let slot =
-            |mebibytes: u64| Slot { operations_per_second: 900.0, resident_bytes: mebibytes << 20, ..Slot::default() };
-        let slots = [50, 100, 104, 110].map(slot).to_vec();
-        let load = SteadyLoad { server: "uring".into(), offered_per_second: 900.0, slots };
-        let found = aims(&Report { steady_loads: vec![load], ..Report::default() });
-        assert_eq!(found.iter().map(Aim::is_reached).collect::<Vec<_>>(), [true, false], "{found:?}");
+        let interval = |mebibytes: u64| Interval {
+            operations_per_second: 900.0,
+            resident_bytes: mebibytes << 20,
+            ..Interval::default()
+        };
+        let intervals = [50, 100, 104, 110].map(interval).to_vec();
+        let load = SteadyLoad { server: "uring".into(), offered_per_second: 900.0, intervals };
+        let found = targets(&Report { steady_loads: vec![load], ..Report::default() });
+        assert_eq!(found.iter().map(Target::is_reached).collect::<Vec<_>>(), [true, false], "{found:?}");
     }
 
     #[test]
-    fn the_median_round_counts_and_each_is_held_against_itself() {
+    fn ratios_are_computed_per_round_and_the_median_is_used() {
         let run = |(raw, snapshot)| Report {
-            cells: vec![cell("raw get, unary", 64, raw), cell(Kind::Get.name(), 64, snapshot)],
+            cases: vec![case("raw get, unary", 64, raw), case(Kind::Get.name(), 64, snapshot)],
             ..Report::default()
         };
         let rounds = [(10.0, 40.0), (40.0, 40.0), (5.0, 10.0)].map(run).into();
-        let found = aims(&Report { rounds, ..run((10.0, 5.0)) });
-        assert_eq!(Vec::from_iter(found.iter().map(|aim| (aim.measured, aim.spread))), [(2.0, Some([1.0, 4.0]))]);
+        let found = targets(&Report { rounds, ..run((10.0, 5.0)) });
+        assert_eq!(
+            Vec::from_iter(found.iter().map(|target| (target.measured, target.spread))),
+            [(2.0, Some([1.0, 4.0]))]
+        );
     }
 
     #[test]
-    fn an_aim_is_judged_by_the_cells_that_it_names() {
+    fn a_target_uses_only_the_cases_it_names() {
         let mut report = Report {
-            cells: vec![cell("raw get, unary", 64, 10.0), cell(Kind::Get.name(), 64, 14.0)],
+            cases: vec![case("raw get, unary", 64, 10.0), case(Kind::Get.name(), 64, 14.0)],
             ..Report::default()
         };
-        let found = aims(&report);
+        let found = targets(&report);
         assert_eq!(found.len(), 1, "nothing else was measured: {found:?}");
         assert!(found[0].is_reached() && (found[0].measured - 1.4).abs() < 1e-9, "{found:?}");
-        report.cells[1].per_operation.cpu_micros = 16.0;
-        assert!(!aims(&report)[0].is_reached());
+        report.cases[1].per_operation.cpu_micros = 16.0;
+        assert!(!targets(&report)[0].is_reached());
     }
 }

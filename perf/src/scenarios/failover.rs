@@ -1,8 +1,7 @@
-//! How long a range cannot be written after the node that leads it was killed.
+//! Failover time: how long a range is unwritable after the node with its leader is killed.
 //!
-//! Each range is a region with a writer of its own, which never stops. What a user would notice is counted: from the kill to
-//! the acknowledgement of the first write that began after it. Every write has a key of its own, so one that is lost stays
-//! missing.
+//! Each range is a region with its own continuous writer. An outage lasts from the kill to the acknowledgement of the
+//! first write that started after the kill. Every write uses a new key, so a later write cannot mask a lost one.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,158 +12,161 @@ use bytes::Bytes;
 use executor::{Class, Task};
 use proto::kvrpcpb::{RawPutRequest, RawScanRequest};
 
-use crate::client::tikv::{Carriage, Tikv};
-use crate::server::multi_node::Fleet;
+use crate::client::tikv::{RpcMode, Tikv};
+use crate::server::multi_node::MultiNode;
 use crate::workload::data::{RAW, key};
 use crate::workload::raw;
 
-/// Ranges that are written.
 const RANGES: u64 = 24;
-/// Between two writes of a range: what its gap is told to.
+/// Pause between the writes to a range. It sets the resolution of the measured outages.
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
-/// A write without an answer for so long is made again.
-const WRITE_TIME: Duration = Duration::from_secs(5);
-/// How long a range may stay unwritable before the measurement is given up.
-const GAP_MAX: Duration = Duration::from_secs(30);
-/// Before each kill: the placement driver evens out the leaders meanwhile.
+/// Timeout of one write.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A longer outage fails the measurement.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+/// Wait before each kill, during which PD balances the leaders.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-/// Between two looks at what the writers have noted.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// Keys of a page when they are counted.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Page size of the verification scan.
 const PAGE_KEYS: u32 = 1000;
-/// Rows of a histogram at most, and how many milliseconds each may have.
-const SLOTS_MAX: f64 = 12.0;
-const SLOT_MILLIS: [f64; 9] = [10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1000.0, 2000.0, 5000.0];
+/// Maximum number of histogram buckets, and the candidate bucket widths.
+const BUCKETS_MAX: f64 = 12.0;
+const BUCKET_MILLIS: [f64; 9] = [10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1000.0, 2000.0, 5000.0];
 
-/// What kills of leaders did.
+/// The results of the failover scenario.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Failover {
     pub(crate) server: String,
     pub(crate) kills: u32,
-    /// Acknowledged writes. None is lost, or there would be no result.
+    /// Number of acknowledged writes. A lost write fails the scenario.
     pub(crate) writes: u64,
-    /// Regions that were compared afterwards. Their replicas are equal, or there would be no result.
+    /// Number of regions checked for consistency afterwards. A mismatch fails the scenario.
     pub(crate) regions: usize,
-    /// How long each range that a killed node led could not be written.
-    pub(crate) gaps_millis: Gaps,
-    /// For each kill, until every range could be written.
-    pub(crate) whole_millis: Gaps,
+    /// The outage of each range whose leader was killed.
+    #[serde(rename = "gaps_millis")]
+    pub(crate) range_millis: Outages,
+    /// For each kill, the time until all ranges were writable.
+    #[serde(rename = "whole_millis")]
+    pub(crate) all_ranges_millis: Outages,
 }
 
-/// Times in milliseconds, sorted.
+/// Sorted outage durations in milliseconds.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Gaps(Vec<f64>);
+pub(crate) struct Outages(Vec<f64>);
 
-impl FromIterator<Duration> for Gaps {
-    fn from_iter<T: IntoIterator<Item = Duration>>(gaps: T) -> Gaps {
-        let mut gaps: Vec<f64> = gaps.into_iter().map(|gap| gap.as_nanos() as f64 / 1e6).collect();
-        gaps.sort_by(f64::total_cmp);
-        Gaps(gaps)
+impl FromIterator<Duration> for Outages {
+    fn from_iter<T: IntoIterator<Item = Duration>>(outages: T) -> Outages {
+        let mut outages: Vec<f64> = outages.into_iter().map(|outage| outage.as_nanos() as f64 / 1e6).collect();
+        outages.sort_by(f64::total_cmp);
+        Outages(outages)
     }
 }
 
-impl Gaps {
-    /// How many there are.
+impl Outages {
     pub(crate) fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// The least gap that `quantile` (0 to 1) of all gaps do not exceed; 0 without gaps.
+    /// Returns the nearest-rank `quantile` (0 to 1), or 0 without samples.
     pub(crate) fn quantile(&self, quantile: f64) -> f64 {
         let rank = (quantile * self.0.len() as f64).ceil() as usize;
         self.0.get(rank.saturating_sub(1)).copied().unwrap_or(0.0)
     }
 
-    /// A few slots of the same round width, from the shortest gap's to the longest's: where each begins and ends, and how many
-    /// gaps it has.
+    /// Returns equal-width buckets from the shortest outage to the longest, as `(start, end, count)`.
     pub(crate) fn histogram(&self) -> Vec<(f64, f64, usize)> {
         let (Some(first), Some(last)) = (self.0.first(), self.0.last()) else {
             return Vec::new();
         };
-        let fits = |width: &f64| (last / width).floor() - (first / width).floor() < SLOTS_MAX;
-        let width = SLOT_MILLIS.into_iter().find(fits).unwrap_or(last - first);
-        let slot = |gap: &f64| (gap / width) as usize;
-        let count = |at: usize| self.0.iter().filter(|gap| slot(gap) == at).count();
-        (slot(first)..=slot(last)).map(|at| (at as f64 * width, (at + 1) as f64 * width, count(at))).collect()
+        let fits = |width: &f64| (last / width).floor() - (first / width).floor() < BUCKETS_MAX;
+        let width = BUCKET_MILLIS.into_iter().find(fits).unwrap_or(last - first);
+        let bucket = |outage: &f64| (outage / width) as usize;
+        let count = |at: usize| self.0.iter().filter(|outage| bucket(outage) == at).count();
+        (bucket(first)..=bucket(last)).map(|at| (at as f64 * width, (at + 1) as f64 * width, count(at))).collect()
     }
 }
 
-/// Kills the node that leads most ranges of the first `keys` keys, and starts it again, `kills` times.
+/// Splits the first `keys` keys into ranges, then kills and restarts the node with the most leaders `kills` times.
 ///
 /// # Errors
-/// If a range stays unwritable, a node does not come back, an acknowledged write is lost, or replicas differ in the end.
-pub(crate) async fn measure(fleet: &mut Fleet<'_>, server: &str, keys: u64, kills: u32) -> Result<Failover, String> {
-    // Each range has a key of its own at least.
-    let (client, keys) = (fleet.client().await?, keys.max(RANGES));
+/// Fails if a range stays unwritable, a node fails to restart, an acknowledged write is lost, or replicas differ.
+pub(crate) async fn measure(
+    cluster: &mut MultiNode<'_>,
+    server: &str,
+    keys: u64,
+    kills: u32,
+) -> Result<Failover, String> {
+    // Each range needs at least one key.
+    let (client, keys) = (cluster.client().await?, keys.max(RANGES));
     raw::split(&client, keys, RANGES).await?;
-    fleet.wait_for_replicas().await?;
+    cluster.wait_for_replicas().await?;
     let writers = Writers::start(&client, keys);
-    let (mut gaps, mut whole) = (Vec::new(), Vec::new());
+    let (mut outages, mut all_ranges) = (Vec::new(), Vec::new());
     for kill in 1..=kills {
         executor::sleep(SETTLE_TIME).await;
         let leaders = writers.leaders(&client).await?;
         let led = |store: &u64| leaders.iter().filter(|leader| *leader == store).count();
-        let stores = fleet.stores();
+        let stores = cluster.stores();
         let victim = (0..stores.len()).max_by_key(|number| led(&stores[*number])).ok_or("no node to kill")?;
         writers.watch(executor::now());
-        fleet.kill(victim).await;
-        let found = writers.gaps().await?;
+        cluster.kill(victim).await;
+        let found = writers.outages().await?;
         let longest = found.iter().max().copied().unwrap_or_default();
         eprintln!("{server}: kill {kill} of {kills}: all ranges writable after {longest:.0?}");
-        whole.push(longest);
-        gaps.extend(
-            found.into_iter().zip(&leaders).filter(|(_, leader)| **leader == stores[victim]).map(|(gap, _)| gap),
+        all_ranges.push(longest);
+        outages.extend(
+            found.into_iter().zip(&leaders).filter(|(_, leader)| **leader == stores[victim]).map(|(outage, _)| outage),
         );
-        fleet.launch(victim).await?;
-        fleet.wait_for_replicas().await?;
+        cluster.launch(victim).await?;
+        cluster.wait_for_replicas().await?;
     }
     Ok(Failover {
         server: server.to_owned(),
         kills,
         writes: writers.finish(&client).await?,
-        regions: fleet.compare().await?,
-        gaps_millis: gaps.into_iter().collect(),
-        whole_millis: whole.into_iter().collect(),
+        regions: cluster.compare().await?,
+        range_millis: outages.into_iter().collect(),
+        all_ranges_millis: all_ranges.into_iter().collect(),
     })
 }
 
-/// What the writer of a range has noted.
+/// State shared with the writer of one range.
 #[derive(Default)]
 struct Range {
-    /// What the keys of its writes begin with. Their numbers follow, from 1.
+    /// Key prefix. Each write appends its sequence number, starting at 1.
     key: Bytes,
-    /// The number of the last write, and those without an acknowledgement: they may have arrived.
+    /// The last sequence number, and the unacknowledged writes, whose outcome is undetermined.
     last: Cell<u64>,
-    unsure: RefCell<Vec<u64>>,
-    /// From when on a gap is looked for.
+    undetermined: RefCell<Vec<u64>>,
+    /// Start of the outage being measured.
     since: Cell<Option<Instant>>,
-    gap: Cell<Option<Duration>>,
+    outage: Cell<Option<Duration>>,
 }
 
 /// One writer for each range. They stop when this is dropped.
 struct Writers {
     ranges: Vec<Rc<Range>>,
     tasks: Vec<Task<()>>,
-    is_over: Rc<Cell<bool>>,
+    is_stopped: Rc<Cell<bool>>,
 }
 
 impl Writers {
     fn start(client: &Rc<Tikv>, keys: u64) -> Writers {
-        // The middle of each range: no border is near.
+        // Write to the middle of each range, away from region boundaries.
         let key = |range: u64| key(RAW, keys * (2 * range + 1) / (2 * RANGES));
         let range = |number| Rc::new(Range { key: key(number), ..Range::default() });
         let ranges: Vec<Rc<Range>> = (0..RANGES).map(range).collect();
-        let is_over = Rc::new(Cell::new(false));
+        let is_stopped = Rc::new(Cell::new(false));
         let writer = |(number, range): (usize, &Rc<Range>)| {
-            let work = write(Rc::clone(client), number, Rc::clone(range), Rc::clone(&is_over));
+            let work = write(Rc::clone(client), number, Rc::clone(range), Rc::clone(&is_stopped));
             executor::spawn_local(Class::Foreground, work)
         };
         let tasks = ranges.iter().enumerate().map(writer).collect();
-        Writers { ranges, tasks, is_over }
+        Writers { ranges, tasks, is_stopped }
     }
 
-    /// The stores that lead the ranges.
+    /// Returns the store ID of each range's leader.
     async fn leaders(&self, client: &Tikv) -> Result<Vec<u64>, String> {
         let mut leaders = Vec::with_capacity(self.ranges.len());
         for range in &self.ranges {
@@ -173,41 +175,41 @@ impl Writers {
         Ok(leaders)
     }
 
-    /// Looks for gaps from `since` on.
+    /// Starts measuring outages from `since`.
     fn watch(&self, since: Instant) {
         for range in &self.ranges {
             range.since.set(Some(since));
-            range.gap.set(None);
+            range.outage.set(None);
         }
     }
 
-    /// Waits until all ranges can be written again, and returns how long each could not.
-    async fn gaps(&self) -> Result<Vec<Duration>, String> {
-        let begin = executor::now();
-        while executor::now().since(begin) < GAP_MAX {
-            let gaps: Option<Vec<Duration>> = self.ranges.iter().map(|range| range.gap.get()).collect();
-            if let Some(gaps) = gaps {
-                return Ok(gaps);
+    /// Waits until all ranges are writable again and returns the outage of each.
+    async fn outages(&self) -> Result<Vec<Duration>, String> {
+        let started = executor::now();
+        while executor::now().since(started) < OUTAGE_MAX {
+            let outages: Option<Vec<Duration>> = self.ranges.iter().map(|range| range.outage.get()).collect();
+            if let Some(outages) = outages {
+                return Ok(outages);
             }
-            executor::sleep(LOOK_PAUSE).await;
+            executor::sleep(POLL_INTERVAL).await;
         }
-        Err(format!("a range cannot be written for {} s after a node was killed", GAP_MAX.as_secs()))
+        Err(format!("a range is still unwritable {} s after a node was killed", OUTAGE_MAX.as_secs()))
     }
 
-    /// Ends the writers and looks for what they wrote. Returns how many writes were acknowledged.
+    /// Stops the writers and verifies their writes. Returns the number of acknowledged writes.
     async fn finish(mut self, client: &Tikv) -> Result<u64, String> {
-        self.is_over.set(true);
+        self.is_stopped.set(true);
         for task in std::mem::take(&mut self.tasks) {
             task.await;
         }
         let mut writes = 0;
         for range in &self.ranges {
-            let (last, unsure) = (range.last.get(), range.unsure.take());
-            let lost = lost(last, &unsure, &numbers(client, &range.key).await?);
+            let (last, undetermined) = (range.last.get(), range.undetermined.take());
+            let lost = lost(last, &undetermined, &numbers(client, &range.key).await?);
             if let Some(first) = lost.first() {
-                return Err(format!("{} acknowledged writes of a range are lost, number {first} first", lost.len()));
+                return Err(format!("a range lost {} acknowledged writes, starting at number {first}", lost.len()));
             }
-            writes += last - unsure.len() as u64;
+            writes += last - undetermined.len() as u64;
         }
         Ok(writes)
     }
@@ -215,11 +217,11 @@ impl Writers {
 
 impl Drop for Writers {
     fn drop(&mut self) {
-        self.is_over.set(true);
+        self.is_stopped.set(true);
     }
 }
 
-/// The numbers of the writes that are there, in their order.
+/// Returns the sequence numbers stored in a range, in ascending order.
 async fn numbers(client: &Tikv, range: &Bytes) -> Result<Vec<u64>, String> {
     let (mut next, end_key) = (Bytes::from([&range[..], &[0]].concat()), Bytes::from([&range[..], &[0xFF]].concat()));
     let mut numbers = Vec::new();
@@ -231,7 +233,7 @@ async fn numbers(client: &Tikv, range: &Bytes) -> Result<Vec<u64>, String> {
             key_only: true,
             ..RawScanRequest::default()
         };
-        let rows = client.ask((0, Carriage::Unary), &next, request).await?.kvs;
+        let rows = client.send((0, RpcMode::Unary), &next, request).await?.kvs;
         let Some(last) = rows.last() else {
             return Ok(numbers);
         };
@@ -240,30 +242,31 @@ async fn numbers(client: &Tikv, range: &Bytes) -> Result<Vec<u64>, String> {
     }
 }
 
-/// The writes from 1 to `last` that were acknowledged, and are not among those that were `found` (sorted).
-fn lost(last: u64, unsure: &[u64], found: &[u64]) -> Vec<u64> {
-    (1..=last).filter(|number| found.binary_search(number).is_err() && !unsure.contains(number)).collect()
+/// Returns the acknowledged writes in `1..=last` that are missing from the sorted list `found`.
+fn lost(last: u64, undetermined: &[u64], found: &[u64]) -> Vec<u64> {
+    (1..=last).filter(|number| found.binary_search(number).is_err() && !undetermined.contains(number)).collect()
 }
 
-/// Writes one key after the other to a range, whatever becomes of each.
-async fn write(client: Rc<Tikv>, worker: usize, range: Rc<Range>, is_over: Rc<Cell<bool>>) {
+/// Writes sequential keys to a range until stopped, continuing after errors.
+async fn write(client: Rc<Tikv>, worker: usize, range: Rc<Range>, is_stopped: Rc<Cell<bool>>) {
     for number in 1_u64.. {
-        if is_over.get() {
+        if is_stopped.get() {
             return;
         }
         range.last.set(number);
-        let begin = executor::now();
+        let started = executor::now();
         let value = Bytes::copy_from_slice(&number.to_be_bytes());
         let request = RawPutRequest { key: [&range.key[..], &value[..]].concat().into(), value, ..Default::default() };
-        let answer = executor::timeout(WRITE_TIME, client.ask((worker, Carriage::Unary), &range.key, request)).await;
-        if matches!(answer, Ok(Ok(answer)) if answer.error.is_empty()) {
-            if let Some(since) = range.since.get().filter(|since| begin > *since) {
-                range.gap.set(Some(executor::now().since(since)));
+        let response =
+            executor::timeout(WRITE_TIMEOUT, client.send((worker, RpcMode::Unary), &range.key, request)).await;
+        if matches!(response, Ok(Ok(response)) if response.error.is_empty()) {
+            if let Some(since) = range.since.get().filter(|since| started > *since) {
+                range.outage.set(Some(executor::now().since(since)));
                 range.since.set(None);
             }
         } else {
-            range.unsure.borrow_mut().push(number);
-            client.forget(&range.key);
+            range.undetermined.borrow_mut().push(number);
+            client.disconnect(&range.key);
         }
         executor::sleep(WRITE_PAUSE).await;
     }
@@ -274,35 +277,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_gaps_that_were_seen() {
-        let found: Gaps = (1..=200).rev().map(Duration::from_millis).collect();
+    fn quantiles_are_observed_values() {
+        let found: Outages = (1..=200).rev().map(Duration::from_millis).collect();
         assert_eq!(
             [0.0, 0.5, 0.9, 0.99, 1.0].map(|quantile| found.quantile(quantile)),
             [1.0, 100.0, 180.0, 198.0, 200.0]
         );
-        assert_eq!(Gaps(vec![7.0]).quantile(0.99), 7.0);
-        assert_eq!(Gaps::default().quantile(0.5), 0.0);
+        assert_eq!(Outages(vec![7.0]).quantile(0.99), 7.0);
+        assert_eq!(Outages::default().quantile(0.5), 0.0);
     }
 
     #[test]
-    fn a_histogram_has_every_gap_once_and_no_hole() {
-        let found = Gaps(vec![510.0, 599.9, 600.0, 805.0]).histogram();
+    fn a_histogram_is_contiguous_and_counts_each_outage_once() {
+        let found = Outages(vec![510.0, 599.9, 600.0, 805.0]).histogram();
         let counts = [1, 1, 1, 0, 0, 0, 1];
-        let slots = (0..).map(|at| 500.0 + 50.0 * f64::from(at)).map(|from| (from, from + 50.0));
-        assert_eq!(found, slots.zip(counts).map(|((from, to), count)| (from, to, count)).collect::<Vec<_>>());
-        assert!(Gaps::default().histogram().is_empty());
+        let buckets = (0..).map(|at| 500.0 + 50.0 * f64::from(at)).map(|from| (from, from + 50.0));
+        assert_eq!(found, buckets.zip(counts).map(|((from, to), count)| (from, to, count)).collect::<Vec<_>>());
+        assert!(Outages::default().histogram().is_empty());
     }
 
     #[test]
-    fn an_older_result_has_the_gaps_of_ranges_alone() {
+    fn an_older_result_has_only_per_range_outages() {
         let old = r#"{ "server": "uring", "kills": 1, "writes": 5, "gaps_millis": [640.0, 660.5] }"#;
-        let found: Failover = serde_json::from_str(old).expect("our own");
-        assert_eq!((found.gaps_millis.quantile(1.0), found.whole_millis.count()), (660.5, 0));
+        let found: Failover = serde_json::from_str(old).expect("a valid result");
+        assert_eq!((found.range_millis.quantile(1.0), found.all_ranges_millis.count()), (660.5, 0));
     }
 
     #[test]
-    fn the_slots_of_a_histogram_are_as_narrow_as_a_few_allow() {
-        let width = |last| Gaps(vec![600.0, last]).histogram().first().map(|(from, to, _)| to - from);
+    fn a_histogram_uses_the_narrowest_buckets_that_fit() {
+        let width = |last| Outages(vec![600.0, last]).histogram().first().map(|(from, to, _)| to - from);
         assert_eq!([601.0, 719.9, 720.0, 5000.0, 30_000.0].map(width), [10.0, 10.0, 20.0, 500.0, 5000.0].map(Some));
     }
 

@@ -1,4 +1,4 @@
-//! The parts of a run that are measured against servers, each with what it needs to know.
+//! The scenarios of a run. Each starts or connects to servers and measures a group of cases.
 
 pub(crate) mod cores;
 pub(crate) mod disruptions;
@@ -14,92 +14,93 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::case::{Cell, Settings};
+use crate::case::{Case, Settings};
 use crate::client::http2::Http2;
 use crate::client::tikv::{Tikv, address};
 use crate::scenarios::failover::Failover;
 use crate::scenarios::pairs::Pairs;
 use crate::scenarios::restart::Restart;
 use crate::scenarios::steady::SteadyLoad;
-use crate::server::child::{Child, Folder};
+use crate::server::child::{Child, TempDir};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::cpus::Cpus;
-use crate::server::monitor::Watched;
-use crate::suite::{Capacity, Echo, MANY, Overload, Subject};
+use crate::server::monitor::Monitor;
+use crate::suite::{Capacity, Echo, Overload, PEAK_IN_FLIGHT, Subject};
 use crate::workload::data::{RAW, key};
 use crate::workload::ycsb::Parameters;
 
-/// Where a search for capacities begins if nothing is known.
-const GUESS: f64 = 20_000.0;
+/// Starting rate of a capacity search when no closed-loop result is available.
+const DEFAULT_ESTIMATE: f64 = 20_000.0;
 
-/// Parts of a run.
+/// The scenarios that `--only` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Part {
-    /// The bare HTTP/2 echo.
+pub(crate) enum Scenario {
+    /// The HTTP/2 echo baseline.
     Echo,
     /// Raw get and put in closed loops; batches, scans and deletes.
     Raw,
-    /// Capacities, latencies at shares of them, and twice the capacity.
+    /// Capacity, latency at fractions of capacity, and overload at twice the capacity.
     Open,
     /// Transactions and timestamps.
     Txn,
-    /// YCSB's workloads.
+    /// The YCSB core workloads.
     Ycsb,
-    /// Bare RocksDB.
+    /// RocksDB alone.
     Rocks,
-    /// Three nodes with a replica each: raw get and put, and how long ranges cannot be written when their leader is killed.
+    /// Three replicas: raw get and put, and the failover time after a leader is killed.
     Replicas,
-    /// Puts while two nodes join one, while a disk is slow, and while a node stands still.
-    Trouble,
-    /// Point reads and small transactions at half load: alone, and beside full scans and compactions.
+    /// Put latency during a scale-out, a slow disk and a node pause.
+    #[value(alias = "trouble")]
+    Disruptions,
+    /// Point reads and small transactions at half load, with and without background scans and compactions.
     Mixed,
-    /// A node that is killed with unflushed data, and started again.
+    /// Restart time of a node that is killed with unflushed data.
     Restart,
-    /// Raw gets and puts at half load for minutes or hours: whether throughput, latency and memory stay as they are.
+    /// Stability of throughput, latency and memory under raw gets and puts at half load, for minutes or hours.
     Steady,
-    /// Two cores beside one, and different numbers of connections to four shards.
+    /// Two cores compared with one, and different numbers of connections to four shards.
     Cores,
-    /// In turn with etcd and Redis, where they are installed, and with the cluster of `--tikv`.
-    Peers,
-    /// What aims hold against each other, several times and close together.
+    /// Comparison with etcd and Redis, if installed, and with the cluster given by `--tikv`.
+    #[value(alias = "peers")]
+    Competitors,
+    /// Repeated short rounds of the cases that the targets compare.
     Rounds,
-    /// A node without work.
+    /// Resource usage and start time of an empty, idle node.
     Empty,
 }
 
-/// What a part needs to know.
+/// The configuration of a run, shared by all scenarios.
 #[derive(Clone)]
 pub(crate) struct Run {
     pub(crate) settings: Settings,
     pub(crate) cpus: Cpus,
-    pub(crate) folder: Arc<Folder>,
-    pub(crate) parts: Vec<Part>,
+    pub(crate) dir: Arc<TempDir>,
+    pub(crate) scenarios: Vec<Scenario>,
     pub(crate) ycsb: Vec<(char, Parameters)>,
     pub(crate) allow_buffered: bool,
     pub(crate) security: net::TlsConfig,
-    /// How long the steady load goes on.
     pub(crate) steady_seconds: u64,
-    /// How often the node that leads most is killed.
+    /// Number of kills in the failover scenario.
     pub(crate) kills: u32,
     /// See [`round`].
     pub(crate) rounds: u32,
-    /// The placement driver of a cluster to compare ours with, if there is one.
+    /// PD endpoints of a TiKV cluster to compare with; may be empty.
     pub(crate) tikv: Vec<String>,
 }
 
 impl Run {
-    /// Whether a part was asked for.
-    pub(crate) fn has(&self, part: Part) -> bool {
-        self.parts.is_empty() || self.parts.contains(&part)
+    /// Returns whether `scenario` was selected.
+    pub(crate) fn has(&self, scenario: Scenario) -> bool {
+        self.scenarios.is_empty() || self.scenarios.contains(&scenario)
     }
 
-    /// Nodes of one core in `folder`, with nothing set.
-    fn cluster<'a>(&'a self, io: &'a str, folder: &'a Path) -> ClusterConfig<'a> {
+    /// Returns the configuration for single-core nodes in `dir` with default settings.
+    fn cluster_config<'a>(&'a self, io: &'a str, dir: &'a Path) -> ClusterConfig<'a> {
         ClusterConfig {
             build: None,
             io,
             cores: 1,
-            folder,
+            dir,
             allow_buffered: self.allow_buffered,
             connections: self.settings.connections,
             security: &self.security,
@@ -108,10 +109,10 @@ impl Run {
     }
 }
 
-/// What the parts against one cluster found, up to where one failed.
+/// The results of a scenario, up to its first failure.
 #[derive(Default)]
-pub(crate) struct Found {
-    pub(crate) cells: Vec<Cell>,
+pub(crate) struct Results {
+    pub(crate) cases: Vec<Case>,
     pub(crate) capacities: Vec<Capacity>,
     pub(crate) overloads: Vec<Overload>,
     pub(crate) failovers: Vec<Failover>,
@@ -121,102 +122,102 @@ pub(crate) struct Found {
     pub(crate) failure: Option<String>,
 }
 
-/// The bare echo.
+/// Measures the echo baseline.
 ///
 /// # Errors
-/// What went wrong, as for all parts.
-pub(crate) async fn echo(run: Run, io: String) -> Result<Vec<Cell>, String> {
-    on_an_echo(&run, &io, async |echo| echo.cells().await).await
+/// Fails if the echo server does not start or a request fails.
+pub(crate) async fn echo(run: Run, io: String) -> Result<Vec<Case>, String> {
+    with_echo(&run, &io, async |echo| echo.cases().await).await
 }
 
-/// Starts an echo server, has it measured, and stops it.
-async fn on_an_echo(
+/// Starts an echo server, runs `measure` against it and stops it.
+async fn with_echo(
     run: &Run,
     io: &str,
-    measure: impl AsyncFnOnce(&Echo<'_>) -> Result<Vec<Cell>, String>,
-) -> Result<Vec<Cell>, String> {
+    measure: impl AsyncFnOnce(&Echo<'_>) -> Result<Vec<Case>, String>,
+) -> Result<Vec<Case>, String> {
     run.cpus.pin_to_server();
-    let log = run.folder.join(&format!("echo-{io}.log"));
+    let log = run.dir.join(&format!("echo-{io}.log"));
     let child = Child::start(&["perf", "echo-server", "--io", io], &log).await?;
     run.cpus.pin_to_generator();
     let server = address(child.ready["address"].as_str().unwrap_or_default())?;
-    let watched = Watched { status: vec![server], pids: vec![child.id()], tls: None };
+    let monitor = Monitor { status: vec![server], pids: vec![child.id()], tls: None };
     let connections = Http2::connect(server, None, net::echo::STREAM, run.settings.connections).await?;
-    let cells = measure(&Echo { server: io, watched, connections, settings: run.settings }).await;
+    let cases = measure(&Echo { server: io, monitor, connections, settings: run.settings }).await;
     child.stop().await;
-    cells
+    cases
 }
 
-/// A node of one core.
-pub(crate) async fn node(run: Run, io: String, is_first: bool) -> Result<Found, String> {
-    let folder = run.folder.join(&format!("node-{io}"));
+/// Measures a single-core node. Only the first I/O backend runs more than raw gets and puts.
+pub(crate) async fn node(run: Run, io: String, is_first: bool) -> Result<Results, String> {
+    let dir = run.dir.join(&format!("node-{io}"));
     run.cpus.pin_to_server();
-    let measure = async |subject: &Subject, found: &mut Found| against(&run, subject, is_first, found).await;
-    on_a_node(&run, run.cluster(&io, &folder), measure).await
+    let measure = async |subject: &Subject, results: &mut Results| run_cases(&run, subject, is_first, results).await;
+    with_node(&run, run.cluster_config(&io, &dir), measure).await
 }
 
-/// Starts a node on the CPUs that the calling thread may use, has it measured from the generator's CPU, and stops it.
+/// Starts a node with the calling thread's CPU affinity, runs `measure` on the generator's CPU and stops the node.
 ///
 /// # Errors
-/// If it does not start. What went wrong later is in what was found.
-async fn on_a_node(
+/// Fails if the node does not start. Later errors are returned in [`Results::failure`].
+async fn with_node(
     run: &Run,
     config: ClusterConfig<'_>,
-    measure: impl AsyncFnOnce(&Subject, &mut Found) -> Result<(), String>,
-) -> Result<Found, String> {
+    measure: impl AsyncFnOnce(&Subject, &mut Results) -> Result<(), String>,
+) -> Result<Results, String> {
     let cluster = Cluster::start(config).await?;
     run.cpus.pin_to_generator();
     let subject = Subject::of(&cluster, config.io, run.settings);
-    let mut found = Found::default();
-    found.failure = measure(&subject, &mut found).await.err();
+    let mut results = Results::default();
+    results.failure = measure(&subject, &mut results).await.err();
     cluster.stop().await;
-    Ok(found)
+    Ok(results)
 }
 
-/// A cluster that runs already.
-pub(crate) async fn elsewhere(run: Run, pd: Vec<String>) -> Result<Found, String> {
+/// Measures a cluster that is already running.
+pub(crate) async fn external(run: Run, pd: Vec<String>) -> Result<Results, String> {
     run.cpus.pin_to_generator();
-    let subject = running(&run, "cluster", &pd).await?;
-    let mut found = Found::default();
-    found.failure = against(&run, &subject, true, &mut found).await.err();
-    Ok(found)
+    let subject = connect_external(&run, "cluster", &pd).await?;
+    let mut results = Results::default();
+    results.failure = run_cases(&run, &subject, true, &mut results).await.err();
+    Ok(results)
 }
 
-/// The cluster whose placement driver is one of `pd`.
-async fn running(run: &Run, name: &str, pd: &[String]) -> Result<Subject, String> {
+/// Connects to the running cluster at the PD endpoints `pd`.
+async fn connect_external(run: &Run, name: &str, pd: &[String]) -> Result<Subject, String> {
     let tls = run.security.clone().load().map_err(|error| error.to_string())?;
     let client = Rc::new(Tikv::connect(pd, tls.clone(), run.settings.connections).await?);
     let status = client.status_address(&key(RAW, 0)).await.ok();
-    let watched = Watched { status: status.into_iter().collect(), pids: Vec::new(), tls };
-    Ok(Subject { name: name.into(), watched, driver: Watched::default(), client, settings: run.settings })
+    let monitor = Monitor { status: status.into_iter().collect(), pids: Vec::new(), tls };
+    Ok(Subject { name: name.into(), monitor, pd_monitor: Monitor::default(), client, settings: run.settings })
 }
 
-async fn against(run: &Run, subject: &Subject, is_first: bool, found: &mut Found) -> Result<(), String> {
-    if run.has(Part::Raw) || run.has(Part::Open) {
+async fn run_cases(run: &Run, subject: &Subject, is_first: bool, results: &mut Results) -> Result<(), String> {
+    if run.has(Scenario::Raw) || run.has(Scenario::Open) {
         subject.load_raw().await?;
     }
-    if run.has(Part::Raw) {
-        found.cells.extend(subject.raw().await?);
+    if run.has(Scenario::Raw) {
+        results.cases.extend(subject.raw().await?);
     }
-    if run.has(Part::Raw) && is_first {
-        found.cells.extend(subject.calls().await?);
+    if run.has(Scenario::Raw) && is_first {
+        results.cases.extend(subject.calls().await?);
     }
-    if run.has(Part::Open) && is_first {
+    if run.has(Scenario::Open) && is_first {
         let peak = |path: &str| {
-            let cell = found.cells.iter().find(|cell| cell.path == path && cell.in_flight == MANY);
-            cell.map_or(GUESS, |cell| cell.operations_per_second)
+            let case = results.cases.iter().find(|case| case.path == path && case.in_flight == PEAK_IN_FLIGHT);
+            case.map_or(DEFAULT_ESTIMATE, |case| case.operations_per_second)
         };
-        let (capacities, cells) = subject.open(&peak).await?;
-        found.overloads.push(subject.overload().await?);
-        found.capacities = capacities;
-        found.cells.extend(cells);
+        let (capacities, cases) = subject.open(&peak).await?;
+        results.overloads.push(subject.overload().await?);
+        results.capacities = capacities;
+        results.cases.extend(cases);
     }
-    if run.has(Part::Txn) && is_first {
-        found.cells.extend(subject.transactions().await?);
-        found.cells.extend(subject.timestamps().await?);
+    if run.has(Scenario::Txn) && is_first {
+        results.cases.extend(subject.transactions().await?);
+        results.cases.extend(subject.timestamps().await?);
     }
-    if run.has(Part::Ycsb) && is_first {
-        found.cells.extend(subject.ycsb(&run.ycsb).await?);
+    if run.has(Scenario::Ycsb) && is_first {
+        results.cases.extend(subject.ycsb(&run.ycsb).await?);
     }
     Ok(())
 }

@@ -1,47 +1,47 @@
-//! Three nodes with a replica of everything: what replication costs, and what it is good for.
+//! A three-node cluster with three replicas: the cost of replication, and the failover time.
 
-use crate::scenarios::{Found, Run, failover};
+use crate::scenarios::{Results, Run, failover};
 use crate::server::cluster::ClusterConfig;
-use crate::server::monitor::Watched;
-use crate::server::multi_node::Fleet;
+use crate::server::monitor::Monitor;
+use crate::server::multi_node::MultiNode;
 use crate::suite::{REPLICAS, Subject};
 
-/// Nodes report every second, so that replicas are placed within seconds. Elections keep their usual time.
+/// One-second PD heartbeats, so that replicas are placed within seconds. Election timeouts keep their defaults.
 pub(crate) const SETTINGS: &str =
     "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 
-/// Raw get and put in closed loops, then kills of the node that leads most.
+/// Measures raw get and put in closed loops, then failover.
 ///
 /// # Errors
-/// If the nodes do not start.
-pub(crate) async fn run(run: Run, io: String) -> Result<Found, String> {
-    on_a_fleet(&run, &io, async |fleet, subject, found| {
-        found.cells = subject.replicated().await?;
-        found.failovers.push(failover::measure(fleet, &io, run.settings.keys, run.kills).await?);
+/// Fails if the nodes do not start.
+pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
+    with_replicas(&run, &io, async |cluster, subject, results| {
+        results.cases = subject.replicated().await?;
+        results.failovers.push(failover::measure(cluster, &io, run.settings.keys, run.kills).await?);
         Ok(())
     })
     .await
 }
 
-/// Starts the nodes, loads the raw keys, has them measured, and stops them.
-pub(super) async fn on_a_fleet(
+/// Starts the nodes, loads the raw keys, runs `measure` and stops the nodes.
+pub(super) async fn with_replicas(
     run: &Run,
     io: &str,
-    measure: impl AsyncFnOnce(&mut Fleet<'_>, &Subject, &mut Found) -> Result<(), String>,
-) -> Result<Found, String> {
-    let folder = run.folder.join("replicas");
-    let config = ClusterConfig { settings: SETTINGS, ..run.cluster(io, &folder) };
-    let mut fleet = Fleet::start(config, run.cpus, REPLICAS).await?;
-    let mut found = Found::default();
+    measure: impl AsyncFnOnce(&mut MultiNode<'_>, &Subject, &mut Results) -> Result<(), String>,
+) -> Result<Results, String> {
+    let dir = run.dir.join("replicas");
+    let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(io, &dir) };
+    let mut cluster = MultiNode::start(config, run.cpus, REPLICAS).await?;
+    let mut results = Results::default();
     let measured = async {
-        fleet.replicate().await?;
-        let (watched, client) = (fleet.watched()?, fleet.client().await?);
+        cluster.replicate().await?;
+        let (monitor, client) = (cluster.monitor()?, cluster.client().await?);
         let subject =
-            Subject { name: io.to_owned(), watched, driver: Watched::default(), client, settings: run.settings };
+            Subject { name: io.to_owned(), monitor, pd_monitor: Monitor::default(), client, settings: run.settings };
         subject.load_raw().await?;
-        measure(&mut fleet, &subject, &mut found).await
+        measure(&mut cluster, &subject, &mut results).await
     };
-    found.failure = measured.await.err();
-    fleet.stop().await;
-    Ok(found)
+    results.failure = measured.await.err();
+    cluster.stop().await;
+    Ok(results)
 }

@@ -1,83 +1,83 @@
-//! A round: only those cells that aims hold against each other, on new servers and within a minute.
+//! A round: only the cases that the targets compare, run on new servers within one minute.
 //!
-//! In the rest of a run the two sides of a ratio are minutes apart, in which a shared host may become twice as fast or as slow. So
-//! there are several rounds, each with a calibration of its own, and an aim is judged by their median.
+//! In the full run the two sides of a ratio are minutes apart, and a shared host's speed can double or halve in that
+//! time. Targets are therefore judged by the median of several rounds, each with its own calibration.
 
 use base::Prng;
 
 use crate::case::{Section, Settings};
-use crate::scenarios::{Found, Run, on_a_node, on_an_echo, replicas};
-use crate::suite::{CARRIAGES, MANY, RAW_PATHS, Subject, TXN_MANY};
+use crate::scenarios::{Results, Run, replicas, with_echo, with_node};
+use crate::suite::{PEAK_IN_FLIGHT, RAW_PATHS, RPC_MODES, Subject, TXN_CONCURRENCY};
 use crate::workload::txn::{self, Kind};
 
-/// Batched puts are measured for so many times as long as the rest: flushes and compactions must be in it.
+/// Batched puts run this many times longer than other cases, to include flushes and compactions.
 const LONGER: u32 = 3;
 
-/// The bare echo, with one in flight and with many.
+/// Measures the echo baseline with one request in flight and with many.
 ///
 /// # Errors
-/// If the server does not start, as for all parts.
-pub(crate) async fn echo(run: Run, io: String) -> Result<Found, String> {
-    let cells = on_an_echo(&run, &io, async |echo| {
-        let mut cells = Vec::new();
-        for in_flight in [MANY, 1] {
-            for carriage in CARRIAGES.into_iter().rev() {
-                cells.push(echo.cell(carriage, in_flight).await?);
+/// Fails if the echo server does not start or a request fails.
+pub(crate) async fn echo(run: Run, io: String) -> Result<Results, String> {
+    let cases = with_echo(&run, &io, async |echo| {
+        let mut cases = Vec::new();
+        for in_flight in [PEAK_IN_FLIGHT, 1] {
+            for mode in RPC_MODES.into_iter().rev() {
+                cases.push(echo.case(mode, in_flight).await?);
             }
         }
-        Ok(cells)
+        Ok(cases)
     });
-    Ok(Found { cells: cells.await?, ..Found::default() })
+    Ok(Results { cases: cases.await?, ..Results::default() })
 }
 
-/// Raw requests to a node of one core, which has the same data as bare RocksDB.
-pub(crate) async fn raw(run: Run, io: String) -> Result<Found, String> {
-    let folder = run.folder.join("raw");
+/// Measures raw requests on a single-core node with the same data as the RocksDB calibration.
+pub(crate) async fn raw(run: Run, io: String) -> Result<Results, String> {
+    let dir = run.dir.join("raw");
     run.cpus.pin_to_server();
-    on_a_node(&run, run.cluster(&io, &folder), raw_cells).await
+    with_node(&run, run.cluster_config(&io, &dir), raw_cases).await
 }
 
-/// Transactions, each next to what it is held against.
-pub(crate) async fn txn(run: Run, io: String) -> Result<Found, String> {
-    let folder = run.folder.join("txn");
+/// Measures transactions, each right next to the case that its target compares it with.
+pub(crate) async fn txn(run: Run, io: String) -> Result<Results, String> {
+    let dir = run.dir.join("txn");
     run.cpus.pin_to_server();
-    on_a_node(&run, run.cluster(&io, &folder), txn_cells).await
+    with_node(&run, run.cluster_config(&io, &dir), txn_cases).await
 }
 
-/// Batched puts to three replicas.
-pub(crate) async fn replicated(run: Run, io: String) -> Result<Found, String> {
-    replicas::on_a_fleet(&run, &io, async |_, subject, found| {
+/// Measures batched puts to three replicas.
+pub(crate) async fn replicated(run: Run, io: String) -> Result<Results, String> {
+    replicas::with_replicas(&run, &io, async |_, subject, results| {
         let ([.., batched_put], mut prng) = (RAW_PATHS, Prng::new(run.settings.seed));
-        found.cells.push(longer(subject).raw_cell(Section::Replicas, batched_put, MANY, &mut prng).await?);
+        results.cases.push(longer(subject).raw_case(Section::Replicas, batched_put, PEAK_IN_FLIGHT, &mut prng).await?);
         Ok(())
     })
     .await
 }
 
-/// Reads come first: writes leave the caches cold.
-async fn raw_cells(subject: &Subject, found: &mut Found) -> Result<(), String> {
+/// Reads run first, because writes leave the caches cold.
+async fn raw_cases(subject: &Subject, results: &mut Results) -> Result<(), String> {
     let ([get, batched_get, put, batched_put], prng) = (RAW_PATHS, &mut Prng::new(subject.settings.seed));
     subject.load_raw().await?;
-    for (way, in_flight) in [(get, 1), (batched_get, MANY), (get, MANY)] {
-        found.cells.push(subject.raw_cell(Section::Raw, way, in_flight, prng).await?);
+    for (op_mode, in_flight) in [(get, 1), (batched_get, PEAK_IN_FLIGHT), (get, PEAK_IN_FLIGHT)] {
+        results.cases.push(subject.raw_case(Section::Raw, op_mode, in_flight, prng).await?);
     }
-    found.overloads.push(subject.overload().await?);
-    found.cells.push(subject.raw_cell(Section::Raw, put, 1, prng).await?);
-    found.cells.push(longer(subject).raw_cell(Section::Raw, batched_put, MANY, prng).await?);
+    results.overloads.push(subject.overload().await?);
+    results.cases.push(subject.raw_case(Section::Raw, put, 1, prng).await?);
+    results.cases.push(longer(subject).raw_case(Section::Raw, batched_put, PEAK_IN_FLIGHT, prng).await?);
     Ok(())
 }
 
-async fn txn_cells(subject: &Subject, found: &mut Found) -> Result<(), String> {
+async fn txn_cases(subject: &Subject, results: &mut Results) -> Result<(), String> {
     let ([get, _, put, _], prng) = (RAW_PATHS, &mut Prng::new(subject.settings.seed));
     subject.load_raw().await?;
     let snapshot = txn::prepare(&subject.client, subject.settings.keys, prng).await?;
-    found.cells.push(subject.raw_cell(Section::Raw, get, TXN_MANY, prng).await?);
+    results.cases.push(subject.raw_case(Section::Raw, get, TXN_CONCURRENCY, prng).await?);
     for (kind, in_flight) in
-        [(Kind::Get, TXN_MANY), (Kind::AsyncCommit, 1), (Kind::TwoPhase, 1), (Kind::OnePhase, TXN_MANY)]
+        [(Kind::Get, TXN_CONCURRENCY), (Kind::AsyncCommit, 1), (Kind::TwoPhase, 1), (Kind::OnePhase, TXN_CONCURRENCY)]
     {
-        found.cells.push(subject.txn_cell(kind, in_flight, snapshot, prng).await?);
+        results.cases.push(subject.txn_case(kind, in_flight, snapshot, prng).await?);
     }
-    found.cells.push(subject.raw_cell(Section::Raw, put, TXN_MANY, prng).await?);
+    results.cases.push(subject.raw_case(Section::Raw, put, TXN_CONCURRENCY, prng).await?);
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Processes that a benchmark starts: this program with other arguments, or others to compare it with.
+//! Child processes of a benchmark: Basalt builds and competitors.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -10,40 +10,39 @@ use std::time::Duration;
 
 use executor::Class;
 
-/// How long a child may take until it is ready.
-const START_TIME: Duration = Duration::from_secs(60);
-/// How long it may take to stop before it is killed.
-const STOP_TIME: Duration = Duration::from_secs(25);
-const POLL: Duration = Duration::from_millis(5);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time that a child has to exit before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A child that said that it is ready.
+/// A running child process.
 pub(crate) struct Child {
     process: std::process::Child,
-    /// What stands behind `"ready":`.
+    /// The `ready` object of its ready line.
     pub(crate) ready: serde_json::Value,
 }
 
-/// A child that has yet to say that it is ready.
+/// A child process that has not printed its ready line yet.
 pub(crate) struct Starting {
     child: Child,
     output: ChildStdout,
-    /// Its arguments, and where it logs to.
+    /// The arguments and the log file, for error messages.
     arguments: String,
     log: PathBuf,
 }
 
 impl Starting {
-    /// Waits for its line `{"ready":…}`.
+    /// Waits for the ready line, `{"ready":…}`.
     ///
     /// # Errors
-    /// If it does not get ready; with its last words.
+    /// Fails if the child does not become ready. The error includes its last log line.
     pub(crate) async fn ready(self) -> Result<Child, String> {
         let Starting { mut child, output, arguments, log } = self;
         let line = executor::blocking(Class::Background, move || {
             let mut line = String::new();
             BufReader::new(output).read_line(&mut line).map(|_| line)
         });
-        let line = executor::timeout(START_TIME, line).await;
+        let line = executor::timeout(START_TIMEOUT, line).await;
         let line = line.unwrap_or_else(|_| Ok(String::new())).unwrap_or_default();
         let value = serde_json::from_str::<serde_json::Value>(&line).unwrap_or_default();
         match value.get("ready") {
@@ -54,29 +53,29 @@ impl Starting {
             None => {
                 child.stop().await;
                 let log = fs::read_to_string(log).unwrap_or_default();
-                let last = log.lines().next_back().unwrap_or("it said nothing");
-                Err(format!("{arguments} did not get ready: {last}"))
+                let last = log.lines().next_back().unwrap_or("its log is empty");
+                Err(format!("`{arguments}` failed to start: {last}"))
             }
         }
     }
 }
 
 impl Child {
-    /// Starts this program with `arguments` and waits until it is ready, as [`Child::launch`] and [`Starting::ready`] do.
+    /// Starts this program with `arguments` and waits until it is ready.
     ///
     /// # Errors
-    /// As those.
+    /// As [`Child::launch`] and [`Starting::ready`].
     pub(crate) async fn start(arguments: &[&str], log: &Path) -> Result<Child, String> {
         Child::launch(None, arguments, log)?.ready().await
     }
 
-    /// Starts this program, or another `build` of it. It may use the CPUs that the calling thread may, and ends when that thread ends.
-    /// What it logs goes to the file `log`.
+    /// Starts this program, or the given `build`, with stderr redirected to `log`. The child inherits the calling
+    /// thread's CPU affinity and exits with that thread.
     ///
     /// # Errors
-    /// What the kernel says.
+    /// Fails if the process cannot be spawned.
     pub(crate) fn launch(build: Option<&Path>, arguments: &[&str], log: &Path) -> Result<Starting, String> {
-        let text = |error: std::io::Error| format!("cannot start {}: {error}", arguments.join(" "));
+        let text = |error: std::io::Error| format!("failed to start {}: {error}", arguments.join(" "));
         let program = build.map_or_else(std::env::current_exe, |build| Ok(build.into())).map_err(text)?;
         let mut process = Command::new(program)
             .args(arguments)
@@ -84,18 +83,18 @@ impl Child {
             .stdout(Stdio::piped())
             .stderr(File::create(log).map_err(text)?)
             .env("BASALT_LOG", "warn")
-            .env("BASALT_PLANT_WHILE", switch(log))
+            .env("BASALT_PLANT_WHILE", trigger_file(log))
             .spawn()
             .map_err(text)?;
-        let output = process.stdout.take().ok_or("a child without standard output")?;
+        let output = process.stdout.take().ok_or("the child process has no stdout pipe")?;
         let child = Child { process, ready: serde_json::Value::Null };
         Ok(Starting { child, output, arguments: arguments.join(" "), log: log.to_owned() })
     }
 
-    /// Runs this program with `arguments` to its end. Returns what it printed.
+    /// Runs this program with `arguments` to completion and returns its stdout.
     ///
     /// # Errors
-    /// All that it said, if it fails.
+    /// Fails if the program fails. The error contains its stdout and stderr.
     pub(crate) async fn output(arguments: Vec<OsString>) -> Result<String, String> {
         let run = || Command::new(std::env::current_exe()?).args(arguments).env("BASALT_LOG", "warn").output();
         let output = executor::blocking(Class::Background, run).await.map_err(|error| error.to_string())?;
@@ -107,17 +106,17 @@ impl Child {
         }
     }
 
-    /// Starts another program, which may not be ready yet. It may use the CPUs that the calling thread may, and is killed when
-    /// that thread ends. All that it says goes to the file `log`.
+    /// Starts another program with its output redirected to `log`, and does not wait for it to be ready. The child
+    /// inherits the calling thread's CPU affinity and is killed when that thread exits.
     ///
     /// # Errors
-    /// If there is no such program.
-    pub(crate) fn other(program: &str, arguments: &[&str], log: &Path) -> Result<Child, String> {
-        let text = |error: std::io::Error| format!("cannot start {program}: {error}");
+    /// Fails if the process cannot be spawned.
+    pub(crate) fn launch_program(program: &str, arguments: &[&str], log: &Path) -> Result<Child, String> {
+        let text = |error: std::io::Error| format!("failed to start {program}: {error}");
         let log = File::create(log).map_err(text)?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone().map_err(text)?).stderr(log);
-        // SAFETY: `prctl` may be called between `fork` and `exec`, and takes plain numbers.
+        // SAFETY: `prctl` is safe to call between `fork` and `exec`, and takes only integers.
         unsafe {
             command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
                 0 => Ok(()),
@@ -128,83 +127,83 @@ impl Child {
         Ok(Child { process, ready: serde_json::Value::Null })
     }
 
-    /// Its process.
+    /// Returns the process ID.
     pub(crate) fn id(&self) -> u32 {
         self.process.id()
     }
 
-    /// Lets it stand still (SIGSTOP) for a while.
+    /// Suspends the process with SIGSTOP for `time`.
     pub(crate) async fn pause(&self, time: Duration) {
-        // SAFETY: no memory is involved, and nobody else has the number of a child that was not waited for.
+        // SAFETY: the call takes no pointers, and the PID cannot be reused before the child is reaped.
         let signal = |signal| unsafe { libc::kill(self.id().cast_signed(), signal) };
         signal(libc::SIGSTOP);
         executor::sleep(time).await;
         signal(libc::SIGCONT);
     }
 
-    /// Asks it to stop and waits until it has; kills it if that takes too long.
+    /// Sends SIGTERM and waits for the process to exit. Kills it after a timeout.
     pub(crate) async fn stop(mut self) {
         executor::terminate(self.process.id());
-        self.ended().await;
+        self.wait_for_exit().await;
     }
 
-    /// Ends it at once (SIGKILL) and waits until it has.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) async fn kill(mut self) {
-        // It may have ended in this moment.
+        // The process may already have exited.
         let _ = self.process.kill();
-        self.ended().await;
+        self.wait_for_exit().await;
     }
 
-    async fn ended(&mut self) {
+    async fn wait_for_exit(&mut self) {
         let mut waited = Duration::ZERO;
-        while matches!(self.process.try_wait(), Ok(None)) && waited < STOP_TIME {
-            executor::sleep(POLL).await;
-            waited += POLL;
+        while matches!(self.process.try_wait(), Ok(None)) && waited < STOP_TIMEOUT {
+            executor::sleep(POLL_INTERVAL).await;
+            waited += POLL_INTERVAL;
         }
     }
 }
 
-/// The file that switches a fault on, if one is planted in the child that logs to `log`.
-pub(crate) fn switch(log: &Path) -> PathBuf {
+/// Returns the trigger file that activates an injected fault in the child that logs to `log`.
+pub(crate) fn trigger_file(log: &Path) -> PathBuf {
     log.with_extension("fault")
 }
 
-/// A child that was not stopped, because something failed, ends now.
+/// Kills a child that was not stopped, for example after an error.
 impl Drop for Child {
     fn drop(&mut self) {
         if matches!(self.process.try_wait(), Ok(None)) {
-            // It may have ended in this moment.
+            // The process may already have exited.
             let _ = self.process.kill();
             let _ = self.process.wait();
         }
     }
 }
 
-/// A new folder for one run's data, removed with all that is in it.
-pub(crate) struct Folder(PathBuf);
+/// A temporary directory for one run's data. Dropping it removes the directory recursively.
+pub(crate) struct TempDir(PathBuf);
 
-impl Folder {
-    /// Makes `parent/bench-<process id>`.
+impl TempDir {
+    /// Creates `parent/bench-<process id>`.
     ///
     /// # Errors
-    /// If it cannot be made, or is there.
-    pub(crate) fn create(parent: &Path) -> Result<Folder, String> {
+    /// Fails if the directory exists or cannot be created.
+    pub(crate) fn create(parent: &Path) -> Result<TempDir, String> {
         let path = parent.join(format!("bench-{}", std::process::id()));
-        let made = fs::create_dir_all(parent).and_then(|()| fs::create_dir(&path));
-        made.map_err(|error| format!("{}: {error}", path.display()))?;
-        Ok(Folder(path))
+        let created = fs::create_dir_all(parent).and_then(|()| fs::create_dir(&path));
+        created.map_err(|error| format!("failed to create {}: {error}", path.display()))?;
+        Ok(TempDir(path))
     }
 
-    /// A place inside of it.
+    /// Returns a path inside the directory.
     pub(crate) fn join(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            eprintln!("cannot remove {}: {error}", self.0.display());
+            eprintln!("failed to remove {}: {error}", self.0.display());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which CPU is whose: the server gets the first that this process may use, the generator the last.
+//! CPU placement: the server runs on the first allowed CPU, and the generator on the last.
 
 use core_affinity::CoreId;
 
@@ -10,30 +10,30 @@ pub(crate) struct Cpus {
 }
 
 impl Cpus {
-    /// The first and the last allowed CPU.
+    /// Selects the first and the last allowed CPU.
     ///
     /// # Errors
-    /// If the kernel does not say which are allowed.
+    /// Fails if the CPU affinity cannot be read.
     pub(crate) fn choose() -> Result<Cpus, String> {
         let mut allowed = core_affinity::get_core_ids().unwrap_or_default();
         allowed.sort_by_key(|cpu| cpu.id);
         match (allowed.first(), allowed.last()) {
             (Some(server), Some(generator)) => Ok(Cpus { server: *server, generator: *generator }),
-            _ => Err("the kernel does not say which CPUs may be used".into()),
+            _ => Err("failed to read the CPU affinity mask".into()),
         }
     }
 
-    /// Whether server and generator share a CPU, which makes rates meaningless.
+    /// Returns whether the server and the generator share a CPU, which makes throughput results meaningless.
     pub(crate) fn is_shared(self) -> bool {
         self.server.id == self.generator.id
     }
 
-    /// In words, for the report.
+    /// Describes the placement for the report.
     pub(crate) fn describe(self) -> String {
         format!("server on CPU {}, generator on CPU {}", self.server.id, self.generator.id)
     }
 
-    /// Pins the calling thread to the server's CPU. Processes and threads that it starts from then on inherit that.
+    /// Pins the calling thread to the server's CPU. Processes and threads that it spawns later inherit the affinity.
     pub(crate) fn pin_to_server(self) {
         pin(self.server);
     }
@@ -46,6 +46,6 @@ impl Cpus {
 
 fn pin(cpu: CoreId) {
     if !core_affinity::set_for_current(cpu) {
-        eprintln!("cannot pin to CPU {}: numbers are worth less", cpu.id);
+        eprintln!("failed to pin to CPU {}; results will be less reliable", cpu.id);
     }
 }

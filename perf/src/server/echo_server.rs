@@ -1,4 +1,4 @@
-//! The bare HTTP/2 echo as a process of its own: what `net` costs without anything behind it.
+//! An HTTP/2 echo server in its own process. It measures the cost of `net` without any request handling.
 
 use std::rc::Rc;
 
@@ -7,22 +7,22 @@ use executor::{Class, CoresConfig, IoChoice};
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics, Router, Server, ServerConfig};
 use proto::rpc::LocalFuture;
 
-/// How the echo server runs.
+/// Arguments of `basalt perf echo-server`.
 #[derive(clap::Args)]
 pub(crate) struct EchoServerArgs {
-    /// How it does I/O: auto, uring, uring-basic, glommio or epoll.
+    /// I/O backend: auto, uring, uring-basic, glommio or epoll.
     #[arg(long, default_value = "auto")]
     io: IoChoice,
 }
 
-/// Serves until it is asked to stop, or the process that started it ends.
+/// Serves until a shutdown signal arrives or the parent process exits.
 pub(crate) fn run(args: &EchoServerArgs) -> Result<(), String> {
     executor::die_with_parent().map_err(|error| error.to_string())?;
     let config = CoresConfig {
         cores: 1,
         io: args.io,
         name: "echo".to_owned(),
-        // As in a node that `basalt dev` starts.
+        // Match the nodes that `basalt dev` starts.
         idle_spin: std::time::Duration::ZERO,
         ..CoresConfig::default()
     };
@@ -31,8 +31,8 @@ pub(crate) fn run(args: &EchoServerArgs) -> Result<(), String> {
 
 async fn serve() {
     let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).await;
-    let listener = listener.expect("loopback has a free port");
-    let address = listener.local_addr().expect("it is bound");
+    let listener = listener.expect("failed to bind a loopback port");
+    let address = listener.local_addr().expect("a bound listener has an address");
     let server = server();
     let ready = serde_json::json!({ "address": address.to_string(), "pid": std::process::id() });
     println!("{}", serde_json::json!({ "ready": ready }));
@@ -54,14 +54,14 @@ async fn serve() {
 fn server() -> Server {
     let metrics = Rc::new(NetMetrics::default());
     let router = Rc::new(Router::new().add(Rc::new(net::echo::Echo)));
-    let page = Rc::new(Page(Rc::clone(&metrics)));
+    let page = Rc::new(MetricsHandler(Rc::clone(&metrics)));
     Server::new(router, Some(page), ServerConfig::default(), metrics)
 }
 
-/// `/metrics`: counters that a node has too.
-struct Page(Rc<NetMetrics>);
+/// Serves `/metrics` with a subset of a node's counters.
+struct MetricsHandler(Rc<NetMetrics>);
 
-impl HttpHandler for Page {
+impl HttpHandler for MetricsHandler {
     fn handle(&self, _request: HttpRequest) -> LocalFuture<HttpResponse> {
         let text = format!(
             "basalt_net_socket_reads_total {}\nbasalt_net_socket_writes_total {}\nbasalt_core_allocations_total {}\n",
@@ -77,13 +77,13 @@ impl HttpHandler for Page {
 mod tests {
     use super::*;
     use crate::client::http2::Http2;
-    use crate::client::tikv::Carriage;
-    use crate::load::Work as _;
+    use crate::client::tikv::RpcMode;
+    use crate::load::Worker as _;
     use crate::server::metrics::Counters;
-    use crate::workload::raw::{EchoWork, spread};
+    use crate::workload::raw::{EchoWorker, spread};
 
     #[test]
-    fn the_generator_and_our_server_understand_each_other() {
+    fn the_generator_client_interoperates_with_the_server() {
         let done = executor::run_one(IoChoice::Epoll, || async {
             let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).await;
             let listener = listener.map_err(|error| error.to_string())?;
@@ -97,17 +97,17 @@ mod tests {
             });
             let connections = Http2::connect(address, None, net::echo::STREAM, 2).await?;
             let mut operations = Vec::new();
-            for carriage in [Carriage::Unary, Carriage::Batched] {
-                for mut worker in EchoWork::crew(&connections, carriage, spread(carriage, 64)) {
+            for mode in [RpcMode::Unary, RpcMode::Batched] {
+                for mut worker in EchoWorker::workers(&connections, mode, spread(mode, 64)) {
                     for _ in 0..10 {
-                        operations.push(worker.once().await?.operations);
+                        operations.push(worker.run_once().await?.operations);
                     }
                 }
             }
             let counters = Counters::fetch(address, None).await?;
             Ok::<_, String>((operations, counters.value("basalt_net_socket_reads_total")))
         });
-        let (operations, reads) = done.expect("all echoes come back");
+        let (operations, reads) = done.expect("all echo requests succeed");
         assert_eq!(operations.iter().sum::<u64>(), 10 * (64 + 64));
         assert!(reads >= 1.0);
     }

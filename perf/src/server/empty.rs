@@ -1,4 +1,4 @@
-//! What a node costs that has nothing to do, and how soon it answers.
+//! Resource usage and start time of an empty, idle node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,34 +6,34 @@ use std::time::Duration;
 use crate::server::cluster::{Cluster, ClusterConfig};
 
 const CORES: usize = 4;
-/// Until the work of starting has ebbed away.
+/// Time for start-up work to finish.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// An empty node.
+/// The results of the empty-node scenario.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct EmptyNode {
     pub(crate) cores: usize,
-    /// From the start of the process that starts all others to the first answer, on an empty folder: the placement
-    /// driver and the bootstrap of the cluster are in it.
+    /// Time from spawning `basalt dev` with an empty data directory to the first response. It includes PD's start and
+    /// the cluster bootstrap.
     pub(crate) first_start_millis: f64,
-    /// The same on the folder of the first.
+    /// The same time for a restart on the existing data directory.
     pub(crate) second_start_millis: f64,
-    /// Of the node alone, as the next ones.
+    /// This and the following fields cover only the node, not PD.
     pub(crate) resident_bytes: u64,
     pub(crate) threads: u64,
-    /// CPUs kept busy; 0.01 is one percent of one.
+    /// CPU usage; 0.01 is 1% of one CPU.
     pub(crate) cpus: f64,
     pub(crate) switches_per_second: f64,
-    /// How long it was watched.
+    /// Duration of the observation.
     pub(crate) seconds: f64,
 }
 
-/// Starts a node of four cores twice, and watches it idle for `watch` the second time.
+/// Starts a four-core node twice, and observes it idle for `watch` after the second start.
 ///
 /// # Errors
-/// Why it does not start.
+/// Fails if the node does not start.
 pub(crate) async fn measure(
-    folder: &Path,
+    dir: &Path,
     allow_buffered: bool,
     security: &net::TlsConfig,
     watch: Duration,
@@ -42,7 +42,7 @@ pub(crate) async fn measure(
         build: None,
         io: "auto",
         cores: CORES,
-        folder,
+        dir,
         allow_buffered,
         connections: 1,
         security,
@@ -52,12 +52,12 @@ pub(crate) async fn measure(
     cluster.stop().await;
     let (cluster, second_start_millis) = start(config).await?;
     executor::sleep(SETTLE_TIME).await;
-    let (before, begin) = (cluster.watched.sample()?, executor::now());
+    let (before, started) = (cluster.monitor.sample()?, executor::now());
     executor::sleep(watch).await;
-    let (after, end) = (cluster.watched.sample()?, executor::now());
+    let (after, end) = (cluster.monitor.sample()?, executor::now());
     cluster.stop().await;
     let spent = after.since(&before);
-    let seconds = end.since(begin).as_secs_f64();
+    let seconds = end.since(started).as_secs_f64();
     Ok(EmptyNode {
         cores: CORES,
         first_start_millis,
@@ -65,14 +65,14 @@ pub(crate) async fn measure(
         resident_bytes: after.resident_bytes,
         threads: after.threads,
         cpus: spent.cpu_nanos() as f64 / 1e9 / seconds,
-        switches_per_second: (spent.switches_voluntary + spent.switches_forced) as f64 / seconds,
+        switches_per_second: (spent.switches_voluntary + spent.switches_involuntary) as f64 / seconds,
         seconds,
     })
 }
 
 async fn start(config: ClusterConfig<'_>) -> Result<(Cluster, f64), String> {
-    let begin = executor::now();
+    let started = executor::now();
     let cluster = Cluster::start(config).await?;
-    let millis = executor::now().since(begin).as_secs_f64() * 1000.0;
+    let millis = executor::now().since(started).as_secs_f64() * 1000.0;
     Ok((cluster, millis))
 }

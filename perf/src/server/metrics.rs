@@ -1,4 +1,4 @@
-//! A server's own counters, from its `/metrics` page.
+//! Scrapes a server's counters from `/metrics`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use crate::server::proc_stats::ProcSample;
 
-/// How long a page may take. A core that serves 256 requests at once answers within milliseconds.
-const PAGE_TIME: Duration = Duration::from_secs(10);
+/// Scrape timeout. A core with 256 requests in flight responds within milliseconds.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counters by name, summed over cores and all other labels.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Counters(BTreeMap<String, f64>);
 
 impl Counters {
-    /// Reads the Prometheus text format; comments and what it does not understand are left out.
+    /// Parses the Prometheus text format. Skips comments and malformed lines.
     pub(crate) fn parse(text: &str) -> Counters {
         let mut sums = BTreeMap::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -25,19 +25,19 @@ impl Counters {
         Counters(sums)
     }
 
-    /// Adds those of another process.
+    /// Adds the counters of another process.
     pub(crate) fn add(&mut self, other: &Counters) {
         for (name, value) in &other.0 {
             *self.0.entry(name.clone()).or_insert(0.0) += value;
         }
     }
 
-    /// The counter `name`; 0 if the server does not have it.
+    /// Returns the counter `name`, or 0 if the server does not export it.
     pub(crate) fn value(&self, name: &str) -> f64 {
         self.0.get(name).copied().unwrap_or(0.0)
     }
 
-    /// What the server says about its own process, as Prometheus's clients name it: for servers on other machines.
+    /// Returns the standard Prometheus process metrics, for servers on other machines.
     pub(crate) fn process(&self) -> ProcSample {
         ProcSample {
             run_nanos: (self.value("process_cpu_seconds_total") * 1e9) as u64,
@@ -46,26 +46,26 @@ impl Counters {
         }
     }
 
-    /// How far `name` has come since `earlier`.
+    /// Returns the increase of `name` since `earlier`.
     pub(crate) fn since(&self, earlier: &Counters, name: &str) -> f64 {
         (self.value(name) - earlier.value(name)).max(0.0)
     }
 
-    /// Asks the server for its page.
+    /// Scrapes the server at `address`.
     ///
     /// # Errors
-    /// In words, if it does not answer 200 in time.
+    /// Fails if the server does not respond with status 200 in time.
     pub(crate) async fn fetch(address: SocketAddr, tls: Option<&net::Tls>) -> Result<Counters, String> {
-        let page = net::fetch(&address.to_string(), tls, ("GET", "/metrics"), b"", PAGE_TIME).await;
-        let page = page.map_err(|error| format!("{address}/metrics: {error}"))?;
+        let page = net::fetch(&address.to_string(), tls, ("GET", "/metrics"), b"", SCRAPE_TIMEOUT).await;
+        let page = page.map_err(|error| format!("failed to scrape {address}/metrics: {error}"))?;
         match page.status {
             200 => Ok(Counters::parse(&String::from_utf8_lossy(&page.body))),
-            status => Err(format!("{address}/metrics answers {status}")),
+            status => Err(format!("{address}/metrics returned status {status}")),
         }
     }
 }
 
-/// `name{labels} value`, where the labels may be missing and may hold spaces.
+/// Parses `name{labels} value`. The labels are optional and may contain spaces.
 fn parse_line(line: &str) -> Option<(&str, f64)> {
     let (name, value) = match line.split_once('{') {
         Some((name, rest)) => (name, rest.rsplit_once('}')?.1),
@@ -92,14 +92,14 @@ mod tests {
     }
 
     #[test]
-    fn processes_are_counted_together() {
+    fn counters_are_summed_over_processes() {
         let mut sum = Counters::parse("x 1\ny 2");
         sum.add(&Counters::parse("x 4\nz 8"));
         assert_eq!(["x", "y", "z"].map(|name| sum.value(name)), [5.0, 2.0, 8.0]);
     }
 
     #[test]
-    fn a_counter_that_began_anew_is_no_negative_number() {
+    fn a_counter_reset_gives_a_zero_delta() {
         let (before, after) = (Counters::parse("x 9"), Counters::parse("x 3\ny 4"));
         assert_eq!(after.since(&before, "x"), 0.0);
         assert_eq!(after.since(&before, "y"), 4.0);

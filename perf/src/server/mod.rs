@@ -1,4 +1,4 @@
-//! The processes that are measured: how they start, on which CPU, and what is counted about them.
+//! The servers under test: starting them, pinning them to a CPU and sampling their counters.
 
 pub(crate) mod child;
 pub(crate) mod cluster;

@@ -1,26 +1,26 @@
-//! What is counted about a server.
+//! Samples a server's metrics and process statistics.
 
 use std::net::SocketAddr;
 
 use crate::server::metrics::Counters;
 use crate::server::proc_stats::{self, ProcSample};
 
-/// The server whose work is counted, as far as it can be watched. It may be several processes: then their work is one sum.
+/// The sources of a server's counters. Values from several processes are summed.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Watched {
-    /// Where each serves `/metrics`.
+pub(crate) struct Monitor {
+    /// The addresses that serve `/metrics`.
     pub(crate) status: Vec<SocketAddr>,
-    /// The processes that are on this machine.
+    /// The server's processes on this machine.
     pub(crate) pids: Vec<u32>,
-    /// The generator's certificates, if the server wants some.
+    /// The client certificates, if the server requires TLS.
     pub(crate) tls: Option<net::Tls>,
 }
 
-impl Watched {
-    /// What the server counts by itself.
+impl Monitor {
+    /// Scrapes the server's metrics.
     ///
     /// # Errors
-    /// If a process does not answer.
+    /// Fails if a scrape fails.
     pub(crate) async fn counters(&self) -> Result<Counters, String> {
         let mut sum = Counters::default();
         for status in &self.status {
@@ -29,15 +29,15 @@ impl Watched {
         Ok(sum)
     }
 
-    /// CPU time of those of its processes that are on this machine, in nanoseconds. It costs microseconds.
+    /// Returns the CPU time of the local processes. The call takes only microseconds.
     pub(crate) fn cpu_nanos(&self) -> u64 {
         self.pids.iter().copied().map(proc_stats::process_cpu_nanos).sum()
     }
 
-    /// What the kernel counts about its processes; nothing if none is on this machine.
+    /// Reads `/proc` for the local processes. Returns zeros if there are none.
     ///
     /// # Errors
-    /// If one is gone.
+    /// Fails if a process has exited.
     pub(crate) fn sample(&self) -> Result<ProcSample, String> {
         let mut sum = ProcSample::default();
         for pid in &self.pids {

@@ -1,4 +1,4 @@
-//! A placement driver and several nodes, each a process of its own that can be killed and started again.
+//! A cluster whose nodes run in separate processes and can be killed and restarted individually.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -12,226 +12,229 @@ use crate::client::tikv::{Tikv, address};
 use crate::server::child::{self, Child};
 use crate::server::cluster::ClusterConfig;
 use crate::server::cpus::Cpus;
-use crate::server::monitor::Watched;
+use crate::server::monitor::Monitor;
 
-/// How long replicas may take to be placed, or to catch up.
-const PLACING_TIME: Duration = Duration::from_secs(60);
-/// Between two looks at them.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// How long the placement driver may take to answer.
-const ANSWER_TIME: Duration = Duration::from_secs(5);
+/// Time limit for replicas to be placed or to catch up.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const PD_TIMEOUT: Duration = Duration::from_secs(5);
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
-/// Flags of a node whose disk can be made slow.
-pub(crate) const MAY_BE_SLOW: &[&str] = &["--plant", "slow"];
+/// Node flags that enable slow-disk fault injection.
+pub(crate) const SLOW_DISK_FLAGS: &[&str] = &["--plant", "slow"];
 
-/// See the module. All processes share the server's CPU, and end with this value.
-pub(crate) struct Fleet<'a> {
+/// PD and several nodes. All processes share the server's CPU and exit when this value is dropped.
+pub(crate) struct MultiNode<'a> {
     config: ClusterConfig<'a>,
     cpus: Cpus,
-    /// It runs the placement driver, and no node.
+    /// A `basalt dev` process that runs only PD.
     dev: Child,
     pd: String,
-    members: Vec<Member>,
+    nodes: Vec<Node>,
 }
 
-/// A node over all its lives: each has the same folder and addresses.
-struct Member {
-    folder: PathBuf,
+/// A node. It keeps its data directory and addresses across restarts.
+struct Node {
+    dir: PathBuf,
     flags: &'static [&'static str],
     address: SocketAddr,
     status: SocketAddr,
     store_id: u64,
-    /// `None` between two lives.
+    /// `None` while the node is down.
     child: Option<Child>,
 }
 
-impl<'a> Fleet<'a> {
-    /// Starts it. The calling thread is on the generator's CPU afterwards.
+impl<'a> MultiNode<'a> {
+    /// Starts PD and `nodes` nodes. Leaves the calling thread pinned to the generator's CPU.
     ///
     /// # Errors
-    /// Which process does not start.
-    pub(crate) async fn start(config: ClusterConfig<'a>, cpus: Cpus, nodes: usize) -> Result<Fleet<'a>, String> {
+    /// Fails if a process does not start.
+    pub(crate) async fn start(config: ClusterConfig<'a>, cpus: Cpus, nodes: usize) -> Result<MultiNode<'a>, String> {
         cpus.pin_to_server();
         let dev = config.dev(0).await;
         cpus.pin_to_generator();
         let dev = dev?;
         let pd = dev.ready["pd"].as_str().unwrap_or_default().to_owned();
-        let mut fleet = Fleet { config, cpus, dev, pd, members: Vec::new() };
+        let mut cluster = MultiNode { config, cpus, dev, pd, nodes: Vec::new() };
         for _ in 0..nodes {
-            fleet.add(&[]).await?;
+            cluster.add(&[]).await?;
         }
-        Ok(fleet)
+        Ok(cluster)
     }
 
-    /// Starts one more node, which has `flags` besides the usual ones.
+    /// Adds and starts a node with the extra `flags`.
     ///
     /// # Errors
-    /// Why it does not serve.
+    /// Fails if the node does not start.
     pub(crate) async fn add(&mut self, flags: &'static [&'static str]) -> Result<(), String> {
-        let folder = self.config.folder.join(format!("node-{}", self.members.len() + 1));
-        self.members.push(Member { folder, flags, address: ANY_PORT, status: ANY_PORT, store_id: 0, child: None });
-        self.launch(self.members.len() - 1).await
+        let dir = self.config.dir.join(format!("node-{}", self.nodes.len() + 1));
+        self.nodes.push(Node { dir, flags, address: ANY_PORT, status: ANY_PORT, store_id: 0, child: None });
+        self.launch(self.nodes.len() - 1).await
     }
 
-    /// Starts a node that does not run, and waits until it serves.
+    /// Starts a stopped node and waits until it is ready.
     ///
     /// # Errors
-    /// Why it does not.
+    /// Fails if the node does not start.
     pub(crate) async fn launch(&mut self, number: usize) -> Result<(), String> {
-        let member = &mut self.members[number];
-        let (address_text, status) = (member.address.to_string(), member.status.to_string());
-        let folder = member.folder.display().to_string();
+        let node = &mut self.nodes[number];
+        let (address_text, status) = (node.address.to_string(), node.status.to_string());
+        let dir = node.dir.display().to_string();
         let mut arguments = vec!["serve", "--die-with-parent", "--no-pin", "--idle-spin-us", "0", "--pd", &self.pd];
-        arguments.extend(["--addr", &address_text, "--status-addr", &status, "--data-dir", &folder]);
-        arguments.extend(member.flags);
-        let of_nodes = self.config.of_nodes()?;
-        arguments.extend(of_nodes.iter().map(String::as_str));
-        // The generator may be at work meanwhile, so it leaves its CPU for no longer than this takes.
+        arguments.extend(["--addr", &address_text, "--status-addr", &status, "--data-dir", &dir]);
+        arguments.extend(node.flags);
+        let node_flags = self.config.node_flags()?;
+        arguments.extend(node_flags.iter().map(String::as_str));
+        // A load may be running, so stay on the server's CPU only to spawn the process.
         self.cpus.pin_to_server();
-        let starting = Child::launch(self.config.build, &arguments, &member.folder.with_extension("log"));
+        let starting = Child::launch(self.config.build, &arguments, &node.dir.with_extension("log"));
         self.cpus.pin_to_generator();
         let child = starting?.ready().await?;
-        member.address = address(child.ready["address"].as_str().unwrap_or_default())?;
-        member.status = address(child.ready["status"].as_str().unwrap_or_default())?;
-        member.store_id = child.ready["store_id"].as_u64().ok_or("a node without a store id")?;
-        member.child = Some(child);
+        node.address = address(child.ready["address"].as_str().unwrap_or_default())?;
+        node.status = address(child.ready["status"].as_str().unwrap_or_default())?;
+        node.store_id = child.ready["store_id"].as_u64().ok_or("the node's ready line lacks a store ID")?;
+        node.child = Some(child);
         Ok(())
     }
 
-    /// Kills a node (SIGKILL) and waits for its end. One that does not run stays so.
+    /// Kills a node with SIGKILL and waits for it to exit. Does nothing if the node is down.
     pub(crate) async fn kill(&mut self, number: usize) {
-        if let Some(child) = self.members[number].child.take() {
+        if let Some(child) = self.nodes[number].child.take() {
             child.kill().await;
         }
     }
 
-    /// Lets a node stand still for `time`.
+    /// Suspends a node for `time`.
     pub(crate) async fn pause(&self, number: usize, time: Duration) {
-        if let Some(child) = &self.members[number].child {
+        if let Some(child) = &self.nodes[number].child {
             child.pause(time).await;
         }
     }
 
-    /// For `time`, each log write of a node that [`MAY_BE_SLOW`] takes `millis` longer.
+    /// Delays each log write of a node by `millis` for `time`. The node must have [`SLOW_DISK_FLAGS`].
     ///
     /// # Errors
-    /// If the node cannot be told.
+    /// Fails if the trigger file cannot be written or removed.
     pub(crate) async fn slow_down(&self, number: usize, millis: u64, time: Duration) -> Result<(), String> {
-        let switch = child::switch(&self.members[number].folder);
-        let text = |error| format!("{}: {error}", switch.display());
-        std::fs::write(&switch, millis.to_string()).map_err(text)?;
+        let trigger_file = child::trigger_file(&self.nodes[number].dir);
+        let context = |error| format!("failed to update {}: {error}", trigger_file.display());
+        std::fs::write(&trigger_file, millis.to_string()).map_err(context)?;
         executor::sleep(time).await;
-        std::fs::remove_file(&switch).map_err(text)
+        std::fs::remove_file(&trigger_file).map_err(context)
     }
 
-    /// How many regions each node leads.
+    /// Returns the number of leaders on each node.
     ///
     /// # Errors
-    /// If the placement driver does not say.
+    /// Fails if the PD request fails.
     pub(crate) async fn leaders(&self) -> Result<Vec<usize>, String> {
-        let list = self.ask("GET", "/pd/api/v1/regions", "").await?;
+        let list = self.pd_request("GET", "/pd/api/v1/regions", "").await?;
         let regions = list["regions"].as_array().map_or(&[][..], Vec::as_slice);
         let led = |store: u64| regions.iter().filter(|region| region["leader"]["store_id"] == store).count();
         Ok(self.stores().into_iter().map(led).collect())
     }
 
-    /// Lets stores take replicas as fast as they can: by default each gets a few a minute.
+    /// Raises PD's add-peer store limit, which defaults to a few peers per minute.
     ///
     /// # Errors
-    /// If the placement driver refuses.
+    /// Fails if the PD request fails.
     pub(crate) async fn lift_store_limits(&self) -> Result<(), String> {
-        self.ask("POST", "/pd/api/v1/stores/limit", "{\"rate\": 2000, \"type\": \"add-peer\"}").await.map(drop)
+        self.pd_request("POST", "/pd/api/v1/stores/limit", "{\"rate\": 2000, \"type\": \"add-peer\"}").await.map(drop)
     }
 
-    /// The store of each node.
+    /// Returns the store ID of each node.
     pub(crate) fn stores(&self) -> Vec<u64> {
-        self.members.iter().map(|member| member.store_id).collect()
+        self.nodes.iter().map(|node| node.store_id).collect()
     }
 
-    /// The nodes that run.
+    /// Returns a monitor of the running nodes.
     ///
     /// # Errors
-    /// What is wrong with the certificates.
-    pub(crate) fn watched(&self) -> Result<Watched, String> {
-        let running = self.members.iter().filter_map(|member| Some((member.status, member.child.as_ref()?.id())));
+    /// Fails if the certificates are invalid.
+    pub(crate) fn monitor(&self) -> Result<Monitor, String> {
+        let running = self.nodes.iter().filter_map(|node| Some((node.status, node.child.as_ref()?.id())));
         let (status, pids) = running.unzip();
-        Ok(Watched { status, pids, tls: self.config.tls()? })
+        Ok(Monitor { status, pids, tls: self.config.tls()? })
     }
 
-    /// A new client, once the first request was answered.
+    /// Connects a new client and waits for one request to succeed.
     ///
     /// # Errors
-    /// Why it was not.
+    /// Fails if connecting or the request fails.
     pub(crate) async fn client(&self) -> Result<Rc<Tikv>, String> {
         self.config.client(&self.pd).await
     }
 
-    /// Has a replica of every region placed on each node, however full the disk is, and waits for that.
+    /// Lets PD place replicas even on a nearly full disk, and waits until every node has a replica of every region.
     ///
     /// # Errors
-    /// If it takes more than a minute.
+    /// Fails if it takes more than a minute.
     pub(crate) async fn replicate(&self) -> Result<(), String> {
-        self.ask("POST", "/pd/api/v1/config", "{\"low-space-ratio\": 0.999}").await?;
+        self.pd_request("POST", "/pd/api/v1/config", "{\"low-space-ratio\": 0.999}").await?;
         self.wait_for_replicas().await
     }
 
-    /// Waits until every region has a voter on each node, and none of them is behind.
+    /// Waits until every region has a voter on each node and no pending peer.
     ///
     /// # Errors
-    /// If it takes more than a minute.
+    /// Fails if it takes more than a minute.
     pub(crate) async fn wait_for_replicas(&self) -> Result<(), String> {
-        let begin = executor::now();
-        while executor::now().since(begin) < PLACING_TIME {
-            if are_whole(&self.ask("GET", "/pd/api/v1/regions", "").await?, self.members.len()) {
+        let started = executor::now();
+        while executor::now().since(started) < PLACEMENT_TIMEOUT {
+            if all_replicated(&self.pd_request("GET", "/pd/api/v1/regions", "").await?, self.nodes.len()) {
                 return Ok(());
             }
-            executor::sleep(LOOK_PAUSE).await;
+            executor::sleep(POLL_INTERVAL).await;
         }
-        Err(format!("regions without {} replicas after {} s", self.members.len(), PLACING_TIME.as_secs()))
+        Err(format!(
+            "some regions still lack {} up-to-date replicas after {} s",
+            self.nodes.len(),
+            PLACEMENT_TIMEOUT.as_secs()
+        ))
     }
 
-    /// Compares the replicas of all regions in full, by `basalt ctl consistency --all`. Returns how many regions that were.
+    /// Runs `basalt ctl consistency --all` and returns the number of regions checked.
     ///
     /// # Errors
-    /// If some differ, or could not be compared.
+    /// Fails if replicas differ or cannot be compared.
     pub(crate) async fn compare(&self) -> Result<usize, String> {
         let mut arguments: Vec<OsString> = ["ctl", "--pd", &self.pd].map(OsString::from).to_vec();
         arguments.extend(self.config.security.flags());
         arguments.extend(["consistency", "--all"].map(OsString::from));
         let compared = Child::output(arguments).await?;
-        // The other lines are about regions that have merged meanwhile.
+        // Other lines describe regions that were merged during the check.
         Ok(compared.lines().filter(|line| line.contains(": the same at entry ")).count())
     }
 
-    async fn ask(&self, method: &str, path: &str, body: &str) -> Result<Value, String> {
+    async fn pd_request(&self, method: &str, path: &str, body: &str) -> Result<Value, String> {
         let tls = self.config.tls()?;
-        let answer = net::fetch(&self.pd, tls.as_ref(), (method, path), body.as_bytes(), ANSWER_TIME).await;
-        let answer = answer.map_err(|error| format!("{path}: {error}"))?;
-        match answer.status {
-            200 => serde_json::from_slice(&answer.body).map_err(|error| format!("{path}: {error}")),
-            status => Err(format!("{path} answers {status}")),
+        let response = net::fetch(&self.pd, tls.as_ref(), (method, path), body.as_bytes(), PD_TIMEOUT).await;
+        let response = response.map_err(|error| format!("PD request {path} failed: {error}"))?;
+        match response.status {
+            200 => serde_json::from_slice(&response.body)
+                .map_err(|error| format!("invalid PD response to {path}: {error}")),
+            status => Err(format!("PD request {path} returned status {status}")),
         }
     }
 
-    /// Stops all processes, the nodes first, and waits for that.
+    /// Stops the nodes and then PD, and waits for them to exit.
     pub(crate) async fn stop(self) {
-        for child in self.members.into_iter().filter_map(|member| member.child) {
+        for child in self.nodes.into_iter().filter_map(|node| node.child) {
             child.stop().await;
         }
         self.dev.stop().await;
     }
 }
 
-/// Whether every region of PD's list has so many voters and nothing else, and none of them is behind.
-fn are_whole(list: &Value, voters: usize) -> bool {
-    let is_whole = |region: &Value| {
+/// Returns whether every region in PD's `list` has exactly `voters` peers, all of them voters and none pending.
+fn all_replicated(list: &Value, voters: usize) -> bool {
+    let is_replicated = |region: &Value| {
         let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
         let is_behind = region["pending_peers"].as_array().is_some_and(|pending| !pending.is_empty());
         peers.len() == voters && peers.iter().all(|peer| peer["role_name"] == "Voter") && !is_behind
     };
     let regions = list["regions"].as_array().map_or(&[][..], Vec::as_slice);
-    !regions.is_empty() && regions.iter().all(is_whole)
+    !regions.is_empty() && regions.iter().all(is_replicated)
 }
 
 #[cfg(test)]
@@ -240,15 +243,15 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_region_is_whole_when_all_voters_are_there_and_have_caught_up() {
+    fn a_region_is_replicated_when_all_voters_have_caught_up() {
         let voter = json!({ "role_name": "Voter" });
         let one = |peers: Vec<&Value>, pending: Vec<&Value>| json!({ "peers": peers, "pending_peers": pending });
-        let are = |regions: &[Value]| are_whole(&json!({ "regions": regions }), 2);
-        let whole = one(vec![&voter, &voter], vec![]);
-        assert!(are(&[whole.clone(), json!({ "peers": [voter, voter] })]));
-        assert!(!are(&[]), "nothing is known yet");
-        assert!(!are(&[whole.clone(), one(vec![&voter], vec![])]));
-        assert!(!are(&[whole.clone(), one(vec![&voter, &voter], vec![&voter])]));
-        assert!(!are(&[one(vec![&voter, &json!({ "role_name": "Learner" })], vec![])]));
+        let check = |regions: &[Value]| all_replicated(&json!({ "regions": regions }), 2);
+        let replicated = one(vec![&voter, &voter], vec![]);
+        assert!(check(&[replicated.clone(), json!({ "peers": [voter, voter] })]));
+        assert!(!check(&[]), "PD has no regions yet");
+        assert!(!check(&[replicated.clone(), one(vec![&voter], vec![])]));
+        assert!(!check(&[replicated.clone(), one(vec![&voter, &voter], vec![&voter])]));
+        assert!(!check(&[one(vec![&voter, &json!({ "role_name": "Learner" })], vec![])]));
     }
 }

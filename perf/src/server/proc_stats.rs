@@ -1,4 +1,4 @@
-//! What the kernel counts about processes: CPU time, context switches, calls, bytes, memory. Source: proc(5).
+//! Process statistics from `/proc`: CPU time, context switches, system calls, I/O and memory. See proc(5).
 
 use std::fs;
 use std::path::Path;
@@ -9,43 +9,40 @@ const TICK_NANOS: u64 = 10_000_000;
 /// Counters of one process, their difference, or the sum of several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProcSample {
-    /// CPU time in user mode, in nanoseconds; in steps of 10 ms.
+    /// User CPU time, with a resolution of 10 ms.
     pub(crate) user_nanos: u64,
-    /// CPU time in the kernel, in nanoseconds; in steps of 10 ms.
+    /// System CPU time, with a resolution of 10 ms.
     pub(crate) system_nanos: u64,
-    /// CPU time of all threads that are alive, in nanoseconds; exact. 0 where the kernel does not count it.
+    /// Exact CPU time of all live threads; 0 if the kernel has no scheduler statistics.
     pub(crate) run_nanos: u64,
-    /// Context switches because there was nothing to do.
     pub(crate) switches_voluntary: u64,
-    /// Context switches because the time was up.
-    pub(crate) switches_forced: u64,
-    /// Calls of `read` and its like. Sockets' `recv` and io_uring are not among them: a lower bound.
+    /// Involuntary context switches.
+    pub(crate) switches_involuntary: u64,
+    /// `read`-family calls. This is a lower bound: it excludes `recv` and io_uring.
     pub(crate) read_calls: u64,
-    /// Calls of `write` and its like, likewise.
+    /// `write`-family calls, also a lower bound.
     pub(crate) write_calls: u64,
-    /// Bytes that went, or will go, to a disk.
+    /// Bytes submitted to the storage layer.
     pub(crate) device_bytes: u64,
-    /// Resident memory now.
     pub(crate) resident_bytes: u64,
-    /// Threads now.
     pub(crate) threads: u64,
 }
 
 impl ProcSample {
-    /// Reads the counters of process `pid`. What cannot be read stays 0.
+    /// Reads the counters of process `pid`. Unreadable counters are 0.
     ///
     /// # Errors
-    /// If there is no such process.
+    /// Fails if the process does not exist.
     pub(crate) fn read(pid: u32) -> Result<ProcSample, String> {
-        let folder = Path::new("/proc").join(pid.to_string());
-        let text = |name: &str| fs::read_to_string(folder.join(name)).unwrap_or_default();
+        let dir = Path::new("/proc").join(pid.to_string());
+        let text = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
         let mut sample = ProcSample::default();
         if !sample.add_stat(&text("stat")) {
-            return Err(format!("process {pid} is gone"));
+            return Err(format!("process {pid} has exited"));
         }
         sample.add_io(&text("io"));
         sample.resident_bytes = field(&text("status"), "VmRSS:") * 1024;
-        for task in fs::read_dir(folder.join("task")).into_iter().flatten().flatten() {
+        for task in fs::read_dir(dir.join("task")).into_iter().flatten().flatten() {
             let text = |name: &str| fs::read_to_string(task.path().join(name)).unwrap_or_default();
             sample.run_nanos += first_number(&text("schedstat"));
             sample.add_switches(&text("status"));
@@ -54,13 +51,13 @@ impl ProcSample {
         Ok(sample)
     }
 
-    /// Adds those of another process.
+    /// Adds the counters of another process.
     pub(crate) fn add(&mut self, other: &ProcSample) {
         self.user_nanos += other.user_nanos;
         self.system_nanos += other.system_nanos;
         self.run_nanos += other.run_nanos;
         self.switches_voluntary += other.switches_voluntary;
-        self.switches_forced += other.switches_forced;
+        self.switches_involuntary += other.switches_involuntary;
         self.read_calls += other.read_calls;
         self.write_calls += other.write_calls;
         self.device_bytes += other.device_bytes;
@@ -68,14 +65,14 @@ impl ProcSample {
         self.threads += other.threads;
     }
 
-    /// What happened since `earlier`. Memory and threads are those of now.
+    /// Returns the increase since `earlier`. Memory and thread count keep their current values.
     pub(crate) fn since(&self, earlier: &ProcSample) -> ProcSample {
         ProcSample {
             user_nanos: self.user_nanos.saturating_sub(earlier.user_nanos),
             system_nanos: self.system_nanos.saturating_sub(earlier.system_nanos),
             run_nanos: self.run_nanos.saturating_sub(earlier.run_nanos),
             switches_voluntary: self.switches_voluntary.saturating_sub(earlier.switches_voluntary),
-            switches_forced: self.switches_forced.saturating_sub(earlier.switches_forced),
+            switches_involuntary: self.switches_involuntary.saturating_sub(earlier.switches_involuntary),
             read_calls: self.read_calls.saturating_sub(earlier.read_calls),
             write_calls: self.write_calls.saturating_sub(earlier.write_calls),
             device_bytes: self.device_bytes.saturating_sub(earlier.device_bytes),
@@ -83,7 +80,7 @@ impl ProcSample {
         }
     }
 
-    /// CPU time in nanoseconds, as exactly as the kernel says.
+    /// Returns the exact CPU time if available, or else the tick-based time.
     pub(crate) fn cpu_nanos(&self) -> u64 {
         match self.run_nanos {
             0 => self.user_nanos + self.system_nanos,
@@ -91,7 +88,7 @@ impl ProcSample {
         }
     }
 
-    /// The part of the CPU time that was spent in the kernel, 0 to 1.
+    /// Returns the fraction of CPU time spent in the kernel.
     pub(crate) fn system_share(&self) -> f64 {
         self.system_nanos as f64 / (self.user_nanos + self.system_nanos).max(1) as f64
     }
@@ -116,14 +113,14 @@ impl ProcSample {
 
     fn add_switches(&mut self, status: &str) {
         self.switches_voluntary += field(status, "voluntary_ctxt_switches:");
-        self.switches_forced += field(status, "nonvoluntary_ctxt_switches:");
+        self.switches_involuntary += field(status, "nonvoluntary_ctxt_switches:");
     }
 }
 
-/// CPU time of a process in nanoseconds, 0 if it is gone. Two system calls, where [`ProcSample::read`] reads two files a thread.
+/// Returns the CPU time of a process, or 0 if it has exited. Much cheaper than [`ProcSample::read`]: two system calls.
 pub(crate) fn process_cpu_nanos(pid: u32) -> u64 {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: both are valid places for the results.
+    // SAFETY: both pointers refer to valid local variables.
     unsafe {
         if libc::clock_getcpuclockid(pid.cast_signed(), &raw mut clock) == 0 {
             libc::clock_gettime(clock, &raw mut time);
@@ -132,12 +129,12 @@ pub(crate) fn process_cpu_nanos(pid: u32) -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// CPU time of the calling thread in nanoseconds.
+/// Returns the CPU time of the calling thread.
 pub(crate) fn thread_cpu_nanos() -> u64 {
     first_number(&fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default())
 }
 
-/// CPU time that all processes together, and the host in our stead, took since the machine started; in nanoseconds.
+/// Returns the busy CPU time of the whole machine since boot, including steal time.
 pub(crate) fn machine_cpu_nanos() -> u64 {
     machine_busy(&fs::read_to_string("/proc/stat").unwrap_or_default())
 }
@@ -180,7 +177,7 @@ mod tests {
     fn voluntary_switches_are_not_taken_for_the_others() {
         let mut sample = ProcSample::default();
         sample.add_switches("Name:\tx\nvoluntary_ctxt_switches:\t12\nnonvoluntary_ctxt_switches:\t5\n");
-        assert_eq!((sample.switches_voluntary, sample.switches_forced), (12, 5));
+        assert_eq!((sample.switches_voluntary, sample.switches_involuntary), (12, 5));
     }
 
     #[test]
@@ -191,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn exact_cpu_time_comes_first() {
+    fn exact_cpu_time_is_preferred() {
         let coarse = ProcSample { user_nanos: 10, system_nanos: 20, ..ProcSample::default() };
         assert_eq!(coarse.cpu_nanos(), 30);
         let exact = ProcSample { run_nanos: 33, ..coarse };
@@ -200,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_are_counted_together() {
+    fn samples_are_summed_over_processes() {
         let one = ProcSample { run_nanos: 1, device_bytes: 2, threads: 3, ..ProcSample::default() };
         let mut sum = one;
         sum.add(&one);
@@ -208,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_busy_with_all_but_waiting() {
+    fn busy_time_excludes_idle_and_iowait() {
         let stat = "cpu  10 1 5 1000 50 2 3 4 0 0\ncpu0 1 1 1 1 1\n";
         assert_eq!(machine_busy(stat), 25 * TICK_NANOS);
         assert_eq!(machine_busy(""), 0);

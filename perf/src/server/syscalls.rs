@@ -1,15 +1,15 @@
-//! System calls of other processes, counted by the kernel's own trace point (`raw_syscalls:sys_enter`), since /proc
-//! knows neither `recv` nor `io_uring_enter`. Source: perf_event_open(2).
+//! Counts the system calls of other processes with the `raw_syscalls:sys_enter` tracepoint, because `/proc` counts
+//! neither `recv` nor `io_uring_enter`. See perf_event_open(2).
 //!
-//! It wants the right to trace (root, or `perf_event_paranoid` below 1 and a readable tracefs); without it there is no
-//! count. While it counts, every call of the processes takes a little longer, so it is not done while time is measured.
+//! This requires root, or `perf_event_paranoid` below 1 and a readable tracefs. Tracing slows every system call, so it
+//! runs outside measurement windows.
 
 use std::ffi::CString;
 use std::fs;
 use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _};
 
-/// Where tracefs may be mounted.
+/// The tracepoint's ID file under each possible tracefs mount.
 const IDS: [&str; 2] = [
     "/sys/kernel/tracing/events/raw_syscalls/sys_enter/id",
     "/sys/kernel/debug/tracing/events/raw_syscalls/sys_enter/id",
@@ -21,7 +21,7 @@ const FLAG_CLOSE_ON_EXEC: libc::c_ulong = 8;
 /// `PERF_EVENT_IOC_SET_FILTER`.
 const SET_FILTER: libc::Ioctl = libc::_IOW::<*const libc::c_char>(b'$' as u32, 6);
 
-/// The first version of `struct perf_event_attr`, which every kernel takes.
+/// The first version of `struct perf_event_attr`, which every kernel accepts.
 #[repr(C)]
 #[derive(Default)]
 struct EventAttributes {
@@ -37,11 +37,11 @@ struct EventAttributes {
     config_1: u64,
 }
 
-/// Counts the calls of the threads that processes have when it is made.
+/// Counts the system calls of the threads that exist when it is opened.
 pub(crate) struct SyscallCounter(Vec<fs::File>);
 
 impl SyscallCounter {
-    /// Begins to count; `None` if that is not allowed here, or there is no process.
+    /// Starts counting. Returns `None` if tracing is not permitted or there is no process.
     pub(crate) fn open(pids: &[u32]) -> Option<SyscallCounter> {
         let id = IDS.iter().find_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok())?;
         let mut events = Vec::new();
@@ -54,15 +54,15 @@ impl SyscallCounter {
         (!events.is_empty()).then_some(SyscallCounter(events))
     }
 
-    /// The same for the call with this number alone.
+    /// Like [`open`](SyscallCounter::open), but counts only the system call with number `call`.
     pub(crate) fn open_for(pids: &[u32], call: libc::c_long) -> Option<SyscallCounter> {
         let (counter, filter) = (SyscallCounter::open(pids)?, CString::new(format!("id == {call}")).ok()?);
-        // SAFETY: the descriptor is open, and the text lives until the call returns.
+        // SAFETY: the descriptor is open, and `filter` outlives the call.
         let narrow = |event: &fs::File| unsafe { libc::ioctl(event.as_raw_fd(), SET_FILTER, filter.as_ptr()) } == 0;
         counter.0.iter().all(narrow).then_some(counter)
     }
 
-    /// Calls since [`open`](SyscallCounter::open).
+    /// Returns the number of calls since [`open`](SyscallCounter::open).
     pub(crate) fn count(&mut self) -> u64 {
         let read = |event: &mut fs::File| {
             let mut number = [0; 8];
@@ -81,7 +81,7 @@ fn open_event(id: u64, thread: i32) -> io::Result<fs::File> {
     };
     const ANY_CPU: i32 = -1;
     const NO_GROUP: i32 = -1;
-    // SAFETY: the attributes live until the call returns, and are as long as they say.
+    // SAFETY: `attributes` outlives the call, and its `size` field is correct.
     let event = unsafe {
         libc::syscall(libc::SYS_perf_event_open, &raw const attributes, thread, ANY_CPU, NO_GROUP, FLAG_CLOSE_ON_EXEC)
     };
@@ -89,7 +89,7 @@ fn open_event(id: u64, thread: i32) -> io::Result<fs::File> {
     if event < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just given us this descriptor, and nobody else has it.
+    // SAFETY: the descriptor was just opened and has no other owner.
     Ok(unsafe { fs::File::from_raw_fd(event) })
 }
 
@@ -98,15 +98,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_calls_of_this_process_are_counted_where_that_is_allowed() {
+    fn counts_own_system_calls_if_tracing_is_permitted() {
         let Some(mut counter) = SyscallCounter::open(&[std::process::id()]) else {
-            eprintln!("system calls cannot be counted here");
+            eprintln!("skipped: tracing is not permitted");
             return;
         };
-        let mut of_another = SyscallCounter::open_for(&[std::process::id()], libc::SYS_reboot).expect("as allowed");
+        let mut of_another =
+            SyscallCounter::open_for(&[std::process::id()], libc::SYS_reboot).expect("tracing is permitted");
         let (before, others) = (counter.count(), of_another.count());
         for _ in 0..100 {
-            fs::metadata("/proc/self").expect("it is there");
+            fs::metadata("/proc/self").expect("/proc is mounted");
         }
         assert!(counter.count() - before >= 100);
         assert_eq!(of_another.count(), others);

@@ -1,21 +1,21 @@
-//! Raw requests of many keys, and deletes; and timestamps, which no key has.
+//! Workers for multi-key raw requests, deletes and TSO requests.
 
 use std::rc::Rc;
 
 use base::Prng;
 use proto::kvrpcpb::{KvPair, RawBatchGetRequest, RawBatchPutRequest, RawDeleteRequest, RawScanRequest};
 
-use crate::client::tikv::{Carriage, Tikv};
-use crate::load::{Done, Work};
+use crate::client::tikv::{RpcMode, Tikv};
+use crate::load::{Completion, Worker};
 use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
 use crate::workload::raw;
 
-/// Keys of a batch, and rows of a scan.
+/// Keys per batch request, and rows per scan.
 pub(crate) const CALL_KEYS: usize = 100;
-/// The prefix of keys that are there to be deleted: all others are read again.
+/// Deletes use their own key prefix, because later cases read the other keys.
 const DELETED: &[u8; 8] = b"benchold";
 
-/// What a call does.
+/// The kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RawCall {
     BatchGet,
@@ -27,7 +27,7 @@ pub(crate) enum RawCall {
 impl RawCall {
     pub(crate) const ALL: [RawCall; 4] = [RawCall::BatchGet, RawCall::BatchPut, RawCall::Scan, RawCall::Delete];
 
-    /// Its name in tables and files.
+    /// Returns the name used in tables and reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             RawCall::BatchGet => "raw batch get, 100 keys",
@@ -38,39 +38,39 @@ impl RawCall {
     }
 }
 
-/// Writes what is to be deleted: the keys with the numbers `0..keys`.
+/// Loads the keys `0..keys` that the delete case removes.
 ///
 /// # Errors
-/// What the server complains about.
+/// Fails if the server returns an error.
 pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<(), String> {
     raw::write_all(client, keys, VALUE_BYTES, |number| key(DELETED, number), prng).await
 }
 
-/// One worker.
-pub(crate) struct CallWork {
+/// A worker that sends one kind of [`RawCall`].
+pub(crate) struct CallWorker {
     client: Rc<Tikv>,
     call: RawCall,
-    carriage: Carriage,
+    mode: RpcMode,
     number: usize,
     keys: u64,
     values: Values,
     prng: Prng,
 }
 
-impl CallWork {
-    /// `workers` workers on `keys` keys.
-    pub(crate) fn crew(
+impl CallWorker {
+    /// Returns `workers` workers on `keys` keys.
+    pub(crate) fn workers(
         client: &Rc<Tikv>,
-        (call, carriage): (RawCall, Carriage),
+        (call, mode): (RawCall, RpcMode),
         workers: usize,
         keys: u64,
         prng: &mut Prng,
-    ) -> Vec<CallWork> {
+    ) -> Vec<CallWorker> {
         let values = Values::new(prng);
-        let worker = |number| CallWork {
+        let worker = |number| CallWorker {
             client: Rc::clone(client),
             call,
-            carriage,
+            mode,
             number,
             keys,
             values: values.clone(),
@@ -79,17 +79,18 @@ impl CallWork {
         (0..workers).map(worker).collect()
     }
 
-    fn way(&self) -> (usize, Carriage) {
-        (self.number, self.carriage)
+    fn route(&self) -> (usize, RpcMode) {
+        (self.number, self.mode)
     }
 
     async fn batch_get(&mut self) -> Result<(), String> {
         let keys: Vec<_> = (0..CALL_KEYS).map(|_| key(RAW, self.prng.below(self.keys))).collect();
-        let place = keys[0].clone();
-        let answer = self.client.ask(self.way(), &place, RawBatchGetRequest { keys, ..Default::default() }).await?;
-        // Keys that were drawn twice are answered once or twice.
-        let is_good = !answer.pairs.is_empty() && answer.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
-        if is_good { Ok(()) } else { Err(format!("a raw batch get: {answer:?}")) }
+        let routing_key = keys[0].clone();
+        let response =
+            self.client.send(self.route(), &routing_key, RawBatchGetRequest { keys, ..Default::default() }).await?;
+        // A duplicate key may be returned once or twice.
+        let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
+        if is_valid { Ok(()) } else { Err(format!("unexpected raw batch get response: {response:?}")) }
     }
 
     async fn batch_put(&mut self) -> Result<(), String> {
@@ -99,60 +100,60 @@ impl CallWork {
             ..Default::default()
         };
         let pairs: Vec<_> = (0..CALL_KEYS).map(&mut pair).collect();
-        let place = pairs[0].key.clone();
-        let answer = self.client.ask(self.way(), &place, RawBatchPutRequest { pairs, ..Default::default() }).await?;
-        if answer.error.is_empty() { Ok(()) } else { Err(format!("a raw batch put: {}", answer.error)) }
+        let routing_key = pairs[0].key.clone();
+        let response =
+            self.client.send(self.route(), &routing_key, RawBatchPutRequest { pairs, ..Default::default() }).await?;
+        if response.error.is_empty() { Ok(()) } else { Err(format!("raw batch put failed: {}", response.error)) }
     }
 
     async fn scan(&mut self) -> Result<(), String> {
         let start_key = key(RAW, self.prng.below(self.keys.saturating_sub(CALL_KEYS as u64).max(1)));
-        let place = start_key.clone();
+        let routing_key = start_key.clone();
         let request = RawScanRequest { start_key, limit: CALL_KEYS as u32, ..Default::default() };
-        let answer = self.client.ask(self.way(), &place, request).await?;
-        let is_good = answer.kvs.len() as u64 >= self.keys.min(CALL_KEYS as u64);
-        if is_good { Ok(()) } else { Err(format!("a raw scan of {} rows", answer.kvs.len())) }
+        let response = self.client.send(self.route(), &routing_key, request).await?;
+        let is_valid = response.kvs.len() as u64 >= self.keys.min(CALL_KEYS as u64);
+        if is_valid { Ok(()) } else { Err(format!("raw scan returned only {} rows", response.kvs.len())) }
     }
 
     async fn delete(&mut self) -> Result<(), String> {
         let key = key(DELETED, self.prng.below(self.keys));
         let request = RawDeleteRequest { key: key.clone(), ..Default::default() };
-        let answer = self.client.ask(self.way(), &key, request).await?;
-        if answer.error.is_empty() { Ok(()) } else { Err(format!("a raw delete: {}", answer.error)) }
+        let response = self.client.send(self.route(), &key, request).await?;
+        if response.error.is_empty() { Ok(()) } else { Err(format!("raw delete failed: {}", response.error)) }
     }
 }
 
-impl Work for CallWork {
-    async fn once(&mut self) -> Result<Done, String> {
+impl Worker for CallWorker {
+    async fn run_once(&mut self) -> Result<Completion, String> {
         match self.call {
             RawCall::BatchGet => self.batch_get().await?,
             RawCall::BatchPut => self.batch_put().await?,
             RawCall::Scan => self.scan().await?,
             RawCall::Delete => self.delete().await?,
         }
-        Ok(Done::now(1))
+        Ok(Completion::now(1))
     }
 }
 
-/// One worker that asks the placement driver for a timestamp at a time. All who wait share a request.
-pub(crate) struct TimestampWork {
+/// A worker that fetches one timestamp at a time from PD. Concurrent workers share a TSO request.
+pub(crate) struct TimestampWorker {
     client: Rc<Tikv>,
     last: u64,
 }
 
-impl TimestampWork {
-    /// `workers` workers.
-    pub(crate) fn crew(client: &Rc<Tikv>, workers: usize) -> Vec<TimestampWork> {
-        (0..workers).map(|_| TimestampWork { client: Rc::clone(client), last: 0 }).collect()
+impl TimestampWorker {
+    pub(crate) fn workers(client: &Rc<Tikv>, workers: usize) -> Vec<TimestampWorker> {
+        (0..workers).map(|_| TimestampWorker { client: Rc::clone(client), last: 0 }).collect()
     }
 }
 
-impl Work for TimestampWork {
-    async fn once(&mut self) -> Result<Done, String> {
+impl Worker for TimestampWorker {
+    async fn run_once(&mut self) -> Result<Completion, String> {
         let next = self.client.timestamp().await?;
         if next <= self.last {
-            return Err(format!("timestamp {next} came after {}", self.last));
+            return Err(format!("TSO is not monotonic: {next} came after {}", self.last));
         }
         self.last = next;
-        Ok(Done::now(1))
+        Ok(Completion::now(1))
     }
 }

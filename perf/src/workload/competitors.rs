@@ -1,5 +1,5 @@
-//! What a user would take instead, where it is installed: etcd and Redis, as processes of their own on the same CPU, asked
-//! in their own protocols by the same generator.
+//! Workloads for etcd and Redis. Each runs in its own process on the server's CPU, and the same generator drives it
+//! through its native protocol.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,161 +12,166 @@ use proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use proto::kvrpcpb::RawGetRequest;
 use proto::rpc;
 
-use crate::case::{self, Cell, Name, Section, Settings};
+use crate::case::{self, Case, CaseName, Section, Settings};
 use crate::client::connection::Connection;
 use crate::client::http2::{self, GrpcConnection, Http2};
 use crate::client::redis::{self, RedisConnection, Resp};
-use crate::client::tikv::{Carriage, Tikv};
+use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::pace::Pace;
-use crate::load::{self, Done, Work};
+use crate::load::{self, Completion, Worker};
 use crate::server::child::Child;
 use crate::server::cpus::Cpus;
-use crate::server::monitor::Watched;
+use crate::server::monitor::Monitor;
 use crate::suite::Subject;
 use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
 use crate::workload::raw::{self, RawOperation};
 
-/// Requests at a time.
 const IN_FLIGHT: usize = 64;
-/// etcd takes so many keys within seconds.
+/// Limits the load phase to a few seconds on etcd.
 const KEYS_MAX: u64 = 10_000;
-/// Attempts until a server that was started answers.
+/// Connection attempts while a server starts.
 const ATTEMPTS: u32 = 200;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// A server to compare with.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Peer {
-    /// Its name in tables, and that of its program.
+pub(crate) struct Competitor {
+    /// The name in tables, and the executable.
     pub(crate) name: &'static str,
     pub(crate) program: &'static str,
-    /// How ours is asked beside it: etcd takes a call for each request, Redis takes all that are ready in one piece.
-    pub(crate) carriage: Carriage,
-    /// Redis: what it does with its log.
+    /// The matching RPC mode for Basalt: etcd uses one call per request, and Redis pipelines.
+    pub(crate) mode: RpcMode,
+    /// Redis persistence flags.
     log: &'static [&'static str],
 }
 
-/// All that are known here.
-pub(crate) const PEERS: [Peer; 4] = [
-    Peer { name: "etcd", program: "etcd", carriage: Carriage::Unary, log: &[] },
-    Peer {
+/// The supported competitors.
+pub(crate) const COMPETITORS: [Competitor; 4] = [
+    Competitor { name: "etcd", program: "etcd", mode: RpcMode::Unary, log: &[] },
+    Competitor {
         name: "redis, each write durable",
         program: "redis-server",
-        carriage: Carriage::Batched,
+        mode: RpcMode::Batched,
         log: &["--appendonly", "yes", "--appendfsync", "always"],
     },
-    Peer {
+    Competitor {
         name: "redis, log without sync",
         program: "redis-server",
-        carriage: Carriage::Batched,
+        mode: RpcMode::Batched,
         log: &["--appendonly", "yes", "--appendfsync", "no"],
     },
-    Peer { name: "redis, no log", program: "redis-server", carriage: Carriage::Batched, log: &["--appendonly", "no"] },
+    Competitor { name: "redis, no log", program: "redis-server", mode: RpcMode::Batched, log: &["--appendonly", "no"] },
 ];
 
-impl Peer {
-    /// Whether it is installed.
-    pub(crate) fn is_there(&self) -> bool {
+impl Competitor {
+    /// Returns whether the program is on `PATH`.
+    pub(crate) fn is_installed(&self) -> bool {
         let paths = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&paths).any(|folder| folder.join(self.program).is_file())
+        std::env::split_paths(&paths).any(|dir| dir.join(self.program).is_file())
     }
 
-    /// Starts it in `folder`, on the server's CPU.
+    /// Starts the server in `dir` on the server's CPU and connects to it.
     ///
     /// # Errors
-    /// Why it does not start or answer.
+    /// Fails if the server does not start or respond.
     pub(crate) async fn launch(
         &self,
-        folder: &Path,
+        dir: &Path,
         cpus: Cpus,
         connections: usize,
     ) -> Result<(Child, Contender), String> {
-        std::fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        let (address, other) = (free_address()?, free_address()?);
+        std::fs::create_dir_all(dir).map_err(|error| format!("failed to create {}: {error}", dir.display()))?;
+        let (address, peer_address) = (free_address()?, free_address()?);
         cpus.pin_to_server();
-        let child = self.start(folder, address, other);
+        let child = self.start(dir, address, peer_address);
         cpus.pin_to_generator();
         let child = child?;
-        let watched = Watched { pids: vec![child.id()], ..Watched::default() };
-        let lines = match self.program {
-            "etcd" => patiently(|| connect_etcd(address, connections)).await?,
-            _ => patiently(|| connect_redis(address, connections)).await?,
+        let monitor = Monitor { pids: vec![child.id()], ..Monitor::default() };
+        let clients = match self.program {
+            "etcd" => retry(|| connect_etcd(address, connections)).await?,
+            _ => retry(|| connect_redis(address, connections)).await?,
         };
-        Ok((child, Contender { name: self.name.to_owned(), watched, lines }))
+        Ok((child, Contender { name: self.name.to_owned(), monitor, clients }))
     }
 
-    fn start(&self, folder: &Path, address: SocketAddr, other: SocketAddr) -> Result<Child, String> {
-        let (log, folder) = (folder.join("log"), folder.display().to_string());
-        let (client, peer, port) = (format!("http://{address}"), format!("http://{other}"), address.port().to_string());
-        let cluster = format!("default={peer}");
+    fn start(&self, dir: &Path, address: SocketAddr, peer_address: SocketAddr) -> Result<Child, String> {
+        let (log, dir) = (dir.join("log"), dir.display().to_string());
+        let (client, peer_url, port) =
+            (format!("http://{address}"), format!("http://{peer_address}"), address.port().to_string());
+        let cluster = format!("default={peer_url}");
         let etcd = [
-            ["--data-dir", &folder],
+            ["--data-dir", &dir],
             ["--listen-client-urls", &client],
             ["--advertise-client-urls", &client],
-            ["--listen-peer-urls", &peer],
-            ["--initial-advertise-peer-urls", &peer],
+            ["--listen-peer-urls", &peer_url],
+            ["--initial-advertise-peer-urls", &peer_url],
             ["--initial-cluster", &cluster],
         ];
-        let redis = [["--bind", "127.0.0.1"], ["--port", &port], ["--dir", &folder], ["--save", ""]];
+        let redis = [["--bind", "127.0.0.1"], ["--port", &port], ["--dir", &dir], ["--save", ""]];
         let arguments = if self.program == "etcd" { etcd.concat() } else { [&redis.concat()[..], self.log].concat() };
-        Child::other(self.program, &arguments, &log)
+        Child::launch_program(self.program, &arguments, &log)
     }
 }
 
-/// A server that runs, ours or another, and the ways to it.
+/// One side of a comparison: a running server and its clients.
 pub(crate) struct Contender {
     pub(crate) name: String,
-    watched: Watched,
-    lines: Vec<Line>,
+    monitor: Monitor,
+    clients: Vec<KvClient>,
 }
 
 impl Contender {
-    /// A cluster that speaks TiKV's protocol.
-    pub(crate) fn of(subject: &Subject, carriage: Carriage) -> Contender {
-        let line = |number| Line::Tikv(Rc::clone(&subject.client), (number, carriage));
-        let lines = (0..subject.settings.connections).map(line).collect();
-        Contender { name: format!("{}, {}", subject.name, carriage.name()), watched: subject.watched.clone(), lines }
+    /// Returns a contender for a TiKV-compatible cluster.
+    pub(crate) fn of(subject: &Subject, mode: RpcMode) -> Contender {
+        let client = |number| KvClient::Tikv(Rc::clone(&subject.client), (number, mode));
+        let clients = (0..subject.settings.connections).map(client).collect();
+        Contender { name: format!("{}, {}", subject.name, mode.name()), monitor: subject.monitor.clone(), clients }
     }
 
     /// Writes each key once.
     ///
     /// # Errors
-    /// What the server complains about.
+    /// Fails if the server returns an error.
     pub(crate) async fn load(&self, settings: &Settings) -> Result<(), String> {
-        let fill = async |(first, mut work): (u64, LineWork)| {
+        let fill = async |(first, mut work): (u64, KvWorker)| {
             for number in (first..work.keys).step_by(IN_FLIGHT) {
-                work.on(number).await?;
+                work.run_on_key(number).await?;
             }
             Ok(())
         };
-        load::all((0..).zip(self.crew(RawOperation::Put, settings)).map(fill)).await
+        load::all((0..).zip(self.workers(RawOperation::Put, settings)).map(fill)).await
     }
 
-    /// Gets or puts in a closed loop.
+    /// Measures gets or puts in a closed loop.
     ///
     /// # Errors
-    /// What the server complains about.
-    pub(crate) async fn measure(&self, operation: RawOperation, settings: &Settings) -> Result<Cell, String> {
-        let name = Name { section: Section::Peers, server: &self.name, path: operation.name(), in_flight: IN_FLIGHT };
-        case::measure(name, &self.watched, self.crew(operation, settings), Pace::Closed, settings).await
+    /// Fails if the server returns an error.
+    pub(crate) async fn measure(&self, operation: RawOperation, settings: &Settings) -> Result<Case, String> {
+        let name = CaseName {
+            section: Section::Competitors,
+            server: &self.name,
+            path: operation.name(),
+            in_flight: IN_FLIGHT,
+        };
+        case::measure(name, &self.monitor, self.workers(operation, settings), Pace::Closed, settings).await
     }
 
-    fn crew(&self, operation: RawOperation, settings: &Settings) -> Vec<LineWork> {
+    fn workers(&self, operation: RawOperation, settings: &Settings) -> Vec<KvWorker> {
         let (mut prng, keys) = (Prng::new(settings.seed), settings.keys.min(KEYS_MAX));
         let values = Values::new(&mut prng);
-        let worker = |line| LineWork { line, operation, keys, values: values.clone(), prng: prng.fork() };
-        self.lines.iter().cycle().take(IN_FLIGHT).cloned().map(worker).collect()
+        let worker = |client| KvWorker { client, operation, keys, values: values.clone(), prng: prng.fork() };
+        self.clients.iter().cycle().take(IN_FLIGHT).cloned().map(worker).collect()
     }
 }
 
-/// An address on this machine that nobody uses now.
+/// Returns a loopback address with a currently unused port.
 fn free_address() -> Result<SocketAddr, String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0");
     listener.and_then(|listener| listener.local_addr()).map_err(|error| error.to_string())
 }
 
-/// Tries until it succeeds or a server should have been ready.
-async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
+/// Retries `attempt` for as long as a server may take to start.
+async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
     let mut last = String::new();
     for _ in 0..ATTEMPTS {
         match attempt().await {
@@ -178,82 +183,83 @@ async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> Re
     Err(last)
 }
 
-async fn connect_etcd(address: SocketAddr, count: usize) -> Result<Vec<Line>, String> {
-    // It has no method for commands that travel together, and none is called.
-    let lines: Vec<Line> = Http2::connect(address, None, "", count).await?.into_iter().map(Line::Etcd).collect();
-    lines[0].get(key(RAW, 0)).await.map(|_| lines)
+async fn connect_etcd(address: SocketAddr, count: usize) -> Result<Vec<KvClient>, String> {
+    // etcd has no batch stream, so the batch path is unused.
+    let clients: Vec<KvClient> =
+        Http2::connect(address, None, "", count).await?.into_iter().map(KvClient::Etcd).collect();
+    clients[0].get(key(RAW, 0)).await.map(|_| clients)
 }
 
-async fn connect_redis(address: SocketAddr, count: usize) -> Result<Vec<Line>, String> {
-    let mut lines = Vec::with_capacity(count);
+async fn connect_redis(address: SocketAddr, count: usize) -> Result<Vec<KvClient>, String> {
+    let mut clients = Vec::with_capacity(count);
     for _ in 0..count {
-        lines.push(Line::Redis(Rc::new(Connection::open(address, None, Resp::default()).await?)));
+        clients.push(KvClient::Redis(Rc::new(Connection::open(address, None, Resp::default()).await?)));
     }
-    Ok(lines)
+    Ok(clients)
 }
 
-/// A connection to a key-value store.
+/// A client of any of the compared stores.
 #[derive(Clone)]
-enum Line {
+enum KvClient {
     Etcd(Rc<GrpcConnection>),
     Redis(Rc<RedisConnection>),
-    Tikv(Rc<Tikv>, (usize, Carriage)),
+    Tikv(Rc<Tikv>, (usize, RpcMode)),
 }
 
-impl Line {
-    /// Returns how long the value is.
+impl KvClient {
+    /// Returns the length of the value.
     async fn get(&self, key: Bytes) -> Result<usize, String> {
         match self {
-            Line::Etcd(connection) => {
+            KvClient::Etcd(connection) => {
                 let request = rpc::encode(&RangeRequest { key, ..Default::default() });
-                let answer = http2::call(connection, "/etcdserverpb.KV/Range", request).await?;
-                let answer = rpc::decode::<RangeResponse>(answer).map_err(|status| status.to_string())?;
-                Ok(answer.kvs.first().map_or(0, |pair| pair.value.len()))
+                let response = http2::call(connection, "/etcdserverpb.KV/Range", request).await?;
+                let response = rpc::decode::<RangeResponse>(response).map_err(|status| status.to_string())?;
+                Ok(response.kvs.first().map_or(0, |pair| pair.value.len()))
             }
-            Line::Redis(connection) => Ok(redis::command(connection, &[b"GET", &key]).await?.unwrap_or(0)),
-            Line::Tikv(client, way) => {
+            KvClient::Redis(connection) => Ok(redis::command(connection, &[b"GET", &key]).await?.unwrap_or(0)),
+            KvClient::Tikv(client, route) => {
                 let request = RawGetRequest { key: key.clone(), ..Default::default() };
-                Ok(client.ask(*way, &key, request).await?.value.len())
+                Ok(client.send(*route, &key, request).await?.value.len())
             }
         }
     }
 
     async fn put(&self, key: Bytes, value: Bytes) -> Result<(), String> {
         match self {
-            Line::Etcd(connection) => {
+            KvClient::Etcd(connection) => {
                 let request = rpc::encode(&PutRequest { key, value, ..Default::default() });
                 http2::call(connection, "/etcdserverpb.KV/Put", request).await.map(drop)
             }
-            Line::Redis(connection) => redis::command(connection, &[b"SET", &key, &value]).await.map(drop),
-            Line::Tikv(client, way) => raw::put(client, *way, key, value).await,
+            KvClient::Redis(connection) => redis::command(connection, &[b"SET", &key, &value]).await.map(drop),
+            KvClient::Tikv(client, route) => raw::put(client, *route, key, value).await,
         }
     }
 }
 
-struct LineWork {
-    line: Line,
+struct KvWorker {
+    client: KvClient,
     operation: RawOperation,
     keys: u64,
     values: Values,
     prng: Prng,
 }
 
-impl LineWork {
-    async fn on(&mut self, number: u64) -> Result<(), String> {
+impl KvWorker {
+    async fn run_on_key(&mut self, number: u64) -> Result<(), String> {
         let key = key(RAW, number);
         match self.operation {
-            RawOperation::Get => match self.line.get(key).await? {
+            RawOperation::Get => match self.client.get(key).await? {
                 VALUE_BYTES => Ok(()),
-                _ => Err("a get without its value".into()),
+                _ => Err("get returned a missing or wrong-sized value".into()),
             },
-            RawOperation::Put => self.line.put(key, self.values.value(&mut self.prng, VALUE_BYTES)).await,
+            RawOperation::Put => self.client.put(key, self.values.value(&mut self.prng, VALUE_BYTES)).await,
         }
     }
 }
 
-impl Work for LineWork {
-    async fn once(&mut self) -> Result<Done, String> {
+impl Worker for KvWorker {
+    async fn run_once(&mut self) -> Result<Completion, String> {
         let number = self.prng.below(self.keys);
-        self.on(number).await.map(|()| Done::now(1))
+        self.run_on_key(number).await.map(|()| Completion::now(1))
     }
 }

@@ -3,12 +3,12 @@
 use base::Prng;
 use bytes::Bytes;
 
-/// Bytes of a key of the raw workloads.
+/// Key size.
 pub(crate) const KEY_BYTES: usize = 16;
-/// Bytes of a value, unless a workload says otherwise.
+/// Default value size.
 pub(crate) const VALUE_BYTES: usize = 128;
 
-/// The key of `number` under an eight-byte prefix: it sorts by number.
+/// Returns `prefix` followed by the big-endian `number`, so that keys sort by number.
 pub(crate) fn key(prefix: &[u8; 8], number: u64) -> Bytes {
     let mut key = [0; KEY_BYTES];
     key[..8].copy_from_slice(prefix);
@@ -19,11 +19,11 @@ pub(crate) fn key(prefix: &[u8; 8], number: u64) -> Bytes {
 /// The prefix of the raw workloads' keys.
 pub(crate) const RAW: &[u8; 8] = b"benchkey";
 
-/// Random values without a copy: slices of a pool.
+/// A pool of random bytes from which values are sliced without copying.
 #[derive(Clone)]
 pub(crate) struct Values(Bytes);
 
-/// Random bytes that values are cut from; longer than any value.
+/// Size of the pool. It exceeds every value size.
 const POOL_BYTES: usize = 1 << 20;
 
 impl Values {
@@ -33,7 +33,7 @@ impl Values {
         Values(pool.into())
     }
 
-    /// A value of `bytes` bytes, which are fewer than a mebibyte.
+    /// Returns a random value of `bytes` bytes, which must be less than 1 MiB.
     pub(crate) fn value(&self, prng: &mut Prng, bytes: usize) -> Bytes {
         let at = prng.below((POOL_BYTES - bytes) as u64) as usize;
         self.0.slice(at..at + bytes)

@@ -1,4 +1,4 @@
-//! What workers do: raw requests and the echo, transactions, YCSB, and requests to other programs.
+//! Workloads: raw requests and the echo, transactions, YCSB, and requests to other stores.
 
 pub(crate) mod calls;
 pub(crate) mod competitors;

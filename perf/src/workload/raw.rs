@@ -1,4 +1,4 @@
-//! Raw get and put, and the echo of a get's bytes.
+//! Workers for raw get, raw put and the echo baseline.
 
 use std::rc::Rc;
 
@@ -9,11 +9,11 @@ use proto::rpc;
 use proto::shallow::tag;
 
 use crate::client::http2::{self, BATCH, GrpcConnection};
-use crate::client::tikv::{Carriage, Tikv};
-use crate::load::{self, Done, Work};
+use crate::client::tikv::{RpcMode, Tikv};
+use crate::load::{self, Completion, Worker};
 use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
 
-/// What is asked.
+/// The kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RawOperation {
     Get,
@@ -21,7 +21,7 @@ pub(crate) enum RawOperation {
 }
 
 impl RawOperation {
-    /// Its name in tables.
+    /// Returns the name used in tables.
     pub(crate) fn name(self) -> &'static str {
         match self {
             RawOperation::Get => "get",
@@ -30,39 +30,39 @@ impl RawOperation {
     }
 }
 
-/// How `in_flight` operations are spread: `(workers, operations of each)`. Batched ones fill a message.
-pub(crate) fn spread(carriage: Carriage, in_flight: usize) -> (usize, usize) {
-    let each = if carriage == Carriage::Batched { in_flight.clamp(1, BATCH) } else { 1 };
+/// Divides `in_flight` operations into `(workers, operations per worker)`. A batched worker fills one message.
+pub(crate) fn spread(mode: RpcMode, in_flight: usize) -> (usize, usize) {
+    let each = if mode == RpcMode::Batched { in_flight.clamp(1, BATCH) } else { 1 };
     (in_flight.div_ceil(each), each)
 }
 
-/// One worker.
-pub(crate) struct RawWork {
+/// A worker that sends raw gets or puts.
+pub(crate) struct RawWorker {
     client: Rc<Tikv>,
     operation: RawOperation,
-    carriage: Carriage,
+    mode: RpcMode,
     number: usize,
-    /// Operations that it has in flight: several travel in one message.
+    /// Operations in flight per iteration. They share one message.
     operations: usize,
     keys: u64,
     values: Values,
     prng: Prng,
 }
 
-impl RawWork {
-    /// So many workers, with so many operations each, on `keys` keys.
-    pub(crate) fn crew(
+impl RawWorker {
+    /// Returns `workers` workers with `operations` operations each, on `keys` keys.
+    pub(crate) fn workers(
         client: &Rc<Tikv>,
-        (operation, carriage): (RawOperation, Carriage),
+        (operation, mode): (RawOperation, RpcMode),
         (workers, operations): (usize, usize),
         keys: u64,
         prng: &mut Prng,
-    ) -> Vec<RawWork> {
+    ) -> Vec<RawWorker> {
         let values = Values::new(prng);
-        let worker = |number| RawWork {
+        let worker = |number| RawWorker {
             client: Rc::clone(client),
             operation,
-            carriage,
+            mode,
             number,
             operations,
             keys,
@@ -84,56 +84,56 @@ impl RawWork {
     }
 
     async fn gets(&mut self) -> Result<(), String> {
-        let answers = if self.operations == 1 {
+        let responses = if self.operations == 1 {
             let (key, request) = self.get();
-            vec![self.client.ask((self.number, self.carriage), &key, request).await?]
+            vec![self.client.send((self.number, self.mode), &key, request).await?]
         } else {
             let requests = (0..self.operations).map(|_| self.get()).collect();
-            self.client.ask_all(self.number, requests).await?
+            self.client.send_all(self.number, requests).await?
         };
-        let wrong = answers.iter().find(|answer| answer.value.len() != VALUE_BYTES);
-        wrong.map_or(Ok(()), |answer| Err(format!("a get without its value: {answer:?}")))
+        let wrong = responses.iter().find(|response| response.value.len() != VALUE_BYTES);
+        wrong.map_or(Ok(()), |response| Err(format!("get returned a missing or wrong-sized value: {response:?}")))
     }
 
     async fn puts(&mut self) -> Result<(), String> {
-        let answers = if self.operations == 1 {
+        let responses = if self.operations == 1 {
             let (key, request) = self.put();
-            vec![self.client.ask((self.number, self.carriage), &key, request).await?]
+            vec![self.client.send((self.number, self.mode), &key, request).await?]
         } else {
             let requests = (0..self.operations).map(|_| self.put()).collect();
-            self.client.ask_all(self.number, requests).await?
+            self.client.send_all(self.number, requests).await?
         };
-        let wrong = answers.iter().find(|answer| !answer.error.is_empty());
-        wrong.map_or(Ok(()), |answer| Err(format!("a put failed: {}", answer.error)))
+        let wrong = responses.iter().find(|response| !response.error.is_empty());
+        wrong.map_or(Ok(()), |response| Err(format!("raw put failed: {}", response.error)))
     }
 }
 
-impl Work for RawWork {
-    async fn once(&mut self) -> Result<Done, String> {
+impl Worker for RawWorker {
+    async fn run_once(&mut self) -> Result<Completion, String> {
         match self.operation {
             RawOperation::Get => self.gets().await?,
             RawOperation::Put => self.puts().await?,
         }
-        Ok(Done::now(self.operations as u64))
+        Ok(Completion::now(self.operations as u64))
     }
 }
 
 /// Writes one key.
 ///
 /// # Errors
-/// What the server complains about.
-pub(crate) async fn put(client: &Tikv, way: (usize, Carriage), key: Bytes, value: Bytes) -> Result<(), String> {
-    let answer = client.ask(way, &key, RawPutRequest { key: key.clone(), value, ..Default::default() }).await?;
-    if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
+/// Fails if the server returns an error.
+pub(crate) async fn put(client: &Tikv, route: (usize, RpcMode), key: Bytes, value: Bytes) -> Result<(), String> {
+    let response = client.send(route, &key, RawPutRequest { key: key.clone(), value, ..Default::default() }).await?;
+    if response.error.is_empty() { Ok(()) } else { Err(response.error) }
 }
 
-/// Messages of puts in flight while keys are loaded.
+/// Number of batches in flight while loading keys.
 const LOADERS: u64 = 8;
 
-/// Writes the keys with the numbers `0..count`, as `key` names them.
+/// Writes the keys `key(0)` to `key(count - 1)`.
 ///
 /// # Errors
-/// What the server complains about.
+/// Fails if the server returns an error.
 pub(crate) async fn write_all(
     client: &Rc<Tikv>,
     count: u64,
@@ -151,8 +151,8 @@ pub(crate) async fn write_all(
                     (key.clone(), RawPutRequest { key, value, ..Default::default() })
                 };
                 let requests = (first..count.min(first + BATCH as u64)).map(&mut put).collect();
-                let answers = client.ask_all(loader as usize, requests).await?;
-                if let Some(failed) = answers.into_iter().find(|answer| !answer.error.is_empty()) {
+                let responses = client.send_all(loader as usize, requests).await?;
+                if let Some(failed) = responses.into_iter().find(|response| !response.error.is_empty()) {
                     return Err(failed.error);
                 }
             }
@@ -162,60 +162,63 @@ pub(crate) async fn write_all(
     load::all(loaders).await
 }
 
-/// Reads the keys with the numbers `0..count`, so that what is measured next finds them cached.
+/// Reads the keys `0..count` to warm the cache.
 ///
 /// # Errors
-/// What the server complains about.
+/// Fails if the server returns an error.
 pub(crate) async fn read_all(client: &Tikv, count: u64) -> Result<(), String> {
     let get = |number| (key(RAW, number), RawGetRequest { key: key(RAW, number), ..Default::default() });
     for first in (0..count).step_by(8 * BATCH) {
-        client.ask_all(0, (first..count.min(first + 8 * BATCH as u64)).map(get).collect()).await?;
+        client.send_all(0, (first..count.min(first + 8 * BATCH as u64)).map(get).collect()).await?;
     }
     Ok(())
 }
 
-/// Cuts the range of the keys with the numbers `0..count`, which is one region, into `pieces` of them, or one for each key.
+/// Splits the region that holds the keys `0..count` into `pieces` regions, at most one per key.
 ///
 /// # Errors
-/// What the server complains about.
+/// Fails if the server returns an error.
 pub(crate) async fn split(client: &Rc<Tikv>, count: u64, pieces: u64) -> Result<(), String> {
     let pieces = pieces.min(count);
     for piece in 1..pieces {
-        let border = key(RAW, count * piece / pieces);
-        let request =
-            SplitRegionRequest { split_keys: vec![border.clone()], is_raw_kv: true, ..SplitRegionRequest::default() };
-        client.ask((0, Carriage::Unary), &border, request).await?;
+        let split_key = key(RAW, count * piece / pieces);
+        let request = SplitRegionRequest {
+            split_keys: vec![split_key.clone()],
+            is_raw_kv: true,
+            ..SplitRegionRequest::default()
+        };
+        client.send((0, RpcMode::Unary), &split_key, request).await?;
     }
     Ok(())
 }
 
-/// One worker against the bare echo: the bytes of a get, there and back.
-pub(crate) struct EchoWork {
+/// A worker that sends the bytes of a raw get to the echo server.
+pub(crate) struct EchoWorker {
     connection: Rc<GrpcConnection>,
-    carriage: Carriage,
+    mode: RpcMode,
     commands: Vec<(u32, Bytes)>,
 }
 
-impl EchoWork {
-    /// So many workers, with so many operations each.
-    pub(crate) fn crew(
+impl EchoWorker {
+    /// Returns `workers` workers with `operations` operations each.
+    pub(crate) fn workers(
         connections: &[Rc<GrpcConnection>],
-        carriage: Carriage,
+        mode: RpcMode,
         (workers, operations): (usize, usize),
-    ) -> Vec<EchoWork> {
-        let request = RawGetRequest { context: Some(like_a_clients()), key: key(RAW, 1), ..Default::default() };
+    ) -> Vec<EchoWorker> {
+        let request = RawGetRequest { context: Some(typical_context()), key: key(RAW, 1), ..Default::default() };
         let commands = vec![(tag::RAW_GET, rpc::encode(&request)); operations];
-        let worker = |number: usize| EchoWork {
+        let worker = |number: usize| EchoWorker {
             connection: Rc::clone(&connections[number % connections.len()]),
-            carriage,
+            mode,
             commands: commands.clone(),
         };
         (0..workers).map(worker).collect()
     }
 }
 
-/// A context of the size that requests to a node carry.
-pub(crate) fn like_a_clients() -> Context {
+/// Returns a request context of typical size.
+pub(crate) fn typical_context() -> Context {
     Context {
         region_id: 2,
         region_epoch: Some(proto::metapb::RegionEpoch { conf_ver: 1, version: 1 }),
@@ -224,17 +227,17 @@ pub(crate) fn like_a_clients() -> Context {
     }
 }
 
-impl Work for EchoWork {
-    async fn once(&mut self) -> Result<Done, String> {
-        match self.carriage {
-            Carriage::Unary => {
+impl Worker for EchoWorker {
+    async fn run_once(&mut self) -> Result<Completion, String> {
+        match self.mode {
+            RpcMode::Unary => {
                 http2::call(&self.connection, net::echo::CALL, self.commands[0].1.clone()).await?;
             }
-            Carriage::Batched => {
+            RpcMode::Batched => {
                 http2::commands(&self.connection, self.commands.iter().cloned()).await?;
             }
         }
-        Ok(Done::now(self.commands.len() as u64))
+        Ok(Completion::now(self.commands.len() as u64))
     }
 }
 
@@ -243,9 +246,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_are_no_larger_than_what_is_in_flight() {
-        let batched = [1, 16, 64, 256].map(|in_flight| spread(Carriage::Batched, in_flight));
+    fn batch_size_does_not_exceed_the_operations_in_flight() {
+        let batched = [1, 16, 64, 256].map(|in_flight| spread(RpcMode::Batched, in_flight));
         assert_eq!(batched, [(1, 1), (1, 16), (2, 32), (8, 32)]);
-        assert_eq!(spread(Carriage::Unary, 256), (256, 1));
+        assert_eq!(spread(RpcMode::Unary, 256), (256, 1));
     }
 }

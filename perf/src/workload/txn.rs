@@ -1,4 +1,4 @@
-//! Transactions as clients run them, reduced to the requests that reach the servers.
+//! Transactional workloads, reduced to the RPCs that a client would send.
 //!
 //! ```text
 //!   one phase      timestamp ─ prewrite ●
@@ -8,8 +8,8 @@
 //!                            └ prewrite B ┘
 //! ```
 //!
-//! ● is where the user may go on, and latency ends; what stands in brackets is done before the worker begins again.
-//! Workers have keys of their own, so that only what is in [`contended`] meets conflicts.
+//! ● marks where the commit returns to the application and latency ends. Steps in brackets finish before the worker's
+//! next transaction. Workers write disjoint keys, so only the workloads in [`contended`] have conflicts.
 
 mod contended;
 
@@ -25,22 +25,22 @@ use proto::kvrpcpb::{
     SplitRegionRequest,
 };
 
-use crate::client::tikv::{Carriage, Tikv};
-use crate::load::{self, Done, Work};
+use crate::client::tikv::{RpcMode, Tikv};
+use crate::load::{self, Completion, Worker};
 use crate::workload::data::{VALUE_BYTES, Values, key};
 
-pub(crate) use contended::{check_accounts, check_counters, counted};
+pub(crate) use contended::{check_accounts, check_counters, counter_sum};
 
 /// Prefixes of the keys of the two regions.
-pub(crate) const SIDE_A: &[u8; 8] = b"txnkey-a";
-const SIDE_B: &[u8; 8] = b"txnkey-b";
-/// What sorts after all keys of the second region.
+pub(crate) const REGION_A: &[u8; 8] = b"txnkey-a";
+const REGION_B: &[u8; 8] = b"txnkey-b";
+/// A split key after all keys of the second region.
 const AFTER: &[u8] = b"txnkey-c";
-/// Keys of a batch get, and rows of a scan.
+/// Keys per batch get, and rows per scan.
 pub(crate) const BATCH_KEYS: usize = 10;
 pub(crate) const SCAN_ROWS: u32 = 100;
 
-/// Transactions in flight while keys are loaded, and keys of each.
+/// Concurrent transactions while loading keys, and keys per transaction.
 const LOADERS: usize = 8;
 const LOAD_KEYS: u64 = 100;
 const LOCK_TTL_MILLIS: u64 = 3000;
@@ -70,7 +70,7 @@ impl Kind {
         Kind::Transfer,
     ];
 
-    /// Its name in tables and files.
+    /// Returns the name used in tables and reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Get => "snapshot get",
@@ -85,100 +85,104 @@ impl Kind {
     }
 }
 
-/// How a prewrite is meant to commit.
+/// The commit protocol that a prewrite requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Style {
+enum CommitMode {
     OnePhase,
     Async,
     TwoPhase,
 }
 
-/// One worker.
-pub(crate) struct TxnWork {
+/// A worker that runs one kind of transaction.
+pub(crate) struct TxnWorker {
     client: Rc<Tikv>,
     kind: Kind,
     number: usize,
     workers: usize,
     keys: u64,
-    /// The timestamp of all reads of data that nobody writes meanwhile.
+    /// The read timestamp of the read-only workloads.
     snapshot: u64,
-    /// What the crew has added to the counters.
-    ledger: Rc<Cell<u64>>,
+    /// Committed counter increments, shared by all workers.
+    increments: Rc<Cell<u64>>,
     values: Values,
     prng: Prng,
 }
 
-impl TxnWork {
-    /// `workers` workers on `keys` keys of each region; they read as of the timestamp `snapshot`.
-    pub(crate) fn crew(
+impl TxnWorker {
+    /// Returns `workers` workers on `keys` keys per region, which read at the timestamp `snapshot`.
+    pub(crate) fn workers(
         client: &Rc<Tikv>,
         kind: Kind,
         workers: usize,
         (keys, snapshot): (u64, u64),
         prng: &mut Prng,
-    ) -> Vec<TxnWork> {
-        let (values, ledger) = (Values::new(prng), Rc::default());
-        let worker = |number| TxnWork {
+    ) -> Vec<TxnWorker> {
+        let (values, increments) = (Values::new(prng), Rc::default());
+        let worker = |number| TxnWorker {
             client: Rc::clone(client),
             kind,
             number,
             workers,
             keys,
             snapshot,
-            ledger: Rc::clone(&ledger),
+            increments: Rc::clone(&increments),
             values: values.clone(),
             prng: prng.fork(),
         };
         (0..workers).map(worker).collect()
     }
 
-    /// What the whole crew has added to the counters.
-    pub(crate) fn ledger(&self) -> Rc<Cell<u64>> {
-        Rc::clone(&self.ledger)
+    /// Returns the shared count of committed counter increments.
+    pub(crate) fn increments(&self) -> Rc<Cell<u64>> {
+        Rc::clone(&self.increments)
     }
 
-    /// A key's number that no other worker has.
-    fn own(&mut self) -> u64 {
+    /// Returns a random key number from this worker's partition.
+    fn own_key_number(&mut self) -> u64 {
         let workers = self.workers as u64;
         self.prng.below((self.keys / workers).max(1)) * workers + self.number as u64
     }
 
-    fn way(&self) -> (usize, Carriage) {
-        (self.number, Carriage::Unary)
+    fn route(&self) -> (usize, RpcMode) {
+        (self.number, RpcMode::Unary)
     }
 
     async fn get(&mut self) -> Result<(), String> {
-        let key = key(SIDE_A, self.prng.below(self.keys));
+        let key = key(REGION_A, self.prng.below(self.keys));
         let request = GetRequest { key: key.clone(), version: self.snapshot, ..Default::default() };
-        let answer = self.client.ask(self.way(), &memcomparable(&key), request).await?;
-        if answer.value.len() == VALUE_BYTES { Ok(()) } else { Err(format!("a get without its value: {answer:?}")) }
+        let response = self.client.send(self.route(), &memcomparable(&key), request).await?;
+        if response.value.len() == VALUE_BYTES {
+            Ok(())
+        } else {
+            Err(format!("get returned a missing or wrong-sized value: {response:?}"))
+        }
     }
 
     async fn batch_get(&mut self) -> Result<(), String> {
-        let keys: Vec<_> = (0..BATCH_KEYS).map(|_| key(SIDE_A, self.prng.below(self.keys))).collect();
-        let place = memcomparable(&keys[0]);
+        let keys: Vec<_> = (0..BATCH_KEYS).map(|_| key(REGION_A, self.prng.below(self.keys))).collect();
+        let routing_key = memcomparable(&keys[0]);
         let request = BatchGetRequest { keys, version: self.snapshot, ..Default::default() };
-        let answer = self.client.ask(self.way(), &place, request).await?;
-        // Keys that were drawn twice are answered once or twice.
-        let is_good = !answer.pairs.is_empty() && answer.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
-        if is_good { Ok(()) } else { Err(format!("a batch get: {answer:?}")) }
+        let response = self.client.send(self.route(), &routing_key, request).await?;
+        // A duplicate key may be returned once or twice.
+        let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
+        if is_valid { Ok(()) } else { Err(format!("unexpected batch get response: {response:?}")) }
     }
 
     async fn scan(&mut self) -> Result<(), String> {
         let first = self.prng.below((self.keys - u64::from(SCAN_ROWS)).max(1));
-        let start_key = key(SIDE_A, first);
-        let place = memcomparable(&start_key);
+        let start_key = key(REGION_A, first);
+        let routing_key = memcomparable(&start_key);
         let request = ScanRequest { start_key, limit: SCAN_ROWS, version: self.snapshot, ..Default::default() };
-        let answer = self.client.ask(self.way(), &place, request).await?;
-        let rows = answer.pairs.iter().filter(|pair| pair.error.is_none()).count();
-        let is_good = answer.error.is_none() && rows as u64 == u64::from(SCAN_ROWS).min(self.keys);
-        if is_good { Ok(()) } else { Err(format!("a scan of {rows} rows: {:?}", answer.error)) }
+        let response = self.client.send(self.route(), &routing_key, request).await?;
+        let rows = response.pairs.iter().filter(|pair| pair.error.is_none()).count();
+        let is_valid = response.error.is_none() && rows as u64 == u64::from(SCAN_ROWS).min(self.keys);
+        if is_valid { Ok(()) } else { Err(format!("scan returned {rows} rows: {:?}", response.error)) }
     }
 
-    /// Prewrites what a transaction of `primary` and `others` has in one region. `None` if somebody is in the way.
+    /// Prewrites `pairs`, a transaction's mutations in one region. Returns `None` on a key error such as a conflict.
     async fn prewrite(
         &self,
-        style: Style,
+        commit_mode: CommitMode,
         start_version: u64,
         pairs: &[(Bytes, Bytes)],
         (primary_lock, others): (&Bytes, &[Bytes]),
@@ -198,52 +202,58 @@ impl TxnWork {
             lock_ttl: LOCK_TTL_MILLIS,
             txn_size: (pairs.len() + others.len()) as u64,
             min_commit_ts: start_version + 1,
-            use_async_commit: style != Style::TwoPhase,
-            secondaries: if is_primary && style == Style::Async { others.to_vec() } else { Vec::new() },
-            try_one_pc: style == Style::OnePhase,
+            use_async_commit: commit_mode != CommitMode::TwoPhase,
+            secondaries: if is_primary && commit_mode == CommitMode::Async { others.to_vec() } else { Vec::new() },
+            try_one_pc: commit_mode == CommitMode::OnePhase,
             ..Default::default()
         };
-        let answer = self.client.ask(self.way(), &memcomparable(key), request).await?;
-        if !answer.errors.is_empty() {
+        let response = self.client.send(self.route(), &memcomparable(key), request).await?;
+        if !response.errors.is_empty() {
             return Ok(None);
         }
-        let is_as_meant = match style {
-            Style::OnePhase => answer.one_pc_commit_ts > start_version,
-            Style::Async => answer.min_commit_ts > start_version,
-            Style::TwoPhase => true,
+        let is_as_requested = match commit_mode {
+            CommitMode::OnePhase => response.one_pc_commit_ts > start_version,
+            CommitMode::Async => response.min_commit_ts > start_version,
+            CommitMode::TwoPhase => true,
         };
-        if is_as_meant { Ok(Some(answer)) } else { Err(format!("{style:?} fell back: {answer:?}")) }
+        if is_as_requested {
+            Ok(Some(response))
+        } else {
+            Err(format!("{commit_mode:?} commit fell back to 2PC: {response:?}"))
+        }
     }
 
     async fn commit(&self, key: &Bytes, start_version: u64, commit_version: u64) -> Result<(), String> {
         let request = CommitRequest { start_version, keys: vec![key.clone()], commit_version, ..Default::default() };
-        let answer = self.client.ask(self.way(), &memcomparable(key), request).await?;
-        answer.error.map_or(Ok(()), |error| Err(format!("a commit failed: {error:?}")))
+        let response = self.client.send(self.route(), &memcomparable(key), request).await?;
+        response.error.map_or(Ok(()), |error| Err(format!("commit failed: {error:?}")))
     }
 
-    async fn one_phase(&mut self) -> Result<Done, String> {
-        let key = key(SIDE_A, self.own());
+    async fn one_phase(&mut self) -> Result<Completion, String> {
+        let key = key(REGION_A, self.own_key_number());
         let value = self.values.value(&mut self.prng, VALUE_BYTES);
         let start = self.client.timestamp().await?;
-        let written = self.prewrite(Style::OnePhase, start, &[(key.clone(), value)], (&key, &[])).await?;
-        written.map(|_| Done::now(1)).ok_or_else(unexpected)
+        let written = self.prewrite(CommitMode::OnePhase, start, &[(key.clone(), value)], (&key, &[])).await?;
+        written.map(|_| Completion::now(1)).ok_or_else(unexpected_conflict)
     }
 
-    /// One key in each of two regions.
-    async fn two_regions(&mut self, style: Style) -> Result<Done, String> {
-        let number = self.own();
-        let (one, other) = (key(SIDE_A, number), key(SIDE_B, number));
+    /// Commits one key in each of two regions.
+    async fn two_regions(&mut self, commit_mode: CommitMode) -> Result<Completion, String> {
+        let number = self.own_key_number();
+        let (one, other) = (key(REGION_A, number), key(REGION_B, number));
         let value = self.values.value(&mut self.prng, VALUE_BYTES);
         let start = self.client.timestamp().await?;
         let (pairs, others) = ([(one.clone(), value.clone()), (other.clone(), value)], [other.clone()]);
-        let whole = (&one, &others[..]);
-        let written =
-            try_join(self.prewrite(style, start, &pairs[..1], whole), self.prewrite(style, start, &pairs[1..], whole));
+        let txn_keys = (&one, &others[..]);
+        let written = try_join(
+            self.prewrite(commit_mode, start, &pairs[..1], txn_keys),
+            self.prewrite(commit_mode, start, &pairs[1..], txn_keys),
+        );
         let (Some(first), Some(second)) = written.await? else {
-            return Err(unexpected());
+            return Err(unexpected_conflict());
         };
-        if style == Style::Async {
-            let done = Done::now(1);
+        if commit_mode == CommitMode::Async {
+            let done = Completion::now(1);
             let commit = first.min_commit_ts.max(second.min_commit_ts);
             try_join(self.commit(&one, start, commit), self.commit(&other, start, commit)).await?;
             return Ok(done);
@@ -251,74 +261,74 @@ impl TxnWork {
         self.second_phase(&one, &other, start).await
     }
 
-    /// Commits the primary key, after which the user may go on, and then the other.
-    async fn second_phase(&self, primary: &Bytes, other: &Bytes, start: u64) -> Result<Done, String> {
+    /// Commits the primary key, which completes the transaction for the application, and then the secondary key.
+    async fn second_phase(&self, primary: &Bytes, other: &Bytes, start: u64) -> Result<Completion, String> {
         let commit = self.client.timestamp().await?;
         self.commit(primary, start, commit).await?;
-        let done = Done::now(1);
+        let done = Completion::now(1);
         self.commit(other, start, commit).await?;
         Ok(done)
     }
 
-    /// Writes every key once, those of both regions, many in one transaction.
+    /// Writes this worker's share of the keys of both regions, many keys per transaction.
     async fn load(mut self) -> Result<(), String> {
-        for side in [SIDE_A, SIDE_B] {
+        for prefix in [REGION_A, REGION_B] {
             for first in (self.number as u64 * LOAD_KEYS..self.keys).step_by(self.workers * LOAD_KEYS as usize) {
                 let numbers = first..self.keys.min(first + LOAD_KEYS);
-                let mut pair = |number| (key(side, number), self.values.value(&mut self.prng, VALUE_BYTES));
+                let mut pair = |number| (key(prefix, number), self.values.value(&mut self.prng, VALUE_BYTES));
                 let pairs: Vec<_> = numbers.map(&mut pair).collect();
                 let start = self.client.timestamp().await?;
-                let written = self.prewrite(Style::OnePhase, start, &pairs, (&pairs[0].0, &[])).await?;
-                written.ok_or_else(unexpected)?;
+                let written = self.prewrite(CommitMode::OnePhase, start, &pairs, (&pairs[0].0, &[])).await?;
+                written.ok_or_else(unexpected_conflict)?;
             }
         }
         Ok(())
     }
 }
 
-impl Work for TxnWork {
-    async fn once(&mut self) -> Result<Done, String> {
+impl Worker for TxnWorker {
+    async fn run_once(&mut self) -> Result<Completion, String> {
         match self.kind {
             Kind::Get => self.get().await?,
             Kind::BatchGet => self.batch_get().await?,
             Kind::Scan => self.scan().await?,
             Kind::OnePhase => return self.one_phase().await,
-            Kind::AsyncCommit => return self.two_regions(Style::Async).await,
-            Kind::TwoPhase => return self.two_regions(Style::TwoPhase).await,
-            Kind::Counter => return self.count().await,
+            Kind::AsyncCommit => return self.two_regions(CommitMode::Async).await,
+            Kind::TwoPhase => return self.two_regions(CommitMode::TwoPhase).await,
+            Kind::Counter => return self.increment().await,
             Kind::Transfer => return self.transfer().await,
         }
-        Ok(Done::now(1))
+        Ok(Completion::now(1))
     }
 }
 
-fn unexpected() -> String {
-    "somebody else wrote a key that one worker alone writes".into()
+fn unexpected_conflict() -> String {
+    "unexpected write conflict on a key that only one worker writes".into()
 }
 
-/// Gives the keys two regions of their own, writes `keys` of them into each, and reads once those that are read later, as
-/// is done with raw ones. Returns the timestamp of that.
+/// Splits off two regions, loads `keys` keys into each, and reads the first region to warm the cache. Returns the
+/// timestamp of that read.
 ///
 /// # Errors
-/// What the server complains about.
+/// Fails if the server returns an error.
 pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<u64, String> {
-    for border in [&SIDE_A[..], SIDE_B, AFTER] {
-        let border = Bytes::copy_from_slice(border);
-        let request = SplitRegionRequest { split_keys: vec![border.clone()], ..Default::default() };
-        // Where an earlier run has left a border there is nothing to split.
-        let _ = client.ask((0, Carriage::Unary), &memcomparable(&border), request).await;
+    for split_key in [&REGION_A[..], REGION_B, AFTER] {
+        let split_key = Bytes::copy_from_slice(split_key);
+        let request = SplitRegionRequest { split_keys: vec![split_key.clone()], ..Default::default() };
+        // The split fails harmlessly if an earlier run has already created the boundary.
+        let _ = client.send((0, RpcMode::Unary), &memcomparable(&split_key), request).await;
     }
-    let writers = TxnWork::crew(client, Kind::OnePhase, LOADERS, (keys, 0), prng);
+    let writers = TxnWorker::workers(client, Kind::OnePhase, LOADERS, (keys, 0), prng);
     load::all(writers.into_iter().map(|writer| writer.load())).await?;
-    let region = async |side| client.region_id(&memcomparable(&key(side, 0))).await;
-    if region(SIDE_A).await? == region(SIDE_B).await? {
-        return Err("the keys of transactions did not get two regions".into());
+    let region = async |prefix| client.region_id(&memcomparable(&key(prefix, 0))).await;
+    if region(REGION_A).await? == region(REGION_B).await? {
+        return Err("failed to split the transactional keys into two regions".into());
     }
     let version = client.timestamp().await?;
     for first in (0..keys).step_by(LOAD_KEYS as usize) {
-        let keys = (first..keys.min(first + LOAD_KEYS)).map(|number| key(SIDE_A, number)).collect();
+        let keys = (first..keys.min(first + LOAD_KEYS)).map(|number| key(REGION_A, number)).collect();
         let request = BatchGetRequest { keys, version, ..Default::default() };
-        client.ask((0, Carriage::Unary), &memcomparable(&key(SIDE_A, first)), request).await?;
+        client.send((0, RpcMode::Unary), &memcomparable(&key(REGION_A, first)), request).await?;
     }
     Ok(version)
 }

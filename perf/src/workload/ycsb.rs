@@ -12,23 +12,22 @@ use base::hash::mix64;
 use bytes::Bytes;
 use proto::kvrpcpb::{RawGetRequest, RawPutRequest, RawScanRequest};
 
-use crate::client::tikv::{Carriage, Tikv};
-use crate::load::{Done, Work};
+use crate::client::tikv::{RpcMode, Tikv};
+use crate::load::{Completion, Worker};
 use crate::workload::data::Values;
 use crate::workload::zipf::{self, Zipf};
 
-/// Which records are asked for.
+/// The distribution of requests over records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Distribution {
-    /// All alike.
     Uniform,
-    /// Some far more often than others, spread over the whole range.
+    /// Zipfian, with the popular records scattered over the key space.
     Zipfian,
-    /// The newest ones most.
+    /// Zipfian, with the newest records the most popular.
     Latest,
 }
 
-/// A workload. Proportions are of all operations; what is missing to 1 are reads.
+/// The parameters of a workload. Operations that the proportions do not cover are reads.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Parameters {
     pub(crate) recordcount: u64,
@@ -46,7 +45,7 @@ pub(crate) struct Parameters {
 pub(crate) const WORKLOADS: [char; 6] = ['A', 'B', 'C', 'D', 'E', 'F'];
 
 impl Parameters {
-    /// Core workload `letter`.
+    /// Returns the parameters of the core workload `letter`.
     pub(crate) fn core(letter: char) -> Parameters {
         let reads = Parameters {
             recordcount: 50_000,
@@ -72,13 +71,14 @@ impl Parameters {
     /// Sets a parameter from `name=value`.
     ///
     /// # Errors
-    /// If there is no such parameter, or the value is none of its values.
+    /// Fails if the parameter is unknown or the value is invalid.
     pub(crate) fn set(&mut self, text: &str) -> Result<(), String> {
-        fn number<T: std::str::FromStr>(place: &mut T, value: &str) -> bool {
-            value.parse().map(|value| *place = value).is_ok()
+        fn number<T: std::str::FromStr>(field: &mut T, value: &str) -> bool {
+            value.parse().map(|value| *field = value).is_ok()
         }
-        let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not name=value"))?;
-        let is_good = match name {
+        let (name, value) =
+            text.split_once('=').ok_or_else(|| format!("invalid YCSB parameter {text:?}; use name=value"))?;
+        let is_valid = match name {
             "recordcount" => number(&mut self.recordcount, value) && self.recordcount > 0,
             "fieldcount" => number(&mut self.fieldcount, value),
             "fieldlength" => number(&mut self.fieldlength, value),
@@ -93,11 +93,11 @@ impl Parameters {
                 "latest" => self.distribute(Distribution::Latest),
                 _ => false,
             },
-            _ => return Err(format!("YCSB has no parameter {name:?} that is known here")),
+            _ => return Err(format!("unsupported YCSB parameter {name:?}")),
         };
-        // Values are cut from a pool of a mebibyte.
+        // Values are sliced from a 1 MiB pool.
         let fits = (1..1 << 19).contains(&self.record_bytes());
-        if is_good && fits { Ok(()) } else { Err(format!("{name} cannot be {value:?}")) }
+        if is_valid && fits { Ok(()) } else { Err(format!("invalid value {value:?} for YCSB parameter {name}")) }
     }
 
     fn distribute(&mut self, distribution: Distribution) -> bool {
@@ -105,7 +105,7 @@ impl Parameters {
         true
     }
 
-    /// Bytes of a record's value.
+    /// Returns the size of a record's value.
     pub(crate) fn record_bytes(&self) -> usize {
         self.fieldcount.saturating_mul(self.fieldlength)
     }
@@ -136,28 +136,28 @@ enum Operation {
     ReadModifyWrite,
 }
 
-/// The key of record `number`. Records are stored in another order than that of their numbers (`insertorder=hashed`).
+/// Returns the key of record `number`. Keys are hashed, as with YCSB's `insertorder=hashed`.
 pub(crate) fn key(number: u64) -> Bytes {
     format!("user{:016x}", mix64(number)).into()
 }
 
-/// The records of a cluster, numbered from 0 without gaps as far as anybody may read them.
+/// Tracks inserts. The records `0..count` are all written and may be read.
 #[derive(Debug)]
 pub(crate) struct Records {
     count: Cell<u64>,
     next: Cell<u64>,
-    /// Written while an earlier one is not.
+    /// Records written while an earlier insert is still in flight.
     ahead: RefCell<BTreeSet<u64>>,
 }
 
 impl Records {
-    /// The first `count` are there.
+    /// Starts with `count` loaded records.
     pub(crate) fn new(count: u64) -> Rc<Records> {
         Rc::new(Records { count: Cell::new(count), next: Cell::new(count), ahead: RefCell::default() })
     }
 
-    /// The number of a new one.
-    fn take(&self) -> u64 {
+    /// Allocates the number of a new record.
+    fn allocate(&self) -> u64 {
         self.next.replace(self.next.get() + 1)
     }
 
@@ -170,8 +170,8 @@ impl Records {
     }
 }
 
-/// One worker.
-pub(crate) struct YcsbWork {
+/// A worker that runs one YCSB workload.
+pub(crate) struct YcsbWorker {
     client: Rc<Tikv>,
     number: usize,
     parameters: Parameters,
@@ -181,17 +181,17 @@ pub(crate) struct YcsbWork {
     prng: Prng,
 }
 
-impl YcsbWork {
-    /// `count` workers on `records`, to which they add.
-    pub(crate) fn crew(
+impl YcsbWorker {
+    /// Returns `count` workers that read and insert into `records`.
+    pub(crate) fn workers(
         client: &Rc<Tikv>,
         parameters: Parameters,
         records: &Rc<Records>,
         count: usize,
         prng: &mut Prng,
-    ) -> Vec<YcsbWork> {
+    ) -> Vec<YcsbWorker> {
         let values = Values::new(prng);
-        let worker = |number| YcsbWork {
+        let worker = |number| YcsbWorker {
             client: Rc::clone(client),
             number,
             parameters,
@@ -207,7 +207,7 @@ impl YcsbWork {
         let records = self.records.count.get();
         let number = match self.parameters.requestdistribution {
             Distribution::Uniform => self.prng.below(records),
-            // Hashed, so that popular records are not neighbours.
+            // Hash the rank, so that popular records are not adjacent.
             Distribution::Zipfian => mix64(self.popular.draw(&mut self.prng)) % records,
             Distribution::Latest => records - self.popular.draw(&mut self.prng),
         };
@@ -216,32 +216,36 @@ impl YcsbWork {
 
     async fn read(&mut self, key: Bytes) -> Result<(), String> {
         let request = RawGetRequest { key: key.clone(), ..Default::default() };
-        let answer = self.client.ask((self.number, Carriage::Batched), &key, request).await?;
-        let whole = answer.value.len() == self.parameters.record_bytes();
-        if whole { Ok(()) } else { Err(format!("a record of {} bytes: {answer:?}", answer.value.len())) }
+        let response = self.client.send((self.number, RpcMode::Batched), &key, request).await?;
+        let is_complete = response.value.len() == self.parameters.record_bytes();
+        if is_complete {
+            Ok(())
+        } else {
+            Err(format!("read returned a record of the wrong size, {} bytes: {response:?}", response.value.len()))
+        }
     }
 
     async fn write(&mut self, key: Bytes) -> Result<(), String> {
         let value = self.values.value(&mut self.prng, self.parameters.record_bytes());
         let request = RawPutRequest { key: key.clone(), value, ..Default::default() };
-        let answer = self.client.ask((self.number, Carriage::Batched), &key, request).await?;
-        if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
+        let response = self.client.send((self.number, RpcMode::Batched), &key, request).await?;
+        if response.error.is_empty() { Ok(()) } else { Err(response.error) }
     }
 
-    /// Of a region: a scan that comes to its end is short.
+    /// Scans within one region, so a scan that reaches the region's end returns fewer rows.
     async fn scan(&mut self, start_key: Bytes) -> Result<(), String> {
         let limit = 1 + self.prng.below(self.parameters.maxscanlength) as u32;
         let request = RawScanRequest { start_key: start_key.clone(), limit, ..Default::default() };
-        let answer = self.client.ask((self.number, Carriage::Batched), &start_key, request).await?;
-        if answer.kvs.is_empty() { Err("a scan from a record found none".into()) } else { Ok(()) }
+        let response = self.client.send((self.number, RpcMode::Batched), &start_key, request).await?;
+        if response.kvs.is_empty() { Err("a scan from an existing record returned no rows".into()) } else { Ok(()) }
     }
 }
 
-impl Work for YcsbWork {
-    async fn once(&mut self) -> Result<Done, String> {
+impl Worker for YcsbWorker {
+    async fn run_once(&mut self) -> Result<Completion, String> {
         match self.parameters.choose(&mut self.prng) {
             Operation::Insert => {
-                let number = self.records.take();
+                let number = self.records.allocate();
                 self.write(key(number)).await?;
                 self.records.written(number);
             }
@@ -258,7 +262,7 @@ impl Work for YcsbWork {
                 }
             }
         }
-        Ok(Done::now(1))
+        Ok(Completion::now(1))
     }
 }
 
@@ -267,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proportions_are_kept() {
+    fn operations_follow_the_configured_proportions() {
         let mut prng = Prng::new(3);
         for letter in WORKLOADS {
             let parameters = Parameters::core(letter);
@@ -294,7 +298,7 @@ mod tests {
     #[test]
     fn a_record_is_readable_once_all_before_it_are_written() {
         let records = Records::new(10);
-        let (first, second, third) = (records.take(), records.take(), records.take());
+        let (first, second, third) = (records.allocate(), records.allocate(), records.allocate());
         records.written(third);
         records.written(first);
         assert_eq!(records.count.get(), 11);

@@ -1,4 +1,4 @@
-//! Transactions that meet others, and what must be true of their results.
+//! Contended transactions, and checks of their invariants.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,75 +8,78 @@ use bytes::Bytes;
 use futures_util::future::try_join;
 use proto::kvrpcpb::{BatchGetRequest, BatchRollbackRequest, GetRequest};
 
-use super::{SIDE_A, SIDE_B, Style, TxnWork};
-use crate::client::tikv::{Carriage, Tikv};
-use crate::load::Done;
+use super::{CommitMode, REGION_A, REGION_B, TxnWorker};
+use crate::client::tikv::{RpcMode, Tikv};
+use crate::load::Completion;
 use crate::workload::data::key;
 
-/// Counters are the keys of the first region with the highest numbers.
+/// Key number of the first counter. Counters follow the loaded keys of the first region.
 const COUNTER_FIRST: u64 = 1 << 40;
-/// Counters that all workers add to.
 const COUNTERS: u64 = 10;
-/// Accounts are further keys of both regions. They begin without money and may be overdrawn, so that all of them are 0 together.
+/// Key number of the first account in each region. Accounts start at 0 and may be overdrawn, so they always sum to 0.
 const ACCOUNT_FIRST: u64 = 1 << 41;
-/// Accounts of each region.
+/// Accounts per region.
 const ACCOUNTS: u64 = 1000;
-/// Largest amount of a transfer.
 const AMOUNT_MAX: u64 = 100;
-/// Longest pause after a conflict.
-const PAUSE_MICROS_MAX: u64 = 2000;
+/// Maximum backoff after a conflict.
+const BACKOFF_MICROS_MAX: u64 = 2000;
 
-impl TxnWork {
-    /// Adds one to a counter, again and again until nobody was in the way.
-    pub(super) async fn count(&mut self) -> Result<Done, String> {
+impl TxnWorker {
+    /// Increments a random counter, retrying on conflicts.
+    pub(super) async fn increment(&mut self) -> Result<Completion, String> {
         let key = counter(self.prng.below(COUNTERS));
         for retries in 0.. {
             let start = self.client.timestamp().await?;
             let request = GetRequest { key: key.clone(), version: start, ..Default::default() };
-            let found = self.client.ask(self.way(), &memcomparable(&key), request).await?;
+            let found = self.client.send(self.route(), &memcomparable(&key), request).await?;
             if found.error.is_none() {
                 let value = Bytes::copy_from_slice(&(number(&found.value) + 1).to_be_bytes());
                 let pair = [(key.clone(), value)];
-                if self.prewrite(Style::OnePhase, start, &pair, (&key, &[])).await?.is_some() {
-                    self.ledger.set(self.ledger.get() + 1);
-                    return Ok(Done { retries, ..Done::now(1) });
+                if self.prewrite(CommitMode::OnePhase, start, &pair, (&key, &[])).await?.is_some() {
+                    self.increments.set(self.increments.get() + 1);
+                    return Ok(Completion { retries, ..Completion::now(1) });
                 }
             }
-            self.pause().await;
+            self.back_off().await;
         }
-        Err("the counter was always in use".into())
+        Err("the increment exhausted its retries".into())
     }
 
-    /// Moves money from an account of one region to one of the other, again and again until nobody was in the way.
-    pub(super) async fn transfer(&mut self) -> Result<Done, String> {
-        let mut sides = [SIDE_A, SIDE_B];
+    /// Transfers money between random accounts in different regions, retrying on conflicts.
+    pub(super) async fn transfer(&mut self) -> Result<Completion, String> {
+        let mut prefixes = [REGION_A, REGION_B];
         if self.prng.one_in(2) {
-            sides.reverse();
+            prefixes.reverse();
         }
-        let [from, to] = sides.map(|side| key(side, ACCOUNT_FIRST + self.prng.below(ACCOUNTS)));
+        let [from, to] = prefixes.map(|prefix| key(prefix, ACCOUNT_FIRST + self.prng.below(ACCOUNTS)));
         let amount = 1 + self.prng.below(AMOUNT_MAX);
         for retries in 0.. {
             if let Some(done) = self.try_transfer(&from, &to, amount).await? {
-                return Ok(Done { retries, ..done });
+                return Ok(Completion { retries, ..done });
             }
-            self.pause().await;
+            self.back_off().await;
         }
-        Err("an account was always in use".into())
+        Err("the transfer exhausted its retries".into())
     }
 
-    /// `None` if somebody was in the way; then nothing is left of it.
-    async fn try_transfer(&self, from: &Bytes, to: &Bytes, amount: u64) -> Result<Option<Done>, String> {
+    /// Returns `None` on a conflict, after rolling back any prewrite.
+    async fn try_transfer(&self, from: &Bytes, to: &Bytes, amount: u64) -> Result<Option<Completion>, String> {
         let start = self.client.timestamp().await?;
-        let (Some(rich), Some(poor)) = try_join(self.balance(from, start), self.balance(to, start)).await? else {
+        let (Some(from_balance), Some(to_balance)) =
+            try_join(self.balance(from, start), self.balance(to, start)).await?
+        else {
             return Ok(None);
         };
         let value = |balance: u64| Bytes::copy_from_slice(&balance.to_be_bytes());
-        let pairs = [(from.clone(), value(rich.wrapping_sub(amount))), (to.clone(), value(poor.wrapping_add(amount)))];
+        let pairs = [
+            (from.clone(), value(from_balance.wrapping_sub(amount))),
+            (to.clone(), value(to_balance.wrapping_add(amount))),
+        ];
         let others = [to.clone()];
-        let whole = (from, &others[..]);
+        let txn_keys = (from, &others[..]);
         let written = try_join(
-            self.prewrite(Style::TwoPhase, start, &pairs[..1], whole),
-            self.prewrite(Style::TwoPhase, start, &pairs[1..], whole),
+            self.prewrite(CommitMode::TwoPhase, start, &pairs[..1], txn_keys),
+            self.prewrite(CommitMode::TwoPhase, start, &pairs[1..], txn_keys),
         );
         if let (Some(_), Some(_)) = written.await? {
             return self.second_phase(from, to, start).await.map(Some);
@@ -85,80 +88,80 @@ impl TxnWork {
         Ok(None)
     }
 
-    /// `None` if somebody is about to write it.
+    /// Returns `None` if the account is locked.
     async fn balance(&self, account: &Bytes, version: u64) -> Result<Option<u64>, String> {
         let request = GetRequest { key: account.clone(), version, ..Default::default() };
-        let found = self.client.ask(self.way(), &memcomparable(account), request).await?;
+        let found = self.client.send(self.route(), &memcomparable(account), request).await?;
         Ok(found.error.is_none().then(|| number(&found.value)))
     }
 
     async fn roll_back(&self, key: &Bytes, start_version: u64) -> Result<(), String> {
         let request = BatchRollbackRequest { start_version, keys: vec![key.clone()], ..Default::default() };
-        let answer = self.client.ask(self.way(), &memcomparable(key), request).await?;
-        answer.error.map_or(Ok(()), |error| Err(format!("a rollback failed: {error:?}")))
+        let response = self.client.send(self.route(), &memcomparable(key), request).await?;
+        response.error.map_or(Ok(()), |error| Err(format!("rollback failed: {error:?}")))
     }
 
-    async fn pause(&mut self) {
-        executor::sleep(Duration::from_micros(self.prng.below(PAUSE_MICROS_MAX))).await;
+    async fn back_off(&mut self) {
+        executor::sleep(Duration::from_micros(self.prng.below(BACKOFF_MICROS_MAX))).await;
     }
 }
 
 fn counter(number: u64) -> Bytes {
-    key(SIDE_A, COUNTER_FIRST + number)
+    key(REGION_A, COUNTER_FIRST + number)
 }
 
 fn number(value: &Bytes) -> u64 {
     value.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-/// The sum of all counters.
+/// Returns the sum of all counters.
 ///
 /// # Errors
-/// What the server complains about.
-pub(crate) async fn counted(client: &Rc<Tikv>) -> Result<u64, String> {
+/// Fails if the server returns an error.
+pub(crate) async fn counter_sum(client: &Rc<Tikv>) -> Result<u64, String> {
     let version = client.timestamp().await?;
     let mut sum = 0;
     for at in 0..COUNTERS {
         let key = counter(at);
         let request = GetRequest { key: key.clone(), version, ..Default::default() };
-        let answer = client.ask((0, Carriage::Unary), &memcomparable(&key), request).await?;
-        match answer.error {
-            None => sum += number(&answer.value),
-            Some(error) => return Err(format!("a counter cannot be read: {error:?}")),
+        let response = client.send((0, RpcMode::Unary), &memcomparable(&key), request).await?;
+        match response.error {
+            None => sum += number(&response.value),
+            Some(error) => return Err(format!("failed to read a counter: {error:?}")),
         }
     }
     Ok(sum)
 }
 
-/// Compares the counters with what they must be: a sum that is off is a lost or invented transaction, and no measurement.
+/// Checks the sum of the counters. A mismatch means a lost or duplicated commit and invalidates the measurement.
 ///
 /// # Errors
-/// If they differ.
+/// Fails if the sum differs from `expected`.
 pub(crate) async fn check_counters(client: &Rc<Tikv>, expected: u64) -> Result<(), String> {
-    match counted(client).await? {
+    match counter_sum(client).await? {
         sum if sum == expected => Ok(()),
-        sum => Err(format!("the counters are {sum} together; {expected} transactions added to them")),
+        sum => Err(format!("the counters sum to {sum}, but {expected} increments were committed")),
     }
 }
 
-/// Adds all accounts up: transfers neither make money nor lose any.
+/// Checks that transfers have preserved the total balance.
 ///
 /// # Errors
-/// If the sum is not 0, or what the server complains about.
+/// Fails if the sum is not 0, or the server returns an error.
 pub(crate) async fn check_accounts(client: &Rc<Tikv>) -> Result<(), String> {
     let version = client.timestamp().await?;
     let mut sum = 0_u64;
-    for side in [SIDE_A, SIDE_B] {
-        let keys: Vec<_> = (0..ACCOUNTS).map(|account| key(side, ACCOUNT_FIRST + account)).collect();
-        let place = memcomparable(&keys[0]);
+    for prefix in [REGION_A, REGION_B] {
+        let keys: Vec<_> = (0..ACCOUNTS).map(|account| key(prefix, ACCOUNT_FIRST + account)).collect();
+        let routing_key = memcomparable(&keys[0]);
         let request = BatchGetRequest { keys, version, ..Default::default() };
-        let answer = client.ask((0, Carriage::Unary), &place, request).await?;
+        let response = client.send((0, RpcMode::Unary), &routing_key, request).await?;
         if let Some(error) =
-            answer.error.as_ref().or_else(|| answer.pairs.iter().find_map(|pair| pair.error.as_deref()))
+            response.error.as_ref().or_else(|| response.pairs.iter().find_map(|pair| pair.error.as_deref()))
         {
-            return Err(format!("an account cannot be read: {error:?}"));
+            return Err(format!("failed to read an account: {error:?}"));
         }
-        sum = answer.pairs.iter().fold(sum, |sum, pair| sum.wrapping_add(number(&pair.value)));
+        sum = response.pairs.iter().fold(sum, |sum, pair| sum.wrapping_add(number(&pair.value)));
     }
-    if sum == 0 { Ok(()) } else { Err(format!("all accounts are {} together, not 0", sum.cast_signed())) }
+    if sum == 0 { Ok(()) } else { Err(format!("the accounts sum to {}, not 0", sum.cast_signed())) }
 }
