@@ -1,5 +1,7 @@
 //! Text tables with right-aligned numbers, and number formatting.
 
+use comfy_table::{CellAlignment, presets};
+
 /// A header row followed by data rows.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
@@ -38,27 +40,14 @@ impl Table {
 
     /// Renders the table with a newline after each row.
     pub(crate) fn render(&self) -> String {
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column));
-            cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
-        let (_, is_text) = self.rows();
-        let mut out = String::new();
-        for row in &self.rows {
-            let mut line = String::new();
-            for (column, width) in widths.iter().enumerate() {
-                let cell = row.get(column).map_or("", String::as_str);
-                let gap = if column == 0 { "" } else { "  " };
-                let padded =
-                    if is_text(column) { format!("{gap}{cell:<width$}") } else { format!("{gap}{cell:>width$}") };
-                line.push_str(&padded);
-            }
-            out.push_str(line.trim_end());
-            out.push('\n');
+        let (rows, is_text) = self.rows();
+        let mut table = comfy_table::Table::new();
+        table.load_preset(presets::NOTHING).add_rows(rows.iter().cloned());
+        for (index, column) in table.column_iter_mut().enumerate() {
+            column.set_padding((0, 2));
+            column.set_cell_alignment(if is_text(index) { CellAlignment::Left } else { CellAlignment::Right });
         }
-        out
+        table.trim_fmt() + "\n"
     }
 }
 
