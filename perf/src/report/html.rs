@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use crate::case::{Case, Section};
 use crate::report::Report;
 use crate::report::clusters::buckets;
-use crate::report::plot::{self, COLOURS, Scale, Series, escape};
+use crate::report::plot::{self, Scale, Series, escape};
 use crate::scenarios::failover::Failover;
 use crate::scenarios::pairs::Pairs;
 use crate::scenarios::steady::{INTERVAL_SECONDS, Interval};
@@ -16,20 +16,17 @@ const TXN_CONCURRENCY: usize = 64;
 
 const HEAD: &str = "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
 <meta name=\"viewport\" content=\"width=device-width\">\n<title>Basalt benchmark report</title>\n<style>\n\
-:root{color-scheme:light dark;--text:#1c2024;--soft:#667;--grid:#dde1e6;--bar:#3b6ea8;\
---c0:#2f6db3;--c1:#c8553d;--c2:#2a8c6a;--c3:#8a5bb0;--c4:#b7860b;--c5:#4b5563;--c6:#c2417c;--c7:#0e8ba0}\n\
-@media(prefers-color-scheme:dark){:root{--text:#e3e6ea;--soft:#98a1ab;--grid:#333a42;--bar:#6fa3dc;\
---c0:#6fa8e5;--c1:#ee8a72;--c2:#5cc79f;--c3:#bb93dd;--c4:#dfb44a;--c5:#a7b0ba;--c6:#ea7fb0;--c7:#56c3d6}}\n\
+:root{color-scheme:light dark;--text:#1c2024;--soft:#667;--grid:#dde1e6;--missed:#c8553d}\n\
+@media(prefers-color-scheme:dark){:root{--text:#e3e6ea;--soft:#98a1ab;--grid:#333a42;--missed:#ee8a72}}\n\
 body{font:15px/1.5 system-ui,sans-serif;color:var(--text);max-width:1360px;margin:2em auto;padding:0 1.5em}\n\
 h1{font-size:1.5em}h2{font-size:1.1em;margin:2em 0 .4em}p,figcaption{color:var(--soft);white-space:pre-line}\n\
 .plots{display:grid;grid-template-columns:repeat(auto-fit,minmax(440px,1fr));gap:1.5em 2.5em}figure{margin:0}\n\
-svg{width:100%;font-size:12px}svg text{fill:var(--soft)}svg rect{fill:var(--bar)}\n\
-polyline{fill:none;stroke-width:2}.grid{stroke:var(--grid)}.mark{stroke:var(--c1);stroke-dasharray:4 3}\n\
+svg{width:100%;height:auto}svg text{fill:var(--soft)}\n\
 .legend span{margin-right:1.2em;white-space:nowrap}.legend i{display:inline-block;width:.8em;height:.8em;border-radius:2px;\
 margin-right:.4em}\n\
 .scroll{overflow-x:auto}table{border-collapse:collapse;font-variant-numeric:tabular-nums;font-size:13px}\n\
 th,td{padding:.2em .8em .2em 0;text-align:right;white-space:nowrap;border-bottom:1px solid var(--grid)}\n\
-th{color:var(--soft);font-weight:500}.text{text-align:left}.missed{color:var(--c1);font-weight:600}\n</style>\n";
+th{color:var(--soft);font-weight:500}.text{text-align:left}.missed{color:var(--missed);font-weight:600}\n</style>\n";
 
 /// Returns the HTML page.
 pub(crate) fn render(report: &Report) -> String {
@@ -120,7 +117,7 @@ fn tails<'a>(cases: impl Iterator<Item = &'a Case>) -> String {
         percent => format!("{percent:.0}%"),
     };
     let series = cases.map(|case| Series { name: named(case), points: case.tail.clone() });
-    draw(series, (Scale::Logarithmic, Scale::Logarithmic), percentile)
+    plot::lines(series, Scale::LogXY, percentile)
 }
 
 /// Plots a metric over the slices of each case.
@@ -130,7 +127,7 @@ fn slices<'a>(cases: impl Iterator<Item = &'a Case>, of: impl Fn(&crate::case::S
         let points = case.slices.iter().enumerate().map(|(at, slice)| ((at + 1) as f64 * each, of(slice)));
         Series { name: named(case), points: points.collect() }
     });
-    draw(series, (Scale::Linear, Scale::Logarithmic), |seconds| format!("{seconds:.1} s"))
+    plot::lines(series, Scale::LogY, |seconds| format!("{seconds:.1} s"))
 }
 
 /// Plots a metric over the intervals of each steady load.
@@ -139,20 +136,7 @@ fn steady(report: &Report, of: impl Fn(&Interval) -> f64) -> String {
         let points = (1..).zip(&load.intervals).map(|(end, interval)| ((end * INTERVAL_SECONDS) as f64, of(interval)));
         Series { name: load.server.clone(), points: points.collect() }
     });
-    draw(series, (Scale::Linear, Scale::Linear), |seconds| format!("{seconds} s"))
-}
-
-fn draw(series: impl Iterator<Item = Series>, (x, y): (Scale, Scale), name_x: impl Fn(f64) -> String) -> String {
-    let series: Vec<_> = series.take(COLOURS).collect();
-    let plot = plot::lines(&series, x, y, name_x);
-    if plot.is_empty() {
-        return plot;
-    }
-    let entry = |(number, series): (usize, &Series)| {
-        format!("<span><i style=\"background:var(--c{number})\"></i>{}</span>", escape(&series.name))
-    };
-    let legend: String = series.iter().enumerate().map(entry).collect();
-    format!("{plot}<figcaption class=\"legend\">{legend}</figcaption>")
+    plot::lines(series, Scale::Linear, |seconds| format!("{seconds:.0} s"))
 }
 
 #[cfg(test)]

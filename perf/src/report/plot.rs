@@ -1,199 +1,200 @@
-//! Plots as SVG that stands in a page by itself: lines over an axis, and bars. Colours are the page's, `--c0` to `--c7`.
+//! Line plots and bar charts as inline SVG. The colours are legible on both light and dark pages.
 
-use std::fmt::Write as _;
+use plotters::coord::Shift;
+use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use crate::report::table::short;
 
-const WIDTH: f64 = 640.0;
-const HEIGHT: f64 = 300.0;
-/// Room for the numbers at the axes.
-const LEFT: f64 = 64.0;
-const BOTTOM: f64 = 26.0;
-const TOP: f64 = 10.0;
-const RIGHT: f64 = 14.0;
-const BAR: f64 = 22.0;
-/// Room for the names of bars.
-const NAMES: f64 = 250.0;
+const WIDTH: u32 = 640;
+const HEIGHT: u32 = 300;
+const BAR_HEIGHT: u32 = 22;
+const BAR_LABEL_WIDTH: u32 = 250;
+const FONT: (&str, u32) = ("sans-serif", 15);
+const GRID: RGBAColor = RGBAColor(128, 128, 128, 0.3);
 
-/// Colours that there are; more lines than that do not fit into one plot.
-pub(crate) const COLOURS: usize = 8;
+/// Line colours. A plot shows at most this many series.
+const PALETTE: [RGBColor; 8] = [
+    RGBColor(0x3f, 0x83, 0xcc),
+    RGBColor(0xd9, 0x65, 0x4c),
+    RGBColor(0x35, 0xa0, 0x7a),
+    RGBColor(0x9d, 0x70, 0xc4),
+    RGBColor(0xc4, 0x95, 0x1c),
+    RGBColor(0x76, 0x80, 0x8c),
+    RGBColor(0xd4, 0x58, 0x92),
+    RGBColor(0x22, 0xa0, 0xb5),
+];
 
-/// A line of a plot.
+type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+type DrawResult<T> = Result<T, DrawingAreaErrorKind<std::io::Error>>;
+
+/// A linear or logarithmic range of values.
+trait Axis: AsRangedCoord<Value = f64, CoordDescType: ValueFormatter<f64>> {}
+impl<R: AsRangedCoord<Value = f64, CoordDescType: ValueFormatter<f64>>> Axis for R {}
+
+/// One line of a plot.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Series {
     pub(crate) name: String,
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// An axis: where its numbers lie between its ends.
+/// The scales of a plot's axes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scale {
     Linear,
-    Logarithmic,
+    LogY,
+    LogXY,
 }
 
-struct Axis {
-    scale: Scale,
-    low: f64,
-    high: f64,
-}
-
-impl Axis {
-    fn over(scale: Scale, values: impl Iterator<Item = f64> + Clone) -> Axis {
-        let (low, high) = (values.clone().fold(f64::INFINITY, f64::min), values.fold(f64::NEG_INFINITY, f64::max));
-        match scale {
-            Scale::Linear => Axis { scale, low: 0.0, high: if high > 0.0 { high * 1.05 } else { 1.0 } },
-            Scale::Logarithmic => Axis { scale, low: low.max(1e-3), high: high.max(low.max(1e-3) * 1.1) },
-        }
-    }
-
-    /// From 0, the low end, to 1.
-    fn place(&self, value: f64) -> f64 {
-        match self.scale {
-            Scale::Linear => (value - self.low) / (self.high - self.low),
-            Scale::Logarithmic => (value.max(self.low) / self.low).ln() / (self.high / self.low).ln(),
-        }
-    }
-
-    /// Round numbers along it.
-    fn ticks(&self) -> Vec<f64> {
-        let tens = |value: f64| 10f64.powf(value.log10().floor());
-        match self.scale {
-            Scale::Linear => {
-                let rough = self.high / 5.0;
-                let step = [1.0, 2.0, 5.0, 10.0].map(|digit| digit * tens(rough));
-                let step = step.into_iter().find(|step| *step >= rough).unwrap_or(rough);
-                (0..=5).map(|number| f64::from(number) * step).filter(|tick| *tick <= self.high).collect()
-            }
-            Scale::Logarithmic => {
-                let decades = (self.high / self.low).log10();
-                let digits: &[f64] = if decades > 2.0 { &[1.0] } else { &[1.0, 2.0, 5.0] };
-                let all = (0..=decades as i32 + 1)
-                    .flat_map(|decade| digits.iter().map(move |digit| digit * tens(self.low) * 10f64.powi(decade)));
-                all.filter(|tick| (self.low..=self.high).contains(tick)).collect()
-            }
-        }
-    }
-}
-
-/// Text as it may stand in a page.
+/// Escapes text for HTML. Plotters escapes the text that it draws by itself.
 pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// Lines over a common axis. `name_x` writes the numbers of the horizontal one.
-pub(crate) fn lines(series: &[Series], x: Scale, y: Scale, name_x: impl Fn(f64) -> String) -> String {
-    let points = || series.iter().flat_map(|series| series.points.iter());
-    if points().next().is_none() {
+/// Returns a line plot followed by its legend, or an empty string if there are no points.
+pub(crate) fn lines(series: impl Iterator<Item = Series>, scale: Scale, label_x: impl Fn(f64) -> String) -> String {
+    let mut series: Vec<_> = series.take(PALETTE.len()).collect();
+    series.iter_mut().for_each(|series| series.points.retain(|(x, y)| x.is_finite() && y.is_finite()));
+    let (xs, ys): (Vec<f64>, Vec<f64>) = series.iter().flat_map(|series| series.points.iter().copied()).unzip();
+    if xs.is_empty() {
         return String::new();
     }
-    let (x, y) = (Axis::over(x, points().map(|point| point.0)), Axis::over(y, points().map(|point| point.1)));
-    let across = |value| LEFT + x.place(value) * (WIDTH - LEFT - RIGHT);
-    let up = |value| HEIGHT - BOTTOM - y.place(value) * (HEIGHT - BOTTOM - TOP);
-    let mut out = format!("<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\">");
-    // Writing to a string cannot fail, here and below.
-    for tick in y.ticks() {
-        let at = up(tick);
-        let _ = write!(
-            out,
-            "<line class=\"grid\" x1=\"{LEFT}\" x2=\"{:.1}\" y1=\"{at:.1}\" y2=\"{at:.1}\"/>\
-             <text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>",
-            WIDTH - RIGHT,
-            LEFT - 6.0,
-            at + 4.0,
-            compact(tick)
-        );
-    }
-    for tick in x.ticks() {
-        let (at, below) = (across(tick), HEIGHT - 8.0);
-        let _ =
-            write!(out, "<text x=\"{at:.1}\" y=\"{below}\" text-anchor=\"middle\">{}</text>", escape(&name_x(tick)));
-    }
-    for (number, series) in series.iter().enumerate().take(COLOURS) {
-        let path: Vec<_> = series.points.iter().map(|(x, y)| format!("{:.1},{:.1}", across(*x), up(*y))).collect();
-        let _ = write!(out, "<polyline style=\"stroke:var(--c{number})\" points=\"{}\"/>", path.join(" "));
-        for (x, y) in &series.points {
-            let _ = write!(
-                out,
-                "<circle style=\"fill:var(--c{number})\" cx=\"{:.1}\" cy=\"{:.1}\" r=\"3\"><title>{}, {}: {}</title></circle>",
-                across(*x),
-                up(*y),
-                escape(&series.name),
-                escape(&name_x(*x)),
-                short(*y)
-            );
-        }
-    }
-    out.push_str("</svg>");
-    out
+    let linear = |values: &[f64]| 0.0..values.iter().copied().fold(1e-3, f64::max) * 1.05;
+    // Span whole decades, because plotters labels little else on a logarithmic axis.
+    let log = |values: &[f64]| {
+        let exponents = || values.iter().filter(|value| **value > 0.0).map(|value| value.log10());
+        let low = exponents().reduce(f64::min).unwrap_or(0.0).floor();
+        (10f64.powf(low)..10f64.powf(exponents().fold(low + 1.0, f64::max).ceil())).log_scale()
+    };
+    let plot = svg(HEIGHT, |area| match scale {
+        Scale::Linear => draw_lines(area, &series, (linear(&xs), linear(&ys)), &label_x),
+        Scale::LogY => draw_lines(area, &series, (linear(&xs), log(&ys)), &label_x),
+        Scale::LogXY => draw_lines(area, &series, (log(&xs), log(&ys)), &label_x),
+    });
+    let entry = |(series, RGBColor(r, g, b)): (&Series, RGBColor)| {
+        format!("<span><i style=\"background:rgb({r},{g},{b})\"></i>{}</span>", escape(&series.name))
+    };
+    let legend: String = series.iter().zip(PALETTE).map(entry).collect();
+    format!("{plot}<figcaption class=\"legend\">{legend}</figcaption>")
 }
 
-/// Bars, one below the other, with their names and numbers; and a line at 1 where `is_ratio`.
+/// Draws the series. Returns SVG elements that give each point a tooltip, which plotters does not support.
+fn draw_lines(
+    area: &Area<'_>,
+    series: &[Series],
+    (x, y): (impl Axis, impl Axis),
+    label_x: &dyn Fn(f64) -> String,
+) -> DrawResult<String> {
+    let mut builder = ChartBuilder::on(area);
+    builder.margin(10).margin_right(32).x_label_area_size(22).y_label_area_size(54);
+    let mut chart = builder.build_cartesian_2d(x, y)?;
+    let (label_x, label_y) = (|x: &f64| label_x(*x), |y: &f64| compact(*y));
+    let mut mesh = chart.configure_mesh();
+    mesh.disable_x_mesh().max_light_lines(0).bold_line_style(GRID).axis_style(GRID).label_style(FONT);
+    mesh.x_labels(8).y_labels(8).x_label_formatter(&label_x).y_label_formatter(&label_y).draw()?;
+    let (floor, mut tooltips) = (chart.y_range().start, String::new());
+    for (series, colour) in series.iter().zip(PALETTE) {
+        // Zero has no position on a logarithmic axis, so draw it at the bottom.
+        let clamp = |(x, y): &(f64, f64)| (*x, y.max(floor));
+        chart.draw_series(
+            LineSeries::new(series.points.iter().map(clamp), colour.filled().stroke_width(2)).point_size(3),
+        )?;
+        for point in &series.points {
+            let (cx, cy) = chart.backend_coord(&clamp(point));
+            let title = escape(&format!("{}, {}: {}", series.name, label_x(&point.0), short(point.1)));
+            tooltips +=
+                &format!("<circle cx=\"{cx}\" cy=\"{cy}\" r=\"5\" opacity=\"0\"><title>{title}</title></circle>");
+        }
+    }
+    Ok(tooltips)
+}
+
+/// Returns a horizontal bar chart, or an empty string if there are no bars. With `is_ratio`, a line marks the value 1.
 pub(crate) fn bars(bars: &[(String, f64)], is_ratio: bool) -> String {
+    let bars: Vec<_> = bars.iter().filter(|(_, value)| value.is_finite()).collect();
     if bars.is_empty() {
         return String::new();
     }
-    let most = bars.iter().map(|(_, value)| *value).fold(if is_ratio { 1.0 } else { 0.0 }, f64::max);
-    let (room, height) = (WIDTH - NAMES - 60.0, bars.len() as f64 * BAR + 4.0);
-    let mut out = format!("<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\">");
-    for (number, (name, value)) in bars.iter().enumerate() {
-        let (top, length) = (number as f64 * BAR, value / most * room);
-        let _ = write!(
-            out,
-            "<text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>\
-             <rect x=\"{NAMES}\" y=\"{:.1}\" width=\"{length:.1}\" height=\"{:.1}\" rx=\"2\"/>\
-             <text x=\"{:.1}\" y=\"{:.1}\">{}</text>",
-            NAMES - 8.0,
-            top + 15.0,
-            escape(name),
-            top + 4.0,
-            BAR - 7.0,
-            NAMES + length + 6.0,
-            top + 15.0,
-            short(*value)
-        );
-    }
-    if is_ratio {
-        let at = NAMES + room / most;
-        let _ = write!(out, "<line class=\"mark\" x1=\"{at:.1}\" x2=\"{at:.1}\" y1=\"0\" y2=\"{height}\"/>");
-    }
-    out.push_str("</svg>");
-    out
+    let max = bars.iter().map(|(_, value)| *value).fold(if is_ratio { 1.0 } else { 1e-3 }, f64::max);
+    let rows = bars.len() as f64;
+    svg(bars.len() as u32 * BAR_HEIGHT, |area| {
+        let mut builder = ChartBuilder::on(area);
+        let mut chart =
+            builder.margin_left(BAR_LABEL_WIDTH).margin_right(60).build_cartesian_2d(0.0..max, rows..0.0)?;
+        for (row, (name, value)) in (0..).map(f64::from).zip(&bars) {
+            let label = |text: String, x: f64, offset: i32, anchor: HPos| {
+                let style = TextStyle::from(FONT).pos(Pos::new(anchor, VPos::Center));
+                EmptyElement::at((x, row + 0.5)) + Text::new(text, (offset, 0), style)
+            };
+            chart.draw_series([Rectangle::new([(0.0, row + 0.15), (*value, row + 0.85)], PALETTE[0].filled())])?;
+            chart.draw_series([
+                label(name.clone(), 0.0, -8, HPos::Right),
+                label(short(*value), *value, 6, HPos::Left),
+            ])?;
+        }
+        if is_ratio {
+            chart.draw_series(DashedLineSeries::new([(1.0, 0.0), (1.0, rows)], 4, 3, PALETTE[1].into()))?;
+        }
+        Ok(String::new())
+    })
 }
 
-/// `12k` for 12,000.
+/// Returns the `<svg>` element that `draw` paints, with the extra elements that `draw` returns on top.
+fn svg(height: u32, draw: impl FnOnce(&Area<'_>) -> DrawResult<String>) -> String {
+    let mut out = String::new();
+    // Dropping the drawing area closes the element.
+    let extra = draw(&SVGBackend::with_string(&mut out, (WIDTH, height)).into_drawing_area());
+    let extra = extra.expect("drawing into a string does no I/O");
+    out.replacen("<svg ", "<svg role=\"img\" ", 1).replacen("</svg>", &format!("{extra}</svg>"), 1)
+}
+
+/// Formats an axis label: `12k` for 12,000.
 fn compact(value: f64) -> String {
-    match value {
-        value if value >= 1e6 => format!("{}M", value / 1e6),
-        value if value >= 1e4 => format!("{}k", value / 1e3),
-        value => format!("{value}"),
-    }
+    let (unit, suffix) = match value {
+        1e6.. => (1e6, "M"),
+        1e4.. => (1e3, "k"),
+        _ => (1.0, ""),
+    };
+    format!("{}{suffix}", (value / unit * 1e3).round() / 1e3)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn ticks_are_round_and_within_the_axis() {
-        let ticks = |scale, values: [f64; 2]| Axis::over(scale, values.into_iter()).ticks();
-        assert_eq!(ticks(Scale::Linear, [3.0, 90.0]), [0.0, 20.0, 40.0, 60.0, 80.0]);
-        assert_eq!(ticks(Scale::Logarithmic, [40.0, 9000.0]), [100.0, 1000.0]);
-        assert_eq!(ticks(Scale::Logarithmic, [1.5, 30.0]), [2.0, 5.0, 10.0, 20.0]);
+    fn plot(name: &str, points: &[(f64, f64)], scale: Scale) -> String {
+        lines([Series { name: name.into(), points: points.into() }].into_iter(), scale, |x| format!("{x}{name}"))
     }
 
     #[test]
-    fn names_cannot_leave_their_place() {
-        let series = [Series { name: "<script>&".into(), points: vec![(1.0, 1.0), (2.0, 3.0)] }];
-        let plot = lines(&series, Scale::Linear, Scale::Linear, |x| x.to_string());
-        assert!(plot.contains("&lt;script&gt;&amp;") && !plot.contains("<script"), "{plot}");
+    fn names_are_escaped_once() {
+        let name = "<script>&";
+        for plot in [plot(name, &[(1.0, 1.0), (2.0, 3.0)], Scale::Linear), bars(&[(name.into(), 1.0)], true)] {
+            assert!(
+                plot.contains("&lt;script&gt;&amp;") && !plot.contains("<script") && !plot.contains("&amp;lt;"),
+                "{plot}"
+            );
+        }
     }
 
     #[test]
-    fn higher_values_stand_higher() {
-        let series = [Series { name: String::new(), points: vec![(1.0, 10.0), (10.0, 1000.0)] }];
-        let plot = lines(&series, Scale::Logarithmic, Scale::Logarithmic, |x| x.to_string());
-        let path = plot.split("points=\"").nth(1).and_then(|rest| rest.split('"').next()).expect("a line");
-        assert_eq!(path, "64.0,274.0 626.0,10.0");
+    fn a_logarithmic_axis_spaces_decades_evenly() {
+        let plot = plot("", &[(1.0, 10.0), (10.0, 100.0), (100.0, 1000.0)], Scale::LogXY);
+        let cy = |rest: &str| rest.split('"').next()?.parse::<i32>().ok();
+        let ys: Vec<_> = plot.split(" cy=\"").filter_map(cy).collect();
+        assert!(ys[0] > ys[2] && (ys[0] + ys[2] - 2 * ys[1]).abs() <= 2, "{ys:?}");
+    }
+
+    #[test]
+    fn degenerate_data_can_be_plotted() {
+        for scale in [Scale::Linear, Scale::LogY, Scale::LogXY] {
+            for points in [&[(0.0, 0.0)][..], &[(1.0, 0.0), (2.0, 5.0), (3.0, f64::NAN), (4.0, f64::INFINITY)]] {
+                assert!(plot("", points, scale).contains("</svg>"));
+            }
+            assert_eq!(plot("", &[], scale), "");
+        }
+        assert!(bars(&[("zero".into(), 0.0), ("none".into(), f64::NAN)], false).contains("zero"));
     }
 }
