@@ -13,6 +13,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
+use procfs::{CpuInfo, Current as _, LoadAverage, Meminfo};
+
 use crate::calibrate::Calibration;
 use crate::calibrate::rocks::RocksCase;
 use crate::case::{Case, Settings};
@@ -42,19 +44,12 @@ pub(crate) struct Machine {
 impl Machine {
     /// Reads the machine's description from `/proc`.
     pub(crate) fn read() -> Machine {
-        let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let (cpuinfo, meminfo) = (text("/proc/cpuinfo"), text("/proc/meminfo"));
-        let value = |text: &str, name: &str| {
-            let line = text.lines().find(|line| line.starts_with(name));
-            let value = line.and_then(|line| line.split_once(':'));
-            value.map(|(_, value)| value.trim().to_owned()).unwrap_or_default()
-        };
-        let memory = value(&meminfo, "MemTotal");
+        let cpu_model = CpuInfo::current().ok().and_then(|info| info.model_name(0).map(str::to_owned));
         Machine {
-            cpu_model: value(&cpuinfo, "model name"),
+            cpu_model: cpu_model.unwrap_or_default(),
             cpus: executor::allowed_cpus(),
-            kernel: text("/proc/sys/kernel/osrelease").trim().to_owned(),
-            memory_kib: memory.trim_end_matches(" kB").parse().unwrap_or(0),
+            kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
+            memory_kib: Meminfo::current().map_or(0, |info| info.mem_total / 1024),
             load_before: load(),
             load_after: String::new(),
         }
@@ -63,9 +58,8 @@ impl Machine {
 
 /// Returns the 1, 5 and 15 minute load averages.
 fn load() -> String {
-    let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let numbers: Vec<&str> = text.split_ascii_whitespace().take(3).collect();
-    numbers.join(" ")
+    let format = |load: LoadAverage| format!("{:.2} {:.2} {:.2}", load.one, load.five, load.fifteen);
+    LoadAverage::current().map(format).unwrap_or_default()
 }
 
 /// All results of a run.

@@ -1,10 +1,7 @@
 //! Process statistics from `/proc`: CPU time, context switches, system calls, I/O and memory. See proc(5).
 
-use std::fs;
-use std::path::Path;
-
-/// The kernel's unit of CPU time in /proc for every architecture that we run on: 1/100 s.
-const TICK_NANOS: u64 = 10_000_000;
+use procfs::process::{Process, Schedstat};
+use procfs::{CpuTime, CurrentSI as _, FromRead as _, KernelStats};
 
 /// Counters of one process, their difference, or the sum of several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,18 +31,24 @@ impl ProcSample {
     /// # Errors
     /// Fails if the process does not exist.
     pub(crate) fn read(pid: u32) -> Result<ProcSample, String> {
-        let dir = Path::new("/proc").join(pid.to_string());
-        let text = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
-        let mut sample = ProcSample::default();
-        if !sample.add_stat(&text("stat")) {
-            return Err(format!("process {pid} has exited"));
+        let opened = Process::new(pid.cast_signed()).and_then(|process| Ok((process.stat()?, process)));
+        let (stat, process) =
+            opened.map_err(|error| format!("failed to read the statistics of process {pid}: {error}"))?;
+        let mut sample = ProcSample {
+            user_nanos: ticks_to_nanos(stat.utime),
+            system_nanos: ticks_to_nanos(stat.stime),
+            resident_bytes: process.status().ok().and_then(|status| status.vmrss).unwrap_or(0) * 1024,
+            ..ProcSample::default()
+        };
+        if let Ok(io) = process.io() {
+            (sample.read_calls, sample.write_calls, sample.device_bytes) = (io.syscr, io.syscw, io.write_bytes);
         }
-        sample.add_io(&text("io"));
-        sample.resident_bytes = field(&text("status"), "VmRSS:") * 1024;
-        for task in fs::read_dir(dir.join("task")).into_iter().flatten().flatten() {
-            let text = |name: &str| fs::read_to_string(task.path().join(name)).unwrap_or_default();
-            sample.run_nanos += first_number(&text("schedstat"));
-            sample.add_switches(&text("status"));
+        for task in process.tasks().into_iter().flatten().flatten() {
+            sample.run_nanos += task.schedstat().map_or(0, |stat| stat.sum_exec_runtime);
+            if let Ok(status) = task.status() {
+                sample.switches_voluntary += status.voluntary_ctxt_switches.unwrap_or(0);
+                sample.switches_involuntary += status.nonvoluntary_ctxt_switches.unwrap_or(0);
+            }
             sample.threads += 1;
         }
         Ok(sample)
@@ -92,29 +95,6 @@ impl ProcSample {
     pub(crate) fn system_share(&self) -> f64 {
         self.system_nanos as f64 / (self.user_nanos + self.system_nanos).max(1) as f64
     }
-
-    /// Fields 14 and 15 of `stat`. The name before them may hold spaces, so counting begins at its last bracket.
-    fn add_stat(&mut self, stat: &str) -> bool {
-        let Some((_, rest)) = stat.rsplit_once(')') else {
-            return false;
-        };
-        let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-        let ticks = |index: usize| fields.get(index).map_or(0, |field| first_number(field));
-        self.user_nanos += ticks(11) * TICK_NANOS;
-        self.system_nanos += ticks(12) * TICK_NANOS;
-        fields.len() > 12
-    }
-
-    fn add_io(&mut self, io: &str) {
-        self.read_calls += field(io, "syscr:");
-        self.write_calls += field(io, "syscw:");
-        self.device_bytes += field(io, "write_bytes:");
-    }
-
-    fn add_switches(&mut self, status: &str) {
-        self.switches_voluntary += field(status, "voluntary_ctxt_switches:");
-        self.switches_involuntary += field(status, "nonvoluntary_ctxt_switches:");
-    }
 }
 
 /// Returns the CPU time of a process, or 0 if it has exited. Much cheaper than [`ProcSample::read`]: two system calls.
@@ -131,66 +111,31 @@ pub(crate) fn process_cpu_nanos(pid: u32) -> u64 {
 
 /// Returns the CPU time of the calling thread.
 pub(crate) fn thread_cpu_nanos() -> u64 {
-    first_number(&fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default())
+    Schedstat::from_file("/proc/thread-self/schedstat").map_or(0, |stat| stat.sum_exec_runtime)
 }
 
 /// Returns the busy CPU time of the whole machine since boot, including steal time.
 pub(crate) fn machine_cpu_nanos() -> u64 {
-    machine_busy(&fs::read_to_string("/proc/stat").unwrap_or_default())
+    KernelStats::current().map_or(0, |stats| ticks_to_nanos(busy_ticks(&stats.total)))
 }
 
-/// user, nice, system, irq, softirq and steal of the line `cpu`: all but idle and waiting.
-fn machine_busy(stat: &str) -> u64 {
-    let line = stat.lines().next().unwrap_or_default();
-    let ticks: Vec<u64> = line.split_ascii_whitespace().skip(1).map(first_number).collect();
-    let busy = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| ticks.get(*index));
-    busy.sum::<u64>() * TICK_NANOS
+fn busy_ticks(cpu: &CpuTime) -> u64 {
+    cpu.user + cpu.nice + cpu.system + [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum::<u64>()
 }
 
-/// The number after `name` at the beginning of a line; 0 if there is none.
-fn field(text: &str, name: &str) -> u64 {
-    let value = text.lines().find_map(|line| line.strip_prefix(name));
-    value.map_or(0, first_number)
-}
-
-fn first_number(text: &str) -> u64 {
-    let word = text.split_ascii_whitespace().next();
-    word.and_then(|word| word.parse().ok()).unwrap_or(0)
+fn ticks_to_nanos(ticks: u64) -> u64 {
+    ticks * (1_000_000_000 / procfs::ticks_per_second())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn stat_is_read_past_a_name_with_brackets_and_spaces() {
-        let mut sample = ProcSample::default();
-        let stat = "42 (a) b (c)) S 1 42 42 0 -1 4194304 102 0 0 0 7 3 0 0 20 0 9 0 54 31 35";
-        assert!(sample.add_stat(stat));
-        assert_eq!(sample.user_nanos, 70_000_000);
-        assert_eq!(sample.system_nanos, 30_000_000);
-        assert!((sample.system_share() - 0.3).abs() < 1e-9);
-        assert!(!ProcSample::default().add_stat(""));
-    }
-
-    #[test]
-    fn voluntary_switches_are_not_taken_for_the_others() {
-        let mut sample = ProcSample::default();
-        sample.add_switches("Name:\tx\nvoluntary_ctxt_switches:\t12\nnonvoluntary_ctxt_switches:\t5\n");
-        assert_eq!((sample.switches_voluntary, sample.switches_involuntary), (12, 5));
-    }
-
-    #[test]
-    fn cancelled_bytes_are_not_taken_for_written_ones() {
-        let mut sample = ProcSample::default();
-        sample.add_io("rchar: 9\nsyscr: 12\nsyscw: 1\nwrite_bytes: 4096\ncancelled_write_bytes: 7\n");
-        assert_eq!((sample.read_calls, sample.write_calls, sample.device_bytes), (12, 1, 4096));
-    }
+    use procfs::FromReadSI as _;
 
     #[test]
     fn exact_cpu_time_is_preferred() {
         let coarse = ProcSample { user_nanos: 10, system_nanos: 20, ..ProcSample::default() };
-        assert_eq!(coarse.cpu_nanos(), 30);
+        assert_eq!((coarse.cpu_nanos(), coarse.system_share()), (30, 2.0 / 3.0));
         let exact = ProcSample { run_nanos: 33, ..coarse };
         assert_eq!(exact.cpu_nanos(), 33);
         assert_eq!(exact.since(&coarse).cpu_nanos(), 33);
@@ -206,15 +151,15 @@ mod tests {
 
     #[test]
     fn busy_time_excludes_idle_and_iowait() {
-        let stat = "cpu  10 1 5 1000 50 2 3 4 0 0\ncpu0 1 1 1 1 1\n";
-        assert_eq!(machine_busy(stat), 25 * TICK_NANOS);
-        assert_eq!(machine_busy(""), 0);
+        let stat = "cpu  10 1 5 1000 50 2 3 4 0 0\ncpu0 1 1 1 1 1\nctxt 1\nbtime 1\nprocesses 1\n";
+        let stats = KernelStats::from_read(stat.as_bytes(), procfs::current_system_info()).expect("valid statistics");
+        assert_eq!(busy_ticks(&stats.total), 25);
     }
 
     #[test]
     fn this_process_can_be_read() {
         let sample = ProcSample::read(std::process::id()).expect("alive");
-        assert!(sample.resident_bytes > 0 && sample.threads > 0);
+        assert!(sample.resident_bytes > 0 && sample.threads > 0 && machine_cpu_nanos() > 0);
         assert!(ProcSample::read(u32::MAX).is_err());
     }
 }

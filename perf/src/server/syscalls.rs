@@ -46,9 +46,8 @@ impl SyscallCounter {
         let id = IDS.iter().find_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok())?;
         let mut events = Vec::new();
         for pid in pids {
-            let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-            for thread in threads.filter_map(|thread| thread.file_name().to_str()?.parse::<i32>().ok()) {
-                events.push(open_event(id, thread).ok()?);
+            for thread in procfs::process::Process::new(pid.cast_signed()).ok()?.tasks().ok()?.flatten() {
+                events.push(open_event(id, thread.tid).ok()?);
             }
         }
         (!events.is_empty()).then_some(SyscallCounter(events))
