@@ -1,58 +1,46 @@
-//! Numbers of which the first is the most frequent: the `k`-th, from 1, in proportion to `1 / k^s`.
+//! The Zipf distribution: rank `k`, counted from 1, has a probability proportional to `1 / k^s`.
 
 use base::Prng;
+use rand::RngCore;
+use rand_distr::Distribution as _;
 
 /// The exponent that YCSB uses.
 pub(crate) const YCSB: f64 = 0.99;
 
-/// Zipf's distribution over `1..=count`.
-///
-/// By rejection-inversion (Hörmann and Derflinger, "Rejection-inversion to generate variates from monotone discrete
-/// distributions", 1996): exact, without a table, and at any `count` at once. YCSB's own generator approximates it.
+/// The exact Zipf distribution over `1..=count`, which YCSB's own generator approximates.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Zipf {
-    count: f64,
-    exponent: f64,
-    /// Values of the integral at both ends: numbers between them are drawn evenly.
-    first: f64,
-    last: f64,
-    /// Numbers so near to what was drawn are taken without a look at the hat.
-    near: f64,
+    count: u64,
+    distribution: rand_distr::Zipf<f64>,
 }
 
 impl Zipf {
-    /// `exponent` is above 0, and not 1.
+    /// `count` and `exponent` must be positive.
     pub(crate) fn new(count: u64, exponent: f64) -> Zipf {
-        let mut zipf = Zipf { count: count as f64, exponent, first: 0.0, last: 0.0, near: 0.0 };
-        zipf.first = zipf.integral(1.5) - 1.0;
-        zipf.last = zipf.integral(zipf.count + 0.5);
-        zipf.near = 2.0 - zipf.inverse(zipf.integral(2.5) - zipf.weight(2.0));
-        zipf
+        Zipf { count, distribution: rand_distr::Zipf::new(count as f64, exponent).expect("positive parameters") }
     }
 
-    /// The next number.
+    /// Draws a rank.
     pub(crate) fn draw(&self, prng: &mut Prng) -> u64 {
-        loop {
-            let area = self.last + prng.unit() * (self.first - self.last);
-            let place = self.inverse(area);
-            let number = place.round().clamp(1.0, self.count);
-            if number - place <= self.near || area >= self.integral(number + 0.5) - self.weight(number) {
-                return number as u64;
-            }
-        }
+        // Floating-point rounding can yield `count + 1`.
+        (self.distribution.sample(&mut RngAdapter(prng)) as u64).min(self.count)
+    }
+}
+
+/// Lets `rand_distr` sample from the seeded [`Prng`].
+struct RngAdapter<'a>(&'a mut Prng);
+
+impl RngCore for RngAdapter<'_> {
+    fn next_u32(&mut self) -> u32 {
+        (self.0.next_u64() >> 32) as u32
     }
 
-    fn weight(&self, x: f64) -> f64 {
-        x.powf(-self.exponent)
+    fn next_u64(&mut self) -> u64 {
+        self.0.next_u64()
     }
 
-    /// The integral of the weight from 1 to `x`.
-    fn integral(&self, x: f64) -> f64 {
-        (x.powf(1.0 - self.exponent) - 1.0) / (1.0 - self.exponent)
-    }
-
-    fn inverse(&self, area: f64) -> f64 {
-        (1.0 + area * (1.0 - self.exponent)).powf(1.0 / (1.0 - self.exponent))
+    fn fill_bytes(&mut self, out: &mut [u8]) {
+        self.0.fill(out);
     }
 }
 
@@ -61,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_is_as_frequent_as_the_formula_says() {
+    fn frequencies_match_the_distribution() {
         const DRAWS: usize = 400_000;
         for (count, exponent) in [(1, YCSB), (10, 0.5), (1000, YCSB), (50_000, YCSB), (1000, 1.5)] {
             let (zipf, mut prng) = (Zipf::new(count, exponent), Prng::new(7));
@@ -72,9 +60,9 @@ mod tests {
             for number in 1..=count {
                 drawn += f64::from(seen[number as usize]) / DRAWS as f64;
                 expected += (number as f64).powf(-exponent) / all;
-                // Kolmogorov and Smirnov: beyond 1.95/√n once in a thousand samples.
-                let apart = (drawn - expected).abs();
-                assert!(apart < 1.95 / (DRAWS as f64).sqrt(), "{count}, {exponent}: {apart} at {number}");
+                // Kolmogorov-Smirnov test at a significance level of 0.001.
+                let distance = (drawn - expected).abs();
+                assert!(distance < 1.95 / (DRAWS as f64).sqrt(), "{count}, {exponent}: {distance} at {number}");
             }
         }
     }
