@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail};
 use executor::{IoChoice, run_one};
 
 use crate::calibrate::{self, Calibration, rocks};
@@ -85,14 +86,14 @@ pub(crate) struct BenchArgs {
 ///
 /// # Errors
 /// Fails if a scenario fails. The results measured until then are still printed.
-pub(crate) fn run(args: &BenchArgs, security: net::TlsConfig) -> Result<(), String> {
+pub(crate) fn run(args: &BenchArgs, security: net::TlsConfig) -> Result<()> {
     let (run, idle) = plan(args, security)?;
     let mut report = Report::new(Machine::read(), run.cpus, run.settings);
     let result = measure(args, &run, idle, &mut report);
     report.finish();
     print!("{}", report.render());
     if let Some(path) = &args.json {
-        write(path, &serde_json::to_string(&report).map_err(|error| error.to_string())?)?;
+        write(path, &serde_json::to_string(&report)?)?;
     }
     if let Some(path) = &args.html {
         write(path, &html::render(&report))?;
@@ -104,15 +105,15 @@ pub(crate) fn run(args: &BenchArgs, security: net::TlsConfig) -> Result<(), Stri
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub(crate) fn write(path: &Path, text: &str) -> Result<(), String> {
-    std::fs::write(path, text).map_err(|error| format!("failed to write {}: {error}", path.display()))
+pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
+    std::fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))
 }
 
 /// Returns the settings of the run, and how long to observe the idle node.
-fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration), String> {
+fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration)> {
     let seconds = args.seconds.unwrap_or(if args.quick { 0.25 } else { 2.0 });
     if !(0.05..=3600.0).contains(&seconds) || args.connections == 0 || args.keys == Some(0) {
-        return Err("--seconds must be 0.05 to 3600, and --connections and --keys must be at least 1".into());
+        bail!("--seconds must be 0.05 to 3600, and --connections and --keys must be at least 1");
     }
     let window = Duration::from_secs_f64(seconds);
     let settings = Settings {
@@ -139,10 +140,10 @@ fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration), S
     Ok((run, idle))
 }
 
-fn workloads(args: &BenchArgs) -> Result<Vec<(char, Parameters)>, String> {
+fn workloads(args: &BenchArgs) -> Result<Vec<(char, Parameters)>> {
     let workload = |letter: char| {
         if !WORKLOADS.contains(&letter) {
-            return Err(format!("unknown YCSB core workload {letter}; use A to F"));
+            bail!("unknown YCSB core workload {letter}; use A to F");
         }
         let mut parameters = Parameters::core(letter);
         if args.quick {
@@ -153,7 +154,7 @@ fn workloads(args: &BenchArgs) -> Result<Vec<(char, Parameters)>, String> {
     args.ycsb.to_ascii_uppercase().chars().map(workload).collect()
 }
 
-fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> Result<(), String> {
+fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> Result<()> {
     eprintln!("calibrating the machine");
     report.calibration = calibration(run)?;
     let backends = if args.pd.is_empty() { usable_backends(&args.io, report) } else { Vec::new() };
@@ -178,14 +179,14 @@ fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> 
     result
 }
 
-fn calibration(run: &Run) -> Result<Calibration, String> {
+fn calibration(run: &Run) -> Result<Calibration> {
     let run = run.clone();
     run_one(IoChoice::Epoll, move || async move {
         calibrate::run(&run.dir.join("durable-writes"), run.cpus, run.settings.window / 8).await
     })
 }
 
-fn engine(run: &Run) -> Result<Vec<rocks::RocksCase>, String> {
+fn engine(run: &Run) -> Result<Vec<rocks::RocksCase>> {
     eprintln!("bare RocksDB");
     let run = run.clone();
     run_one(IoChoice::Epoll, move || async move {
@@ -195,7 +196,7 @@ fn engine(run: &Run) -> Result<Vec<rocks::RocksCase>, String> {
 }
 
 /// Runs one round: a short run with half the usual window. Each calibration runs next to the cases it dominates.
-fn one_round(run: &Run, io: &str) -> Result<Report, String> {
+fn one_round(run: &Run, io: &str) -> Result<Report> {
     let settings = Settings { window: run.settings.window / 2, ..run.settings };
     let run = &Run { settings, dir: Arc::new(TempDir::create(&run.dir.join("round"))?), ..run.clone() };
     let mut report = Report::default();
@@ -221,7 +222,7 @@ fn usable_backends(requested: &[IoChoice], report: &mut Report) -> Vec<String> {
     backends
 }
 
-fn merge_results(report: &mut Report, results: Results) -> Result<(), String> {
+fn merge_results(report: &mut Report, results: Results) -> Result<()> {
     report.cases.extend(results.cases);
     report.capacities.extend(results.capacities);
     report.overloads.extend(results.overloads);
@@ -233,7 +234,7 @@ fn merge_results(report: &mut Report, results: Results) -> Result<(), String> {
 }
 
 /// Runs the scenarios that start specially configured nodes. A failed scenario does not stop the others.
-fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<(), String> {
+fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<()> {
     let mut results = Vec::new();
     if run.has(Scenario::Rounds) {
         results.extend((0..run.rounds).map(|_| one_round(run, io).map(|round| report.rounds.push(round))));
@@ -273,16 +274,16 @@ fn run_scenario<F>(
     io: &str,
     report: &mut Report,
     scenario: impl FnOnce(Run, String) -> F + Send + 'static,
-) -> Result<(), String>
+) -> Result<()>
 where
-    F: Future<Output = Result<Results, String>> + 'static,
+    F: Future<Output = Result<Results>> + 'static,
 {
     let (run, io) = (run.clone(), io.to_owned());
     merge_results(report, run_one(IoChoice::Epoll, move || scenario(run, io))?)
 }
 
 /// Runs the bare RocksDB and idle node scenarios.
-fn run_standalone(run: &Run, idle: Duration, report: &mut Report) -> Result<(), String> {
+fn run_standalone(run: &Run, idle: Duration, report: &mut Report) -> Result<()> {
     if run.has(Scenario::Rocks) {
         report.rocks = engine(run)?;
     }

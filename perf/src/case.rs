@@ -3,6 +3,8 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
+use anyhow::{Result, bail};
+
 use crate::load::latency::{Latency, LatencySummary};
 use crate::load::pace::Pace;
 use crate::load::{Load, Worker};
@@ -158,7 +160,7 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    async fn take(server: &Monitor, load: &Load) -> Result<Snapshot, String> {
+    async fn take(server: &Monitor, load: &Load) -> Result<Snapshot> {
         let counters = server.counters().await?;
         let recorder = &load.recorder;
         let counted = recorder.operations.get();
@@ -185,7 +187,7 @@ pub(crate) async fn measure<W: Worker>(
     workers: Vec<W>,
     pace: Pace,
     settings: &Settings,
-) -> Result<Case, String> {
+) -> Result<Case> {
     let load = Load::start(workers, pace);
     let pace = std::rc::Rc::clone(&load.pace);
     let observed = pace.drive(async {
@@ -198,7 +200,7 @@ pub(crate) async fn measure<W: Worker>(
         }
         Ok(case)
     });
-    let observed: Result<Case, String> = observed.await;
+    let observed: Result<Case> = observed.await;
     // A worker's error is more specific than the observer's, so report it first.
     load.stop().await?;
     let case = observed?.named(name);
@@ -210,7 +212,7 @@ pub(crate) async fn measure<W: Worker>(
 ///
 /// # Errors
 /// Fails if no request completes, or the server has exited.
-pub(crate) async fn observe(load: &Load, server: &Monitor, window: Duration) -> Result<Case, String> {
+pub(crate) async fn observe(load: &Load, server: &Monitor, window: Duration) -> Result<Case> {
     // Allocate histograms and read files outside the window, or the generator would add to the measured latency.
     let empty: Vec<Latency> = (0..SLICES).map(|_| Latency::new()).collect();
     let before = Snapshot::take(server, load).await?;
@@ -243,7 +245,7 @@ pub(crate) async fn observe(load: &Load, server: &Monitor, window: Duration) -> 
     let mut latency = Latency::new();
     slices.iter().for_each(|(_, histogram)| latency.merge(histogram));
     if after.operations == before.operations || latency.count() == 0 {
-        return Err("no request completed during the measurement window".into());
+        bail!("no request completed during the measurement window");
     }
     let mut case = summarize(&before, &after);
     case.offered_per_second = load.pace.offered();
@@ -357,7 +359,7 @@ mod tests {
     struct Slow(Duration);
 
     impl Worker for Slow {
-        async fn run_once(&mut self) -> Result<Completion, String> {
+        async fn run_once(&mut self) -> Result<Completion> {
             executor::sleep(self.0).await;
             Ok(Completion::now(1))
         }

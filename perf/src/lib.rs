@@ -27,6 +27,8 @@ mod workload;
 
 use std::path::PathBuf;
 
+use anyhow::{Result, anyhow};
+
 /// Arguments of `basalt perf`.
 #[derive(clap::Args)]
 pub struct PerfArgs {
@@ -64,21 +66,20 @@ struct ShowArgs {
 ///
 /// # Errors
 /// Fails if an argument is invalid, a file cannot be read or written, or a server does not start or returns an error.
-pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<(), String> {
-    match args.command {
+pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<()> {
+    let result = match args.command {
         PerfCommand::Bench(args) => bench::run(&args, security),
         PerfCommand::Compare(args) => report::compare::run(&args),
         PerfCommand::Versus(args) => versus::run(args, security),
-        PerfCommand::Show(args) => {
-            let run = report::Report::load(&args.run)?;
-            match &args.html {
-                Some(path) => bench::write(path, &report::html::render(&run)),
-                None => {
-                    print!("{}", run.render());
-                    Ok(())
-                }
+        PerfCommand::Show(args) => report::Report::load(&args.run).and_then(|run| match &args.html {
+            Some(path) => bench::write(path, &report::html::render(&run)),
+            None => {
+                print!("{}", run.render());
+                Ok(())
             }
-        }
+        }),
         PerfCommand::EchoServer(args) => server::echo_server::run(&args),
-    }
+    };
+    // Put the causes into the message, so that plain `{}` formatting shows them.
+    result.map_err(|error| anyhow!("{error:#}"))
 }

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::Result;
 use base::Prng;
 
 use crate::case::{self, Case, CaseName, Section, Settings};
@@ -99,13 +100,13 @@ impl Echo<'_> {
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub(crate) async fn case(&self, mode: RpcMode, in_flight: usize) -> Result<Case, String> {
+    pub(crate) async fn case(&self, mode: RpcMode, in_flight: usize) -> Result<Case> {
         let workers = EchoWorker::workers(&self.connections, mode, raw::spread(mode, in_flight));
         self.measure(&format!("echo, {}", mode.name()), in_flight, workers).await
     }
 
     /// Measures every concurrency level and batch size.
-    pub(crate) async fn cases(&self) -> Result<Vec<Case>, String> {
+    pub(crate) async fn cases(&self) -> Result<Vec<Case>> {
         let mut cases = Vec::new();
         for mode in RPC_MODES {
             for in_flight in IN_FLIGHT {
@@ -121,7 +122,7 @@ impl Echo<'_> {
         Ok(cases)
     }
 
-    async fn measure(&self, path: &str, in_flight: usize, workers: Vec<EchoWorker>) -> Result<Case, String> {
+    async fn measure(&self, path: &str, in_flight: usize, workers: Vec<EchoWorker>) -> Result<Case> {
         let name = CaseName { section: Section::Raw, server: self.server, path, in_flight };
         case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await
     }
@@ -159,7 +160,7 @@ impl Subject {
     ///
     /// # Errors
     /// Fails if the server returns an error.
-    pub(crate) async fn load_raw(&self) -> Result<(), String> {
+    pub(crate) async fn load_raw(&self) -> Result<()> {
         eprintln!("{}: loading {} keys", self.name, self.settings.keys);
         raw::write_all(&self.client, self.settings.keys, VALUE_BYTES, |number| key(RAW, number), &mut self.prng())
             .await?;
@@ -167,16 +168,16 @@ impl Subject {
     }
 
     /// Measures raw get and put in closed loops.
-    pub(crate) async fn raw(&self) -> Result<Vec<Case>, String> {
+    pub(crate) async fn raw(&self) -> Result<Vec<Case>> {
         self.raw_loops(Section::Raw, &IN_FLIGHT).await
     }
 
     /// Measures raw get and put in closed loops on a cluster with [`REPLICAS`] replicas.
-    pub(crate) async fn replicated(&self) -> Result<Vec<Case>, String> {
+    pub(crate) async fn replicated(&self) -> Result<Vec<Case>> {
         self.raw_loops(Section::Replicas, &REPLICATED_IN_FLIGHT).await
     }
 
-    async fn raw_loops(&self, section: Section, loads: &[usize]) -> Result<Vec<Case>, String> {
+    async fn raw_loops(&self, section: Section, loads: &[usize]) -> Result<Vec<Case>> {
         let (mut cases, mut prng) = (Vec::new(), self.prng());
         for op_mode in RAW_PATHS {
             for in_flight in loads {
@@ -193,7 +194,7 @@ impl Subject {
         op_mode: (RawOperation, RpcMode),
         in_flight: usize,
         prng: &mut Prng,
-    ) -> Result<Case, String> {
+    ) -> Result<Case> {
         let path = if section == Section::Replicas { replicated_path(op_mode) } else { raw_path(op_mode) };
         let workers =
             RawWorker::workers(&self.client, op_mode, raw::spread(op_mode.1, in_flight), self.settings.keys, prng);
@@ -201,7 +202,7 @@ impl Subject {
     }
 
     /// Measures multi-key raw requests and deletes.
-    pub(crate) async fn calls(&self) -> Result<Vec<Case>, String> {
+    pub(crate) async fn calls(&self) -> Result<Vec<Case>> {
         let (mut cases, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
         calls::prepare(&self.client, keys, &mut prng).await?;
         for call in RawCall::ALL {
@@ -218,7 +219,7 @@ impl Subject {
     }
 
     /// Searches for each raw path's capacity, starting from `estimate`, and measures latency at fractions of it.
-    pub(crate) async fn open(&self, estimate: impl Fn(&str) -> f64) -> Result<(Vec<Capacity>, Vec<Case>), String> {
+    pub(crate) async fn open(&self, estimate: impl Fn(&str) -> f64) -> Result<(Vec<Capacity>, Vec<Case>)> {
         raw::read_all(&self.client, self.settings.keys).await?;
         let (mut capacities, mut cases) = (Vec::new(), Vec::new());
         for op_mode in RAW_PATHS {
@@ -250,7 +251,7 @@ impl Subject {
     }
 
     /// Briefly runs [`PEAK_IN_FLIGHT`] workers in a closed loop and returns half of their throughput.
-    pub(crate) async fn half_load<W: Worker>(&self, path: &str, workers: Vec<W>) -> Result<f64, String> {
+    pub(crate) async fn half_load<W: Worker>(&self, path: &str, workers: Vec<W>) -> Result<f64> {
         let settings = Settings { window: self.settings.window / 4, ..self.settings };
         let name = self.name(Section::Mixed, path, PEAK_IN_FLIGHT);
         let case = case::measure(name, &self.monitor, workers, Pace::Closed, &settings).await?;
@@ -264,13 +265,13 @@ impl Subject {
         workers: Vec<W>,
         per_second: f64,
         wait_mode: WaitMode,
-    ) -> Result<Case, String> {
+    ) -> Result<Case> {
         let name = self.name(Section::Mixed, path, OPEN_IN_FLIGHT);
         case::measure(name, &self.monitor, workers, Pace::open(per_second, None, wait_mode), &self.settings).await
     }
 
     /// Returns whether the server completes requests at `rate` with a p99 of at most `p99_max`.
-    async fn sustains(&self, op_mode: (RawOperation, RpcMode), rate: f64, p99_max: f64) -> Result<bool, String> {
+    async fn sustains(&self, op_mode: (RawOperation, RpcMode), rate: f64, p99_max: f64) -> Result<bool> {
         let load = Load::start(self.open_loop_workers(op_mode), Pace::open(rate, None, wait_mode(op_mode.0)));
         let pace = Rc::clone(&load.pace);
         let window = self.settings.window / 3;
@@ -285,7 +286,7 @@ impl Subject {
     }
 
     /// Measures the closed-loop peak of unary gets, then offers half of it, twice it, and half of it again.
-    pub(crate) async fn overload(&self) -> Result<Overload, String> {
+    pub(crate) async fn overload(&self) -> Result<Overload> {
         let op_mode = RAW_PATHS[0];
         raw::read_all(&self.client, self.settings.keys).await?;
         let name = self.name(Section::Open, "raw get at full load", OPEN_IN_FLIGHT);
@@ -315,7 +316,7 @@ impl Subject {
             }
             Ok((before, during, executor::now().since(started)))
         });
-        let observed: Result<_, String> = observed.await;
+        let observed: Result<_> = observed.await;
         load.stop().await?;
         let (before, during, recovery) = observed?;
         Ok(Overload {
@@ -330,7 +331,7 @@ impl Subject {
     }
 
     /// Measures every kind of transaction. Reads run first, while each key has only one version.
-    pub(crate) async fn transactions(&self) -> Result<Vec<Case>, String> {
+    pub(crate) async fn transactions(&self) -> Result<Vec<Case>> {
         let (mut cases, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
         eprintln!("{}: loading {keys} keys for transactions into each of two regions", self.name);
         let snapshot = txn::prepare(&self.client, keys, &mut prng).await?;
@@ -343,13 +344,7 @@ impl Subject {
     }
 
     /// Measures one kind in a closed loop on keys loaded before `snapshot`, then checks the workload's invariant.
-    pub(crate) async fn txn_case(
-        &self,
-        kind: Kind,
-        in_flight: usize,
-        snapshot: u64,
-        prng: &mut Prng,
-    ) -> Result<Case, String> {
+    pub(crate) async fn txn_case(&self, kind: Kind, in_flight: usize, snapshot: u64, prng: &mut Prng) -> Result<Case> {
         let name = self.name(Section::Transactions, kind.name(), in_flight);
         let workers = TxnWorker::workers(&self.client, kind, in_flight, (self.settings.keys, snapshot), prng);
         let increments = workers[0].increments();
@@ -364,7 +359,7 @@ impl Subject {
     }
 
     /// Measures TSO requests, with PD as the monitored server.
-    pub(crate) async fn timestamps(&self) -> Result<Vec<Case>, String> {
+    pub(crate) async fn timestamps(&self) -> Result<Vec<Case>> {
         let mut cases = Vec::new();
         for in_flight in TIMESTAMPS_IN_FLIGHT {
             let name = self.name(Section::Timestamps, "timestamp", in_flight);
@@ -375,7 +370,7 @@ impl Subject {
     }
 
     /// Runs the YCSB workloads in order on the same records.
-    pub(crate) async fn ycsb(&self, workloads: &[(char, Parameters)]) -> Result<Vec<Case>, String> {
+    pub(crate) async fn ycsb(&self, workloads: &[(char, Parameters)]) -> Result<Vec<Case>> {
         let (mut cases, mut prng) = (Vec::new(), self.prng());
         let Some((_, first)) = workloads.first() else {
             return Ok(cases);

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::Result;
 use base::Prng;
 use executor::{IoChoice, run_one};
 
@@ -84,7 +85,7 @@ impl Path {
 ///
 /// # Errors
 /// Fails if a build does not start or returns an error.
-pub(crate) fn run(args: VersusArgs, security: net::TlsConfig) -> Result<(), String> {
+pub(crate) fn run(args: VersusArgs, security: net::TlsConfig) -> Result<()> {
     let (cpus, dir) = (Cpus::choose()?, TempDir::create(&args.data_dir)?);
     if cpus.is_shared() {
         eprintln!("the servers and the generator share one CPU; throughput results are unreliable");
@@ -119,7 +120,7 @@ pub(crate) fn run(args: VersusArgs, security: net::TlsConfig) -> Result<(), Stri
     Ok(())
 }
 
-async fn compare(args: &VersusArgs, clusters: &[MultiNode<'_>]) -> Result<Table, String> {
+async fn compare(args: &VersusArgs, clusters: &[MultiNode<'_>]) -> Result<Table> {
     let mut sides = Vec::new();
     for cluster in clusters {
         sides.push(Side::load(args, cluster).await?);
@@ -164,7 +165,7 @@ struct Side<'a> {
 }
 
 impl<'a> Side<'a> {
-    async fn load(args: &'a VersusArgs, cluster: &MultiNode<'_>) -> Result<Side<'a>, String> {
+    async fn load(args: &'a VersusArgs, cluster: &MultiNode<'_>) -> Result<Side<'a>> {
         if args.replicated {
             cluster.replicate().await?;
         }
@@ -200,14 +201,14 @@ impl<'a> Side<'a> {
     }
 
     /// Returns system calls per operation, traced in a separate interval. Returns `None` if tracing is not permitted.
-    async fn system_calls(&mut self, path: Path) -> Result<Option<f64>, String> {
+    async fn system_calls(&mut self, path: Path) -> Result<Option<f64>> {
         let load = self.start(path);
         let calls = case::calls_per_operation(&self.monitor.pids, &load).await;
         load.stop().await?;
         Ok(calls.map(|[calls, _]| calls))
     }
 
-    async fn measure_interval(&mut self, path: Path) -> Result<Case, String> {
+    async fn measure_interval(&mut self, path: Path) -> Result<Case> {
         let load = self.start(path);
         let window = Duration::from_millis(self.args.millis);
         executor::sleep(window / 4).await;

@@ -8,6 +8,7 @@ pub(crate) mod rocks;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
 use executor::Class;
 
 use crate::load::latency::LatencySummary;
@@ -57,7 +58,7 @@ impl Calibration {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub(crate) async fn run(file: &Path, cpus: Cpus, window: Duration) -> Result<Calibration, String> {
+pub(crate) async fn run(file: &Path, cpus: Cpus, window: Duration) -> Result<Calibration> {
     let file = file.to_owned();
     // The microbenchmarks block their thread, so they run on the blocking pool.
     executor::blocking(Class::Background, move || {
@@ -69,10 +70,8 @@ pub(crate) async fn run(file: &Path, cpus: Cpus, window: Duration) -> Result<Cal
             crc_bytes_per_second: cpu::crc(window),
             protobuf_get_nanos: cpu::protobuf_get(window),
             protobuf_put_nanos: cpu::protobuf_put(window),
-            loopback: loopback::round_trips(cpus, window)
-                .map_err(|error| format!("failed to measure loopback: {error}"))?,
-            durable: disk::durable_writes(&file, window)
-                .map_err(|error| format!("failed to measure durable writes: {error}"))?,
+            loopback: loopback::round_trips(cpus, window).context("failed to measure loopback")?,
+            durable: disk::durable_writes(&file, window).context("failed to measure durable writes")?,
         })
     })
     .await

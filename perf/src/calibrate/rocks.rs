@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use base::{Prng, keys};
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
 use engine::{Engine, Tier, WriteMode};
@@ -46,24 +47,17 @@ pub(crate) const SCAN_ROWS: usize = 100;
 ///
 /// # Errors
 /// Fails on an engine error.
-pub(crate) async fn measure(
-    dir: &Path,
-    cpus: Cpus,
-    keys: u64,
-    window: Duration,
-    seed: u64,
-) -> Result<Vec<RocksCase>, String> {
+pub(crate) async fn measure(dir: &Path, cpus: Cpus, keys: u64, window: Duration, seed: u64) -> Result<Vec<RocksCase>> {
     let dir = dir.to_owned();
     // The calls block their thread, so they run on the blocking pool.
     executor::blocking(Class::Background, move || {
         cpus.pin_to_server();
         let cache = BlockCache::new(CACHE_BYTES);
-        let engine = RocksEngine::open(&dir, &cache, &RocksOptions::default()).map(Engine::Rocks);
-        let engine = engine.map_err(|error| error.to_string())?;
+        let engine = RocksEngine::open(&dir, &cache, &RocksOptions::default()).map(Engine::Rocks)?;
         let mut bench = Bench { engine, keys, window, prng: Prng::new(seed), flush_bytes: u64::MAX };
         let cases = bench.run();
-        let closed = bench.engine.close().map_err(|error| error.to_string());
-        closed.and(cases)
+        bench.engine.close()?;
+        cases
     })
     .await
 }
@@ -78,7 +72,7 @@ struct Bench {
 }
 
 impl Bench {
-    fn run(&mut self) -> Result<Vec<RocksCase>, String> {
+    fn run(&mut self) -> Result<Vec<RocksCase>> {
         for number in 0..self.keys {
             self.put(std::iter::once(number))?;
         }
@@ -100,20 +94,15 @@ impl Bench {
     }
 
     /// Flushes, and sets the next flush threshold as a shard would.
-    fn flush(&mut self) -> Result<(), String> {
-        self.engine.flush().map_err(|error| error.to_string())?;
+    fn flush(&mut self) -> Result<()> {
+        self.engine.flush()?;
         let shard = ShardConfig::default();
         self.flush_bytes = shard.early_flush_bytes(self.engine.disk_bytes()).min(shard.flush_at_bytes);
         Ok(())
     }
 
     /// Runs `call` repeatedly for the window, with `keys` keys per call.
-    fn time(
-        &mut self,
-        name: &str,
-        keys: usize,
-        call: impl Fn(&mut Bench, usize) -> Result<(), String>,
-    ) -> Result<RocksCase, String> {
+    fn time(&mut self, name: &str, keys: usize, call: impl Fn(&mut Bench, usize) -> Result<()>) -> Result<RocksCase> {
         let mut latency = Latency::new();
         let (started, cpu) = (executor::now(), cpu_nanos());
         let mut last = started;
@@ -140,17 +129,17 @@ impl Bench {
         })
     }
 
-    fn get(&mut self, _keys: usize) -> Result<(), String> {
+    fn get(&mut self, _keys: usize) -> Result<()> {
         let number = self.prng.below(self.keys);
         self.look_up(number, Tier::Cache)
     }
 
-    fn look_up(&mut self, number: u64, tier: Tier) -> Result<(), String> {
+    fn look_up(&mut self, number: u64, tier: Tier) -> Result<()> {
         let found = self.engine.get(Cf::Default, &engine_key(number), tier);
         check(found)
     }
 
-    fn multi_get(&mut self, keys: usize) -> Result<(), String> {
+    fn multi_get(&mut self, keys: usize) -> Result<()> {
         let count = self.keys;
         let keys: Vec<_> = (0..keys).map(|_| engine_key(self.prng.below(count))).collect();
         // All data is in memory, but only `Tier::Disk` issues a single RocksDB MultiGet.
@@ -159,7 +148,7 @@ impl Bench {
     }
 
     /// Scans `rows` rows from a random key, with a new iterator on a new snapshot.
-    fn scan(&mut self, rows: usize) -> Result<(), String> {
+    fn scan(&mut self, rows: usize) -> Result<()> {
         let first = self.prng.below(self.keys.saturating_sub(rows as u64).max(1));
         let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Cache, true);
         let mut found = iter.seek(&engine_key(first)).map(|entry| entry.is_some());
@@ -168,19 +157,19 @@ impl Bench {
         }
         match found {
             Ok(found) if found || (rows as u64) > self.keys => Ok(()),
-            Ok(_) => Err("a loaded key is missing from RocksDB".into()),
-            Err(error) => Err(format!("RocksDB scan failed: {error}")),
+            Ok(_) => Err(anyhow!("a loaded key is missing from RocksDB")),
+            Err(error) => Err(anyhow!("RocksDB scan failed: {error}")),
         }
     }
 
-    fn put_random(&mut self, keys: usize) -> Result<(), String> {
+    fn put_random(&mut self, keys: usize) -> Result<()> {
         let mut prng = self.prng.fork();
         let count = self.keys;
         self.put((0..keys).map(|_| prng.below(count)))
     }
 
     /// Writes one batch in blocking mode, so that a full memtable delays the write instead of failing the run.
-    fn put(&mut self, numbers: impl Iterator<Item = u64>) -> Result<(), String> {
+    fn put(&mut self, numbers: impl Iterator<Item = u64>) -> Result<()> {
         let mut batch = self.engine.batch();
         for number in numbers {
             let mut value = [0; VALUE_BYTES];
@@ -188,7 +177,7 @@ impl Bench {
             batch.put(Cf::Default, &engine_key(number), &value);
         }
         let written = self.engine.write(batch, WriteMode::Blocking);
-        written.map_err(|_| "RocksDB rejected a write".to_owned())
+        written.map_err(|_| anyhow!("RocksDB rejected a write"))
     }
 }
 
@@ -201,10 +190,10 @@ fn engine_key(number: u64) -> Vec<u8> {
     keys::data_key(&key(RAW, number))
 }
 
-fn check<E: std::fmt::Display>(found: Result<Option<bytes::Bytes>, E>) -> Result<(), String> {
+fn check<E: std::fmt::Display>(found: Result<Option<bytes::Bytes>, E>) -> Result<()> {
     match found {
         Ok(Some(value)) if value.len() == VALUE_BYTES => Ok(()),
-        Ok(_) => Err("a loaded key is missing from RocksDB".into()),
-        Err(error) => Err(format!("RocksDB read failed: {error}")),
+        Ok(_) => Err(anyhow!("a loaded key is missing from RocksDB")),
+        Err(error) => Err(anyhow!("RocksDB read failed: {error}")),
     }
 }

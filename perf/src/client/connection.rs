@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use anyhow::{Context as _, Result};
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use executor::{Class, Task};
 
@@ -23,7 +24,7 @@ pub(crate) trait Protocol: 'static {
     ///
     /// # Errors
     /// Fails on a protocol violation, which closes the connection.
-    fn receive(&mut self, bytes: &[u8]) -> Result<usize, String>;
+    fn receive(&mut self, bytes: &[u8]) -> Result<usize>;
     /// Fails all pending requests with `reason` after the connection has closed.
     fn close(&mut self, reason: &str);
 }
@@ -40,9 +41,9 @@ impl<P: Protocol> Connection<P> {
     ///
     /// # Errors
     /// Fails if the server is unreachable.
-    pub(crate) async fn open(address: SocketAddr, tls: Option<&net::Tls>, protocol: P) -> Result<Self, String> {
+    pub(crate) async fn open(address: SocketAddr, tls: Option<&net::Tls>, protocol: P) -> Result<Self> {
         let stream = net::Transport::dial(&address.to_string(), tls).await;
-        let stream = stream.map_err(|error| format!("failed to connect to {address}: {error}"))?;
+        let stream = stream.with_context(|| format!("failed to connect to {address}"))?;
         let (protocol, waker_slot) = (Rc::new(RefCell::new(protocol)), Rc::new(RefCell::new(None)));
         let (shared, task_waker) = (Rc::clone(&protocol), Rc::clone(&waker_slot));
         let io_task = executor::spawn_local(Class::Foreground, async move {
@@ -132,7 +133,7 @@ impl SocketIo {
                 Poll::Ready(Ok(())) => self.filled += buffer.filled().len(),
             }
             match protocol.borrow_mut().receive(&self.input[..self.filled]) {
-                Err(reason) => return Poll::Ready(reason),
+                Err(error) => return Poll::Ready(format!("{error:#}")),
                 Ok(taken) => {
                     self.input.copy_within(taken..self.filled, 0);
                     self.filled -= taken;

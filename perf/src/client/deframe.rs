@@ -1,5 +1,7 @@
 //! Reassembles gRPC messages from the DATA frames of one stream.
 
+use anyhow::{Result, bail};
+
 /// Length of the gRPC message prefix: a compression flag and the message length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
@@ -20,11 +22,7 @@ impl Deframer {
     ///
     /// # Errors
     /// Fails on a compressed message, which the client never requests, or if `each` fails.
-    pub(crate) fn feed(
-        &mut self,
-        data: &[u8],
-        each: &mut impl FnMut(&[u8]) -> Result<(), String>,
-    ) -> Result<(), String> {
+    pub(crate) fn feed(&mut self, data: &[u8], each: &mut impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         if self.partial.is_empty() {
             let taken = take_messages(data, each)?;
             self.partial.extend_from_slice(&data[taken..]);
@@ -38,11 +36,11 @@ impl Deframer {
 }
 
 /// Calls `each` on the complete messages at the front of `bytes` and returns the number of bytes consumed.
-fn take_messages(bytes: &[u8], each: &mut impl FnMut(&[u8]) -> Result<(), String>) -> Result<usize, String> {
+fn take_messages(bytes: &[u8], each: &mut impl FnMut(&[u8]) -> Result<()>) -> Result<usize> {
     let mut at = 0;
     while let Some(prefix) = bytes[at..].first_chunk::<PREFIX_BYTES>() {
         if prefix[0] != 0 {
-            return Err("the server sent a compressed response".into());
+            bail!("the server sent a compressed response");
         }
         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
         let start = at + PREFIX_BYTES;

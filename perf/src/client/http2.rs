@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use proto::shallow::{self, Command};
 
@@ -95,7 +96,7 @@ impl Http2 {
         tls: Option<&net::Tls>,
         batch_path: &'static str,
         count: usize,
-    ) -> Result<Vec<Rc<GrpcConnection>>, String> {
+    ) -> Result<Vec<Rc<GrpcConnection>>> {
         let mut connections = Vec::with_capacity(count);
         for _ in 0..count {
             connections.push(Rc::new(Connection::open(address, tls, Http2::new(batch_path)).await?));
@@ -148,10 +149,10 @@ impl Http2 {
         }
     }
 
-    fn frame(&mut self, frame: &Frame<'_>) -> Result<(), String> {
+    fn frame(&mut self, frame: &Frame<'_>) -> Result<()> {
         let is_end = frame.flags & frames::FLAG_END_STREAM != 0;
         match frame.kind {
-            kind::DATA if frame.flags & frames::FLAG_PADDED != 0 => Err("the server sent a padded DATA frame".into()),
+            kind::DATA if frame.flags & frames::FLAG_PADDED != 0 => Err(anyhow!("the server sent a padded DATA frame")),
             kind::DATA => {
                 self.replenish_window(frame.stream, frame.payload.len() as u32);
                 self.data(frame)?;
@@ -185,16 +186,16 @@ impl Http2 {
             kind::RST_STREAM if !self.is_open(frame.stream) => Ok(()),
             kind::RST_STREAM => {
                 let code = frames::read_u32(frame.payload);
-                Err(format!("the server reset a call (HTTP/2 error {code})"))
+                Err(anyhow!("the server reset a call (HTTP/2 error {code})"))
             }
             // The payload is the last stream ID, the error code and debug text (RFC 9113, 6.8).
             kind::GOAWAY => {
                 let (code, reason) =
                     frame.payload.get(4..).and_then(|rest| rest.split_at_checked(4)).unwrap_or_default();
                 let (code, reason) = (frames::read_u32(code), String::from_utf8_lossy(reason));
-                Err(format!("the server sent GOAWAY (HTTP/2 error {code}) {reason}"))
+                Err(anyhow!("the server sent GOAWAY (HTTP/2 error {code}) {reason}"))
             }
-            kind::CONTINUATION => Err("the response headers exceed 16 KiB".into()),
+            kind::CONTINUATION => Err(anyhow!("the response headers exceed 16 KiB")),
             _ => Ok(()),
         }
     }
@@ -215,30 +216,30 @@ impl Http2 {
         }
     }
 
-    fn data(&mut self, frame: &Frame<'_>) -> Result<(), String> {
+    fn data(&mut self, frame: &Frame<'_>) -> Result<()> {
         if self.batch_stream != Some(frame.stream) {
-            let call = self.calls.get_mut(&frame.stream).ok_or("received DATA on an unknown stream")?;
+            let call = self.calls.get_mut(&frame.stream).context("received DATA on an unknown stream")?;
             let Unary { deframer, message } = &mut call.response;
             return deframer.feed(frame.payload, &mut |bytes| match message.replace(Bytes::copy_from_slice(bytes)) {
                 None => Ok(()),
-                Some(_) => Err("received a second response to a unary call".into()),
+                Some(_) => Err(anyhow!("received a second response to a unary call")),
             });
         }
         let mut decoded = Vec::new();
         self.responses.feed(frame.payload, &mut |message| {
             let batch = shallow::batch_answers(&Bytes::copy_from_slice(message));
-            decoded.extend(batch.map_err(|error| format!("invalid batch response: {error}"))?);
+            decoded.extend(batch.context("invalid batch response")?);
             Ok(())
         })?;
         decoded.into_iter().try_for_each(|response| self.on_response(response))
     }
 
     /// Records the response to one command. A group's responses may arrive in several messages and in any order.
-    fn on_response(&mut self, response: Command) -> Result<(), String> {
+    fn on_response(&mut self, response: Command) -> Result<()> {
         let group = self.groups.range_mut(..=response.id).next_back();
-        let (first, (count, pending)) = group.ok_or("received a response with an unknown request ID")?;
+        let (first, (count, pending)) = group.context("received a response with an unknown request ID")?;
         if response.id >= first + *count as u64 || pending.is_finished {
-            return Err("received a response with an unknown request ID".into());
+            bail!("received a response with an unknown request ID");
         }
         pending.response.push(response);
         if pending.response.len() == *count {
@@ -248,9 +249,9 @@ impl Http2 {
         Ok(())
     }
 
-    fn stream_ended(&mut self, stream: u32) -> Result<(), String> {
+    fn stream_ended(&mut self, stream: u32) -> Result<()> {
         if self.batch_stream == Some(stream) {
-            return Err("the server closed the BatchCommands stream".into());
+            bail!("the server closed the BatchCommands stream");
         }
         if let Some(call) = self.calls.get_mut(&stream) {
             call.finish();
@@ -272,7 +273,7 @@ impl Protocol for Http2 {
         &mut self.out
     }
 
-    fn receive(&mut self, bytes: &[u8]) -> Result<usize, String> {
+    fn receive(&mut self, bytes: &[u8]) -> Result<usize> {
         let mut taken = 0;
         while let Some((frame, length)) = frames::next_frame(&bytes[taken..]) {
             taken += length;
@@ -302,7 +303,7 @@ pub(crate) fn call(connection: &Rc<GrpcConnection>, path: &'static str, message:
 }
 
 impl Future for Call {
-    type Output = Result<Bytes, String>;
+    type Output = Result<Bytes>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.connection.inspect(|http| {
@@ -312,7 +313,7 @@ impl Future for Call {
             }
             let response = http.calls.remove(&self.stream).and_then(|call| call.response.message);
             let failed = || format!("{}: the call returned an error status", self.path);
-            Poll::Ready(response.ok_or_else(|| http.closed.clone().unwrap_or_else(failed)))
+            Poll::Ready(response.ok_or_else(|| anyhow!(http.closed.clone().unwrap_or_else(failed))))
         })
     }
 }
@@ -330,7 +331,7 @@ pub(crate) fn commands(connection: &Rc<GrpcConnection>, commands: impl IntoItera
 }
 
 impl Future for Commands {
-    type Output = Result<Vec<Command>, String>;
+    type Output = Result<Vec<Command>>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.connection.inspect(|http| {
@@ -340,7 +341,7 @@ impl Future for Commands {
             }
             let is_complete = pending.response.len() == *count;
             let group = http.groups.remove(&self.first).filter(|_| is_complete);
-            let failed = || http.closed.clone().unwrap_or_default();
+            let failed = || anyhow!(http.closed.clone().unwrap_or_default());
             Poll::Ready(group.map(|(_, pending)| pending.response).ok_or_else(failed))
         })
     }
@@ -395,7 +396,7 @@ mod tests {
         assert_eq!(kinds, [(kind::HEADERS, stream), (kind::DATA, stream)]);
         let mut response = Vec::new();
         frames::put_message(&mut response, stream, b"echo", false);
-        assert_eq!(http.receive(&response), Ok(response.len()));
+        assert_eq!(http.receive(&response).ok(), Some(response.len()));
         assert!(!http.calls[&stream].is_finished);
         http.receive(&trailers(stream)).expect("valid trailers");
         assert!(http.calls[&stream].is_finished);

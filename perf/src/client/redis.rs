@@ -5,13 +5,15 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
+use anyhow::{Context as _, Result, anyhow};
+
 use crate::client::connection::{Connection, PendingResponse, Protocol};
 
 /// A connection to Redis.
 pub(crate) type RedisConnection = Connection<Resp>;
 
 /// A reply, reduced to the length of its value, if any.
-type Reply = Result<Option<usize>, String>;
+type Reply = Result<Option<usize>>;
 
 /// The client state of one Redis connection.
 #[derive(Default)]
@@ -43,12 +45,12 @@ impl Protocol for Resp {
         &mut self.out
     }
 
-    fn receive(&mut self, bytes: &[u8]) -> Result<usize, String> {
+    fn receive(&mut self, bytes: &[u8]) -> Result<usize> {
         let mut taken = 0;
         while let Some((reply, length)) = next_reply(&bytes[taken..])? {
             taken += length;
             self.received += 1;
-            let pending = self.pending.get_mut(&self.received).ok_or("received a reply without a command")?;
+            let pending = self.pending.get_mut(&self.received).context("received a reply without a command")?;
             pending.response = Some(reply);
             pending.finish();
         }
@@ -62,21 +64,21 @@ impl Protocol for Resp {
 }
 
 /// Parses the first reply of `bytes`. Returns the reply and its encoded length, or `None` if it is incomplete.
-fn next_reply(bytes: &[u8]) -> Result<Option<(Reply, usize)>, String> {
+fn next_reply(bytes: &[u8]) -> Result<Option<(Reply, usize)>> {
     let Some(end) = bytes.windows(2).position(|pair| pair == b"\r\n") else {
         return Ok(None);
     };
     let (line, length) = (String::from_utf8_lossy(&bytes[1..end]), end + 2);
     match bytes[0] {
         b'+' | b':' => Ok(Some((Ok(None), length))),
-        b'-' => Ok(Some((Err(line.into_owned()), length))),
+        b'-' => Ok(Some((Err(anyhow!("{line}")), length))),
         b'$' if line == "-1" => Ok(Some((Ok(None), length))),
         b'$' => {
-            let value: usize = line.parse().map_err(|_| "invalid bulk string length")?;
+            let value: usize = line.parse().context("invalid bulk string length")?;
             let is_complete = length + value + 2;
             Ok((bytes.len() >= is_complete).then_some((Ok(Some(value)), is_complete)))
         }
-        other => Err(format!("unknown RESP type {other}")),
+        other => Err(anyhow!("unknown RESP type {other}")),
     }
 }
 
@@ -102,7 +104,7 @@ impl Future for Command {
                 return Poll::Pending;
             }
             let reply = resp.pending.remove(&self.number).and_then(|pending| pending.response);
-            Poll::Ready(reply.unwrap_or_else(|| Err(resp.closed.clone().unwrap_or_default())))
+            Poll::Ready(reply.unwrap_or_else(|| Err(anyhow!(resp.closed.clone().unwrap_or_default()))))
         })
     }
 }
@@ -123,8 +125,10 @@ mod tests {
                 let taken = resp.receive(&blocked).expect("valid replies");
                 blocked.drain(..taken);
             }
-            let responses: Vec<_> = numbers.iter().filter_map(|number| resp.pending[number].response.clone()).collect();
-            assert_eq!(responses, [Ok(None), Ok(Some(5)), Ok(None), Err("ERR no".into()), Ok(None)]);
+            let take = |number| resp.pending.remove(number)?.response;
+            let responses: Vec<_> =
+                numbers.iter().filter_map(take).map(|reply| reply.map_err(|error| error.to_string())).collect();
+            assert_eq!(responses, [Ok(None), Ok(Some(5)), Ok(None), Err("ERR no".to_owned()), Ok(None)]);
         }
     }
 

@@ -10,6 +10,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use futures_util::lock::Mutex;
 use pd_client::PdClient;
@@ -117,9 +118,9 @@ impl Tikv {
     ///
     /// # Errors
     /// Fails if no PD endpoint responds.
-    pub(crate) async fn connect(pd: &[String], tls: Option<net::Tls>, connections: usize) -> Result<Tikv, String> {
+    pub(crate) async fn connect(pd: &[String], tls: Option<net::Tls>, connections: usize) -> Result<Tikv> {
         let channels = net::ChannelConfig { tls: tls.clone(), ..Default::default() };
-        let pd = PdClient::connect(pd, channels).await.map_err(|error| error.to_string())?;
+        let pd = PdClient::connect(pd, channels).await?;
         Ok(Tikv::new(pd, tls, connections))
     }
 
@@ -137,15 +138,15 @@ impl Tikv {
     ///
     /// # Errors
     /// Fails if the TSO request fails.
-    pub(crate) async fn timestamp(&self) -> Result<u64, String> {
-        self.pd.timestamps(1).await.map_err(|error| error.to_string())
+    pub(crate) async fn timestamp(&self) -> Result<u64> {
+        self.pd.timestamps(1).await.context("TSO request failed")
     }
 
     /// Returns the ID of the region that contains the encoded `key`.
     ///
     /// # Errors
     /// Fails if the region cannot be located.
-    pub(crate) async fn region_id(&self, key: &[u8]) -> Result<u64, String> {
+    pub(crate) async fn region_id(&self, key: &[u8]) -> Result<u64> {
         Ok(self.locate(key).await?.context.region_id)
     }
 
@@ -153,7 +154,7 @@ impl Tikv {
     ///
     /// # Errors
     /// Fails if the region cannot be located.
-    pub(crate) async fn leader(&self, key: &[u8]) -> Result<u64, String> {
+    pub(crate) async fn leader(&self, key: &[u8]) -> Result<u64> {
         Ok(self.locate(key).await?.context.peer.as_ref().map_or(0, |peer| peer.store_id))
     }
 
@@ -161,8 +162,8 @@ impl Tikv {
     ///
     /// # Errors
     /// Fails if the region or its store cannot be located.
-    pub(crate) async fn status_address(&self, key: &[u8]) -> Result<SocketAddr, String> {
-        let store = self.pd.store(self.leader(key).await?).await.map_err(|error| error.to_string())?;
+    pub(crate) async fn status_address(&self, key: &[u8]) -> Result<SocketAddr> {
+        let store = self.pd.store(self.leader(key).await?).await?;
         address(&store.status_address)
     }
 
@@ -184,7 +185,7 @@ impl Tikv {
         (worker, mode): (usize, RpcMode),
         key: &[u8],
         mut request: R,
-    ) -> Result<R::Response, String> {
+    ) -> Result<R::Response> {
         let mut last = String::new();
         for _ in 0..ATTEMPTS {
             let cached = self.locate(key).await?;
@@ -197,14 +198,14 @@ impl Tikv {
                     response_body::<R>(responses.into_iter().next())?
                 }
             };
-            let response = rpc::decode::<R::Response>(body).map_err(|status| status.to_string())?;
+            let response = rpc::decode::<R::Response>(body)?;
             match R::region_error(&response) {
                 None => return Ok(response),
                 Some(error) => last = format!("{error:?}"),
             }
             self.invalidate(key).await;
         }
-        Err(format!("{} failed after {ATTEMPTS} attempts: {last}", R::PATH))
+        Err(anyhow!("{} failed after {ATTEMPTS} attempts: {last}", R::PATH))
     }
 
     /// Sends requests concurrently, in one batch per store. Returns the responses in any order.
@@ -215,7 +216,7 @@ impl Tikv {
         &self,
         worker: usize,
         requests: Vec<(Bytes, R)>,
-    ) -> Result<Vec<R::Response>, String> {
+    ) -> Result<Vec<R::Response>> {
         let mut batches: Vec<StoreBatch> = Vec::with_capacity(1);
         for (number, (key, request)) in requests.iter().enumerate() {
             let cached = self.locate(key).await?;
@@ -236,8 +237,7 @@ impl Tikv {
         let mut responses = Vec::with_capacity(requests.len());
         for (pending, numbers) in sent {
             for (response, number) in pending.await?.into_iter().zip(numbers) {
-                let response = rpc::decode::<R::Response>(response_body::<R>(Some(response))?);
-                let response = response.map_err(|status| status.to_string())?;
+                let response = rpc::decode::<R::Response>(response_body::<R>(Some(response))?)?;
                 responses.push(if R::region_error(&response).is_none() {
                     response
                 } else {
@@ -261,12 +261,12 @@ impl Tikv {
         start.and_then(|start| self.regions.borrow_mut().remove(&start))
     }
 
-    async fn locate(&self, key: &[u8]) -> Result<Rc<CachedRegion>, String> {
+    async fn locate(&self, key: &[u8]) -> Result<Rc<CachedRegion>> {
         if let Some(cached) = self.cached_region(key) {
             return Ok(cached);
         }
         for _ in 0..ATTEMPTS {
-            let found = self.pd.region(Bytes::copy_from_slice(key)).await.map_err(|error| error.to_string())?;
+            let found = self.pd.region(Bytes::copy_from_slice(key)).await?;
             if let Some((region, Some(leader))) = found {
                 let connections = self.store(leader.store_id).await?;
                 let context = Context {
@@ -281,7 +281,7 @@ impl Tikv {
             }
             executor::sleep(PAUSE).await;
         }
-        Err("PD reports no leader for the region".into())
+        Err(anyhow!("PD reports no leader for the region"))
     }
 
     fn cached_region(&self, key: &[u8]) -> Option<Rc<CachedRegion>> {
@@ -290,7 +290,7 @@ impl Tikv {
         (cached.end.is_empty() || key < &cached.end[..]).then(|| Rc::clone(cached))
     }
 
-    async fn store(&self, id: u64) -> Result<Rc<Vec<Rc<GrpcConnection>>>, String> {
+    async fn store(&self, id: u64) -> Result<Rc<Vec<Rc<GrpcConnection>>>> {
         let pool = || self.stores.borrow().get(&id).cloned();
         if let Some(pool) = pool() {
             return Ok(pool);
@@ -299,7 +299,7 @@ impl Tikv {
         if let Some(pool) = pool() {
             return Ok(pool);
         }
-        let store = self.pd.store(id).await.map_err(|error| error.to_string())?;
+        let store = self.pd.store(id).await?;
         let address = address(&store.address)?;
         let connections = Rc::new(Http2::connect(address, self.tls.as_ref(), BATCH_COMMANDS, self.connections).await?);
         self.stores.borrow_mut().insert(id, Rc::clone(&connections));
@@ -315,11 +315,11 @@ fn region_at_or_before<'a>(
     regions.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
 }
 
-fn response_body<R: RegionRequest>(response: Option<shallow::Command>) -> Result<Bytes, String> {
+fn response_body<R: RegionRequest>(response: Option<shallow::Command>) -> Result<Bytes> {
     match response {
         Some(response) if response.tag == R::TAG => Ok(response.body),
-        Some(response) => Err(format!("{}: unexpected response tag {}", R::PATH, response.tag)),
-        None => Err(format!("{}: no response", R::PATH)),
+        Some(response) => Err(anyhow!("{}: unexpected response tag {}", R::PATH, response.tag)),
+        None => Err(anyhow!("{}: no response", R::PATH)),
     }
 }
 
@@ -327,9 +327,9 @@ fn response_body<R: RegionRequest>(response: Option<shallow::Command>) -> Result
 ///
 /// # Errors
 /// Fails if the address is malformed or does not resolve.
-pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn address(text: &str) -> Result<SocketAddr> {
     use std::net::ToSocketAddrs as _;
     let bare = text.split_once("://").map_or(text, |(_, address)| address);
     let found = bare.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
-    found.ok_or_else(|| format!("failed to resolve the address {text:?}"))
+    found.with_context(|| format!("failed to resolve the address {text:?}"))
 }

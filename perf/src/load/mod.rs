@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use base::Instant;
 use executor::{Class, Task};
 
@@ -24,7 +25,7 @@ pub(crate) trait Worker: 'static {
     ///
     /// # Errors
     /// Fails if the server returns an error, which stops the load.
-    fn run_once(&mut self) -> impl Future<Output = Result<Completion, String>>;
+    fn run_once(&mut self) -> impl Future<Output = Result<Completion>>;
 }
 
 /// The result of one iteration of a worker.
@@ -108,7 +109,7 @@ impl Recorder {
 pub(crate) struct Load {
     pub(crate) recorder: Rc<Recorder>,
     pub(crate) pace: Rc<Pace>,
-    running: Vec<Task<Result<(), String>>>,
+    running: Vec<Task<Result<()>>>,
 }
 
 impl Load {
@@ -139,7 +140,7 @@ impl Load {
     ///
     /// # Errors
     /// Fails if they take longer than 20 s.
-    pub(crate) async fn drain(&self) -> Result<Latency, String> {
+    pub(crate) async fn drain(&self) -> Result<Latency> {
         let (recorder, end) = (&self.recorder, executor::now());
         recorder.until.set(end);
         while recorder.in_flight.iter().any(|due| due.get() < end) {
@@ -160,7 +161,7 @@ impl Load {
     ///
     /// # Errors
     /// Returns the first worker error, or a timeout.
-    pub(crate) async fn stop(self) -> Result<(), String> {
+    pub(crate) async fn stop(self) -> Result<()> {
         self.recorder.is_stopping.set(true);
         self.pace.wake_all();
         let all = async {
@@ -174,17 +175,17 @@ impl Load {
     }
 }
 
-fn drain_timeout() -> String {
-    format!("requests did not complete within {} s", DRAIN_TIMEOUT.as_secs())
+fn drain_timeout() -> anyhow::Error {
+    anyhow!("requests did not complete within {} s", DRAIN_TIMEOUT.as_secs())
 }
 
 /// Runs all futures concurrently, each in its own task.
 ///
 /// # Errors
 /// Returns the first error.
-pub(crate) async fn all<F>(work: impl IntoIterator<Item = F>) -> Result<(), String>
+pub(crate) async fn all<F>(work: impl IntoIterator<Item = F>) -> Result<()>
 where
-    F: Future<Output = Result<(), String>> + 'static,
+    F: Future<Output = Result<()>> + 'static,
 {
     let tasks: Vec<_> = work.into_iter().map(|work| executor::spawn_local(Class::Foreground, work)).collect();
     for task in tasks {
@@ -200,7 +201,7 @@ mod tests {
     struct Sleeper;
 
     impl Worker for Sleeper {
-        async fn run_once(&mut self) -> Result<Completion, String> {
+        async fn run_once(&mut self) -> Result<Completion> {
             executor::sleep(Duration::from_millis(1)).await;
             // Complete before the scheduled time, so that the latency is zero.
             Ok(Completion { operations: 2, retries: 0, at: Instant(0) })
@@ -234,14 +235,14 @@ mod tests {
             let stopped = executor::timeout(Duration::from_secs(10), load.stop());
             stopped.await.map_err(|_| "stop timed out")
         });
-        assert_eq!(ended, Ok(Ok(())));
+        assert!(matches!(ended, Ok(Ok(()))), "{ended:?}");
     }
 
     struct Failing;
 
     impl Worker for Failing {
-        async fn run_once(&mut self) -> Result<Completion, String> {
-            Err("no".into())
+        async fn run_once(&mut self) -> Result<Completion> {
+            Err(anyhow!("no"))
         }
     }
 
@@ -250,7 +251,7 @@ mod tests {
         let ended = executor::run_one(executor::IoChoice::Epoll, || async {
             Load::start(vec![Failing], Pace::Closed).stop().await
         });
-        assert_eq!(ended, Ok(()), "stopped before its first request");
+        assert!(ended.is_ok(), "stopped before its first request");
         let ended = executor::run_one(executor::IoChoice::Epoll, || async {
             let load = Load::start(vec![Failing], Pace::Closed);
             while !load.has_failed() {
@@ -258,6 +259,6 @@ mod tests {
             }
             load.stop().await
         });
-        assert_eq!(ended, Err("no".into()));
+        assert_eq!(ended.expect_err("the worker fails").to_string(), "no");
     }
 }

@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::Result;
 use base::Prng;
 
 use crate::case::{Case, Slice};
@@ -31,7 +32,7 @@ const OUTLIERS: usize = 5;
 ///
 /// # Errors
 /// Fails if a file is not a valid report.
-pub(crate) fn run(args: &CompareArgs) -> Result<(), String> {
+pub(crate) fn run(args: &CompareArgs) -> Result<()> {
     print!("{}", compare(&Report::load(&args.before)?, &Report::load(&args.after)?));
     Ok(())
 }

@@ -13,6 +13,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
+use anyhow::{Context as _, Result};
 use procfs::{CpuInfo, Current as _, LoadAverage, Meminfo};
 
 use crate::calibrate::Calibration;
@@ -116,9 +117,9 @@ impl Report {
     ///
     /// # Errors
     /// Fails if the file is unreadable or is not a report.
-    pub(crate) fn load(path: &Path) -> Result<Report, String> {
-        let text = fs::read_to_string(path).map_err(|error| format!("failed to read {}: {error}", path.display()))?;
-        serde_json::from_str(&text).map_err(|error| format!("{} is not a benchmark report: {error}", path.display()))
+    pub(crate) fn load(path: &Path) -> Result<Report> {
+        let text = fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+        serde_json::from_str(&text).with_context(|| format!("{} is not a benchmark report", path.display()))
     }
 
     /// Adds a note to the report's header.

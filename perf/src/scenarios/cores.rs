@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::Result;
 use base::Prng;
 
 use crate::case::{self, Case, CaseName, Section};
@@ -47,7 +48,7 @@ fn counted(number: usize, noun: &str) -> String {
 ///
 /// # Errors
 /// Fails if a node does not start.
-pub(crate) async fn second_core(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn second_core(run: Run, io: String) -> Result<Results> {
     let [first, second] = ["cores-1", "cores-2"].map(|name| run.dir.join(name));
     let cpus = executor::allowed_cpus();
     let single = Cluster::start(run.cluster_config(&io, &first)).await?;
@@ -76,21 +77,21 @@ pub(crate) async fn second_core(run: Run, io: String) -> Result<Results, String>
 ///
 /// # Errors
 /// Fails if the node does not start.
-pub(crate) async fn connections(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn connections(run: Run, io: String) -> Result<Results> {
     let (dir, note) = (run.dir.join("connections"), note(SHARDS, executor::allowed_cpus()));
     let config = ClusterConfig { cores: SHARDS, ..run.cluster_config(&io, &dir) };
     with_node(&run, config, async |subject, results| measure_connections(subject, &note, results).await).await
 }
 
 /// Loads the keys, and spreads them over the node's shards.
-async fn prepare(subject: &Subject) -> Result<(), String> {
+async fn prepare(subject: &Subject) -> Result<()> {
     subject.load_raw().await?;
     raw::split(&subject.client, subject.settings.keys, REGIONS).await?;
     settle(&subject.monitor).await?;
     raw::read_all(&subject.client, subject.settings.keys).await
 }
 
-async fn measure_connections(subject: &Subject, note: &str, results: &mut Results) -> Result<(), String> {
+async fn measure_connections(subject: &Subject, note: &str, results: &mut Results) -> Result<()> {
     prepare(subject).await?;
     let mut keep = |case| results.cases.push(Case { note: note.to_owned(), ..case });
     // Run all gets first, because puts leave the caches cold.
@@ -105,7 +106,7 @@ async fn measure_connections(subject: &Subject, note: &str, results: &mut Result
 }
 
 /// Waits until regions are spread over the shards.
-async fn settle(node: &Monitor) -> Result<(), String> {
+async fn settle(node: &Monitor) -> Result<()> {
     let mut last = None;
     for _ in 0..SETTLE_POLLS_MAX {
         executor::sleep(SETTLE_TIME).await;
@@ -118,12 +119,7 @@ async fn settle(node: &Monitor) -> Result<(), String> {
     Ok(())
 }
 
-async fn measure(
-    subject: &Subject,
-    path: &str,
-    op_mode: (RawOperation, RpcMode),
-    in_flight: usize,
-) -> Result<Case, String> {
+async fn measure(subject: &Subject, path: &str, op_mode: (RawOperation, RpcMode), in_flight: usize) -> Result<Case> {
     let (size, mut prng) = (raw::spread(op_mode.1, in_flight), Prng::new(subject.settings.seed));
     let workers = RawWorker::workers(&subject.client, op_mode, size, subject.settings.keys, &mut prng);
     let name = CaseName { section: Section::Cores, server: &subject.name, path, in_flight };

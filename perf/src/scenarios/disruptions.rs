@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use base::Prng;
 
 use crate::case::{Case, CaseName, Section};
@@ -34,7 +35,7 @@ const POLLS_MAX: u32 = 1200;
 ///
 /// # Errors
 /// Fails if PD does not start.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
     let dir = run.dir.join("trouble");
     let config = ClusterConfig { settings: replicas::SETTINGS, ..run.cluster_config(&io, &dir) };
     let mut cluster = MultiNode::start(config, run.cpus, 0).await?;
@@ -44,7 +45,7 @@ pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
     Ok(results)
 }
 
-async fn run_cases(run: &Run, io: &str, cluster: &mut MultiNode<'_>, cases: &mut Vec<Case>) -> Result<(), String> {
+async fn run_cases(run: &Run, io: &str, cluster: &mut MultiNode<'_>, cases: &mut Vec<Case>) -> Result<()> {
     cluster.add(SLOW_DISK_FLAGS).await?;
     let (client, keys, mut prng) = (cluster.client().await?, run.settings.keys, Prng::new(run.settings.seed));
     raw::write_all(&client, keys, LOADED_BYTES, |number| key(RAW, number), &mut prng).await?;
@@ -72,7 +73,7 @@ async fn run_cases(run: &Run, io: &str, cluster: &mut MultiNode<'_>, cases: &mut
 }
 
 /// Measures from the start of the second node until all regions are replicated and the leaders are balanced.
-async fn scale_out(cluster: &mut MultiNode<'_>, writers: &mut Writers<'_>) -> Result<Case, String> {
+async fn scale_out(cluster: &mut MultiNode<'_>, writers: &mut Writers<'_>) -> Result<Case> {
     let joining = async {
         for _ in 1..REPLICAS {
             cluster.add(SLOW_DISK_FLAGS).await?;
@@ -88,16 +89,16 @@ async fn scale_out(cluster: &mut MultiNode<'_>, writers: &mut Writers<'_>) -> Re
 }
 
 /// Waits until the nodes' leader counts differ by at most two. Returns the node with the most leaders.
-async fn wait_for_balance(cluster: &MultiNode<'_>) -> Result<usize, String> {
+async fn wait_for_balance(cluster: &MultiNode<'_>) -> Result<usize> {
     for _ in 0..POLLS_MAX {
         let leaders = cluster.leaders().await?;
-        let most = (0..leaders.len()).max_by_key(|number| leaders[*number]).ok_or("the cluster has no nodes")?;
+        let most = (0..leaders.len()).max_by_key(|number| leaders[*number]).context("the cluster has no nodes")?;
         if leaders.iter().all(|count| count + 2 >= leaders[most]) {
             return Ok(most);
         }
         executor::sleep(POLL_INTERVAL).await;
     }
-    Err(format!("timed out waiting for balanced leaders; leaders per node: {:?}", cluster.leaders().await?))
+    Err(anyhow!("timed out waiting for balanced leaders; leaders per node: {:?}", cluster.leaders().await?))
 }
 
 /// The write load that runs during each disruption.
@@ -110,7 +111,7 @@ struct Writers<'a> {
 
 impl Writers<'_> {
     /// Measures the puts scheduled while `event` runs.
-    async fn during(&mut self, path: &str, event: impl Future<Output = Result<(), String>>) -> Result<Case, String> {
+    async fn during(&mut self, path: &str, event: impl Future<Output = Result<()>>) -> Result<Case> {
         let (values, keys) = (Values::new(&mut self.prng), self.keys);
         let worker = |number| {
             let client = Rc::clone(&self.client);
@@ -123,7 +124,7 @@ impl Writers<'_> {
             event.await?;
             Ok((executor::now().since(started).as_secs_f64(), load.drain().await?))
         };
-        let observed: Result<_, String> = load.pace.drive(watch).await;
+        let observed: Result<_> = load.pace.drive(watch).await;
         load.stop().await?;
         let (seconds, latency) = observed?;
         eprintln!("{}: {path}: {seconds:.1} s, p99 {:.0} µs", self.server, latency.quantile(0.99));
@@ -151,7 +152,7 @@ struct RetryingPut {
 }
 
 impl Worker for RetryingPut {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         let key = key(RAW, self.prng.below(self.keys));
         let value = self.values.value(&mut self.prng, VALUE_BYTES);
         for retries in 0..ATTEMPTS {
@@ -161,6 +162,6 @@ impl Worker for RetryingPut {
                 Err(_) => self.client.invalidate(&key).await,
             }
         }
-        Err(format!("a put timed out after {ATTEMPTS} attempts"))
+        Err(anyhow!("a put timed out after {ATTEMPTS} attempts"))
     }
 }

@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use base::Instant;
 use bytes::Bytes;
 use executor::{Class, Task};
@@ -91,12 +92,7 @@ impl Outages {
 ///
 /// # Errors
 /// Fails if a range stays unwritable, a node fails to restart, an acknowledged write is lost, or replicas differ.
-pub(crate) async fn measure(
-    cluster: &mut MultiNode<'_>,
-    server: &str,
-    keys: u64,
-    kills: u32,
-) -> Result<Failover, String> {
+pub(crate) async fn measure(cluster: &mut MultiNode<'_>, server: &str, keys: u64, kills: u32) -> Result<Failover> {
     // Each range needs at least one key.
     let (client, keys) = (cluster.client().await?, keys.max(RANGES));
     raw::split(&client, keys, RANGES).await?;
@@ -108,7 +104,7 @@ pub(crate) async fn measure(
         let leaders = writers.leaders(&client).await?;
         let led = |store: &u64| leaders.iter().filter(|leader| *leader == store).count();
         let stores = cluster.stores();
-        let victim = (0..stores.len()).max_by_key(|number| led(&stores[*number])).ok_or("no node to kill")?;
+        let victim = (0..stores.len()).max_by_key(|number| led(&stores[*number])).context("no node to kill")?;
         writers.watch(executor::now());
         cluster.kill(victim).await;
         let found = writers.outages().await?;
@@ -167,7 +163,7 @@ impl Writers {
     }
 
     /// Returns the store ID of each range's leader.
-    async fn leaders(&self, client: &Tikv) -> Result<Vec<u64>, String> {
+    async fn leaders(&self, client: &Tikv) -> Result<Vec<u64>> {
         let mut leaders = Vec::with_capacity(self.ranges.len());
         for range in &self.ranges {
             leaders.push(client.leader(&range.key).await?);
@@ -184,7 +180,7 @@ impl Writers {
     }
 
     /// Waits until all ranges are writable again and returns the outage of each.
-    async fn outages(&self) -> Result<Vec<Duration>, String> {
+    async fn outages(&self) -> Result<Vec<Duration>> {
         let started = executor::now();
         while executor::now().since(started) < OUTAGE_MAX {
             let outages: Option<Vec<Duration>> = self.ranges.iter().map(|range| range.outage.get()).collect();
@@ -193,11 +189,11 @@ impl Writers {
             }
             executor::sleep(POLL_INTERVAL).await;
         }
-        Err(format!("a range is still unwritable {} s after a node was killed", OUTAGE_MAX.as_secs()))
+        Err(anyhow!("a range is still unwritable {} s after a node was killed", OUTAGE_MAX.as_secs()))
     }
 
     /// Stops the writers and verifies their writes. Returns the number of acknowledged writes.
-    async fn finish(mut self, client: &Tikv) -> Result<u64, String> {
+    async fn finish(mut self, client: &Tikv) -> Result<u64> {
         self.is_stopped.set(true);
         for task in std::mem::take(&mut self.tasks) {
             task.await;
@@ -207,7 +203,7 @@ impl Writers {
             let (last, undetermined) = (range.last.get(), range.undetermined.take());
             let lost = lost(last, &undetermined, &numbers(client, &range.key).await?);
             if let Some(first) = lost.first() {
-                return Err(format!("a range lost {} acknowledged writes, starting at number {first}", lost.len()));
+                bail!("a range lost {} acknowledged writes, starting at number {first}", lost.len());
             }
             writes += last - undetermined.len() as u64;
         }
@@ -222,7 +218,7 @@ impl Drop for Writers {
 }
 
 /// Returns the sequence numbers stored in a range, in ascending order.
-async fn numbers(client: &Tikv, range: &Bytes) -> Result<Vec<u64>, String> {
+async fn numbers(client: &Tikv, range: &Bytes) -> Result<Vec<u64>> {
     let (mut next, end_key) = (Bytes::from([&range[..], &[0]].concat()), Bytes::from([&range[..], &[0xFF]].concat()));
     let mut numbers = Vec::new();
     loop {

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use base::Prng;
 use base::codec::memcomparable;
 use bytes::Bytes;
@@ -45,7 +46,7 @@ const LARGE_PAUSE: Duration = Duration::from_millis(1);
 ///
 /// # Errors
 /// Fails if the node does not start.
-pub(crate) async fn raw(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn raw(run: Run, io: String) -> Result<Results> {
     let dir = run.dir.join("mixed");
     let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(&io, &dir) };
     run.cpus.pin_to_server();
@@ -56,13 +57,13 @@ pub(crate) async fn raw(run: Run, io: String) -> Result<Results, String> {
 ///
 /// # Errors
 /// Fails if the node does not start.
-pub(crate) async fn txn(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn txn(run: Run, io: String) -> Result<Results> {
     let dir = run.dir.join("mixed-txn");
     run.cpus.pin_to_server();
     with_node(&run, run.cluster_config(&io, &dir), transactions).await
 }
 
-async fn raw_gets(subject: &Subject, results: &mut Results) -> Result<(), String> {
+async fn raw_gets(subject: &Subject, results: &mut Results) -> Result<()> {
     subject.load_raw().await?;
     let mut prng = Prng::new(subject.settings.seed);
     let client = || Rc::clone(&subject.client);
@@ -90,7 +91,7 @@ async fn raw_gets(subject: &Subject, results: &mut Results) -> Result<(), String
     Ok(())
 }
 
-async fn transactions(subject: &Subject, results: &mut Results) -> Result<(), String> {
+async fn transactions(subject: &Subject, results: &mut Results) -> Result<()> {
     let (client, keys, mut prng) = (&subject.client, subject.settings.keys, Prng::new(subject.settings.seed));
     eprintln!("{}: loading {keys} keys for transactions into each of two regions", subject.name);
     let snapshot = txn::prepare(client, keys, &mut prng).await?;
@@ -121,7 +122,7 @@ struct SnapshotScan {
 }
 
 impl Worker for SnapshotScan {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         let start_key = key(txn::REGION_A, 0);
         let routing_key = memcomparable(&start_key);
         let request = ScanRequest {
@@ -137,7 +138,7 @@ impl Worker for SnapshotScan {
         if is_valid {
             Ok(Completion::now(self.keys))
         } else {
-            Err(format!("a scan returned {rows} of {wanted} rows: {:?}", response.error))
+            Err(anyhow!("a scan returned {rows} of {wanted} rows: {:?}", response.error))
         }
     }
 }
@@ -150,7 +151,7 @@ struct FullScan {
 }
 
 impl Worker for FullScan {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         let request = RawScanRequest {
             start_key: self.next.clone(),
             limit: PAGE_ROWS as u32,
@@ -175,7 +176,7 @@ struct Overwrite {
 }
 
 impl Worker for Overwrite {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         let key = key(LARGE, self.prng.below(LARGE_KEYS));
         let value = self.values.value(&mut self.prng, LARGE_BYTES);
         raw::put(&self.client, (0, RpcMode::Unary), key, value).await?;

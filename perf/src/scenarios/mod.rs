@@ -14,6 +14,8 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use anyhow::Result;
+
 use crate::case::{Case, Settings};
 use crate::client::http2::Http2;
 use crate::client::tikv::{Tikv, address};
@@ -119,14 +121,14 @@ pub(crate) struct Results {
     pub(crate) restarts: Vec<Restart>,
     pub(crate) steady_loads: Vec<SteadyLoad>,
     pub(crate) pairs: Vec<Pairs>,
-    pub(crate) failure: Option<String>,
+    pub(crate) failure: Option<anyhow::Error>,
 }
 
 /// Measures the echo baseline.
 ///
 /// # Errors
 /// Fails if the echo server does not start or a request fails.
-pub(crate) async fn echo(run: Run, io: String) -> Result<Vec<Case>, String> {
+pub(crate) async fn echo(run: Run, io: String) -> Result<Vec<Case>> {
     with_echo(&run, &io, async |echo| echo.cases().await).await
 }
 
@@ -134,8 +136,8 @@ pub(crate) async fn echo(run: Run, io: String) -> Result<Vec<Case>, String> {
 async fn with_echo(
     run: &Run,
     io: &str,
-    measure: impl AsyncFnOnce(&Echo<'_>) -> Result<Vec<Case>, String>,
-) -> Result<Vec<Case>, String> {
+    measure: impl AsyncFnOnce(&Echo<'_>) -> Result<Vec<Case>>,
+) -> Result<Vec<Case>> {
     run.cpus.pin_to_server();
     let log = run.dir.join(&format!("echo-{io}.log"));
     let child = Child::start(&["perf", "echo-server", "--io", io], &log).await?;
@@ -149,7 +151,7 @@ async fn with_echo(
 }
 
 /// Measures a single-core node. Only the first I/O backend runs more than raw gets and puts.
-pub(crate) async fn node(run: Run, io: String, is_first: bool) -> Result<Results, String> {
+pub(crate) async fn node(run: Run, io: String, is_first: bool) -> Result<Results> {
     let dir = run.dir.join(&format!("node-{io}"));
     run.cpus.pin_to_server();
     let measure = async |subject: &Subject, results: &mut Results| run_cases(&run, subject, is_first, results).await;
@@ -163,8 +165,8 @@ pub(crate) async fn node(run: Run, io: String, is_first: bool) -> Result<Results
 async fn with_node(
     run: &Run,
     config: ClusterConfig<'_>,
-    measure: impl AsyncFnOnce(&Subject, &mut Results) -> Result<(), String>,
-) -> Result<Results, String> {
+    measure: impl AsyncFnOnce(&Subject, &mut Results) -> Result<()>,
+) -> Result<Results> {
     let cluster = Cluster::start(config).await?;
     run.cpus.pin_to_generator();
     let subject = Subject::of(&cluster, config.io, run.settings);
@@ -175,7 +177,7 @@ async fn with_node(
 }
 
 /// Measures a cluster that is already running.
-pub(crate) async fn external(run: Run, pd: Vec<String>) -> Result<Results, String> {
+pub(crate) async fn external(run: Run, pd: Vec<String>) -> Result<Results> {
     run.cpus.pin_to_generator();
     let subject = connect_external(&run, "cluster", &pd).await?;
     let mut results = Results::default();
@@ -184,15 +186,15 @@ pub(crate) async fn external(run: Run, pd: Vec<String>) -> Result<Results, Strin
 }
 
 /// Connects to the running cluster at the PD endpoints `pd`.
-async fn connect_external(run: &Run, name: &str, pd: &[String]) -> Result<Subject, String> {
-    let tls = run.security.clone().load().map_err(|error| error.to_string())?;
+async fn connect_external(run: &Run, name: &str, pd: &[String]) -> Result<Subject> {
+    let tls = run.security.clone().load()?;
     let client = Rc::new(Tikv::connect(pd, tls.clone(), run.settings.connections).await?);
     let status = client.status_address(&key(RAW, 0)).await.ok();
     let monitor = Monitor { status: status.into_iter().collect(), pids: Vec::new(), tls };
     Ok(Subject { name: name.into(), monitor, pd_monitor: Monitor::default(), client, settings: run.settings })
 }
 
-async fn run_cases(run: &Run, subject: &Subject, is_first: bool, results: &mut Results) -> Result<(), String> {
+async fn run_cases(run: &Run, subject: &Subject, is_first: bool, results: &mut Results) -> Result<()> {
     if run.has(Scenario::Raw) || run.has(Scenario::Open) {
         subject.load_raw().await?;
     }

@@ -1,6 +1,8 @@
 //! Paired comparison with other stores, in the order A B, B A, A B and so on. Machine noise affects both sides of a
 //! pair, so their ratio is more reliable than either value.
 
+use anyhow::Result;
+
 use crate::case::{Case, Settings};
 use crate::client::tikv::RpcMode;
 use crate::report::compare::median;
@@ -21,7 +23,7 @@ impl Pairs {
     ///
     /// # Errors
     /// Returns the first error from `case`.
-    pub(crate) async fn measure(case: impl AsyncFnMut(usize) -> Result<Case, String>) -> Result<Pairs, String> {
+    pub(crate) async fn measure(case: impl AsyncFnMut(usize) -> Result<Case>) -> Result<Pairs> {
         let sides = alternate(2, PAIRS, case).await?;
         Ok(Pairs::of(&sides[0], &sides[1]))
     }
@@ -58,8 +60,8 @@ impl Pairs {
 pub(crate) async fn alternate(
     sides: usize,
     rounds: usize,
-    mut case: impl AsyncFnMut(usize) -> Result<Case, String>,
-) -> Result<Vec<Vec<Case>>, String> {
+    mut case: impl AsyncFnMut(usize) -> Result<Case>,
+) -> Result<Vec<Vec<Case>>> {
     let mut cases = vec![Vec::new(); sides];
     for round in 0..rounds {
         for position in 0..sides {
@@ -74,14 +76,14 @@ pub(crate) async fn alternate(
 ///
 /// # Errors
 /// Fails if the node does not start.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
     let dir = run.dir.join("pairs");
     run.cpus.pin_to_server();
     let measure = async |subject: &Subject, results: &mut Results| run_cases(&run, subject, results).await;
     with_node(&run, run.cluster_config(&io, &dir), measure).await
 }
 
-async fn run_cases(run: &Run, ours: &Subject, results: &mut Results) -> Result<(), String> {
+async fn run_cases(run: &Run, ours: &Subject, results: &mut Results) -> Result<()> {
     let settings = run.settings.brief();
     for competitor in COMPETITORS.into_iter().filter(|competitor| competitor.is_installed()) {
         let (child, theirs) = competitor.launch(&run.dir.join(competitor.name), run.cpus, settings.connections).await?;
@@ -97,7 +99,7 @@ async fn run_cases(run: &Run, ours: &Subject, results: &mut Results) -> Result<(
     Ok(())
 }
 
-async fn compare(both: [Contender; 2], settings: &Settings, results: &mut Results) -> Result<(), String> {
+async fn compare(both: [Contender; 2], settings: &Settings, results: &mut Results) -> Result<()> {
     for contender in &both {
         contender.load(settings).await?;
     }

@@ -1,5 +1,7 @@
 //! A three-node cluster with three replicas: the cost of replication, and the failover time.
 
+use anyhow::Result;
+
 use crate::scenarios::{Results, Run, failover};
 use crate::server::cluster::ClusterConfig;
 use crate::server::monitor::Monitor;
@@ -14,7 +16,7 @@ pub(crate) const SETTINGS: &str =
 ///
 /// # Errors
 /// Fails if the nodes do not start.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
     with_replicas(&run, &io, async |cluster, subject, results| {
         results.cases = subject.replicated().await?;
         results.failovers.push(failover::measure(cluster, &io, run.settings.keys, run.kills).await?);
@@ -27,8 +29,8 @@ pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
 pub(super) async fn with_replicas(
     run: &Run,
     io: &str,
-    measure: impl AsyncFnOnce(&mut MultiNode<'_>, &Subject, &mut Results) -> Result<(), String>,
-) -> Result<Results, String> {
+    measure: impl AsyncFnOnce(&mut MultiNode<'_>, &Subject, &mut Results) -> Result<()>,
+) -> Result<Results> {
     let dir = run.dir.join("replicas");
     let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(io, &dir) };
     let mut cluster = MultiNode::start(config, run.cpus, REPLICAS).await?;

@@ -1,5 +1,6 @@
 //! Restart time of a node that is killed with unflushed writes in its Raft log.
 
+use anyhow::{Result, bail};
 use base::Prng;
 use proto::kvrpcpb::RawGetRequest;
 
@@ -38,7 +39,7 @@ pub(crate) struct Restart {
 ///
 /// # Errors
 /// Fails if the node does not start the first time.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
     let dir = run.dir.join("restart");
     let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(&io, &dir) };
     let mut cluster = MultiNode::start(config, run.cpus, 1).await?;
@@ -51,7 +52,7 @@ pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
     Ok(results)
 }
 
-async fn measure(run: &Run, io: &str, cluster: &mut MultiNode<'_>) -> Result<Restart, String> {
+async fn measure(run: &Run, io: &str, cluster: &mut MultiNode<'_>) -> Result<Restart> {
     let unflushed_bytes = fill(run, cluster).await?;
     eprintln!("{io}: killing the node with {} MiB unflushed", unflushed_bytes >> 20);
     cluster.kill(0).await;
@@ -64,13 +65,13 @@ async fn measure(run: &Run, io: &str, cluster: &mut MultiNode<'_>) -> Result<Res
     let request = RawGetRequest { key: key.clone(), ..Default::default() };
     let response = client.send((0, RpcMode::Unary), &key, request).await?;
     if response.value.len() != VALUE_BYTES {
-        return Err(format!("a key is missing after a restart: {response:?}"));
+        bail!("a key is missing after a restart: {response:?}");
     }
     Ok(Restart { server: io.to_owned(), unflushed_bytes, ready_seconds, response_seconds })
 }
 
 /// Writes until the log holds [`UNFLUSHED_BYTES`] or time runs out. Returns the unflushed size.
-async fn fill(run: &Run, cluster: &MultiNode<'_>) -> Result<u64, String> {
+async fn fill(run: &Run, cluster: &MultiNode<'_>) -> Result<u64> {
     let (client, monitor, settings) = (cluster.client().await?, cluster.monitor()?, run.settings);
     let mut prng = Prng::new(settings.seed);
     raw::write_all(&client, settings.keys, VALUE_BYTES, |number| key(RAW, number), &mut prng).await?;

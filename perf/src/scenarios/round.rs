@@ -3,6 +3,7 @@
 //! In the full run the two sides of a ratio are minutes apart, and a shared host's speed can double or halve in that
 //! time. Targets are therefore judged by the median of several rounds, each with its own calibration.
 
+use anyhow::Result;
 use base::Prng;
 
 use crate::case::{Section, Settings};
@@ -17,7 +18,7 @@ const LONGER: u32 = 3;
 ///
 /// # Errors
 /// Fails if the echo server does not start or a request fails.
-pub(crate) async fn echo(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn echo(run: Run, io: String) -> Result<Results> {
     let cases = with_echo(&run, &io, async |echo| {
         let mut cases = Vec::new();
         for in_flight in [PEAK_IN_FLIGHT, 1] {
@@ -31,21 +32,21 @@ pub(crate) async fn echo(run: Run, io: String) -> Result<Results, String> {
 }
 
 /// Measures raw requests on a single-core node with the same data as the RocksDB calibration.
-pub(crate) async fn raw(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn raw(run: Run, io: String) -> Result<Results> {
     let dir = run.dir.join("raw");
     run.cpus.pin_to_server();
     with_node(&run, run.cluster_config(&io, &dir), raw_cases).await
 }
 
 /// Measures transactions, each right next to the case that its target compares it with.
-pub(crate) async fn txn(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn txn(run: Run, io: String) -> Result<Results> {
     let dir = run.dir.join("txn");
     run.cpus.pin_to_server();
     with_node(&run, run.cluster_config(&io, &dir), txn_cases).await
 }
 
 /// Measures batched puts to three replicas.
-pub(crate) async fn replicated(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn replicated(run: Run, io: String) -> Result<Results> {
     replicas::with_replicas(&run, &io, async |_, subject, results| {
         let ([.., batched_put], mut prng) = (RAW_PATHS, Prng::new(run.settings.seed));
         results.cases.push(longer(subject).raw_case(Section::Replicas, batched_put, PEAK_IN_FLIGHT, &mut prng).await?);
@@ -55,7 +56,7 @@ pub(crate) async fn replicated(run: Run, io: String) -> Result<Results, String> 
 }
 
 /// Reads run first, because writes leave the caches cold.
-async fn raw_cases(subject: &Subject, results: &mut Results) -> Result<(), String> {
+async fn raw_cases(subject: &Subject, results: &mut Results) -> Result<()> {
     let ([get, batched_get, put, batched_put], prng) = (RAW_PATHS, &mut Prng::new(subject.settings.seed));
     subject.load_raw().await?;
     for (op_mode, in_flight) in [(get, 1), (batched_get, PEAK_IN_FLIGHT), (get, PEAK_IN_FLIGHT)] {
@@ -67,7 +68,7 @@ async fn raw_cases(subject: &Subject, results: &mut Results) -> Result<(), Strin
     Ok(())
 }
 
-async fn txn_cases(subject: &Subject, results: &mut Results) -> Result<(), String> {
+async fn txn_cases(subject: &Subject, results: &mut Results) -> Result<()> {
     let ([get, _, put, _], prng) = (RAW_PATHS, &mut Prng::new(subject.settings.seed));
     subject.load_raw().await?;
     let snapshot = txn::prepare(&subject.client, subject.settings.keys, prng).await?;

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::Result;
 use base::Prng;
 
 use crate::case::{self, CaseName, Section, Settings};
@@ -85,7 +86,7 @@ impl SteadyLoad {
 ///
 /// # Errors
 /// Fails if the node does not start.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
+pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
     let dir = run.dir.join("steady");
     run.cpus.pin_to_server();
     let measure =
@@ -93,7 +94,7 @@ pub(crate) async fn run(run: Run, io: String) -> Result<Results, String> {
     with_node(&run, run.cluster_config(&io, &dir), measure).await
 }
 
-async fn run_cases(subject: &Subject, seconds: u64, results: &mut Results) -> Result<(), String> {
+async fn run_cases(subject: &Subject, seconds: u64, results: &mut Results) -> Result<()> {
     subject.load_raw().await?;
     let path = "raw get or put at full load";
     let name = CaseName { section: Section::Mixed, server: &subject.name, path, in_flight: PEAK_IN_FLIGHT };
@@ -117,7 +118,7 @@ async fn run_cases(subject: &Subject, seconds: u64, results: &mut Results) -> Re
 }
 
 /// Observes `count` intervals, or fewer if a worker fails.
-async fn observe(subject: &Subject, load: &Load, count: u64, intervals: &mut Vec<Interval>) -> Result<(), String> {
+async fn observe(subject: &Subject, load: &Load, count: u64, intervals: &mut Vec<Interval>) -> Result<()> {
     for _ in 0..count {
         let case = case::observe(load, &subject.monitor, Duration::from_secs(INTERVAL_SECONDS)).await?;
         if load.has_failed() {
@@ -154,7 +155,7 @@ struct GetOrPut {
 }
 
 impl Worker for GetOrPut {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         let work = if self.prng.one_in(2) { &mut self.get } else { &mut self.put };
         work.run_once().await
     }

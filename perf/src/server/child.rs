@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use executor::Class;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +37,7 @@ impl Starting {
     ///
     /// # Errors
     /// Fails if the child does not become ready. The error includes its last log line.
-    pub(crate) async fn ready(self) -> Result<Child, String> {
+    pub(crate) async fn ready(self) -> Result<Child> {
         let Starting { mut child, output, arguments, log } = self;
         let line = executor::blocking(Class::Background, move || {
             let mut line = String::new();
@@ -54,7 +55,7 @@ impl Starting {
                 child.stop().await;
                 let log = fs::read_to_string(log).unwrap_or_default();
                 let last = log.lines().next_back().unwrap_or("its log is empty");
-                Err(format!("`{arguments}` failed to start: {last}"))
+                Err(anyhow!("`{arguments}` failed to start: {last}"))
             }
         }
     }
@@ -65,7 +66,7 @@ impl Child {
     ///
     /// # Errors
     /// As [`Child::launch`] and [`Starting::ready`].
-    pub(crate) async fn start(arguments: &[&str], log: &Path) -> Result<Child, String> {
+    pub(crate) async fn start(arguments: &[&str], log: &Path) -> Result<Child> {
         Child::launch(None, arguments, log)?.ready().await
     }
 
@@ -74,19 +75,19 @@ impl Child {
     ///
     /// # Errors
     /// Fails if the process cannot be spawned.
-    pub(crate) fn launch(build: Option<&Path>, arguments: &[&str], log: &Path) -> Result<Starting, String> {
-        let text = |error: std::io::Error| format!("failed to start {}: {error}", arguments.join(" "));
-        let program = build.map_or_else(std::env::current_exe, |build| Ok(build.into())).map_err(text)?;
+    pub(crate) fn launch(build: Option<&Path>, arguments: &[&str], log: &Path) -> Result<Starting> {
+        let context = || format!("failed to start {}", arguments.join(" "));
+        let program = build.map_or_else(std::env::current_exe, |build| Ok(build.into())).with_context(context)?;
         let mut process = Command::new(program)
             .args(arguments)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(File::create(log).map_err(text)?)
+            .stderr(File::create(log).with_context(context)?)
             .env("BASALT_LOG", "warn")
             .env("BASALT_PLANT_WHILE", trigger_file(log))
             .spawn()
-            .map_err(text)?;
-        let output = process.stdout.take().ok_or("the child process has no stdout pipe")?;
+            .with_context(context)?;
+        let output = process.stdout.take().context("the child process has no stdout pipe")?;
         let child = Child { process, ready: serde_json::Value::Null };
         Ok(Starting { child, output, arguments: arguments.join(" "), log: log.to_owned() })
     }
@@ -95,14 +96,14 @@ impl Child {
     ///
     /// # Errors
     /// Fails if the program fails. The error contains its stdout and stderr.
-    pub(crate) async fn output(arguments: Vec<OsString>) -> Result<String, String> {
+    pub(crate) async fn output(arguments: Vec<OsString>) -> Result<String> {
         let run = || Command::new(std::env::current_exe()?).args(arguments).env("BASALT_LOG", "warn").output();
-        let output = executor::blocking(Class::Background, run).await.map_err(|error| error.to_string())?;
+        let output = executor::blocking(Class::Background, run).await?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
         if output.status.success() {
             Ok(text(&output.stdout))
         } else {
-            Err(text(&[output.stdout, output.stderr].concat()))
+            Err(anyhow!(text(&[output.stdout, output.stderr].concat())))
         }
     }
 
@@ -111,11 +112,11 @@ impl Child {
     ///
     /// # Errors
     /// Fails if the process cannot be spawned.
-    pub(crate) fn launch_program(program: &str, arguments: &[&str], log: &Path) -> Result<Child, String> {
-        let text = |error: std::io::Error| format!("failed to start {program}: {error}");
-        let log = File::create(log).map_err(text)?;
+    pub(crate) fn launch_program(program: &str, arguments: &[&str], log: &Path) -> Result<Child> {
+        let context = || format!("failed to start {program}");
+        let log = File::create(log).with_context(context)?;
         let mut command = Command::new(program);
-        command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone().map_err(text)?).stderr(log);
+        command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone().with_context(context)?).stderr(log);
         // SAFETY: `prctl` is safe to call between `fork` and `exec`, and takes only integers.
         unsafe {
             command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
@@ -123,7 +124,7 @@ impl Child {
                 _ => Err(std::io::Error::last_os_error()),
             });
         }
-        let process = command.spawn().map_err(text)?;
+        let process = command.spawn().with_context(context)?;
         Ok(Child { process, ready: serde_json::Value::Null })
     }
 
@@ -187,10 +188,10 @@ impl TempDir {
     ///
     /// # Errors
     /// Fails if the directory exists or cannot be created.
-    pub(crate) fn create(parent: &Path) -> Result<TempDir, String> {
+    pub(crate) fn create(parent: &Path) -> Result<TempDir> {
         let path = parent.join(format!("bench-{}", std::process::id()));
         let created = fs::create_dir_all(parent).and_then(|()| fs::create_dir(&path));
-        created.map_err(|error| format!("failed to create {}: {error}", path.display()))?;
+        created.with_context(|| format!("failed to create {}", path.display()))?;
         Ok(TempDir(path))
     }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::rc::Rc;
 
+use anyhow::{Context as _, Result, anyhow};
 use proto::kvrpcpb::RawGetRequest;
 
 use crate::client::tikv::{RpcMode, Tikv, address};
@@ -42,7 +43,7 @@ impl ClusterConfig<'_> {
     ///
     /// # Errors
     /// Fails if the cluster does not become ready.
-    pub(super) async fn dev(&self, nodes: usize) -> Result<Child, String> {
+    pub(super) async fn dev(&self, nodes: usize) -> Result<Child> {
         let (nodes, dir) = (nodes.to_string(), self.dir.display().to_string());
         let mut arguments = vec!["dev", "--die-with-parent", "--nodes", &nodes, "--pd-port", "0", "--data-dir", &dir];
         let node_flags = self.node_flags()?;
@@ -54,7 +55,7 @@ impl ClusterConfig<'_> {
     ///
     /// # Errors
     /// Fails if the configuration file cannot be written.
-    pub(super) fn node_flags(&self) -> Result<Vec<String>, String> {
+    pub(super) fn node_flags(&self) -> Result<Vec<String>> {
         let mut arguments = vec!["--cores".into(), self.cores.to_string(), "--io".into(), self.io.to_owned()];
         if self.allow_buffered {
             arguments.push("--allow-buffered".into());
@@ -63,7 +64,7 @@ impl ClusterConfig<'_> {
             let file = self.dir.with_extension("toml");
             let security = if self.security.is_on() { security_table(self.security) } else { String::new() };
             let written = std::fs::write(&file, format!("{}\n{security}", self.settings));
-            written.map_err(|error| format!("failed to write {}: {error}", file.display()))?;
+            written.with_context(|| format!("failed to write {}", file.display()))?;
             arguments.extend(["--config".into(), file.display().to_string()]);
         }
         Ok(arguments)
@@ -73,14 +74,14 @@ impl ClusterConfig<'_> {
     ///
     /// # Errors
     /// Fails if connecting or the request fails.
-    pub(super) async fn client(&self, pd: &str) -> Result<Rc<Tikv>, String> {
+    pub(super) async fn client(&self, pd: &str) -> Result<Rc<Tikv>> {
         let client = Rc::new(Tikv::connect(&[pd.to_owned()], self.tls()?, self.connections).await?);
         let (key, request) = (key(RAW, 0), RawGetRequest { key: key(RAW, 0), ..Default::default() });
         let response = client.send((0, RpcMode::Unary), &key, request).await?;
         if response.error.is_empty() {
             Ok(client)
         } else {
-            Err(format!("the first request failed: {}", response.error))
+            Err(anyhow!("the first request failed: {}", response.error))
         }
     }
 
@@ -88,8 +89,8 @@ impl ClusterConfig<'_> {
     ///
     /// # Errors
     /// Fails if the certificates are invalid.
-    pub(super) fn tls(&self) -> Result<Option<net::Tls>, String> {
-        self.security.clone().load().map_err(|error| error.to_string())
+    pub(super) fn tls(&self) -> Result<Option<net::Tls>> {
+        Ok(self.security.clone().load()?)
     }
 }
 
@@ -98,12 +99,12 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the cluster does not start or the request fails.
-    pub(crate) async fn start(config: ClusterConfig<'_>) -> Result<Cluster, String> {
+    pub(crate) async fn start(config: ClusterConfig<'_>) -> Result<Cluster> {
         let child = config.dev(1).await?;
         let node = &child.ready["nodes"][0];
         let pid = |value: &serde_json::Value| {
             let pid = value.as_u64().and_then(|pid| u32::try_from(pid).ok());
-            pid.map(|pid| vec![pid]).ok_or("the ready line lacks a process ID")
+            pid.map(|pid| vec![pid]).context("the ready line lacks a process ID")
         };
         let monitor = Monitor {
             status: vec![address(node["status"].as_str().unwrap_or_default())?],

@@ -1,5 +1,6 @@
 //! CPU placement: the server runs on the first allowed CPU, and the generator on the last.
 
+use anyhow::{Result, anyhow};
 use core_affinity::CoreId;
 
 /// The CPUs of a run.
@@ -14,12 +15,12 @@ impl Cpus {
     ///
     /// # Errors
     /// Fails if the CPU affinity cannot be read.
-    pub(crate) fn choose() -> Result<Cpus, String> {
+    pub(crate) fn choose() -> Result<Cpus> {
         let mut allowed = core_affinity::get_core_ids().unwrap_or_default();
         allowed.sort_by_key(|cpu| cpu.id);
         match (allowed.first(), allowed.last()) {
             (Some(server), Some(generator)) => Ok(Cpus { server: *server, generator: *generator }),
-            _ => Err("failed to read the CPU affinity mask".into()),
+            _ => Err(anyhow!("failed to read the CPU affinity mask")),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use anyhow::Result;
 use executor::net::TcpListener;
 use executor::{Class, CoresConfig, IoChoice};
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics, Router, Server, ServerConfig};
@@ -16,8 +17,8 @@ pub(crate) struct EchoServerArgs {
 }
 
 /// Serves until a shutdown signal arrives or the parent process exits.
-pub(crate) fn run(args: &EchoServerArgs) -> Result<(), String> {
-    executor::die_with_parent().map_err(|error| error.to_string())?;
+pub(crate) fn run(args: &EchoServerArgs) -> Result<()> {
+    executor::die_with_parent()?;
     let config = CoresConfig {
         cores: 1,
         io: args.io,
@@ -26,7 +27,7 @@ pub(crate) fn run(args: &EchoServerArgs) -> Result<(), String> {
         idle_spin: std::time::Duration::ZERO,
         ..CoresConfig::default()
     };
-    executor::run_cores(config, |_| Box::pin(serve())).map_err(|error| error.to_string())
+    Ok(executor::run_cores(config, |_| Box::pin(serve()))?)
 }
 
 async fn serve() {
@@ -85,9 +86,8 @@ mod tests {
     #[test]
     fn the_generator_client_interoperates_with_the_server() {
         let done = executor::run_one(IoChoice::Epoll, || async {
-            let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).await;
-            let listener = listener.map_err(|error| error.to_string())?;
-            let address = listener.local_addr().map_err(|error| error.to_string())?;
+            let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).await?;
+            let address = listener.local_addr()?;
             executor::spawn_local(Class::Foreground, async move {
                 let server = server();
                 while let Ok((stream, _)) = listener.accept().await {
@@ -105,7 +105,7 @@ mod tests {
                 }
             }
             let counters = Counters::fetch(address, None).await?;
-            Ok::<_, String>((operations, counters.value("basalt_net_socket_reads_total")))
+            anyhow::Ok((operations, counters.value("basalt_net_socket_reads_total")))
         });
         let (operations, reads) = done.expect("all echo requests succeed");
         assert_eq!(operations.iter().sum::<u64>(), 10 * (64 + 64));

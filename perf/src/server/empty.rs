@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Result;
+
 use crate::server::cluster::{Cluster, ClusterConfig};
 
 const CORES: usize = 4;
@@ -37,7 +39,7 @@ pub(crate) async fn measure(
     allow_buffered: bool,
     security: &net::TlsConfig,
     watch: Duration,
-) -> Result<EmptyNode, String> {
+) -> Result<EmptyNode> {
     let config = ClusterConfig {
         build: None,
         io: "auto",
@@ -70,7 +72,7 @@ pub(crate) async fn measure(
     })
 }
 
-async fn start(config: ClusterConfig<'_>) -> Result<(Cluster, f64), String> {
+async fn start(config: ClusterConfig<'_>) -> Result<(Cluster, f64)> {
     let started = executor::now();
     let cluster = Cluster::start(config).await?;
     let millis = executor::now().since(started).as_secs_f64() * 1000.0;

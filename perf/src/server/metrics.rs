@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
+
 use crate::server::proc_stats::ProcSample;
 
 /// Scrape timeout. A core with 256 requests in flight responds within milliseconds.
@@ -55,12 +57,12 @@ impl Counters {
     ///
     /// # Errors
     /// Fails if the server does not respond with status 200 in time.
-    pub(crate) async fn fetch(address: SocketAddr, tls: Option<&net::Tls>) -> Result<Counters, String> {
+    pub(crate) async fn fetch(address: SocketAddr, tls: Option<&net::Tls>) -> Result<Counters> {
         let page = net::fetch(&address.to_string(), tls, ("GET", "/metrics"), b"", SCRAPE_TIMEOUT).await;
-        let page = page.map_err(|error| format!("failed to scrape {address}/metrics: {error}"))?;
+        let page = page.with_context(|| format!("failed to scrape {address}/metrics"))?;
         match page.status {
             200 => Ok(Counters::parse(&String::from_utf8_lossy(&page.body))),
-            status => Err(format!("{address}/metrics returned status {status}")),
+            status => Err(anyhow!("{address}/metrics returned status {status}")),
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use anyhow::Result;
+
 use crate::server::metrics::Counters;
 use crate::server::proc_stats::{self, ProcSample};
 
@@ -21,7 +23,7 @@ impl Monitor {
     ///
     /// # Errors
     /// Fails if a scrape fails.
-    pub(crate) async fn counters(&self) -> Result<Counters, String> {
+    pub(crate) async fn counters(&self) -> Result<Counters> {
         let mut sum = Counters::default();
         for status in &self.status {
             sum.add(&Counters::fetch(*status, self.tls.as_ref()).await?);
@@ -38,7 +40,7 @@ impl Monitor {
     ///
     /// # Errors
     /// Fails if a process has exited.
-    pub(crate) fn sample(&self) -> Result<ProcSample, String> {
+    pub(crate) fn sample(&self) -> Result<ProcSample> {
         let mut sum = ProcSample::default();
         for pid in &self.pids {
             sum.add(&ProcSample::read(*pid)?);

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use serde_json::Value;
 
 use crate::client::tikv::{Tikv, address};
@@ -49,7 +50,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if a process does not start.
-    pub(crate) async fn start(config: ClusterConfig<'a>, cpus: Cpus, nodes: usize) -> Result<MultiNode<'a>, String> {
+    pub(crate) async fn start(config: ClusterConfig<'a>, cpus: Cpus, nodes: usize) -> Result<MultiNode<'a>> {
         cpus.pin_to_server();
         let dev = config.dev(0).await;
         cpus.pin_to_generator();
@@ -66,7 +67,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if the node does not start.
-    pub(crate) async fn add(&mut self, flags: &'static [&'static str]) -> Result<(), String> {
+    pub(crate) async fn add(&mut self, flags: &'static [&'static str]) -> Result<()> {
         let dir = self.config.dir.join(format!("node-{}", self.nodes.len() + 1));
         self.nodes.push(Node { dir, flags, address: ANY_PORT, status: ANY_PORT, store_id: 0, child: None });
         self.launch(self.nodes.len() - 1).await
@@ -76,7 +77,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if the node does not start.
-    pub(crate) async fn launch(&mut self, number: usize) -> Result<(), String> {
+    pub(crate) async fn launch(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         let (address_text, status) = (node.address.to_string(), node.status.to_string());
         let dir = node.dir.display().to_string();
@@ -92,7 +93,7 @@ impl<'a> MultiNode<'a> {
         let child = starting?.ready().await?;
         node.address = address(child.ready["address"].as_str().unwrap_or_default())?;
         node.status = address(child.ready["status"].as_str().unwrap_or_default())?;
-        node.store_id = child.ready["store_id"].as_u64().ok_or("the node's ready line lacks a store ID")?;
+        node.store_id = child.ready["store_id"].as_u64().context("the node's ready line lacks a store ID")?;
         node.child = Some(child);
         Ok(())
     }
@@ -115,19 +116,19 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if the trigger file cannot be written or removed.
-    pub(crate) async fn slow_down(&self, number: usize, millis: u64, time: Duration) -> Result<(), String> {
+    pub(crate) async fn slow_down(&self, number: usize, millis: u64, time: Duration) -> Result<()> {
         let trigger_file = child::trigger_file(&self.nodes[number].dir);
-        let context = |error| format!("failed to update {}: {error}", trigger_file.display());
-        std::fs::write(&trigger_file, millis.to_string()).map_err(context)?;
+        let context = || format!("failed to update {}", trigger_file.display());
+        std::fs::write(&trigger_file, millis.to_string()).with_context(context)?;
         executor::sleep(time).await;
-        std::fs::remove_file(&trigger_file).map_err(context)
+        std::fs::remove_file(&trigger_file).with_context(context)
     }
 
     /// Returns the number of leaders on each node.
     ///
     /// # Errors
     /// Fails if the PD request fails.
-    pub(crate) async fn leaders(&self) -> Result<Vec<usize>, String> {
+    pub(crate) async fn leaders(&self) -> Result<Vec<usize>> {
         let list = self.pd_request("GET", "/pd/api/v1/regions", "").await?;
         let regions = list["regions"].as_array().map_or(&[][..], Vec::as_slice);
         let led = |store: u64| regions.iter().filter(|region| region["leader"]["store_id"] == store).count();
@@ -138,7 +139,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if the PD request fails.
-    pub(crate) async fn lift_store_limits(&self) -> Result<(), String> {
+    pub(crate) async fn lift_store_limits(&self) -> Result<()> {
         self.pd_request("POST", "/pd/api/v1/stores/limit", "{\"rate\": 2000, \"type\": \"add-peer\"}").await.map(drop)
     }
 
@@ -151,7 +152,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if the certificates are invalid.
-    pub(crate) fn monitor(&self) -> Result<Monitor, String> {
+    pub(crate) fn monitor(&self) -> Result<Monitor> {
         let running = self.nodes.iter().filter_map(|node| Some((node.status, node.child.as_ref()?.id())));
         let (status, pids) = running.unzip();
         Ok(Monitor { status, pids, tls: self.config.tls()? })
@@ -161,7 +162,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if connecting or the request fails.
-    pub(crate) async fn client(&self) -> Result<Rc<Tikv>, String> {
+    pub(crate) async fn client(&self) -> Result<Rc<Tikv>> {
         self.config.client(&self.pd).await
     }
 
@@ -169,7 +170,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if it takes more than a minute.
-    pub(crate) async fn replicate(&self) -> Result<(), String> {
+    pub(crate) async fn replicate(&self) -> Result<()> {
         self.pd_request("POST", "/pd/api/v1/config", "{\"low-space-ratio\": 0.999}").await?;
         self.wait_for_replicas().await
     }
@@ -178,7 +179,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if it takes more than a minute.
-    pub(crate) async fn wait_for_replicas(&self) -> Result<(), String> {
+    pub(crate) async fn wait_for_replicas(&self) -> Result<()> {
         let started = executor::now();
         while executor::now().since(started) < PLACEMENT_TIMEOUT {
             if all_replicated(&self.pd_request("GET", "/pd/api/v1/regions", "").await?, self.nodes.len()) {
@@ -186,7 +187,7 @@ impl<'a> MultiNode<'a> {
             }
             executor::sleep(POLL_INTERVAL).await;
         }
-        Err(format!(
+        Err(anyhow!(
             "some regions still lack {} up-to-date replicas after {} s",
             self.nodes.len(),
             PLACEMENT_TIMEOUT.as_secs()
@@ -197,7 +198,7 @@ impl<'a> MultiNode<'a> {
     ///
     /// # Errors
     /// Fails if replicas differ or cannot be compared.
-    pub(crate) async fn compare(&self) -> Result<usize, String> {
+    pub(crate) async fn compare(&self) -> Result<usize> {
         let mut arguments: Vec<OsString> = ["ctl", "--pd", &self.pd].map(OsString::from).to_vec();
         arguments.extend(self.config.security.flags());
         arguments.extend(["consistency", "--all"].map(OsString::from));
@@ -206,14 +207,13 @@ impl<'a> MultiNode<'a> {
         Ok(compared.lines().filter(|line| line.contains(": the same at entry ")).count())
     }
 
-    async fn pd_request(&self, method: &str, path: &str, body: &str) -> Result<Value, String> {
+    async fn pd_request(&self, method: &str, path: &str, body: &str) -> Result<Value> {
         let tls = self.config.tls()?;
         let response = net::fetch(&self.pd, tls.as_ref(), (method, path), body.as_bytes(), PD_TIMEOUT).await;
-        let response = response.map_err(|error| format!("PD request {path} failed: {error}"))?;
+        let response = response.with_context(|| format!("PD request {path} failed"))?;
         match response.status {
-            200 => serde_json::from_slice(&response.body)
-                .map_err(|error| format!("invalid PD response to {path}: {error}")),
-            status => Err(format!("PD request {path} returned status {status}")),
+            200 => serde_json::from_slice(&response.body).with_context(|| format!("invalid PD response to {path}")),
+            status => Err(anyhow!("PD request {path} returned status {status}")),
         }
     }
 

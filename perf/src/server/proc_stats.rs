@@ -1,5 +1,6 @@
 //! Process statistics from `/proc`: CPU time, context switches, system calls, I/O and memory. See proc(5).
 
+use anyhow::{Context as _, Result};
 use procfs::process::{Process, Schedstat};
 use procfs::{CpuTime, CurrentSI as _, FromRead as _, KernelStats};
 
@@ -30,10 +31,9 @@ impl ProcSample {
     ///
     /// # Errors
     /// Fails if the process does not exist.
-    pub(crate) fn read(pid: u32) -> Result<ProcSample, String> {
+    pub(crate) fn read(pid: u32) -> Result<ProcSample> {
         let opened = Process::new(pid.cast_signed()).and_then(|process| Ok((process.stat()?, process)));
-        let (stat, process) =
-            opened.map_err(|error| format!("failed to read the statistics of process {pid}: {error}"))?;
+        let (stat, process) = opened.with_context(|| format!("failed to read the statistics of process {pid}"))?;
         let mut sample = ProcSample {
             user_nanos: ticks_to_nanos(stat.utime),
             system_nanos: ticks_to_nanos(stat.stime),

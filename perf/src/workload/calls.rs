@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use anyhow::{Result, anyhow, bail};
 use base::Prng;
 use proto::kvrpcpb::{KvPair, RawBatchGetRequest, RawBatchPutRequest, RawDeleteRequest, RawScanRequest};
 
@@ -42,7 +43,7 @@ impl RawCall {
 ///
 /// # Errors
 /// Fails if the server returns an error.
-pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<(), String> {
+pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<()> {
     raw::write_all(client, keys, VALUE_BYTES, |number| key(DELETED, number), prng).await
 }
 
@@ -83,17 +84,17 @@ impl CallWorker {
         (self.number, self.mode)
     }
 
-    async fn batch_get(&mut self) -> Result<(), String> {
+    async fn batch_get(&mut self) -> Result<()> {
         let keys: Vec<_> = (0..CALL_KEYS).map(|_| key(RAW, self.prng.below(self.keys))).collect();
         let routing_key = keys[0].clone();
         let response =
             self.client.send(self.route(), &routing_key, RawBatchGetRequest { keys, ..Default::default() }).await?;
         // A duplicate key may be returned once or twice.
         let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
-        if is_valid { Ok(()) } else { Err(format!("unexpected raw batch get response: {response:?}")) }
+        if is_valid { Ok(()) } else { Err(anyhow!("unexpected raw batch get response: {response:?}")) }
     }
 
-    async fn batch_put(&mut self) -> Result<(), String> {
+    async fn batch_put(&mut self) -> Result<()> {
         let mut pair = |_| KvPair {
             key: key(RAW, self.prng.below(self.keys)),
             value: self.values.value(&mut self.prng, VALUE_BYTES),
@@ -103,28 +104,28 @@ impl CallWorker {
         let routing_key = pairs[0].key.clone();
         let response =
             self.client.send(self.route(), &routing_key, RawBatchPutRequest { pairs, ..Default::default() }).await?;
-        if response.error.is_empty() { Ok(()) } else { Err(format!("raw batch put failed: {}", response.error)) }
+        if response.error.is_empty() { Ok(()) } else { Err(anyhow!("raw batch put failed: {}", response.error)) }
     }
 
-    async fn scan(&mut self) -> Result<(), String> {
+    async fn scan(&mut self) -> Result<()> {
         let start_key = key(RAW, self.prng.below(self.keys.saturating_sub(CALL_KEYS as u64).max(1)));
         let routing_key = start_key.clone();
         let request = RawScanRequest { start_key, limit: CALL_KEYS as u32, ..Default::default() };
         let response = self.client.send(self.route(), &routing_key, request).await?;
         let is_valid = response.kvs.len() as u64 >= self.keys.min(CALL_KEYS as u64);
-        if is_valid { Ok(()) } else { Err(format!("raw scan returned only {} rows", response.kvs.len())) }
+        if is_valid { Ok(()) } else { Err(anyhow!("raw scan returned only {} rows", response.kvs.len())) }
     }
 
-    async fn delete(&mut self) -> Result<(), String> {
+    async fn delete(&mut self) -> Result<()> {
         let key = key(DELETED, self.prng.below(self.keys));
         let request = RawDeleteRequest { key: key.clone(), ..Default::default() };
         let response = self.client.send(self.route(), &key, request).await?;
-        if response.error.is_empty() { Ok(()) } else { Err(format!("raw delete failed: {}", response.error)) }
+        if response.error.is_empty() { Ok(()) } else { Err(anyhow!("raw delete failed: {}", response.error)) }
     }
 }
 
 impl Worker for CallWorker {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         match self.call {
             RawCall::BatchGet => self.batch_get().await?,
             RawCall::BatchPut => self.batch_put().await?,
@@ -148,10 +149,10 @@ impl TimestampWorker {
 }
 
 impl Worker for TimestampWorker {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         let next = self.client.timestamp().await?;
         if next <= self.last {
-            return Err(format!("TSO is not monotonic: {next} came after {}", self.last));
+            bail!("TSO is not monotonic: {next} came after {}", self.last);
         }
         self.last = next;
         Ok(Completion::now(1))

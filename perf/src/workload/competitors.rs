@@ -6,6 +6,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use base::Prng;
 use bytes::Bytes;
 use proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
@@ -74,13 +75,8 @@ impl Competitor {
     ///
     /// # Errors
     /// Fails if the server does not start or respond.
-    pub(crate) async fn launch(
-        &self,
-        dir: &Path,
-        cpus: Cpus,
-        connections: usize,
-    ) -> Result<(Child, Contender), String> {
-        std::fs::create_dir_all(dir).map_err(|error| format!("failed to create {}: {error}", dir.display()))?;
+    pub(crate) async fn launch(&self, dir: &Path, cpus: Cpus, connections: usize) -> Result<(Child, Contender)> {
+        std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
         let (address, peer_address) = (free_address()?, free_address()?);
         cpus.pin_to_server();
         let child = self.start(dir, address, peer_address);
@@ -94,7 +90,7 @@ impl Competitor {
         Ok((child, Contender { name: self.name.to_owned(), monitor, clients }))
     }
 
-    fn start(&self, dir: &Path, address: SocketAddr, peer_address: SocketAddr) -> Result<Child, String> {
+    fn start(&self, dir: &Path, address: SocketAddr, peer_address: SocketAddr) -> Result<Child> {
         let (log, dir) = (dir.join("log"), dir.display().to_string());
         let (client, peer_url, port) =
             (format!("http://{address}"), format!("http://{peer_address}"), address.port().to_string());
@@ -132,7 +128,7 @@ impl Contender {
     ///
     /// # Errors
     /// Fails if the server returns an error.
-    pub(crate) async fn load(&self, settings: &Settings) -> Result<(), String> {
+    pub(crate) async fn load(&self, settings: &Settings) -> Result<()> {
         let fill = async |(first, mut work): (u64, KvWorker)| {
             for number in (first..work.keys).step_by(IN_FLIGHT) {
                 work.run_on_key(number).await?;
@@ -146,7 +142,7 @@ impl Contender {
     ///
     /// # Errors
     /// Fails if the server returns an error.
-    pub(crate) async fn measure(&self, operation: RawOperation, settings: &Settings) -> Result<Case, String> {
+    pub(crate) async fn measure(&self, operation: RawOperation, settings: &Settings) -> Result<Case> {
         let name = CaseName {
             section: Section::Competitors,
             server: &self.name,
@@ -165,32 +161,29 @@ impl Contender {
 }
 
 /// Returns a loopback address with a currently unused port.
-fn free_address() -> Result<SocketAddr, String> {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0");
-    listener.and_then(|listener| listener.local_addr()).map_err(|error| error.to_string())
+fn free_address() -> Result<SocketAddr> {
+    Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
 /// Retries `attempt` for as long as a server may take to start.
-async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
-    let mut last = String::new();
-    for _ in 0..ATTEMPTS {
-        match attempt().await {
-            Ok(done) => return Ok(done),
-            Err(error) => last = error,
+async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(done) = attempt().await {
+            return Ok(done);
         }
         executor::sleep(PAUSE).await;
     }
-    Err(last)
+    attempt().await
 }
 
-async fn connect_etcd(address: SocketAddr, count: usize) -> Result<Vec<KvClient>, String> {
+async fn connect_etcd(address: SocketAddr, count: usize) -> Result<Vec<KvClient>> {
     // etcd has no batch stream, so the batch path is unused.
     let clients: Vec<KvClient> =
         Http2::connect(address, None, "", count).await?.into_iter().map(KvClient::Etcd).collect();
     clients[0].get(key(RAW, 0)).await.map(|_| clients)
 }
 
-async fn connect_redis(address: SocketAddr, count: usize) -> Result<Vec<KvClient>, String> {
+async fn connect_redis(address: SocketAddr, count: usize) -> Result<Vec<KvClient>> {
     let mut clients = Vec::with_capacity(count);
     for _ in 0..count {
         clients.push(KvClient::Redis(Rc::new(Connection::open(address, None, Resp::default()).await?)));
@@ -208,12 +201,12 @@ enum KvClient {
 
 impl KvClient {
     /// Returns the length of the value.
-    async fn get(&self, key: Bytes) -> Result<usize, String> {
+    async fn get(&self, key: Bytes) -> Result<usize> {
         match self {
             KvClient::Etcd(connection) => {
                 let request = rpc::encode(&RangeRequest { key, ..Default::default() });
                 let response = http2::call(connection, "/etcdserverpb.KV/Range", request).await?;
-                let response = rpc::decode::<RangeResponse>(response).map_err(|status| status.to_string())?;
+                let response = rpc::decode::<RangeResponse>(response)?;
                 Ok(response.kvs.first().map_or(0, |pair| pair.value.len()))
             }
             KvClient::Redis(connection) => Ok(redis::command(connection, &[b"GET", &key]).await?.unwrap_or(0)),
@@ -224,7 +217,7 @@ impl KvClient {
         }
     }
 
-    async fn put(&self, key: Bytes, value: Bytes) -> Result<(), String> {
+    async fn put(&self, key: Bytes, value: Bytes) -> Result<()> {
         match self {
             KvClient::Etcd(connection) => {
                 let request = rpc::encode(&PutRequest { key, value, ..Default::default() });
@@ -245,12 +238,12 @@ struct KvWorker {
 }
 
 impl KvWorker {
-    async fn run_on_key(&mut self, number: u64) -> Result<(), String> {
+    async fn run_on_key(&mut self, number: u64) -> Result<()> {
         let key = key(RAW, number);
         match self.operation {
             RawOperation::Get => match self.client.get(key).await? {
                 VALUE_BYTES => Ok(()),
-                _ => Err("get returned a missing or wrong-sized value".into()),
+                _ => Err(anyhow!("get returned a missing or wrong-sized value")),
             },
             RawOperation::Put => self.client.put(key, self.values.value(&mut self.prng, VALUE_BYTES)).await,
         }
@@ -258,7 +251,7 @@ impl KvWorker {
 }
 
 impl Worker for KvWorker {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         let number = self.prng.below(self.keys);
         self.run_on_key(number).await.map(|()| Completion::now(1))
     }

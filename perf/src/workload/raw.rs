@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use anyhow::{Result, anyhow, bail};
 use base::Prng;
 use bytes::Bytes;
 use proto::kvrpcpb::{Context, RawGetRequest, RawPutRequest, SplitRegionRequest};
@@ -83,7 +84,7 @@ impl RawWorker {
         (key.clone(), RawPutRequest { key, value, ..Default::default() })
     }
 
-    async fn gets(&mut self) -> Result<(), String> {
+    async fn gets(&mut self) -> Result<()> {
         let responses = if self.operations == 1 {
             let (key, request) = self.get();
             vec![self.client.send((self.number, self.mode), &key, request).await?]
@@ -92,10 +93,10 @@ impl RawWorker {
             self.client.send_all(self.number, requests).await?
         };
         let wrong = responses.iter().find(|response| response.value.len() != VALUE_BYTES);
-        wrong.map_or(Ok(()), |response| Err(format!("get returned a missing or wrong-sized value: {response:?}")))
+        wrong.map_or(Ok(()), |response| Err(anyhow!("get returned a missing or wrong-sized value: {response:?}")))
     }
 
-    async fn puts(&mut self) -> Result<(), String> {
+    async fn puts(&mut self) -> Result<()> {
         let responses = if self.operations == 1 {
             let (key, request) = self.put();
             vec![self.client.send((self.number, self.mode), &key, request).await?]
@@ -104,12 +105,12 @@ impl RawWorker {
             self.client.send_all(self.number, requests).await?
         };
         let wrong = responses.iter().find(|response| !response.error.is_empty());
-        wrong.map_or(Ok(()), |response| Err(format!("raw put failed: {}", response.error)))
+        wrong.map_or(Ok(()), |response| Err(anyhow!("raw put failed: {}", response.error)))
     }
 }
 
 impl Worker for RawWorker {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         match self.operation {
             RawOperation::Get => self.gets().await?,
             RawOperation::Put => self.puts().await?,
@@ -122,9 +123,9 @@ impl Worker for RawWorker {
 ///
 /// # Errors
 /// Fails if the server returns an error.
-pub(crate) async fn put(client: &Tikv, route: (usize, RpcMode), key: Bytes, value: Bytes) -> Result<(), String> {
+pub(crate) async fn put(client: &Tikv, route: (usize, RpcMode), key: Bytes, value: Bytes) -> Result<()> {
     let response = client.send(route, &key, RawPutRequest { key: key.clone(), value, ..Default::default() }).await?;
-    if response.error.is_empty() { Ok(()) } else { Err(response.error) }
+    if response.error.is_empty() { Ok(()) } else { Err(anyhow!(response.error)) }
 }
 
 /// Number of batches in flight while loading keys.
@@ -140,7 +141,7 @@ pub(crate) async fn write_all(
     value_bytes: usize,
     key: impl Fn(u64) -> Bytes + Copy + 'static,
     prng: &mut Prng,
-) -> Result<(), String> {
+) -> Result<()> {
     let values = Values::new(prng);
     let loaders = (0..LOADERS).map(|loader| {
         let (client, values, mut prng) = (Rc::clone(client), values.clone(), prng.fork());
@@ -153,7 +154,7 @@ pub(crate) async fn write_all(
                 let requests = (first..count.min(first + BATCH as u64)).map(&mut put).collect();
                 let responses = client.send_all(loader as usize, requests).await?;
                 if let Some(failed) = responses.into_iter().find(|response| !response.error.is_empty()) {
-                    return Err(failed.error);
+                    bail!(failed.error);
                 }
             }
             Ok(())
@@ -166,7 +167,7 @@ pub(crate) async fn write_all(
 ///
 /// # Errors
 /// Fails if the server returns an error.
-pub(crate) async fn read_all(client: &Tikv, count: u64) -> Result<(), String> {
+pub(crate) async fn read_all(client: &Tikv, count: u64) -> Result<()> {
     let get = |number| (key(RAW, number), RawGetRequest { key: key(RAW, number), ..Default::default() });
     for first in (0..count).step_by(8 * BATCH) {
         client.send_all(0, (first..count.min(first + 8 * BATCH as u64)).map(get).collect()).await?;
@@ -178,7 +179,7 @@ pub(crate) async fn read_all(client: &Tikv, count: u64) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails if the server returns an error.
-pub(crate) async fn split(client: &Rc<Tikv>, count: u64, pieces: u64) -> Result<(), String> {
+pub(crate) async fn split(client: &Rc<Tikv>, count: u64, pieces: u64) -> Result<()> {
     let pieces = pieces.min(count);
     for piece in 1..pieces {
         let split_key = key(RAW, count * piece / pieces);
@@ -228,7 +229,7 @@ pub(crate) fn typical_context() -> Context {
 }
 
 impl Worker for EchoWorker {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         match self.mode {
             RpcMode::Unary => {
                 http2::call(&self.connection, net::echo::CALL, self.commands[0].1.clone()).await?;

@@ -16,6 +16,7 @@ mod contended;
 use std::cell::Cell;
 use std::rc::Rc;
 
+use anyhow::{Result, anyhow, bail};
 use base::Prng;
 use base::codec::memcomparable;
 use bytes::Bytes;
@@ -147,28 +148,28 @@ impl TxnWorker {
         (self.number, RpcMode::Unary)
     }
 
-    async fn get(&mut self) -> Result<(), String> {
+    async fn get(&mut self) -> Result<()> {
         let key = key(REGION_A, self.prng.below(self.keys));
         let request = GetRequest { key: key.clone(), version: self.snapshot, ..Default::default() };
         let response = self.client.send(self.route(), &memcomparable(&key), request).await?;
         if response.value.len() == VALUE_BYTES {
             Ok(())
         } else {
-            Err(format!("get returned a missing or wrong-sized value: {response:?}"))
+            Err(anyhow!("get returned a missing or wrong-sized value: {response:?}"))
         }
     }
 
-    async fn batch_get(&mut self) -> Result<(), String> {
+    async fn batch_get(&mut self) -> Result<()> {
         let keys: Vec<_> = (0..BATCH_KEYS).map(|_| key(REGION_A, self.prng.below(self.keys))).collect();
         let routing_key = memcomparable(&keys[0]);
         let request = BatchGetRequest { keys, version: self.snapshot, ..Default::default() };
         let response = self.client.send(self.route(), &routing_key, request).await?;
         // A duplicate key may be returned once or twice.
         let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
-        if is_valid { Ok(()) } else { Err(format!("unexpected batch get response: {response:?}")) }
+        if is_valid { Ok(()) } else { Err(anyhow!("unexpected batch get response: {response:?}")) }
     }
 
-    async fn scan(&mut self) -> Result<(), String> {
+    async fn scan(&mut self) -> Result<()> {
         let first = self.prng.below((self.keys - u64::from(SCAN_ROWS)).max(1));
         let start_key = key(REGION_A, first);
         let routing_key = memcomparable(&start_key);
@@ -176,7 +177,7 @@ impl TxnWorker {
         let response = self.client.send(self.route(), &routing_key, request).await?;
         let rows = response.pairs.iter().filter(|pair| pair.error.is_none()).count();
         let is_valid = response.error.is_none() && rows as u64 == u64::from(SCAN_ROWS).min(self.keys);
-        if is_valid { Ok(()) } else { Err(format!("scan returned {rows} rows: {:?}", response.error)) }
+        if is_valid { Ok(()) } else { Err(anyhow!("scan returned {rows} rows: {:?}", response.error)) }
     }
 
     /// Prewrites `pairs`, a transaction's mutations in one region. Returns `None` on a key error such as a conflict.
@@ -186,7 +187,7 @@ impl TxnWorker {
         start_version: u64,
         pairs: &[(Bytes, Bytes)],
         (primary_lock, others): (&Bytes, &[Bytes]),
-    ) -> Result<Option<PrewriteResponse>, String> {
+    ) -> Result<Option<PrewriteResponse>> {
         let key = &pairs[0].0;
         let is_primary = key == primary_lock;
         let put = |(key, value): &(Bytes, Bytes)| Mutation {
@@ -219,17 +220,17 @@ impl TxnWorker {
         if is_as_requested {
             Ok(Some(response))
         } else {
-            Err(format!("{commit_mode:?} commit fell back to 2PC: {response:?}"))
+            Err(anyhow!("{commit_mode:?} commit fell back to 2PC: {response:?}"))
         }
     }
 
-    async fn commit(&self, key: &Bytes, start_version: u64, commit_version: u64) -> Result<(), String> {
+    async fn commit(&self, key: &Bytes, start_version: u64, commit_version: u64) -> Result<()> {
         let request = CommitRequest { start_version, keys: vec![key.clone()], commit_version, ..Default::default() };
         let response = self.client.send(self.route(), &memcomparable(key), request).await?;
-        response.error.map_or(Ok(()), |error| Err(format!("commit failed: {error:?}")))
+        response.error.map_or(Ok(()), |error| Err(anyhow!("commit failed: {error:?}")))
     }
 
-    async fn one_phase(&mut self) -> Result<Completion, String> {
+    async fn one_phase(&mut self) -> Result<Completion> {
         let key = key(REGION_A, self.own_key_number());
         let value = self.values.value(&mut self.prng, VALUE_BYTES);
         let start = self.client.timestamp().await?;
@@ -238,7 +239,7 @@ impl TxnWorker {
     }
 
     /// Commits one key in each of two regions.
-    async fn two_regions(&mut self, commit_mode: CommitMode) -> Result<Completion, String> {
+    async fn two_regions(&mut self, commit_mode: CommitMode) -> Result<Completion> {
         let number = self.own_key_number();
         let (one, other) = (key(REGION_A, number), key(REGION_B, number));
         let value = self.values.value(&mut self.prng, VALUE_BYTES);
@@ -262,7 +263,7 @@ impl TxnWorker {
     }
 
     /// Commits the primary key, which completes the transaction for the application, and then the secondary key.
-    async fn second_phase(&self, primary: &Bytes, other: &Bytes, start: u64) -> Result<Completion, String> {
+    async fn second_phase(&self, primary: &Bytes, other: &Bytes, start: u64) -> Result<Completion> {
         let commit = self.client.timestamp().await?;
         self.commit(primary, start, commit).await?;
         let done = Completion::now(1);
@@ -271,7 +272,7 @@ impl TxnWorker {
     }
 
     /// Writes this worker's share of the keys of both regions, many keys per transaction.
-    async fn load(mut self) -> Result<(), String> {
+    async fn load(mut self) -> Result<()> {
         for prefix in [REGION_A, REGION_B] {
             for first in (self.number as u64 * LOAD_KEYS..self.keys).step_by(self.workers * LOAD_KEYS as usize) {
                 let numbers = first..self.keys.min(first + LOAD_KEYS);
@@ -287,7 +288,7 @@ impl TxnWorker {
 }
 
 impl Worker for TxnWorker {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         match self.kind {
             Kind::Get => self.get().await?,
             Kind::BatchGet => self.batch_get().await?,
@@ -302,8 +303,8 @@ impl Worker for TxnWorker {
     }
 }
 
-fn unexpected_conflict() -> String {
-    "unexpected write conflict on a key that only one worker writes".into()
+fn unexpected_conflict() -> anyhow::Error {
+    anyhow!("unexpected write conflict on a key that only one worker writes")
 }
 
 /// Splits off two regions, loads `keys` keys into each, and reads the first region to warm the cache. Returns the
@@ -311,7 +312,7 @@ fn unexpected_conflict() -> String {
 ///
 /// # Errors
 /// Fails if the server returns an error.
-pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<u64, String> {
+pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<u64> {
     for split_key in [&REGION_A[..], REGION_B, AFTER] {
         let split_key = Bytes::copy_from_slice(split_key);
         let request = SplitRegionRequest { split_keys: vec![split_key.clone()], ..Default::default() };
@@ -322,7 +323,7 @@ pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Re
     load::all(writers.into_iter().map(|writer| writer.load())).await?;
     let region = async |prefix| client.region_id(&memcomparable(&key(prefix, 0))).await;
     if region(REGION_A).await? == region(REGION_B).await? {
-        return Err("failed to split the transactional keys into two regions".into());
+        bail!("failed to split the transactional keys into two regions");
     }
     let version = client.timestamp().await?;
     for first in (0..keys).step_by(LOAD_KEYS as usize) {

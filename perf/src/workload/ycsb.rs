@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use base::Prng;
 use base::hash::mix64;
 use bytes::Bytes;
@@ -72,12 +73,12 @@ impl Parameters {
     ///
     /// # Errors
     /// Fails if the parameter is unknown or the value is invalid.
-    pub(crate) fn set(&mut self, text: &str) -> Result<(), String> {
+    pub(crate) fn set(&mut self, text: &str) -> Result<()> {
         fn number<T: std::str::FromStr>(field: &mut T, value: &str) -> bool {
             value.parse().map(|value| *field = value).is_ok()
         }
         let (name, value) =
-            text.split_once('=').ok_or_else(|| format!("invalid YCSB parameter {text:?}; use name=value"))?;
+            text.split_once('=').with_context(|| format!("invalid YCSB parameter {text:?}; use name=value"))?;
         let is_valid = match name {
             "recordcount" => number(&mut self.recordcount, value) && self.recordcount > 0,
             "fieldcount" => number(&mut self.fieldcount, value),
@@ -93,11 +94,11 @@ impl Parameters {
                 "latest" => self.distribute(Distribution::Latest),
                 _ => false,
             },
-            _ => return Err(format!("unsupported YCSB parameter {name:?}")),
+            _ => bail!("unsupported YCSB parameter {name:?}"),
         };
         // Values are sliced from a 1 MiB pool.
         let fits = (1..1 << 19).contains(&self.record_bytes());
-        if is_valid && fits { Ok(()) } else { Err(format!("invalid value {value:?} for YCSB parameter {name}")) }
+        if is_valid && fits { Ok(()) } else { Err(anyhow!("invalid value {value:?} for YCSB parameter {name}")) }
     }
 
     fn distribute(&mut self, distribution: Distribution) -> bool {
@@ -214,35 +215,35 @@ impl YcsbWorker {
         key(number)
     }
 
-    async fn read(&mut self, key: Bytes) -> Result<(), String> {
+    async fn read(&mut self, key: Bytes) -> Result<()> {
         let request = RawGetRequest { key: key.clone(), ..Default::default() };
         let response = self.client.send((self.number, RpcMode::Batched), &key, request).await?;
         let is_complete = response.value.len() == self.parameters.record_bytes();
         if is_complete {
             Ok(())
         } else {
-            Err(format!("read returned a record of the wrong size, {} bytes: {response:?}", response.value.len()))
+            Err(anyhow!("read returned a record of the wrong size, {} bytes: {response:?}", response.value.len()))
         }
     }
 
-    async fn write(&mut self, key: Bytes) -> Result<(), String> {
+    async fn write(&mut self, key: Bytes) -> Result<()> {
         let value = self.values.value(&mut self.prng, self.parameters.record_bytes());
         let request = RawPutRequest { key: key.clone(), value, ..Default::default() };
         let response = self.client.send((self.number, RpcMode::Batched), &key, request).await?;
-        if response.error.is_empty() { Ok(()) } else { Err(response.error) }
+        if response.error.is_empty() { Ok(()) } else { Err(anyhow!(response.error)) }
     }
 
     /// Scans within one region, so a scan that reaches the region's end returns fewer rows.
-    async fn scan(&mut self, start_key: Bytes) -> Result<(), String> {
+    async fn scan(&mut self, start_key: Bytes) -> Result<()> {
         let limit = 1 + self.prng.below(self.parameters.maxscanlength) as u32;
         let request = RawScanRequest { start_key: start_key.clone(), limit, ..Default::default() };
         let response = self.client.send((self.number, RpcMode::Batched), &start_key, request).await?;
-        if response.kvs.is_empty() { Err("a scan from an existing record returned no rows".into()) } else { Ok(()) }
+        if response.kvs.is_empty() { Err(anyhow!("a scan from an existing record returned no rows")) } else { Ok(()) }
     }
 }
 
 impl Worker for YcsbWorker {
-    async fn run_once(&mut self) -> Result<Completion, String> {
+    async fn run_once(&mut self) -> Result<Completion> {
         match self.parameters.choose(&mut self.prng) {
             Operation::Insert => {
                 let number = self.records.allocate();

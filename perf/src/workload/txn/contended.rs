@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use base::codec::memcomparable;
 use bytes::Bytes;
 use futures_util::future::try_join;
@@ -26,7 +27,7 @@ const BACKOFF_MICROS_MAX: u64 = 2000;
 
 impl TxnWorker {
     /// Increments a random counter, retrying on conflicts.
-    pub(super) async fn increment(&mut self) -> Result<Completion, String> {
+    pub(super) async fn increment(&mut self) -> Result<Completion> {
         let key = counter(self.prng.below(COUNTERS));
         for retries in 0.. {
             let start = self.client.timestamp().await?;
@@ -42,11 +43,11 @@ impl TxnWorker {
             }
             self.back_off().await;
         }
-        Err("the increment exhausted its retries".into())
+        Err(anyhow!("the increment exhausted its retries"))
     }
 
     /// Transfers money between random accounts in different regions, retrying on conflicts.
-    pub(super) async fn transfer(&mut self) -> Result<Completion, String> {
+    pub(super) async fn transfer(&mut self) -> Result<Completion> {
         let mut prefixes = [REGION_A, REGION_B];
         if self.prng.one_in(2) {
             prefixes.reverse();
@@ -59,11 +60,11 @@ impl TxnWorker {
             }
             self.back_off().await;
         }
-        Err("the transfer exhausted its retries".into())
+        Err(anyhow!("the transfer exhausted its retries"))
     }
 
     /// Returns `None` on a conflict, after rolling back any prewrite.
-    async fn try_transfer(&self, from: &Bytes, to: &Bytes, amount: u64) -> Result<Option<Completion>, String> {
+    async fn try_transfer(&self, from: &Bytes, to: &Bytes, amount: u64) -> Result<Option<Completion>> {
         let start = self.client.timestamp().await?;
         let (Some(from_balance), Some(to_balance)) =
             try_join(self.balance(from, start), self.balance(to, start)).await?
@@ -89,16 +90,16 @@ impl TxnWorker {
     }
 
     /// Returns `None` if the account is locked.
-    async fn balance(&self, account: &Bytes, version: u64) -> Result<Option<u64>, String> {
+    async fn balance(&self, account: &Bytes, version: u64) -> Result<Option<u64>> {
         let request = GetRequest { key: account.clone(), version, ..Default::default() };
         let found = self.client.send(self.route(), &memcomparable(account), request).await?;
         Ok(found.error.is_none().then(|| number(&found.value)))
     }
 
-    async fn roll_back(&self, key: &Bytes, start_version: u64) -> Result<(), String> {
+    async fn roll_back(&self, key: &Bytes, start_version: u64) -> Result<()> {
         let request = BatchRollbackRequest { start_version, keys: vec![key.clone()], ..Default::default() };
         let response = self.client.send(self.route(), &memcomparable(key), request).await?;
-        response.error.map_or(Ok(()), |error| Err(format!("rollback failed: {error:?}")))
+        response.error.map_or(Ok(()), |error| Err(anyhow!("rollback failed: {error:?}")))
     }
 
     async fn back_off(&mut self) {
@@ -118,7 +119,7 @@ fn number(value: &Bytes) -> u64 {
 ///
 /// # Errors
 /// Fails if the server returns an error.
-pub(crate) async fn counter_sum(client: &Rc<Tikv>) -> Result<u64, String> {
+pub(crate) async fn counter_sum(client: &Rc<Tikv>) -> Result<u64> {
     let version = client.timestamp().await?;
     let mut sum = 0;
     for at in 0..COUNTERS {
@@ -127,7 +128,7 @@ pub(crate) async fn counter_sum(client: &Rc<Tikv>) -> Result<u64, String> {
         let response = client.send((0, RpcMode::Unary), &memcomparable(&key), request).await?;
         match response.error {
             None => sum += number(&response.value),
-            Some(error) => return Err(format!("failed to read a counter: {error:?}")),
+            Some(error) => bail!("failed to read a counter: {error:?}"),
         }
     }
     Ok(sum)
@@ -137,10 +138,10 @@ pub(crate) async fn counter_sum(client: &Rc<Tikv>) -> Result<u64, String> {
 ///
 /// # Errors
 /// Fails if the sum differs from `expected`.
-pub(crate) async fn check_counters(client: &Rc<Tikv>, expected: u64) -> Result<(), String> {
+pub(crate) async fn check_counters(client: &Rc<Tikv>, expected: u64) -> Result<()> {
     match counter_sum(client).await? {
         sum if sum == expected => Ok(()),
-        sum => Err(format!("the counters sum to {sum}, but {expected} increments were committed")),
+        sum => Err(anyhow!("the counters sum to {sum}, but {expected} increments were committed")),
     }
 }
 
@@ -148,7 +149,7 @@ pub(crate) async fn check_counters(client: &Rc<Tikv>, expected: u64) -> Result<(
 ///
 /// # Errors
 /// Fails if the sum is not 0, or the server returns an error.
-pub(crate) async fn check_accounts(client: &Rc<Tikv>) -> Result<(), String> {
+pub(crate) async fn check_accounts(client: &Rc<Tikv>) -> Result<()> {
     let version = client.timestamp().await?;
     let mut sum = 0_u64;
     for prefix in [REGION_A, REGION_B] {
@@ -159,9 +160,9 @@ pub(crate) async fn check_accounts(client: &Rc<Tikv>) -> Result<(), String> {
         if let Some(error) =
             response.error.as_ref().or_else(|| response.pairs.iter().find_map(|pair| pair.error.as_deref()))
         {
-            return Err(format!("failed to read an account: {error:?}"));
+            bail!("failed to read an account: {error:?}");
         }
         sum = response.pairs.iter().fold(sum, |sum, pair| sum.wrapping_add(number(&pair.value)));
     }
-    if sum == 0 { Ok(()) } else { Err(format!("the accounts sum to {}, not 0", sum.cast_signed())) }
+    if sum == 0 { Ok(()) } else { Err(anyhow!("the accounts sum to {}, not 0", sum.cast_signed())) }
 }
