@@ -1,7 +1,7 @@
 //! Wire messages and service traits: one module per protobuf package, and the seam between services and transports.
 //!
 //! - Messages are prost's, generated from `protos/*.proto`, which agree with TiKV's protocol of release 8.5 name by
-//!   name and number by number (`facts.txt` pins them). Every bytes field is a [`bytes::Bytes`]: decoded from a `Bytes`
+//!   name and number by number (`schema.txt` pins them). Every bytes field is a [`bytes::Bytes`]: decoded from a `Bytes`
 //!   it is a slice of that buffer, so one small field keeps the whole message's memory alive; copy what outlives
 //!   its request.
 //! - Fields that hold messages of `eraftpb` are plain bytes; raft-rs brings the types that decode them.

@@ -24,10 +24,10 @@ pub mod membership;
 pub mod merge;
 mod peer;
 mod proposals;
-mod screen;
-mod sending;
+mod send_order;
 pub mod split;
 pub mod state;
+mod validate;
 
 pub use config::RaftConfig;
 pub use init::{

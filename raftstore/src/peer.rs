@@ -12,10 +12,10 @@
 //! thread-local generator; before each tick that draw is replaced by a hash of seed, peer id and term, so the same
 //! inputs always give the same effects.
 
-mod collect;
-mod view;
+mod ready;
+mod status;
 
-pub use view::PeerLoad;
+pub use status::PeerLoad;
 
 use crate::config::RaftConfig;
 use crate::eraftpb::{ConfChangeV2, Entry, EntryType, HardState, Message, MessageType};
@@ -23,8 +23,8 @@ use crate::init::{InitError, PeerInit, conf_state};
 use crate::io::{Effect, Input, RejectReason, Role, RoleKind};
 use crate::log_view::LogView;
 use crate::proposals::Proposals;
-use crate::screen::{self, Bounds, Refusal};
-use crate::sending::Outstanding;
+use crate::send_order::Outstanding;
+use crate::validate::{self, Bounds, Refusal};
 use base::hash;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -188,7 +188,7 @@ impl Peer {
 
     fn step(&mut self, mut message: Message) {
         let bounds = Bounds { id: self.peer.id, last_index: self.node.raft.raft_log.last_index() };
-        if let Err(refusal) = screen::check(&message, bounds) {
+        if let Err(refusal) = validate::check(&message, bounds) {
             return self.refused(&message, refusal);
         }
         match message.msg_type() {

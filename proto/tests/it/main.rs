@@ -1,5 +1,5 @@
 //! The integration tests of `proto`, in one program so that they are linked once.
 
-mod facts;
 mod rpc;
+mod schema;
 mod shallow;

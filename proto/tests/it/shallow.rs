@@ -151,7 +151,7 @@ fn counts_must_match_and_stay_in_bounds() {
 #[test]
 fn answers_have_the_numbers_of_their_commands() {
     let numbers = |message: &str| -> Vec<(u32, String)> {
-        let line = include_str!("../../facts.txt").lines().find_map(|line| line.strip_prefix(message));
+        let line = include_str!("../../schema.txt").lines().find_map(|line| line.strip_prefix(message));
         let fields = line.expect("the batch is in the protocol").split("; ");
         let words = fields.map(|field| field.split(' ').map(str::to_owned).collect::<Vec<_>>());
         words.map(|words| (words[0].parse().expect("a field has a number"), words[1].clone())).collect()

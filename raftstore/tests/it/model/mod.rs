@@ -3,15 +3,15 @@
 //!
 //! `SEED=n` runs one seed. Every failure prints its seed.
 
-mod rules;
+mod invariants;
 
 use crate::harness;
 use crate::harness::node::Answer;
 use crate::harness::{Cluster, region};
 use base::{PeerId, Prng};
 use bytes::Bytes;
+use invariants::Rules;
 use raftstore::{Input, RaftConfig};
-use rules::Rules;
 
 const SEEDS: u64 = 200;
 const STEPS: usize = 3000;

@@ -5,7 +5,7 @@
 use super::Peer;
 use crate::eraftpb::{Entry, HardState, Message, MessageType};
 use crate::io::{Committed, Effect, RejectReason, Role, RoleKind};
-use crate::sending::split_by_promise;
+use crate::send_order::split_by_promise;
 use base::PeerId;
 use prost::Message as _;
 use raft::{Ready, StateRole};

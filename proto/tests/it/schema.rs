@@ -1,4 +1,4 @@
-//! The compiled protocol is, line by line, what `facts.txt` says.
+//! The compiled protocol is, line by line, what `schema.txt` says.
 
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 #[test]
 fn the_compiled_protocol_is_the_one_in_facts_txt() {
     let expected: BTreeSet<String> =
-        include_str!("../../facts.txt").lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect();
+        include_str!("../../schema.txt").lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect();
     let set = FileDescriptorSet::decode(proto::DESCRIPTOR_SET).expect("the build wrote it");
     let mut compiled = BTreeSet::new();
     for file in &set.file {
         describe_file(file, &mut compiled);
     }
 
-    assert!(expected.len() > 700, "facts.txt is there and whole");
+    assert!(expected.len() > 700, "schema.txt is there and whole");
     let missing: Vec<_> = expected.difference(&compiled).collect();
     let surplus: Vec<_> = compiled.difference(&expected).collect();
     assert!(missing.is_empty() && surplus.is_empty(), "missing: {missing:#?}\nsurplus: {surplus:#?}");
