@@ -1,7 +1,7 @@
-//! What stands in a raft entry: `raft_cmdpb.RaftCmdRequest`, byte for byte as TiKV writes it.
+//! The payload of a Raft entry: a `raft_cmdpb.RaftCmdRequest`, encoded exactly as TiKV encodes it.
 //!
-//! Headers and admin commands go through the generated messages. Changes of data do not: they are written from the keys and values
-//! that there are, and read as borrowed slices of the entry. The tests hold both ways against the generated messages.
+//! Headers and admin commands use the generated messages. Writes are encoded directly from their keys and values, and
+//! decoded as slices of the entry. Tests compare both directions with the generated messages.
 
 mod decode;
 mod encode;
@@ -24,7 +24,7 @@ mod field {
     pub(super) const PUT: u32 = 4;
     pub(super) const DELETE: u32 = 5;
     pub(super) const DELETE_RANGE: u32 = 8;
-    // PutRequest, DeleteRequest and DeleteRangeRequest, as far as each goes
+    // PutRequest, DeleteRequest and DeleteRangeRequest; each has a prefix of these fields
     pub(super) const CF: u32 = 1;
     pub(super) const KEY: u32 = 2;
     pub(super) const VALUE_OR_END: u32 = 3;
@@ -40,18 +40,19 @@ struct Body<'a> {
     notify_only: bool,
 }
 
-/// A column family that data commands may name. On the wire, `default` is the empty name.
+/// A CF that a write may name. On the wire, `default` is the empty string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CfName {
     /// `default`: values, and raw keys.
     Default,
-    /// `lock`: locks of transactions.
+    /// `lock`: transaction locks.
     Lock,
     /// `write`: commit records.
     Write,
 }
 
 impl CfName {
+    //RENAME on_wire wire_name
     fn on_wire(self) -> &'static str {
         match self {
             CfName::Default => "",
@@ -70,40 +71,40 @@ impl CfName {
     }
 }
 
-/// One change of data. Keys are engine keys without their `z`. `B`: bytes, owned or borrowed.
+/// One write operation. Keys are engine keys without the `z` prefix. `B` is an owned or borrowed byte string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteOp<B = Bytes> {
-    /// Set a key.
+    /// Sets a key.
     Put {
-        /// Family.
+        /// The CF.
         cf: CfName,
         /// Key.
         key: B,
         /// Value.
         value: B,
     },
-    /// Remove a key.
+    /// Deletes a key.
     Delete {
-        /// Family.
+        /// The CF.
         cf: CfName,
         /// Key.
         key: B,
     },
-    /// Remove all keys in `[start, end)`.
+    /// Deletes all keys in `[start, end)`.
     DeleteRange {
-        /// Family.
+        /// The CF.
         cf: CfName,
-        /// First key, inclusive.
+        /// Start key, inclusive.
         start: B,
-        /// Last key, exclusive.
+        /// End key, exclusive.
         end: B,
-        /// Only tell observers; touch no data.
+        /// Only notifies observers and deletes no data.
         notify_only: bool,
     },
 }
 
 impl<B: AsRef<[u8]>> WriteOp<B> {
-    /// The same change with borrowed bytes.
+    /// Returns the same operation with borrowed bytes.
     pub fn borrowed(&self) -> WriteOp<&[u8]> {
         match self {
             WriteOp::Put { cf, key, value } => WriteOp::Put { cf: *cf, key: key.as_ref(), value: value.as_ref() },
@@ -115,21 +116,21 @@ impl<B: AsRef<[u8]>> WriteOp<B> {
     }
 }
 
-/// Of [`Header::flags`]: the command belongs to a flashback.
+/// The bit of [`Header::flags`] that marks a command as part of a flashback.
 pub const FLASHBACK: u64 = 8;
 
-/// Who proposed a command, and which state of the region it was made for.
+/// The proposer of a command, and the region state that the command was proposed for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// The region.
     pub region_id: u64,
     /// The proposing peer.
     pub peer_id: u64,
-    /// Its store.
+    /// The proposer's store.
     pub store_id: u64,
-    /// The region's epoch when the command was made.
+    /// The region's epoch at proposal time.
     pub epoch: RegionEpoch,
-    /// The term in which it was made; 0 for any.
+    /// The term at proposal time; 0 matches any term.
     pub term: u64,
     /// `WriteBatchFlags`: ONE_PC 1, STALE_READ 2, TRANSFER_LEADER_PROPOSAL 4, FLASHBACK 8, PRE_FLUSH_BEFORE_MERGE 16.
     pub flags: u64,
@@ -138,44 +139,44 @@ pub struct Header {
 /// A decoded entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command<'a> {
-    /// The entry by which a leader begins its term.
+    /// The empty entry that starts a leader's term.
     Empty,
-    /// Changes of data, to be applied together.
+    /// A batch of writes, applied atomically.
     Write(Write<'a>),
-    /// A change of the region itself.
+    /// An admin command.
     Admin(Box<Admin>),
 }
 
-/// Changes of data, to be applied together.
+/// A batch of writes, applied atomically.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Write<'a> {
-    /// Who made it and for which epoch.
+    /// The proposer and epoch.
     pub header: Header,
-    /// The changes, in order.
+    /// The operations, in order.
     pub ops: Vec<WriteOp<&'a [u8]>>,
 }
 
-/// A change of the region itself.
+/// An admin command, such as a split, merge or conf change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Admin {
-    /// Who made it and for which epoch.
+    /// The proposer and epoch.
     pub header: Header,
-    /// What to do.
+    /// The request.
     pub request: AdminRequest,
-    /// For an entry that changes the membership: what raft must do with it ([`Input::ConfChanged`](crate::Input)).
+    /// For a conf change entry, the change to pass to [`Input::ConfChanged`](crate::Input).
     pub conf_change: Option<ConfChangeV2>,
 }
 
-/// An entry that this release cannot apply. Every replica that runs it comes to the same answer.
+/// An entry that this release cannot apply. All replicas on the same release get the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes are not what the protocol says.
+    /// The bytes are not a valid command.
     #[error("malformed command: {0}")]
     Malformed(&'static str),
-    /// The family is none of those that data lives in.
+    /// The command names a CF other than `default`, `lock` or `write`.
     #[error("unknown column family {0:?}")]
     UnknownCf(String),
-    /// The command is of a kind that is not carried out here.
+    /// The command type is not supported.
     #[error("unsupported command of type {0}")]
     Unsupported(i32),
 }
@@ -189,10 +190,10 @@ impl Command<'_> {
         decode::entry(entry)
     }
 
-    /// The type of an admin command, without a look at changes of data; `None` for those, and for what changes the members.
+    /// Returns the type of an admin command, or `None` for a write or conf change. Does not decode write operations.
     ///
     /// # Errors
-    /// [`DecodeError::Malformed`] if the entry is no message.
+    /// [`DecodeError::Malformed`] if the entry is not valid protobuf.
     pub fn admin_type(entry: &Entry) -> Result<Option<AdminCmdType>, DecodeError> {
         decode::admin_type(entry)
     }

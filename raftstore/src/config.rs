@@ -1,38 +1,38 @@
-//! Settings of a raft group. They are the same for all peers of a node.
+//! Raft settings, shared by all peers of a node.
 
 use base::Prng;
 
-/// Settings of a peer. Times are in ticks; the caller decides how long a tick is (100 ms in production).
+/// Raft settings. Times are in ticks, and the caller chooses the tick interval (100 ms in production).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
     /// Ticks between two heartbeats of a leader.
     pub heartbeat_ticks: u32,
-    /// Fewest ticks without a leader before a peer campaigns; the most are one less than twice as many. Six
-    /// heartbeats, so that a lost one starts no election and a dead leader is replaced within a second.
+    /// The minimum election timeout. The maximum is `2 * election_ticks - 1`. With the default of six heartbeats, one
+    /// lost heartbeat starts no election and a dead leader is replaced within a second.
     pub election_ticks: u32,
-    /// Ticks by which a candidate is more patient than that, at least. The others hear no candidate within `election_ticks` of
-    /// their leader's last message, and who was not heard waits for a whole time-out more; their ticks may be one behind. Two
-    /// spare a group that wait.
+    /// Ticks added to the minimum election timeout. Voters ignore vote requests for `election_ticks` after their
+    /// leader's last message, and their ticks may lag by one. An ignored candidate waits for another whole timeout. A
+    /// margin of two avoids that.
     pub election_margin_ticks: u32,
-    /// Entries of one append message, in bytes. TiKV's value.
+    /// Maximum bytes of entries in one append message. The default is TiKV's.
     pub message_bytes_max: u64,
-    /// Append messages that may be on their way to one follower. TiKV's value.
+    /// Maximum append messages in flight to one follower. The default is TiKV's.
     pub messages_inflight_max: u32,
-    /// Committed entries that one [`Apply`](crate::Effect::Apply) holds, in bytes. TiKV's value.
+    /// Maximum bytes of entries in one [`Apply`](crate::Effect::Apply). The default is TiKV's.
     pub apply_bytes_max: u64,
-    /// Bytes of entries handed out to apply and not applied yet, above which a leader refuses proposals and a follower
-    /// takes no more entries. Four full `Apply`s: a slow engine is felt before memory is.
+    /// Limit on the apply backlog, in bytes. Above it, a leader rejects proposals and a follower drops appended
+    /// entries. The default is four full `Apply`s, so a slow engine causes backpressure before memory runs out.
     pub applying_bytes_max: usize,
-    /// Bytes of proposals not committed yet, above which a leader refuses more. One proposal is always allowed.
+    /// Limit on a leader's uncommitted proposals, in bytes. One proposal is always allowed.
     pub uncommitted_bytes_max: u64,
-    /// Proposals not applied yet, above which a leader refuses more.
+    /// Limit on the number of a leader's unapplied proposals.
     pub proposals_max: usize,
-    /// Reads that wait for a quorum, above which a leader refuses more.
+    /// Limit on the number of ReadIndex requests that wait for a quorum.
     pub reads_max: usize,
-    /// Bytes of applied entries that are kept for followers that lag; 0 is used where there are none.
+    /// Bytes of applied entries to cache for lagging followers. A group with one peer caches none.
     pub cache_bytes: usize,
-    /// A peer whose leader commits what it acknowledged and no longer has ends the program instead of staying behind, for
-    /// tests that must not miss it.
+    /// For tests: panic if the leader commits entries that this peer acknowledged and then lost.
+    //RENAME halts_on_loss panic_on_log_loss
     pub halts_on_loss: bool,
 }
 
@@ -56,7 +56,7 @@ impl Default for RaftConfig {
 }
 
 impl RaftConfig {
-    /// Odd but valid settings, for the simulator.
+    /// Returns random valid settings, for the simulator.
     pub fn arbitrary(prng: &mut Prng) -> RaftConfig {
         let heartbeat_ticks = prng.range(1, 4) as u32;
         RaftConfig {
@@ -75,7 +75,8 @@ impl RaftConfig {
         }
     }
 
-    /// Ticks without a leader after which a peer campaigns: at least, and below.
+    /// Returns the half-open range of election timeouts, in ticks.
+    //RENAME patience_ticks election_timeout_range
     pub(crate) fn patience_ticks(&self) -> (usize, usize) {
         let (low, high) = (self.election_ticks as usize, 2 * self.election_ticks as usize);
         (low + (self.election_margin_ticks as usize).min((high - low) / 2), high)
@@ -105,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odd_settings_are_valid() {
+    fn arbitrary_settings_are_valid() {
         let mut prng = Prng::new(3);
         for _ in 0..1000 {
             let config = RaftConfig::arbitrary(&mut prng);

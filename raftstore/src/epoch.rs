@@ -1,43 +1,43 @@
-//! Which command looks at which half of a region's epoch, and which half it changes.
+//! Region epoch checks: which of `version` and `conf_ver` each command checks and changes.
 
 use proto::metapb::{Region, RegionEpoch};
 use proto::raft_cmdpb::AdminCmdType;
 
-/// A command, as far as epochs are concerned.
+/// The kind of a command, for epoch checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandKind {
     /// A read or a write of data.
     Data,
-    /// A change of the region itself.
+    /// An admin command.
     Admin(AdminCmdType),
 }
 
-/// What a kind of command checks and changes.
+/// The epoch fields that a kind of command checks and changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EpochRule {
     /// The command's version must be the region's.
     pub check_version: bool,
     /// The command's `conf_ver` must be the region's.
     pub check_conf_ver: bool,
-    /// The command raises the version.
+    /// The command increases the version.
     pub changes_version: bool,
-    /// The command raises the `conf_ver`.
+    /// The command increases `conf_ver`.
     pub changes_conf_ver: bool,
 }
 
-/// The command was made for another state of the region.
+/// The command's epoch does not match the region's.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[error("epoch {request:?} of the command is not that of region {}: {:?}", current.id, current.region_epoch)]
+#[error("command epoch {request:?} does not match region {}: {:?}", current.id, current.region_epoch)]
 pub struct EpochMismatch {
     /// The command's epoch.
     pub request: RegionEpoch,
-    /// The region as it is.
+    /// The current region.
     pub current: Box<Region>,
 }
 
-/// The rule for a kind of command.
+/// Returns the rule for a kind of command.
 ///
-/// Source: TiKV 8.5, `admin_cmd_epoch_lookup`; a command on data checks the version only.
+/// Follows `admin_cmd_epoch_lookup` of TiKV 8.5. Reads and writes check only the version.
 pub fn rule(kind: CommandKind) -> EpochRule {
     use AdminCmdType::*;
     let of = |check_version, check_conf_ver, changes_version, changes_conf_ver| EpochRule {
@@ -49,7 +49,7 @@ pub fn rule(kind: CommandKind) -> EpochRule {
     let CommandKind::Admin(kind) = kind else {
         return of(true, false, false, false);
     };
-    #[allow(deprecated, reason = "old logs hold the single Split")]
+    #[allow(deprecated, reason = "old logs contain Split")]
     match kind {
         Split | BatchSplit => of(true, true, true, false),
         PrepareMerge => of(true, true, true, true),
@@ -60,12 +60,12 @@ pub fn rule(kind: CommandKind) -> EpochRule {
     }
 }
 
-/// Compares a command's epoch with the region's, by equality, as far as its kind asks for it.
+/// Checks that the epoch fields that `kind` depends on equal the region's.
 ///
-/// Called when a command is proposed, and again when it is applied, where every replica must come to the same answer.
+/// Runs when a command is proposed and again when it is applied, so it must be deterministic.
 ///
 /// # Errors
-/// [`EpochMismatch`] with the region as it is.
+/// [`EpochMismatch`] with the current region.
 pub fn check_epoch(request: &RegionEpoch, region: &Region, kind: CommandKind) -> Result<(), EpochMismatch> {
     let rule = rule(kind);
     let current = epoch_of(region);
@@ -77,7 +77,7 @@ pub fn check_epoch(request: &RegionEpoch, region: &Region, kind: CommandKind) ->
     Ok(())
 }
 
-/// The epoch of a region; zeros if it has none yet.
+/// Returns the epoch of a region, or zeros if it has none.
 pub fn epoch_of(region: &Region) -> RegionEpoch {
     region.region_epoch.unwrap_or_default()
 }
@@ -87,14 +87,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_compares_its_halves() {
+    fn each_kind_checks_its_epoch_fields() {
         let region =
             Region { id: 1, region_epoch: Some(RegionEpoch { conf_ver: 3, version: 7 }), ..Default::default() };
         let passes = |conf_ver, version, kind| check_epoch(&RegionEpoch { conf_ver, version }, &region, kind).is_ok();
         let admin = CommandKind::Admin;
         assert!(passes(1, 7, CommandKind::Data));
         assert!(!passes(3, 6, CommandKind::Data));
-        assert!(!passes(3, 8, CommandKind::Data), "ahead is as wrong as behind");
+        assert!(!passes(3, 8, CommandKind::Data), "a newer epoch is a mismatch too");
         assert!(passes(3, 1, admin(AdminCmdType::ChangePeerV2)));
         assert!(!passes(2, 7, admin(AdminCmdType::ChangePeerV2)));
         assert!(!passes(2, 7, admin(AdminCmdType::BatchSplit)));

@@ -1,35 +1,36 @@
-//! Flashback: a region is brought back to an earlier time, and takes nothing else until that is done.
+//! A region's flashback state. While its data is restored to an earlier version, a region rejects other commands.
 //!
 //! ```text
-//!  ── any command ── PrepareFlashback ── what belongs to the flashback ── FinishFlashback ── any command ──▶
+//!  ── any command ── PrepareFlashback ── flashback commands only ── FinishFlashback ── any command ──▶
 //! ```
 //!
-//! The state is the region's own (`metapb.Region`), so snapshots, restarts and reports carry it. Its epoch stays.
+//! The state is part of `metapb.Region`, so snapshots, restarts and heartbeats carry it. The epoch does not change.
 
 use crate::command::FLASHBACK;
 use crate::epoch::CommandKind;
 use proto::metapb::Region;
 use proto::raft_cmdpb::AdminCmdType;
 
-/// The region once the flashback that began at `start_ts` has it. One that was under way is given up for it.
+/// Returns the region after PrepareFlashback. The flashback at `start_ts` replaces any that is in progress.
 pub fn prepare(region: &Region, start_ts: u64) -> Region {
     Region { is_in_flashback: true, flashback_start_ts: start_ts, ..region.clone() }
 }
 
-/// The region after its flashback.
+/// Returns the region after FinishFlashback.
 pub fn finish(region: &Region) -> Region {
     Region { is_in_flashback: false, flashback_start_ts: 0, ..region.clone() }
 }
 
-/// Whether the region takes a command with these `flags`: in a flashback only what belongs to one, else only what does not.
+/// Returns whether the region accepts a command: its `FLASHBACK` flag must match the region's flashback state.
 ///
-/// Called when a command is applied, where every replica must come to the same answer.
+/// Runs when a command is applied, so it must be deterministic.
 ///
-/// Source: TiKV 8.5, `check_flashback_state`.
+/// Follows `check_flashback_state` of TiKV 8.5.
+//RENAME takes accepts
 pub fn takes(region: &Region, kind: CommandKind, flags: u64) -> bool {
     match kind {
         CommandKind::Admin(AdminCmdType::PrepareFlashback | AdminCmdType::FinishFlashback) => true,
-        // The source is closed already, and cannot be prepared itself: it joins the flashback so.
+        // The source is already frozen and cannot apply PrepareFlashback. It joins the flashback by merging.
         CommandKind::Admin(AdminCmdType::CommitMerge) => true,
         _ => region.is_in_flashback == (flags & FLASHBACK != 0),
     }

@@ -1,15 +1,15 @@
-//! What a peer starts from: the state that its shard recovered, checked.
+//! The initial state of a peer, as recovered by its shard, and its validation.
 
 use crate::eraftpb::{ConfState, Entry, HardState};
 use crate::log_view::{LogView, TermRun};
 use proto::metapb::{self, PeerRole};
 
-/// Index of the last entry that a new region's log is said to have had (`RAFT_INIT_LOG_INDEX` of TiKV).
+/// The initial truncated index of a new region's log, as in TiKV.
 pub const RAFT_INIT_LOG_INDEX: u64 = 5;
-/// Term of that entry (`RAFT_INIT_LOG_TERM` of TiKV).
+/// The initial truncated term of a new region's log, as in TiKV.
 pub const RAFT_INIT_LOG_TERM: u64 = 5;
 
-/// A place in a log: an index and the term of the entry there.
+/// The index and term of a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogPosition {
     /// The index.
@@ -18,32 +18,35 @@ pub struct LogPosition {
     pub term: u64,
 }
 
-/// What a peer starts from.
+/// The initial state of a peer.
 #[derive(Clone, Debug)]
 pub struct PeerInit {
     /// The region as of the applied index.
     pub region: metapb::Region,
-    /// Which of its peers this is.
+    /// This peer.
     pub peer: metapb::Peer,
-    /// The newest durable one.
+    /// The latest durable hard state.
     pub hard_state: HardState,
-    /// Up to where the log was truncated by command.
+    /// The last entry removed by a CompactLog command.
     pub truncated: LogPosition,
-    /// Up to where the engine durably holds the log's effects.
+    /// The last entry whose effects are durable in the engine.
     pub applied: LogPosition,
-    /// The durable entries, following each other, to the log's end. They must begin at or before the entry after
-    /// `applied`; what lies at or before `truncated` is left out. If they begin later than the entry after `truncated`,
-    /// the log was purged, and it is taken as truncated at `applied`.
+    /// The durable entries, contiguous up to the end of the log. They must start at or before `applied.index + 1`.
+    /// Entries up to `truncated` are ignored. If they start after `truncated.index + 1`, the log was purged and counts
+    /// as truncated at `applied`.
     pub entries: Vec<Entry>,
-    /// For so many ticks a member of a group with several voters neither votes nor campaigns: before it stopped it may
-    /// have granted a lease that it has forgotten. The longest lease, in ticks. A transfer of leadership goes around that.
+    /// Ticks during which the peer ignores vote requests and [`Input::Campaign`](crate::Input::Campaign), because it
+    /// may have granted a lease before it stopped. Set it to the longest lease. Sole voters and leader transfers are
+    /// exempt.
+    //RENAME quiet_ticks no_vote_ticks
     pub quiet_ticks: u32,
-    /// Election time-outs are drawn from this, the peer id and the term.
+    /// Election timeouts are derived from this seed, the peer id and the term.
     pub seed: u64,
 }
 
 impl PeerInit {
-    /// What every peer of a new region starts from: bootstrapped, or born by a split.
+    /// Returns the initial state of a peer of a region created by bootstrap or split.
+    //RENAME first for_new_region
     pub fn first(region: metapb::Region, peer: metapb::Peer) -> PeerInit {
         let start = LogPosition { index: RAFT_INIT_LOG_INDEX, term: RAFT_INIT_LOG_TERM };
         PeerInit {
@@ -59,12 +62,13 @@ impl PeerInit {
     }
 }
 
-/// The hard state of every peer of a new region.
+/// Returns the hard state of every peer of a new region.
+//RENAME first_hard_state initial_hard_state
 pub fn first_hard_state() -> HardState {
     HardState { term: RAFT_INIT_LOG_TERM, vote: 0, commit: RAFT_INIT_LOG_INDEX }
 }
 
-/// Recovered state that no correct run leaves behind.
+/// An inconsistency in the recovered state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitError {
     /// The peer does not belong to its region, or its id is 0.
@@ -75,7 +79,7 @@ pub enum InitError {
         /// The region's id.
         region: u64,
     },
-    /// The applied index lies before the truncated one.
+    /// The applied index is below the truncated index.
     #[error("applied index {applied} is before truncated index {truncated}")]
     AppliedBehindTruncated {
         /// Applied index.
@@ -84,7 +88,7 @@ pub enum InitError {
         truncated: u64,
     },
     /// Entries are missing.
-    #[error("the log has entry {found} where entry {expected} should be")]
+    #[error("gap in the Raft log: expected entry {expected}, found {found}")]
     Gap {
         /// The index that is missing.
         expected: u64,
@@ -92,7 +96,7 @@ pub enum InitError {
         found: u64,
     },
     /// An entry's term is below its predecessor's, or above the hard state's.
-    #[error("entry {index} has term {term}, which cannot follow")]
+    #[error("entry {index} has term {term}, which is below the previous entry's or above the hard state's")]
     Term {
         /// The entry's index.
         index: u64,
@@ -100,7 +104,7 @@ pub enum InitError {
         term: u64,
     },
     /// The log ends before an index that is known to be committed.
-    #[error("the log ends at {last}, but {commit} was committed")]
+    #[error("commit index {commit} is beyond the last log index {last}")]
     CommitBeyondLog {
         /// Committed index.
         commit: u64,
@@ -109,27 +113,27 @@ pub enum InitError {
     },
 }
 
-/// The members of `region` as raft counts them.
+/// Returns the Raft configuration of `region`.
 ///
 /// A region with an incoming or demoting voter is in a joint configuration.
 pub fn conf_state(region: &metapb::Region) -> ConfState {
-    let with = |roles: &[PeerRole]| -> Vec<u64> {
+    let ids_with = |roles: &[PeerRole]| -> Vec<u64> {
         let peers = region.peers.iter();
         peers.filter(|peer| roles.contains(&peer.role())).map(|peer| peer.id).collect()
     };
     let joint =
         region.peers.iter().any(|peer| matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter));
     ConfState {
-        voters: with(&[PeerRole::Voter, PeerRole::IncomingVoter]),
-        learners: with(&[PeerRole::Learner]),
-        voters_outgoing: if joint { with(&[PeerRole::Voter, PeerRole::DemotingVoter]) } else { Vec::new() },
-        learners_next: with(&[PeerRole::DemotingVoter]),
+        voters: ids_with(&[PeerRole::Voter, PeerRole::IncomingVoter]),
+        learners: ids_with(&[PeerRole::Learner]),
+        voters_outgoing: if joint { ids_with(&[PeerRole::Voter, PeerRole::DemotingVoter]) } else { Vec::new() },
+        learners_next: ids_with(&[PeerRole::DemotingVoter]),
         auto_leave: false,
     }
 }
 
 impl PeerInit {
-    /// Checks the state and builds the view that raft-rs starts from.
+    /// Validates the state and builds the storage for raft-rs.
     pub(crate) fn check(&mut self) -> Result<LogView, InitError> {
         if self.peer.id == 0 || !self.region.peers.iter().any(|peer| peer.id == self.peer.id) {
             return Err(InitError::NotAMember { peer: self.peer.id, region: self.region.id });
@@ -160,16 +164,17 @@ impl PeerInit {
         Ok(LogView::new(self.hard_state, conf_state(&self.region), runs, start.index, entries))
     }
 
+    //RENAME check_chain check_contiguous
     fn check_chain(&self, start: LogPosition, entries: &[Entry]) -> Result<(), InitError> {
-        let mut before = start;
+        let mut previous = start;
         for entry in entries {
-            if entry.index != before.index + 1 {
-                return Err(InitError::Gap { expected: before.index + 1, found: entry.index });
+            if entry.index != previous.index + 1 {
+                return Err(InitError::Gap { expected: previous.index + 1, found: entry.index });
             }
-            if entry.term < before.term || entry.term > self.hard_state.term {
+            if entry.term < previous.term || entry.term > self.hard_state.term {
                 return Err(InitError::Term { index: entry.index, term: entry.term });
             }
-            before = LogPosition { index: entry.index, term: entry.term };
+            previous = LogPosition { index: entry.index, term: entry.term };
         }
         Ok(())
     }
@@ -196,36 +201,36 @@ mod tests {
         init.hard_state = HardState { term: 6, vote: 2, commit: 5 };
         init.applied = LogPosition { index: 8, term: 6 };
         init.entries = entries(6..=9, 6);
-        let view = init.check().expect("sound");
+        let view = init.check().expect("valid");
         assert_eq!(init.hard_state.commit, 8);
         assert_eq!((view.first_index(), view.last_index()), (Ok(6), Ok(9)));
     }
 
     #[test]
-    fn a_purged_log_begins_after_applied() {
+    fn purged_log_starts_after_applied() {
         let mut init = init();
         init.hard_state = HardState { term: 6, vote: 2, commit: 5 };
         init.applied = LogPosition { index: 8, term: 6 };
-        let view = init.clone().check().expect("nothing left of the log");
+        let view = init.clone().check().expect("a fully purged log is valid");
         assert_eq!((view.first_index(), view.last_index(), view.term(8)), (Ok(9), Ok(8), Ok(6)));
         init.entries = entries(7..=9, 6);
-        let view = init.check().expect("a part of the log is left");
+        let view = init.check().expect("a partly purged log is valid");
         assert_eq!((view.first_index(), view.last_index(), view.term(8)), (Ok(9), Ok(9), Ok(6)));
     }
 
     #[test]
-    fn unsound_state_is_refused_by_name() {
-        let sound = || PeerInit {
+    fn inconsistent_state_returns_a_specific_error() {
+        let valid = || PeerInit {
             hard_state: HardState { term: 7, vote: 2, commit: 7 },
             applied: LogPosition { index: 6, term: 6 },
             entries: [entries(6..=7, 6), entries(8..=9, 7)].concat(),
             ..init()
         };
-        sound().check().expect("sound");
+        valid().check().expect("valid");
         let broken = |change: fn(&mut PeerInit)| {
-            let mut init = sound();
+            let mut init = valid();
             change(&mut init);
-            init.check().expect_err("unsound")
+            init.check().expect_err("invalid")
         };
         assert_eq!(broken(|init| init.peer.id = 3), InitError::NotAMember { peer: 3, region: 1 });
         assert_eq!(

@@ -1,87 +1,86 @@
-//! What goes into a [`Peer`](crate::Peer) and what comes out.
+//! The inputs and effects of a [`Peer`](crate::Peer).
 
 use crate::eraftpb::{ConfChangeV2, Entry, HardState, Message};
 use base::PeerId;
 use bytes::Bytes;
 use proto::metapb;
 
-/// One thing that happened to a peer.
+/// An event for a peer to handle.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A tick of the clock passed.
+    /// One tick has elapsed.
     Tick,
-    /// A message of another peer of the group came in. What no honest peer sends is dropped.
+    /// A Raft message from another peer. Invalid messages are dropped.
     Step(Message),
-    /// Replicate `data`. Answered by a [`Committed`] that bears `id`, or by [`Effect::Rejected`].
+    /// Proposes `data`. The result is a [`Committed`] with this `id`, or [`Effect::Rejected`].
     Propose {
-        /// The caller's name for it; unique among those not answered.
+        /// The caller's id, unique among pending requests.
         id: u64,
         /// The command, see [`command`](crate::command).
         data: Bytes,
-        /// Marks of the proposer.
+        /// The entry's context, opaque to Raft.
         context: Bytes,
     },
-    /// Replicate a change of membership. Answered like `Propose`.
+    /// Proposes a conf change. The result is reported as for `Propose`.
     ProposeConfChange {
-        /// The caller's name for it; unique among those not answered.
+        /// The caller's id, unique among pending requests.
         id: u64,
-        /// What raft does; its context is the command.
+        /// The change. Its context holds the admin command.
         change: ConfChangeV2,
-        /// Marks of the proposer.
+        /// The entry's context, opaque to Raft.
         context: Bytes,
     },
-    /// Try to become leader now: after the start of a group with one voter, or for the child of a region that this node
-    /// leads.
+    /// Starts an election immediately. Used for a sole voter at startup, and for a region split off by a local leader.
     Campaign,
-    /// A committed change removes this peer: from now on it votes and acknowledges as ever, and never campaigns.
+    /// A committed conf change removes this peer. It keeps voting and acknowledging appends, but never campaigns.
     Retire,
-    /// If this peer leads, send its followers a heartbeat at once, which tells them what is committed.
+    /// Makes a leader broadcast a heartbeat immediately, so that followers learn the commit index.
     Ping,
     /// All [`Effect::Persist`] up to this number are durable.
     Persisted {
-        /// The number of the last of them.
+        /// The number of the last durable `Persist`.
         number: u64,
     },
-    /// The engine holds the effects of all entries up to `index`; they were handed out by [`Effect::Apply`].
+    /// The engine has applied all entries of [`Effect::Apply`] up to `index`.
     Applied {
-        /// The last of them.
+        /// The applied index.
         index: u64,
     },
-    /// An entry that changes the membership is being applied. Comes before the `Applied` that covers the entry, and
-    /// not at all for an entry that the application refused.
+    /// A conf change is being applied. Must precede the `Applied` that covers its entry. Omitted if the application
+    /// rejects the change.
     ConfChanged {
-        /// The change, as it stood in the entry.
+        /// The change from the entry.
         change: ConfChangeV2,
         /// The region with its new peers.
         region: metapb::Region,
     },
-    /// From which index on may this peer read? Answered by [`Effect::ReadReady`] or [`Effect::Rejected`]; not at all if
-    /// a message is lost.
+    /// Requests a read index. The result is [`Effect::ReadReady`] or [`Effect::Rejected`], or none if a message is
+    /// lost.
     ReadIndex {
-        /// The caller's name for it.
+        /// The caller's id for the read.
         id: u64,
     },
-    /// Hand leadership to that peer, if it can be brought up to date within an election time-out.
+    /// Transfers leadership to a peer, if it catches up within an election timeout.
     TransferLeader {
-        /// A voter of the group.
+        /// The transferee, a voter.
         to: PeerId,
     },
-    /// Answer to [`Effect::FetchEntries`]: the entries from `low` on, as many as there are within its limits.
+    /// The result of [`Effect::FetchEntries`]: the entries from `low` on, within the requested limits.
     Fetched {
-        /// As it was asked.
+        /// The `low` of the request.
         low: u64,
-        /// Empty if the log does not hold them any more; a `Compacted` must have come before.
+        /// Empty if the log no longer has the entries. In that case a `Compacted` must have come first.
         entries: Vec<Entry>,
     },
     /// The log no longer holds entries up to and including `index`. All of them are applied.
     Compacted {
-        /// The last of them.
+        /// The new truncated index.
         index: u64,
     },
-    /// The log up to `index` is known from elsewhere to be committed, as far as it is here. The caller answers for that:
-    /// every member had these entries in its log when one that follows them was proposed, and that one is committed.
+    /// Advances the commit index to `index`, if the log has that entry. The caller guarantees that every peer had the
+    /// entries up to `index` when a later entry was proposed, and that the later entry is committed.
     KnownCommitted {
-        /// The last index that is.
+        /// The index that is known to be committed.
         index: u64,
     },
     /// A message to that peer could not be sent.
@@ -91,62 +90,62 @@ pub enum Input {
     },
 }
 
-/// One thing that the owner of a peer must do. They are to be begun in the order in which they come out.
+/// An action for the peer's owner. Effects must be started in the order in which they are returned.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Make this durable, then say [`Input::Persisted`]. Numbers rise; a later `Persist` may be made durable together
-    /// with an earlier one, never before it.
+    /// Make this durable, then report [`Input::Persisted`]. A `Persist` may become durable together with an earlier
+    /// one, but never before it.
     Persist {
-        /// Its number.
+        /// An increasing sequence number.
         number: u64,
-        /// The newest hard state, if it is not the one last persisted.
+        /// The hard state, if it changed since the last `Persist`.
         hard_state: Option<HardState>,
-        /// Entries to append, following each other. What the log held from the first one's index on is void.
+        /// Contiguous entries to append. They replace all existing entries from the first one's index on.
         entries: Vec<Entry>,
     },
-    /// Send these to other peers. They may be lost, doubled and reordered on their way.
+    /// Send these messages to other peers. They may be lost, duplicated or reordered.
     Send {
         /// The messages; `to` is a peer id.
         messages: Vec<Message>,
-        /// They promise what the `Persist` of this number, or an earlier one, contains: wait for it. `None`: at once,
-        /// in parallel with any write.
+        /// The `Persist` that must be durable before the messages are sent. With `None`, send them immediately.
         after_persist: Option<u64>,
     },
-    /// Apply these, in this order, then say [`Input::Applied`]. They are committed, and durable here.
+    /// Apply these entries in order, then report [`Input::Applied`]. They are committed and locally durable.
     Apply(Vec<Committed>),
-    /// A proposal or a read ends without success.
+    /// A proposal or read failed.
     Rejected {
-        /// The caller's name for it.
+        /// The caller's id.
         id: u64,
-        /// Why.
+        /// The reason.
         reason: RejectReason,
     },
-    /// The peer's part in the group, its term or its leader changed.
+    /// The peer's role, term or leader changed.
     Role(Role),
-    /// Read entries from the log for a follower, then say [`Input::Fetched`].
+    /// Read entries from the log for a follower, then report [`Input::Fetched`].
     FetchEntries {
         /// First index, inclusive.
         low: u64,
-        /// Last index, exclusive.
+        /// End index, exclusive.
         high: u64,
-        /// What goes beyond this sum of entry sizes is of no use now, except for the first entry.
+        /// Limit on the total size of the entries. The first entry may exceed it.
         max_bytes: u64,
     },
     /// A read may be served once everything up to `index` is applied.
     ReadReady {
-        /// As it was asked.
+        /// The caller's id for the read.
         id: u64,
-        /// The index.
+        /// The read index.
         index: u64,
     },
     /// A follower needs entries that the log no longer holds.
+    //RENAME SnapshotWanted SnapshotNeeded
     SnapshotWanted {
         /// The follower.
         to: PeerId,
     },
 }
 
-/// A committed entry, and the proposal of this peer that it is.
+/// A committed entry, with its proposal id if it was proposed locally.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Committed {
     /// The entry.
@@ -155,48 +154,48 @@ pub struct Committed {
     pub proposal: Option<u64>,
 }
 
-/// Why a proposal or a read was not done. All but `Unknown` mean that it surely never will be.
+/// Why a proposal or read failed. Every reason except `Unknown` guarantees that it never takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectReason {
-    /// This peer does not lead the group.
+    /// This peer is not the leader.
     NotLeader {
-        /// Who does, if it is known.
+        /// The leader, if known.
         leader: Option<PeerId>,
     },
-    /// The peer lost leadership before the entry was committed, and another entry took its place.
+    /// The peer lost leadership before the entry was committed, and another entry replaced it.
     Stale,
-    /// A bound is reached; try again later.
+    /// A limit was reached. Retry later.
     Busy,
-    /// Leadership is being handed over; try again soon, elsewhere.
+    /// A leader transfer is in progress. Retry shortly at the new leader.
     Transferring,
-    /// The leader has not committed an entry of its term yet; try again soon.
+    /// The leader has not yet committed an entry of its term. Retry shortly.
     NotReady,
-    /// Another membership change is not applied yet, or this one does not fit the present (joint or simple) state.
+    /// Another conf change is pending, or this one is invalid in the current joint or simple configuration.
     ConfChangeRefused,
     /// The peer was shut down or removed while the proposal was pending.
     Unknown,
 }
 
-/// A peer's part in its group.
+/// A peer's role, term and leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// What it is.
+    /// The role.
     pub kind: RoleKind,
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// Who leads in that term, if it is known.
+    /// The leader of that term, if known.
     pub leader: Option<PeerId>,
 }
 
-/// What a peer is in its group.
+/// A Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleKind {
-    /// It follows a leader, or waits for one.
+    /// Follows a leader or waits for one.
     Follower,
-    /// It asks whether it would be elected.
+    /// Runs a pre-vote.
     PreCandidate,
-    /// It asks to be elected.
+    /// Runs an election.
     Candidate,
-    /// It leads.
+    /// Leads the group.
     Leader,
 }

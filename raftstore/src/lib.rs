@@ -1,16 +1,15 @@
-//! Multi-raft as a state machine: inputs in, effects out. No I/O, no clock, no threads.
+//! Multi-Raft as a pure state machine that turns inputs into effects. It uses no I/O, clock or threads.
 //!
-//! - [`Peer`] is one region's replica; [`Input`] and [`Effect`] are all it has to do with the world.
-//! - [`command`] is what stands in a raft entry, byte for byte as TiKV writes it.
-//! - [`epoch`], [`split`], [`membership`], [`merge`] and [`flashback`] say what a command checks and changes of a region:
-//!   pure functions, since every replica must come to the same answer.
-//! - [`state`] encodes what a peer keeps in family `raft`.
+//! - [`Peer`] is one replica of a region. It consumes [`Input`]s and produces [`Effect`]s.
+//! - [`command`] encodes the payload of Raft entries exactly as TiKV does.
+//! - [`epoch`], [`split`], [`membership`], [`merge`] and [`flashback`] check commands and compute the new region
+//!   metadata. They are pure functions, because all replicas must get the same result.
+//! - [`state`] encodes the peer state in the `raft` CF.
 //!
-//! raft-rs 0.7 is inside, and named nowhere else. Its messages are ours (`raft-proto` in this folder), with `Bytes` where
-//! the published ones have `Vec<u8>`. So the bytes of an entry are written once by [`command::encode_write`], and from
-//! then on raft-rs's log, the cache, [`Effect::Persist`], every [`Effect::Send`] and [`Effect::Apply`] share them by
-//! count. They are copied where they leave: into the log's block, into each follower's frame, into the engine's batch.
-//! A follower cuts them out of the frame that came in without copying (see the tests of `raft-proto`).
+//! Only this crate depends on raft-rs 0.7. Its messages come from the local `raft-proto` crate, which uses `Bytes`
+//! instead of `Vec<u8>`. [`command::encode_write`] encodes an entry once. raft-rs's log, the entry cache,
+//! [`Effect::Persist`], [`Effect::Send`] and [`Effect::Apply`] then share that buffer. It is copied only into the log
+//! block, each follower's frame and the engine's write batch. A follower slices entries out of the received frame.
 
 pub mod command;
 mod config;

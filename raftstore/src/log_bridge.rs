@@ -1,11 +1,11 @@
-//! raft-rs logs through slog; this hands its records to `tracing`.
+//! Forwards the slog records of raft-rs to `tracing`.
 
 use slog::{Drain, KV, Key, Level, Never, OwnedKVList, Record, Serializer};
 use std::fmt::{Arguments, Write};
 
-/// A logger for raft-rs whose records come out as `tracing` events of target `raft`.
+/// Returns a logger that emits `tracing` events with target `raft`.
 ///
-/// One level lower for what raft-rs calls information, since it says ten lines for each election of each region.
+/// Info and debug records are lowered by one level, because raft-rs logs about ten lines per election and region.
 pub(crate) fn logger() -> slog::Logger {
     slog::Logger::root(Bridge, slog::o!())
 }
@@ -31,7 +31,8 @@ impl Drain for Bridge {
     }
 }
 
-/// Message and pairs in one line. Called only when the event is wanted.
+/// Formats the message and its key-value pairs as one line. Called only if the event is enabled.
+//RENAME text format_record
 fn text(record: &Record<'_>, values: &OwnedKVList) -> String {
     let mut line = Line(record.msg().to_string());
     // Writing into a String does not fail.
@@ -54,6 +55,7 @@ mod tests {
     use super::*;
     use std::sync::{Arc, Mutex};
 
+    //RENAME Keep Capture
     struct Keep(Arc<Mutex<String>>);
 
     impl Drain for Keep {
@@ -68,9 +70,9 @@ mod tests {
 
     #[test]
     fn a_record_becomes_one_line_with_its_pairs() {
-        let kept = Arc::new(Mutex::new(String::new()));
-        let logger = slog::Logger::root(Keep(kept.clone()), slog::o!("raft_id" => 7));
+        let captured = Arc::new(Mutex::new(String::new()));
+        let logger = slog::Logger::root(Keep(captured.clone()), slog::o!("raft_id" => 7));
         slog::warn!(logger, "stepped down from {}", "lead"; "term" => 9);
-        assert_eq!(*kept.lock().expect("one thread"), "stepped down from lead term=9 raft_id=7");
+        assert_eq!(*captured.lock().expect("one thread"), "stepped down from lead term=9 raft_id=7");
     }
 }

@@ -1,16 +1,15 @@
-//! What raft-rs sees of a peer's log: the terms of all of it, the bytes of its tail.
+//! The `Storage` of raft-rs: the terms of a peer's whole log, and an entry cache for its tail.
 //!
-//! The log itself is the shard's. This view keeps in memory every entry that is not applied yet (raft-rs reads those
-//! without being able to wait), and below that as many as the cache bound allows, for followers that lag a little.
-//! Terms are kept for the whole log, as runs: one pair of numbers for each change of term, not for each entry.
+//! The shard owns the log itself. The cache holds every unapplied entry, because raft-rs reads those synchronously. It
+//! also holds applied entries for lagging followers, up to a size limit. Terms are run-length encoded.
 //!
 //! ```text
 //!   truncated        cache_first        applied           last
 //!       |  terms only     |   terms and bytes, evictable    |  terms and bytes, pinned  |
 //! ```
 //!
-//! A follower that needs older entries makes the view ask for them ([`LogView::take_wanted`]); raft-rs is told to wait,
-//! and asks again when the shard has read them from its log.
+//! If a follower needs older entries, the view records a fetch request ([`LogView::take_new_fetches`]) and returns
+//! `LogTemporarilyUnavailable`. raft-rs retries once the shard has read the entries from its log.
 
 use crate::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use prost::Message;
@@ -18,12 +17,13 @@ use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
-/// Ranges that may be wanted at a time; a further one is asked for again at the follower's next heartbeat answer.
+/// Maximum pending fetches, and pending snapshot requests. raft-rs retries others at the next heartbeat response.
+//RENAME WANTED_MAX PENDING_MAX
 const WANTED_MAX: usize = 8;
-/// raft-rs's calls that wait for one range; more are dropped, since they repeat themselves.
+/// Maximum raft-rs calls that wait for one fetch. Further calls are repeats and are dropped.
 const WAITERS_MAX: usize = 8;
 
-/// A stretch of the log with one term, from `first` up to the next run.
+/// Consecutive entries with the same term, from `first` up to the next run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TermRun {
     /// First index of the run.
@@ -32,20 +32,23 @@ pub(crate) struct TermRun {
     pub(crate) term: u64,
 }
 
-/// A range of old entries that a follower needs: `[low, high)`, cut after the first entry that passes `max_bytes`.
+/// The range `[low, high)` of uncached entries that a follower needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Range FetchRange
 pub(crate) struct Range {
     /// First index, inclusive.
     pub(crate) low: u64,
-    /// Last index, exclusive.
+    /// End index, exclusive.
     pub(crate) high: u64,
-    /// Entries beyond this sum of sizes are of no use now.
+    /// Limit on the total size of the entries. The first entry may exceed it.
     pub(crate) max_bytes: u64,
 }
 
 #[derive(Debug)]
+//RENAME Wanted PendingFetch
 struct Wanted {
     range: Range,
+    //RENAME told is_issued
     told: bool,
     waiters: Vec<GetEntriesContext>,
 }
@@ -55,7 +58,7 @@ struct Wanted {
 pub(crate) struct LogView {
     hard_state: HardState,
     conf_state: ConfState,
-    /// Runs from the truncated index on; the first one holds the truncated index itself.
+    /// The first run starts at the truncated index.
     runs: VecDeque<TermRun>,
     truncated: u64,
     last: u64,
@@ -63,14 +66,16 @@ pub(crate) struct LogView {
     cache: VecDeque<(Entry, u32)>,
     cache_bytes: usize,
     fetched: Vec<Entry>,
+    //RENAME wanted pending_fetches
     wanted: RefCell<Vec<Wanted>>,
+    //RENAME snapshot_wanted snapshot_requests
     snapshot_wanted: RefCell<Vec<u64>>,
 }
 
 impl LogView {
-    /// A view over a log that ends at the last of `entries`, or where `runs` say if there are none.
+    /// Creates a view of a log that ends at index `last`, then appends `entries`.
     ///
-    /// `runs` begin at the truncated index and reach to the entry before the first of `entries`.
+    /// `runs` must cover the log from the truncated index to `last`.
     pub(crate) fn new(
         hard_state: HardState,
         conf_state: ConfState,
@@ -78,7 +83,7 @@ impl LogView {
         last: u64,
         entries: Vec<Entry>,
     ) -> LogView {
-        let truncated = runs.first().expect("a log begins at its truncated index").first;
+        let truncated = runs.first().expect("a log starts at its truncated index").first;
         let mut view = LogView {
             hard_state,
             conf_state,
@@ -95,12 +100,11 @@ impl LogView {
         view
     }
 
-    /// Index before the first one that the log holds.
+    /// Returns the index that precedes the log's first entry.
     pub(crate) fn truncated(&self) -> u64 {
         self.truncated
     }
 
-    /// Bytes of the entries in memory.
     pub(crate) fn cached_bytes(&self) -> usize {
         self.cache_bytes
     }
@@ -109,7 +113,7 @@ impl LogView {
         self.last + 1 - self.cache.len() as u64
     }
 
-    /// Appends `entries`, which follow each other; whatever stood at their indexes and after is void.
+    /// Appends contiguous `entries`, replacing all existing entries from the first one's index on.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else {
             return;
@@ -122,7 +126,7 @@ impl LogView {
         );
         self.cut(first);
         for entry in entries {
-            assert_eq!(entry.index, self.last + 1, "entries follow each other");
+            assert_eq!(entry.index, self.last + 1, "entries must be contiguous");
             if self.runs.back().is_none_or(|run| run.term != entry.term) {
                 self.runs.push_back(TermRun { first: entry.index, term: entry.term });
             }
@@ -133,7 +137,8 @@ impl LogView {
         }
     }
 
-    /// Forgets everything from `from` on.
+    /// Removes all entries from index `from` on.
+    //RENAME cut truncate_suffix
     fn cut(&mut self, from: u64) {
         while self.last >= from {
             self.last -= 1;
@@ -147,7 +152,8 @@ impl LogView {
         self.fetched.truncate(self.fetched.iter().take_while(|entry| entry.index < from).count());
     }
 
-    /// Drops the log up to and including `index`, except for its term.
+    /// Removes all entries up to and including `index`, and keeps the term of `index`.
+    //RENAME truncate compact_to
     pub(crate) fn truncate(&mut self, index: u64) {
         if index <= self.truncated {
             return;
@@ -165,7 +171,7 @@ impl LogView {
         self.fetched.clear();
     }
 
-    /// Drops the bytes of applied entries until at most `bytes` are left, oldest first.
+    /// Evicts applied entries, oldest first, until the cache holds at most `bytes`.
     pub(crate) fn evict(&mut self, applied: u64, bytes: usize) {
         while self.cache_bytes > bytes && self.cache_first() <= applied && !self.cache.is_empty() {
             self.evict_first();
@@ -186,61 +192,66 @@ impl LogView {
         self.runs.get(after.checked_sub(1)?).copied()
     }
 
-    /// Ranges that were wanted since the last call.
+    /// Returns the ranges requested since the last call.
+    //RENAME take_wanted take_new_fetches
     pub(crate) fn take_wanted(&mut self) -> Vec<Range> {
         let mut new = Vec::new();
-        for wanted in self.wanted.get_mut().iter_mut().filter(|wanted| !wanted.told) {
-            wanted.told = true;
-            new.push(wanted.range);
+        for pending in self.wanted.get_mut().iter_mut().filter(|pending| !pending.told) {
+            pending.told = true;
+            new.push(pending.range);
         }
         new
     }
 
-    /// Peers that need a snapshot, since the last call.
+    /// Returns the peers that came to need a snapshot since the last call.
+    //RENAME take_snapshot_wanted take_snapshot_requests
     pub(crate) fn take_snapshot_wanted(&mut self) -> Vec<u64> {
         std::mem::take(self.snapshot_wanted.get_mut())
     }
 
-    /// Takes in the entries of a range that was asked for, and answers which of raft-rs's calls waited for them.
+    /// Stores the result of a fetch, and returns the raft-rs calls that waited for it.
     ///
-    /// The entries stay until [`LogView::drop_fetched`]. If the log was cut or truncated meanwhile, what no longer fits
-    /// is left out. An empty answer makes the waiters ask anew.
+    /// The entries are kept until [`LogView::drop_fetched`]. Entries that were overwritten or compacted meanwhile are
+    /// dropped. If none remain, the waiters request the range again.
+    //RENAME fetched on_fetched
     pub(crate) fn fetched(&mut self, low: u64, entries: Vec<Entry>) -> Vec<GetEntriesContext> {
-        let wanted = self.wanted.get_mut();
-        let Some(at) = wanted.iter().position(|wanted| wanted.range.low == low && wanted.told) else {
+        let pending = self.wanted.get_mut();
+        let Some(at) = pending.iter().position(|pending| pending.range.low == low && pending.told) else {
             return Vec::new();
         };
-        let wanted = wanted.remove(at);
-        let fits = |index: u64, entry: &Entry| {
+        let pending = pending.remove(at);
+        let is_current = |index: u64, entry: &Entry| {
             entry.index == index
                 && index > self.truncated
                 && index <= self.last
                 && self.run_of(index).is_some_and(|run| run.term == entry.term)
         };
-        let count = (low..).zip(&entries).take_while(|(index, entry)| fits(*index, entry)).count();
+        let count = (low..).zip(&entries).take_while(|(index, entry)| is_current(*index, entry)).count();
         self.fetched = entries;
         self.fetched.truncate(count);
-        wanted.waiters
+        pending.waiters
     }
 
-    /// Drops what [`LogView::fetched`] took in.
+    /// Drops the entries stored by [`LogView::on_fetched`].
     pub(crate) fn drop_fetched(&mut self) {
         self.fetched = Vec::new();
     }
 
+    //RENAME want request_fetch
     fn want(&self, range: Range, waiter: GetEntriesContext) {
-        let mut all = self.wanted.borrow_mut();
-        if let Some(wanted) = all.iter_mut().find(|wanted| wanted.range.low == range.low) {
-            if wanted.waiters.len() < WAITERS_MAX {
-                wanted.waiters.push(waiter);
+        let mut fetches = self.wanted.borrow_mut();
+        if let Some(pending) = fetches.iter_mut().find(|pending| pending.range.low == range.low) {
+            if pending.waiters.len() < WAITERS_MAX {
+                pending.waiters.push(waiter);
             }
-        } else if all.len() < WANTED_MAX {
-            all.push(Wanted { range, told: false, waiters: vec![waiter] });
+        } else if fetches.len() < WANTED_MAX {
+            fetches.push(Wanted { range, told: false, waiters: vec![waiter] });
         }
     }
 }
 
-/// The longest beginning of `entries` whose sizes sum up to at most `max_bytes`, at least one.
+/// Returns the longest prefix of `entries` within `max_bytes`, and at least one entry.
+//RENAME limited limit_size
 fn limited<'a>(entries: impl Iterator<Item = (&'a Entry, u64)>, max_bytes: u64) -> Vec<Entry> {
     let mut sum = 0u64;
     entries
@@ -306,9 +317,9 @@ impl Storage for LogView {
     }
 
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let mut wanted = self.snapshot_wanted.borrow_mut();
-        if !wanted.contains(&to) && wanted.len() < WANTED_MAX {
-            wanted.push(to);
+        let mut requests = self.snapshot_wanted.borrow_mut();
+        if !requests.contains(&to) && requests.len() < WANTED_MAX {
+            requests.push(to);
         }
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }

@@ -1,4 +1,4 @@
-//! What a change of membership makes of a region.
+//! Applies conf changes to region metadata.
 //!
 //! ```text
 //!             simple                          joint                    leave
@@ -17,7 +17,7 @@ use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use proto::raft_cmdpb::ChangePeerRequest;
 use std::collections::BTreeSet;
 
-/// A membership change that is not carried out. Every replica comes to the same answer.
+/// Why a conf change is rejected. All replicas get the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// The region is in a joint configuration, which must be left first.
@@ -26,28 +26,28 @@ pub enum ChangeError {
     /// An empty change, but the region is not in a joint configuration.
     #[error("region {0} is not in a joint configuration")]
     NotJoint(u64),
-    /// The peer is that already, or cannot become it in one step.
-    #[error("peer {peer} with role {role:?} cannot take change {change:?}")]
+    /// The peer already has the requested role, or cannot reach it in one step.
+    #[error("cannot apply {change:?} to peer {peer} with role {role:?}")]
     Role {
         /// The peer.
         peer: u64,
-        /// What it is.
+        /// The peer's current role.
         role: PeerRole,
-        /// What was asked.
+        /// The requested change.
         change: ConfChangeType,
     },
-    /// A peer that is to leave is not there.
+    /// The peer to remove is not in the region.
     #[error("peer {0} is not a member")]
     NotAMember(u64),
-    /// The store already has another peer of the region, or the peer is named with another store.
-    #[error("peer {peer} does not go with store {store}")]
+    /// The store already has another peer of the region, or the peer exists on another store.
+    #[error("peer {peer} on store {store} conflicts with an existing peer")]
     Store {
         /// The peer.
         peer: u64,
         /// The store.
         store: u64,
     },
-    /// A peer is named twice, without an id, or not at all.
+    /// A peer is missing from the request, has id 0, or appears twice.
     #[error("bad peer id {0}")]
     BadPeer(u64),
     /// No voter would be left.
@@ -55,18 +55,18 @@ pub enum ChangeError {
     NoVoter(u64),
 }
 
-/// The region after `changes`: one is simple, several enter a joint configuration, none leaves it.
+/// Returns the region after `changes`. One change is simple, several enter a joint configuration, and none leaves it.
 ///
-/// `conf_ver` rises by the number of peers whose role changes.
+/// `conf_ver` increases by the number of peers whose role changes.
 ///
-/// Source: TiKV 8.5, `exec_change_peer_v2`.
+/// Follows `exec_change_peer_v2` of TiKV 8.5.
 ///
 /// # Errors
-/// [`ChangeError`]; the region stays as it is.
+/// [`ChangeError`] if the change is invalid for the region.
 pub fn change_peers(region: &Region, changes: &[ChangePeerRequest]) -> Result<Region, ChangeError> {
     let joint = region.peers.iter().any(|peer| is_joint(peer.role()));
     let mut next = region.clone();
-    let steps = match (joint, changes) {
+    let changed = match (joint, changes) {
         (true, []) => leave_joint(&mut next),
         (false, []) => return Err(ChangeError::NotJoint(region.id)),
         (true, _) => return Err(ChangeError::Joint(region.id)),
@@ -75,16 +75,16 @@ pub fn change_peers(region: &Region, changes: &[ChangePeerRequest]) -> Result<Re
             changes.len() as u64
         }
     };
-    let voters = |peer: &Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter);
-    if !next.peers.iter().any(voters) {
+    let is_voter = |peer: &Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter);
+    if !next.peers.iter().any(is_voter) {
         return Err(ChangeError::NoVoter(region.id));
     }
     let epoch = epoch_of(region);
-    next.region_epoch = Some(RegionEpoch { conf_ver: epoch.conf_ver + steps, version: epoch.version });
+    next.region_epoch = Some(RegionEpoch { conf_ver: epoch.conf_ver + changed, version: epoch.version });
     Ok(next)
 }
 
-/// What raft does for `changes`; `command` is the encoded request, which rides in the entry.
+/// Converts `changes` to a Raft conf change, with the encoded admin `command` as its context.
 pub fn to_conf_change(changes: &[ChangePeerRequest], command: Bytes) -> ConfChangeV2 {
     let single = |change: &ChangePeerRequest| {
         let kind = match change.change_type() {
@@ -103,7 +103,7 @@ fn is_joint(role: PeerRole) -> bool {
 }
 
 fn leave_joint(region: &mut Region) -> u64 {
-    let mut steps = 0;
+    let mut changed = 0;
     for peer in &mut region.peers {
         let role = match peer.role() {
             PeerRole::IncomingVoter => PeerRole::Voter,
@@ -111,11 +111,12 @@ fn leave_joint(region: &mut Region) -> u64 {
             PeerRole::Voter | PeerRole::Learner => continue,
         };
         peer.set_role(role);
-        steps += 1;
+        changed += 1;
     }
-    steps
+    changed
 }
 
+//RENAME enter apply_changes
 fn enter(region: &mut Region, changes: &[ChangePeerRequest]) -> Result<(), ChangeError> {
     let joint = changes.len() > 1;
     let mut seen = BTreeSet::new();
@@ -130,9 +131,9 @@ fn enter(region: &mut Region, changes: &[ChangePeerRequest]) -> Result<(), Chang
 }
 
 fn apply_one(region: &mut Region, change: ConfChangeType, peer: &Peer, joint: bool) -> Result<(), ChangeError> {
-    let at = region.peers.iter().position(|member| member.id == peer.id);
-    let store_taken = region.peers.iter().any(|member| (member.store_id == peer.store_id) != (member.id == peer.id));
-    if store_taken && change != ConfChangeType::RemoveNode {
+    let at = region.peers.iter().position(|existing| existing.id == peer.id);
+    let store_conflicts = region.peers.iter().any(|other| (other.store_id == peer.store_id) != (other.id == peer.id));
+    if store_conflicts && change != ConfChangeType::RemoveNode {
         return Err(ChangeError::Store { peer: peer.id, store: peer.store_id });
     }
     let role = at.map(|at| region.peers[at].role());
@@ -148,12 +149,12 @@ fn apply_one(region: &mut Region, change: ConfChangeType, peer: &Peer, joint: bo
             peer.set_role(role);
             region.peers.push(peer);
         }
-        (None, None) => unreachable!("next_role refuses to remove what is not there"),
+        (None, None) => unreachable!("next_role rejects the removal of an unknown peer"),
     }
     Ok(())
 }
 
-/// What a peer becomes, where `None` inside means that it leaves; `None` outside if it cannot.
+/// Returns the peer's new role, `Some(None)` if it is removed, or `None` if the change is invalid.
 fn next_role(role: Option<PeerRole>, change: ConfChangeType, joint: bool) -> Option<Option<PeerRole>> {
     use ConfChangeType::*;
     use PeerRole::*;

@@ -1,17 +1,18 @@
-//! What the steps of a merge make of the two regions: their epochs and the range.
+//! Applies the steps of a merge to the epochs and key ranges of the two regions.
 
 use crate::epoch::epoch_of;
 use proto::metapb::{Region, RegionEpoch};
 
-/// A merge that is not carried out. Every replica comes to the same answer.
+/// Why a merge is rejected. All replicas get the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MergeError {
-    /// The two do not touch.
-    #[error("regions {source_id} and {target_id} do not touch")]
+    /// The regions are not adjacent.
+    #[error("regions {source_id} and {target_id} are not adjacent")]
+    //RENAME NotNeighbours NotAdjacent
     NotNeighbours {
-        /// The region that would end.
+        /// The source region.
         source_id: u64,
-        /// The region that would grow.
+        /// The target region.
         target_id: u64,
     },
 }
@@ -20,26 +21,26 @@ fn with_epoch(region: &Region, conf_ver: u64, version: u64) -> Region {
     Region { region_epoch: Some(RegionEpoch { conf_ver, version }), ..region.clone() }
 }
 
-/// The source after PrepareMerge: both halves of its epoch are raised, so nothing proposed before fits it any more.
+/// Returns the source after PrepareMerge. Both epoch fields increase, which invalidates earlier proposals.
 pub fn prepare(source: &Region) -> Region {
     let epoch = epoch_of(source);
     with_epoch(source, epoch.conf_ver + 1, epoch.version + 1)
 }
 
-/// The source after RollbackMerge.
+/// Returns the source after RollbackMerge.
 pub fn rollback(source: &Region) -> Region {
     let epoch = epoch_of(source);
     with_epoch(source, epoch.conf_ver, epoch.version + 1)
 }
 
-/// The target after CommitMerge: it covers both ranges, and its version is above both.
+/// Returns the target after CommitMerge. It covers both ranges, and its version exceeds both versions.
 ///
 /// # Errors
-/// [`MergeError::NotNeighbours`] if neither ends where the other begins.
+/// [`MergeError::NotAdjacent`] if neither region ends where the other starts.
 pub fn commit(source: &Region, target: &Region) -> Result<Region, MergeError> {
     let version = epoch_of(source).version.max(epoch_of(target).version) + 1;
     let mut merged = with_epoch(target, epoch_of(target).conf_ver, version);
-    // An empty end key is the end of all keys; nothing begins there.
+    // An empty end key is unbounded, so it must not match an empty start key.
     if !source.end_key.is_empty() && source.end_key == target.start_key {
         merged.start_key = source.start_key.clone();
     } else if !target.end_key.is_empty() && target.end_key == source.start_key {

@@ -1,16 +1,15 @@
-//! One region's replica: a raft-rs node, and around it what raft-rs leaves to others.
+//! One replica of a region: a raft-rs `RawNode` with proposal tracking, backpressure and message validation.
 //!
 //! ```text
 //!            Input                                  Effect
-//!   shard ──────────> handle ─> RawNode ─> collect ─────────> shard
+//!   shard ──────────> handle ─> RawNode ─> Ready ───────────> shard
 //!                                  │  reads
 //!                                  v
-//!                               LogView (terms, and the bytes of the log's tail)
+//!                               LogView (terms, and an entry cache)
 //! ```
 //!
-//! It owns no socket, file, clock or source of random numbers. raft-rs itself draws election time-outs from a
-//! thread-local generator; before each tick that draw is replaced by a hash of seed, peer id and term, so the same
-//! inputs always give the same effects.
+//! A peer is deterministic: the same inputs always produce the same effects. raft-rs draws election timeouts from a
+//! thread-local RNG, so the peer overrides the timeout before each tick.
 
 mod ready;
 mod status;
@@ -32,44 +31,50 @@ use proto::metapb;
 use raft::RawNode;
 use std::collections::VecDeque;
 
-/// One region's replica.
+/// One replica of a region.
 ///
-/// Give it any number of inputs, then drain [`Peer::poll_effect`] to `None`: what the inputs call for comes out
-/// together, so a turn that steps many messages of a region makes one `Persist` of them.
+/// Pass it any number of inputs, then call [`Peer::poll_effect`] until it returns `None`. Effects are batched, so a
+/// turn that steps many messages of a region produces one `Persist`.
 pub struct Peer {
     node: RawNode<LogView>,
     config: RaftConfig,
     region: metapb::Region,
     peer: metapb::Peer,
     seed: u64,
+    //RENAME quiet_ticks no_vote_ticks
     quiet_ticks: u32,
-    /// It votes and acknowledges, and never campaigns.
+    /// The peer is being removed: it votes and acknowledges appends, but never campaigns.
     is_retired: bool,
     effects: VecDeque<Effect>,
     role: Role,
     proposals: Proposals,
+    //RENAME outstanding pending_persists
     outstanding: Outstanding,
     /// The hard state of the last `Persist`, or the recovered one.
     hard_state: HardState,
-    /// Last index and bytes of each `Apply` that is not applied yet.
+    /// The last index and size of each unfinished `Apply`.
     applying: VecDeque<(u64, usize)>,
     applying_bytes: usize,
-    /// Last index handed out to apply.
+    /// The last index emitted in an `Apply`.
+    //RENAME handed_out last_applying_index
     handed_out: u64,
     loss_reported: bool,
-    /// Questions of others that this leader has taken in.
+    /// The number of ReadIndex requests received from other peers while leader.
+    //RENAME questions_taken read_index_seq
     questions_taken: u64,
-    /// One of them came in this term: others read.
+    /// Whether another peer sent a ReadIndex request in this term.
+    //RENAME others_read has_follower_reads
     others_read: bool,
-    /// Up to where others were told that the log is committed.
+    /// The highest commit index sent to other peers.
+    //RENAME told_commit sent_commit
     told_commit: u64,
 }
 
 impl Peer {
-    /// A peer with recovered state. It follows nobody yet; see [`Input::Campaign`].
+    /// Creates a follower without a leader from recovered state. See [`Input::Campaign`].
     ///
     /// # Errors
-    /// [`InitError`] if the state is not one that a correct run leaves behind.
+    /// [`InitError`] if the state is inconsistent.
     pub fn new(mut init: PeerInit, config: &RaftConfig) -> Result<Peer, InitError> {
         let recovered = init.hard_state;
         let view = init.check()?;
@@ -100,7 +105,7 @@ impl Peer {
         })
     }
 
-    /// Takes one input.
+    /// Handles one input.
     pub fn handle(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(),
@@ -125,7 +130,7 @@ impl Peer {
         }
     }
 
-    /// The next effect of all inputs so far; `None` when there are no more.
+    /// Returns the next effect of the inputs so far, or `None` if there are no more.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         if self.effects.is_empty() {
             self.collect();
@@ -146,7 +151,7 @@ impl Peer {
             return;
         }
         if self.is_retired && !self.is_leader() {
-            // It is to see the last leader's lease end, since it votes; raft's own tick would campaign then.
+            // The peer still votes, so the old leader's lease must expire. A Raft tick would also start an election.
             self.node.raft.election_elapsed = self.node.raft.election_elapsed.saturating_add(1);
             return;
         }
@@ -154,11 +159,11 @@ impl Peer {
         self.node.tick();
     }
 
-    /// Ticks of silence after which this peer campaigns.
+    /// Returns the election timeout, in ticks.
     ///
-    /// Who loses its leader waits by its rank among the other voters, the same for all of them: one after the other
-    /// campaigns, two ticks apart, so that none takes the other's votes, and the first does so a tick after all others
-    /// have become free to vote. Who has campaigned in vain, or knows of no leader, draws.
+    /// A peer that knows a leader derives the timeout from its rank among the other voters, which all peers compute
+    /// alike. They campaign two ticks apart, which avoids split votes. The first campaigns one tick after the others
+    /// become free to vote. A peer without a leader, such as a failed candidate, uses a pseudo-random timeout.
     fn election_timeout(&self) -> usize {
         let (low, high) = self.config.patience_ticks();
         let raft = &self.node.raft;
@@ -166,30 +171,30 @@ impl Peer {
             let draw = hash::fold(hash::fold(self.seed, self.peer.id), raft.term);
             return low + (draw % (high - low) as u64) as usize;
         }
-        // Not by id alone: one store would be the first in all regions.
+        // Hash with the region id, or the same store would rank first in every region.
         let order = |id: u64| hash::fold(self.region.id, id);
         let is_before = |id: &u64| *id != raft.leader_id && order(*id) < order(self.peer.id);
         let rank = raft.prs().conf().voters().ids().iter().filter(is_before).count();
         (low + 1 + 2 * rank).min(high - 1)
     }
 
-    /// False while a sole voter's log is not durable: it would elect itself before its own vote's ground is firm.
+    /// Returns false for a sole voter with unpersisted entries, which must not elect itself until they are durable.
     fn may_campaign(&self) -> bool {
         let log = &self.node.raft.raft_log;
         self.is_leader() || !self.is_sole_voter() || log.persisted == log.last_index()
     }
 
     fn campaign(&mut self) {
-        let quiet = self.quiet_ticks > 0 && !self.is_sole_voter();
-        if !self.is_leader() && !quiet && !self.is_retired && self.may_campaign() && self.node.raft.promotable() {
-            self.node.campaign().expect("MsgHup is always taken");
+        let must_wait = self.quiet_ticks > 0 && !self.is_sole_voter();
+        if !self.is_leader() && !must_wait && !self.is_retired && self.may_campaign() && self.node.raft.promotable() {
+            self.node.campaign().expect("MsgHup is always accepted");
         }
     }
 
     fn step(&mut self, mut message: Message) {
         let bounds = Bounds { id: self.peer.id, last_index: self.node.raft.raft_log.last_index() };
-        if let Err(refusal) = validate::check(&message, bounds) {
-            return self.refused(&message, refusal);
+        if let Err(error) = validate::check(&message, bounds) {
+            return self.refused(&message, error);
         }
         match message.msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
@@ -197,7 +202,7 @@ impl Peer {
             {
                 return;
             }
-            // A follower's read counts like one of our own; it asks again.
+            // Follower reads count towards `reads_max`. The follower retries.
             MessageType::MsgReadIndex
                 if self.is_leader() && self.node.raft.pending_read_count() >= self.config.reads_max =>
             {
@@ -205,42 +210,46 @@ impl Peer {
             }
             MessageType::MsgReadIndex if self.is_leader() => self.rename_question(&mut message),
             MessageType::MsgAppend if self.applying_bytes > self.config.applying_bytes_max => {
-                // The leader sees what matches, and tries again after its next heartbeat.
+                // The response still reports the matched index, and the leader retries after its next heartbeat.
                 message.entries.clear();
             }
             _ => {}
         }
-        // Errors say that the sender is no member, or that the message is not for a peer; there is nobody to tell.
+        // An error means an unknown sender or a local message type. Both are safe to ignore.
         let _ = self.node.step(message);
     }
 
-    /// A question comes again under its old name when its asker has waited for long, or since the network doubled it, and
-    /// may do so after it was answered. raft-rs would take what members have said to the first one for a word on the second,
-    /// and on every question of this leader that came between the two: it would read by a lease that nobody has granted. So
-    /// each gets a name of its own; the asker looks at the beginning alone.
+    /// Appends a sequence number to the context of a follower's ReadIndex request. The follower reads only the prefix.
+    ///
+    /// A retried or duplicated request repeats its context, possibly after the first was completed. raft-rs would count
+    /// late acks of the first for the second, and for all the leader's reads in between, which would grant a false
+    /// lease.
+    //RENAME rename_question make_read_context_unique
     fn rename_question(&mut self, message: &mut Message) {
         self.questions_taken += 1;
         self.others_read = true;
-        if let Some(question) = message.entries.first_mut() {
-            let mut name = BytesMut::from(&question.data[..]);
-            name.put_u64(self.questions_taken);
-            question.data = name.freeze();
+        if let Some(entry) = message.entries.first_mut() {
+            let mut context = BytesMut::from(&entry.data[..]);
+            context.put_u64(self.questions_taken);
+            entry.data = context.freeze();
         }
     }
 
-    /// Nobody may fill the log with such lines, so only what says that data was lost is loud, and once.
-    fn refused(&mut self, message: &Message, refusal: Refusal) {
+    /// Logs a dropped message. Only data loss is logged as an error, and only once, so that a sender cannot flood the
+    /// log.
+    //RENAME refused on_invalid_message
+    fn refused(&mut self, message: &Message, error: Refusal) {
         let (region, peer, from) = (self.region.id, self.peer.id, message.from);
-        if refusal == Refusal::Lost && !self.loss_reported {
+        if error == Refusal::Lost && !self.loss_reported {
             self.loss_reported = true;
             assert!(
                 !self.config.halts_on_loss,
-                "region {region}: peer {peer} acknowledged up to {} to its leader {from} and no longer has it",
+                "region {region}: peer {peer} lost entries up to {} that it had acknowledged to leader {from}",
                 message.commit
             );
-            tracing::error!(region, peer, from, "the leader commits what this peer acknowledged and no longer has");
+            tracing::error!(region, peer, from, "peer lost committed entries that it had acknowledged");
         }
-        tracing::debug!(region, peer, from, %refusal, "message dropped");
+        tracing::debug!(region, peer, from, %error, "dropped an invalid Raft message");
     }
 
     fn propose(&mut self, id: u64, entry: Entry) {
@@ -262,6 +271,7 @@ impl Peer {
         }
     }
 
+    //RENAME may_propose check_propose
     fn may_propose(&self) -> Result<(), RejectReason> {
         if !self.is_leader() {
             Err(RejectReason::NotLeader { leader: self.leader() })
@@ -276,7 +286,7 @@ impl Peer {
         }
     }
 
-    /// raft-rs turns a change that it refuses into an empty entry, so its conditions are looked at first.
+    /// Checks the preconditions first, because raft-rs silently replaces a rejected conf change with an empty entry.
     fn propose_conf_change(&mut self, id: u64, change: &ConfChangeV2, context: Bytes) {
         let joint = !self.node.raft.prs().conf().to_conf_state().voters_outgoing.is_empty();
         if self.is_leader() && (self.node.raft.has_pending_conf() || joint != change.changes.is_empty()) {
@@ -298,12 +308,12 @@ impl Peer {
     }
 
     fn applied_to(&mut self, index: u64) {
-        assert!(index <= self.handed_out, "applied up to {index}, but only {} was handed out", self.handed_out);
+        assert!(index <= self.handed_out, "applied up to {index}, but the last Apply ended at {}", self.handed_out);
         if index <= self.applied() {
             return;
         }
         while self.applying.front().is_some_and(|(last, _)| *last <= index) {
-            let (_, bytes) = self.applying.pop_front().expect("just seen");
+            let (_, bytes) = self.applying.pop_front().expect("checked above");
             self.applying_bytes -= bytes;
         }
         self.node.advance_apply_to(index);
@@ -319,7 +329,7 @@ impl Peer {
             self.node.apply_conf_change(change).expect("the application checked the change against the region");
         assert!(
             raft_proto::conf_state_eq(&members, &conf_state(&region)),
-            "raft counts {members:?}, region {} has {:?}",
+            "Raft configuration {members:?} differs from the peers of region {}: {:?}",
             region.id,
             region.peers
         );
@@ -328,7 +338,7 @@ impl Peer {
 
     fn read_index(&mut self, id: u64) {
         let raft = &self.node.raft;
-        let refused = if raft.leader_id == 0 {
+        let rejection = if raft.leader_id == 0 {
             Some(RejectReason::NotLeader { leader: None })
         } else if self.is_leader() && !raft.commit_to_current_term() {
             Some(RejectReason::NotReady)
@@ -337,7 +347,7 @@ impl Peer {
         } else {
             None
         };
-        match refused {
+        match rejection {
             Some(reason) => self.reject(id, reason),
             None => self.node.read_index(read_context(self.peer.id, id)),
         }
@@ -360,12 +370,12 @@ impl Peer {
     }
 }
 
-/// The context of the ReadIndex `id` of `peer`.
+/// Returns the context of the ReadIndex request `id` of `peer`.
 pub fn read_context(peer: u64, id: u64) -> Vec<u8> {
     [peer.to_be_bytes(), id.to_be_bytes()].concat()
 }
 
-/// Whether a candidate asks for a vote since its leader has told it to take over. That one has given its lease up before.
+/// Returns whether a vote request stems from a leader transfer. If so, the old leader has given up its lease.
 pub fn is_transfer(message: &Message) -> bool {
     message.context == raft::CAMPAIGN_TRANSFER
 }
@@ -374,10 +384,10 @@ pub fn is_transfer(message: &Message) -> bool {
 mod tests {
     use super::*;
 
-    /// A shard at rest is handed from core to core whole.
+    /// An idle shard moves between cores with its peers.
     #[test]
-    fn a_peer_may_change_its_core() {
-        fn plain<T: Send>() {}
-        plain::<Peer>();
+    fn peer_is_send() {
+        fn assert_send<T: Send>() {}
+        assert_send::<Peer>();
     }
 }

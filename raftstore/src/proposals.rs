@@ -1,4 +1,4 @@
-//! Which proposal became which entry, and what became of it.
+//! Matches pending proposals with applied entries.
 
 use crate::eraftpb::Entry;
 use std::collections::VecDeque;
@@ -10,11 +10,10 @@ struct Proposal {
     term: u64,
 }
 
-/// The proposals of this peer that are not applied yet, in the order of their indexes.
+/// This peer's unapplied proposals, in the order in which they were proposed.
 ///
-/// A proposal ends in one of two ways. The entry applied at its index has its term: then it is that entry. Or an entry
-/// with a higher term is applied at or before its index: then no log that holds this entry can hold the proposal, so it
-/// surely never happened (log matching, Raft dissertation 3.5).
+/// A proposal succeeds if the entry applied at its index has its term. It is stale if an entry with a higher term is
+/// applied at or before its index: no log can hold both (log matching, Raft dissertation 3.5).
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     pending: VecDeque<Proposal>,
@@ -25,22 +24,23 @@ impl Proposals {
         self.pending.len()
     }
 
-    /// Notes that `id` was appended at (`index`, `term`); neither the term nor, within it, the index ever goes back.
+    /// Records that `id` was appended at `index` in `term`. `(term, index)` must increase from call to call.
     pub(crate) fn push(&mut self, id: u64, index: u64, term: u64) {
         self.pending.push_back(Proposal { id, index, term });
     }
 
-    /// Settles what the applying of `entry` decides: the proposal that it is, and those that it makes impossible.
+    /// Returns the id of the proposal that became `entry`, and calls `stale` for each proposal that `entry` rules out.
     ///
-    /// Constant time per proposal: terms rise in the order of proposing, so the impossible ones stand in front.
+    /// Takes constant time per proposal: terms never decrease along the queue, so stale proposals are at its front.
+    //RENAME applied on_apply
     pub(crate) fn applied(&mut self, entry: &Entry, mut stale: impl FnMut(u64)) -> Option<u64> {
         while self.pending.front().is_some_and(|first| first.term < entry.term) {
-            stale(self.pending.pop_front().expect("just seen").id);
+            stale(self.pending.pop_front().expect("checked above").id);
         }
         let first = self.pending.front()?;
         assert!(
             first.term > entry.term || first.index >= entry.index,
-            "proposal {} at {} was passed over",
+            "proposal {} at {} was skipped",
             first.id,
             first.index
         );
@@ -50,7 +50,7 @@ impl Proposals {
         self.pending.pop_front().map(|proposal| proposal.id)
     }
 
-    /// Gives up on all of them; their fate is unknown.
+    /// Removes all proposals and returns their ids. Their outcome is unknown.
     pub(crate) fn drain(&mut self) -> Vec<u64> {
         self.pending.drain(..).map(|proposal| proposal.id).collect()
     }
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entry_with_its_term_is_the_proposal() {
+    fn entry_with_the_same_index_and_term_matches() {
         let mut proposals = Proposals::default();
         proposals.push(1, 7, 6);
         proposals.push(2, 8, 6);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_term_before_it_makes_it_impossible() {
+    fn entry_with_a_higher_term_makes_proposals_stale() {
         let mut proposals = Proposals::default();
         proposals.push(1, 7, 6);
         proposals.push(2, 8, 6);

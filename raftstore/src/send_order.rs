@@ -1,22 +1,23 @@
-//! When a message may leave: at once, or after what it promises is durable.
+//! Orders outgoing messages after the log writes that they depend on.
 //!
-//! | message | promises | leaves |
+//! | message | depends on | is sent |
 //! |---|---|---|
-//! | accepted append | the log up to its index | after all that is being persisted |
-//! | vote, request for a vote, whatever a leader says, heartbeat answer | term and vote | after the last change of those |
-//! | refusals, pre-vote and its answer, requests to a leader | nothing | at once |
+//! | successful append response | the log up to its index | after all pending writes |
+//! | vote, vote request, heartbeat response, any leader message | term and vote | after their last change |
+//! | rejection, pre-vote request or response, request to the leader | nothing | immediately |
 //!
-//! So a leader's appends go out in parallel with its own write (Raft dissertation 10.2.1), except right after a sole
-//! voter elected itself: there the vote is not durable yet. A heartbeat answer does not wait for entries.
+//! A leader therefore sends appends in parallel with its own write (Raft dissertation 10.2.1). The exception is a sole
+//! voter that has just elected itself, whose vote is not yet durable.
 
 use crate::eraftpb::{Message, MessageType};
 use std::collections::VecDeque;
 
 /// The `Persist`s that are not durable yet.
 #[derive(Debug, Default)]
+//RENAME Outstanding PendingPersists
 pub(crate) struct Outstanding {
     numbers: VecDeque<u64>,
-    /// The last of them that changed term or vote.
+    /// The last pending `Persist` that changed the term or vote.
     vote: Option<u64>,
     /// The last `Ready` of raft-rs, with or without a `Persist`.
     last_ready: u64,
@@ -27,6 +28,7 @@ impl Outstanding {
         self.numbers.len()
     }
 
+    //RENAME begin push
     pub(crate) fn begin(&mut self, number: u64, vote_changed: bool) {
         self.numbers.push_back(number);
         if vote_changed {
@@ -34,17 +36,16 @@ impl Outstanding {
         }
     }
 
-    /// The last one, if there is any.
     pub(crate) fn last(&self) -> Option<u64> {
         self.numbers.back().copied()
     }
 
-    /// The last one that changed term or vote, if there is any.
+    /// Returns the number of the last pending `Persist` that changed the term or vote.
     pub(crate) fn last_vote(&self) -> Option<u64> {
         self.vote
     }
 
-    /// All up to `number` are durable. Answers up to which `Ready` raft-rs may be told so.
+    /// Marks all `Persist`s up to `number` as durable. Returns the `Ready` number to report to raft-rs.
     pub(crate) fn persisted(&mut self, number: u64) -> Option<u64> {
         let before = self.numbers.len();
         while self.numbers.front().is_some_and(|first| *first <= number) {
@@ -54,29 +55,32 @@ impl Outstanding {
             return None;
         }
         self.vote = self.vote.filter(|vote| *vote > number);
-        // What was ready since then, and had nothing to persist, is done as well.
+        // Later `Ready`s without a `Persist` are complete as well.
         Some(if self.numbers.is_empty() { self.last_ready } else { number })
     }
 
-    /// Notes a `Ready`; answers its number if everything up to it is durable already.
+    /// Records a `Ready`, and returns its number if no `Persist` is pending.
+    //RENAME nothing_to_wait_for on_ready
     pub(crate) fn nothing_to_wait_for(&mut self, ready: u64) -> Option<u64> {
         self.last_ready = ready;
         self.numbers.is_empty().then_some(ready)
     }
 }
 
-/// Messages by when they may leave.
+/// Messages grouped by the write that they wait for.
 #[derive(Debug, Default)]
 pub(crate) struct Batches {
+    //RENAME at_once immediate
     pub(crate) at_once: Vec<Message>,
     pub(crate) after_vote: Vec<Message>,
     pub(crate) after_log: Vec<Message>,
 }
 
-/// Sorts messages by what they promise, keeping their order within each batch.
-pub(crate) fn split_by_promise(messages: Vec<Message>, outstanding: &Outstanding) -> Batches {
+/// Groups messages by their dependency, and keeps their order within each batch.
+//RENAME split_by_promise split_by_dependency
+pub(crate) fn split_by_promise(messages: Vec<Message>, pending: &Outstanding) -> Batches {
     let mut batches = Batches::default();
-    let (vote, log) = (outstanding.last_vote(), outstanding.last());
+    let (vote, log) = (pending.last_vote(), pending.last());
     for message in messages {
         let batch = match promise(&message) {
             Promise::Log if log.is_some() => &mut batches.after_log,
@@ -88,12 +92,14 @@ pub(crate) fn split_by_promise(messages: Vec<Message>, outstanding: &Outstanding
     batches
 }
 
+//RENAME Promise Dependency
 enum Promise {
     Nothing,
     Vote,
     Log,
 }
 
+//RENAME promise dependency
 fn promise(message: &Message) -> Promise {
     match message.msg_type() {
         MessageType::MsgAppendResponse if !message.reject => Promise::Log,
@@ -112,19 +118,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readies_without_a_write_are_told_with_the_last_write() {
-        let mut outstanding = Outstanding::default();
-        assert_eq!(outstanding.nothing_to_wait_for(1), Some(1));
-        outstanding.begin(2, true);
-        assert_eq!(outstanding.nothing_to_wait_for(2), None);
-        outstanding.begin(3, false);
-        assert_eq!(outstanding.nothing_to_wait_for(3), None);
-        assert_eq!(outstanding.nothing_to_wait_for(4), None);
-        assert_eq!((outstanding.last_vote(), outstanding.last()), (Some(2), Some(3)));
-        assert_eq!(outstanding.persisted(1), None);
-        assert_eq!(outstanding.persisted(2), Some(2));
-        assert_eq!((outstanding.last_vote(), outstanding.last()), (None, Some(3)));
-        assert_eq!(outstanding.persisted(3), Some(4));
-        assert_eq!(outstanding.persisted(3), None);
+    fn ready_without_a_write_completes_with_the_last_write() {
+        let mut pending = Outstanding::default();
+        assert_eq!(pending.nothing_to_wait_for(1), Some(1));
+        pending.begin(2, true);
+        assert_eq!(pending.nothing_to_wait_for(2), None);
+        pending.begin(3, false);
+        assert_eq!(pending.nothing_to_wait_for(3), None);
+        assert_eq!(pending.nothing_to_wait_for(4), None);
+        assert_eq!((pending.last_vote(), pending.last()), (Some(2), Some(3)));
+        assert_eq!(pending.persisted(1), None);
+        assert_eq!(pending.persisted(2), Some(2));
+        assert_eq!((pending.last_vote(), pending.last()), (None, Some(3)));
+        assert_eq!(pending.persisted(3), Some(4));
+        assert_eq!(pending.persisted(3), None);
     }
 }

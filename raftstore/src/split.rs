@@ -1,41 +1,41 @@
-//! What a split makes of a region.
+//! Applies a split to region metadata.
 
 use crate::epoch::epoch_of;
 use proto::metapb::{Peer, Region, RegionEpoch};
 use proto::raft_cmdpb::{BatchSplitRequest, SplitRequest};
 use std::collections::BTreeSet;
 
-/// A split that is not carried out. Every replica comes to the same answer.
+/// Why a split is rejected. All replicas get the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SplitError {
     /// There is no split key.
-    #[error("a split without keys")]
+    #[error("no split keys")]
     NoKeys,
-    /// A key is empty, not above its predecessor, or not inside the region (its start key is not).
+    /// A key is not greater than the previous key, or not strictly inside the region.
     #[error("split key {0:?} is out of order or outside of the region")]
     BadKey(bytes::Bytes),
-    /// A new region does not bring one id for each peer.
-    #[error("{found} new peer ids for {expected} peers")]
+    /// A new region does not have one id for each peer.
+    #[error("expected {expected} new peer ids, got {found}")]
     PeerCount {
         /// Peers of the region.
         expected: usize,
         /// Ids in the request.
         found: usize,
     },
-    /// An id is 0 or stands for two things.
-    #[error("id {0} is not a new id")]
+    /// An id is 0 or already in use.
+    #[error("id {0} is zero or already in use")]
     BadId(u64),
 }
 
-/// Splits `region` and answers all that come of it, in the order of their keys; the one with the old id is derived.
+/// Splits `region` and returns the resulting regions in key order. The derived region keeps the old id.
 ///
-/// With `right_derive` the old id keeps the rightmost part, else the leftmost. All get the old version plus the number
-/// of keys, and the old `conf_ver`. New peers are the old ones in order, with new ids.
+/// The derived region is the rightmost with `right_derive`, and the leftmost otherwise. All regions get the old version
+/// plus the number of keys, and the old `conf_ver`. New peers mirror the old ones in order, with new ids.
 ///
-/// Source: TiKV 8.5, `exec_batch_split`.
+/// Follows `exec_batch_split` of TiKV 8.5.
 ///
 /// # Errors
-/// [`SplitError`]; the region stays as it is.
+/// [`SplitError`] if a key or id is invalid.
 pub fn split_region(region: &Region, request: &BatchSplitRequest) -> Result<Vec<Region>, SplitError> {
     check_keys(region, &request.requests)?;
     check_ids(region, &request.requests)?;
@@ -76,14 +76,14 @@ fn check_keys(region: &Region, splits: &[SplitRequest]) -> Result<(), SplitError
     if splits.is_empty() {
         return Err(SplitError::NoKeys);
     }
-    let mut before = &region.start_key;
+    let mut previous = &region.start_key;
     for split in splits {
         let key = &split.split_key;
         let inside = region.end_key.is_empty() || *key < region.end_key;
-        if key <= before || !inside {
+        if key <= previous || !inside {
             return Err(SplitError::BadKey(key.clone()));
         }
-        before = key;
+        previous = key;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What a peer keeps in family `raft`, next to the data that it describes.
+//! The apply state and region state of a peer, stored in the `raft` CF.
 //!
 //! The keys are [`base::keys::apply_state`] and [`base::keys::region_state`].
 
@@ -7,10 +7,10 @@ use prost::{DecodeError, Message};
 use proto::metapb::Region;
 use proto::raft_serverpb::{MergeState, PeerState, RaftApplyState, RaftTruncatedState, RegionLocalState};
 
-/// Encodes how far the data has come. It must be written in one batch with that data.
+/// Encodes the apply state. It must be written in the same batch as the applied data.
 ///
-/// The protocol has no term of the applied index; it stands in `commit_index` and `commit_term`, which TiKV defines as an
-/// index known to be committed, and its term. A peer whose log was purged up to the applied index needs it to start.
+/// A peer whose log was purged needs the applied term to start, but `RaftApplyState` has no field for it. The applied
+/// position is therefore also stored in `commit_index` and `commit_term`, which TiKV defines as any committed entry.
 pub fn encode_apply_state(applied: LogPosition, truncated: LogPosition) -> Vec<u8> {
     let state = RaftApplyState {
         applied_index: applied.index,
@@ -22,19 +22,19 @@ pub fn encode_apply_state(applied: LogPosition, truncated: LogPosition) -> Vec<u
     state.encode_to_vec()
 }
 
-/// How far the data of a peer has come.
+/// The applied and truncated positions of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApplyState {
-    /// Up to where the log is applied. The term is 0 if it is not known (written by TiKV).
+    /// The last applied entry. The term is 0 if unknown, as in a state written by TiKV.
     pub applied: LogPosition,
-    /// Up to where the log was truncated by command.
+    /// The last entry removed by a CompactLog command.
     pub truncated: LogPosition,
 }
 
-/// Decodes what [`encode_apply_state`] wrote.
+/// Decodes the output of [`encode_apply_state`].
 ///
 /// # Errors
-/// If the bytes are no such message.
+/// If the bytes are not a `RaftApplyState`.
 pub fn decode_apply_state(bytes: &[u8]) -> Result<ApplyState, DecodeError> {
     let state = RaftApplyState::decode(bytes)?;
     let truncated = state.truncated_state.unwrap_or_default();
@@ -50,7 +50,7 @@ pub fn decode_apply_state(bytes: &[u8]) -> Result<ApplyState, DecodeError> {
     Ok(ApplyState { applied: LogPosition { index, term }, truncated })
 }
 
-/// Encodes a region and what this peer is in it. `merge` is for [`PeerState::Merging`].
+/// Encodes a `RegionLocalState`. `merge` is for [`PeerState::Merging`].
 pub fn encode_region_state(state: PeerState, region: &Region, merge: Option<MergeState>) -> Vec<u8> {
     let state = RegionLocalState {
         state: state as i32,
@@ -61,10 +61,10 @@ pub fn encode_region_state(state: PeerState, region: &Region, merge: Option<Merg
     state.encode_to_vec()
 }
 
-/// Decodes what [`encode_region_state`] wrote.
+/// Decodes the output of [`encode_region_state`].
 ///
 /// # Errors
-/// If the bytes are no such message.
+/// If the bytes are not a `RegionLocalState`.
 pub fn decode_region_state(bytes: &[u8]) -> Result<RegionLocalState, DecodeError> {
     RegionLocalState::decode(bytes)
 }
@@ -77,13 +77,13 @@ mod tests {
     fn the_apply_state_keeps_the_term_of_the_applied_index() {
         let position = |index, term| LogPosition { index, term };
         let bytes = encode_apply_state(position(9, 7), position(5, 5));
-        let state = decode_apply_state(&bytes).expect("its own bytes");
+        let state = decode_apply_state(&bytes).expect("decodes");
         assert_eq!((state.applied, state.truncated), (position(9, 7), position(5, 5)));
         assert!(decode_apply_state(&[0xff]).is_err());
     }
 
     #[test]
-    fn a_state_written_by_tikv_may_lack_that_term() {
+    fn a_state_written_by_tikv_may_lack_the_applied_term() {
         let state = RaftApplyState {
             applied_index: 9,
             truncated_state: Some(RaftTruncatedState { index: 5, term: 5 }),
@@ -96,10 +96,10 @@ mod tests {
     }
 
     #[test]
-    fn a_region_state_reads_back() {
+    fn region_state_round_trips() {
         let region = Region { id: 4, start_key: "a".into(), ..Default::default() };
         let bytes = encode_region_state(PeerState::Tombstone, &region, None);
-        let state = decode_region_state(&bytes).expect("its own bytes");
+        let state = decode_region_state(&bytes).expect("decodes");
         assert_eq!(state.state(), PeerState::Tombstone);
         assert_eq!(state.region, Some(region));
     }

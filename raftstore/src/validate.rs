@@ -1,41 +1,45 @@
-//! A look at messages from outside, since raft-rs panics on some that no honest peer sends.
+//! Validates incoming Raft messages, because raft-rs panics on some that no correct peer sends.
 
 use crate::eraftpb::{Message, MessageType};
 
-/// What a message is held against.
+/// The receiver's state that a message is checked against.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// The receiver.
+    /// The receiver's peer id.
     pub(crate) id: u64,
-    /// Where its log ends.
+    /// The receiver's last log index.
     pub(crate) last_index: u64,
 }
 
 /// Why a message must not reach raft-rs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+//RENAME Refusal MessageError
 pub(crate) enum Refusal {
-    /// No honest peer of this group sends it.
+    /// No correct peer of this group sends such a message.
     #[error("{0}")]
+    //RENAME Dishonest Invalid
     Dishonest(&'static str),
-    /// It is honest, but comes another way.
-    #[error("not taken from the network")]
+    /// The message type is valid, but must not be stepped directly.
+    #[error("message type is not accepted from the network")]
+    //RENAME NotHere UnexpectedType
     NotHere,
-    /// The leader counts on entries that this log does not hold: it lost what it had acknowledged. Such a peer must not
-    /// go on as if nothing had happened; it stays behind until it is replaced.
-    #[error("commits what this log does not hold")]
+    /// The leader commits entries that this peer acknowledged and then lost. The peer stays behind until it is
+    /// replaced.
+    #[error("commit index is beyond the last log index")]
+    //RENAME Lost LogLost
     Lost,
 }
 
-/// Looks at a message before raft-rs does.
+/// Checks a message before it is stepped into raft-rs.
 pub(crate) fn check(message: &Message, bounds: Bounds) -> Result<(), Refusal> {
     let kind = MessageType::try_from(message.msg_type).map_err(|_| Refusal::Dishonest("unknown type"))?;
     if message.to != bounds.id {
         return Err(Refusal::Dishonest("not for this peer"));
     }
     if message.from == 0 || message.from == bounds.id {
-        return Err(Refusal::Dishonest("no sender"));
+        return Err(Refusal::Dishonest("invalid sender"));
     }
-    // A term of 0 marks a local message, which skips all comparison of terms.
+    // Term 0 marks a local message, for which raft-rs skips its term checks.
     if message.term == 0 && kind != MessageType::MsgReadIndex {
         return Err(Refusal::Dishonest("no term"));
     }
@@ -43,16 +47,16 @@ pub(crate) fn check(message: &Message, bounds: Bounds) -> Result<(), Refusal> {
         MessageType::MsgAppend => check_append(message),
         MessageType::MsgHeartbeat if message.commit > bounds.last_index => Err(Refusal::Lost),
         MessageType::MsgAppendResponse if !message.reject && message.index > bounds.last_index => {
-            Err(Refusal::Dishonest("acknowledges what this log does not hold"))
+            Err(Refusal::Dishonest("acknowledged index is beyond the last log index"))
         }
-        MessageType::MsgReadIndex if message.entries.len() != 1 => Err(Refusal::Dishonest("a read without its name")),
+        MessageType::MsgReadIndex if message.entries.len() != 1 => Err(Refusal::Dishonest("bad ReadIndex context")),
         MessageType::MsgHup
         | MessageType::MsgBeat
         | MessageType::MsgUnreachable
         | MessageType::MsgSnapStatus
         | MessageType::MsgCheckQuorum
         | MessageType::MsgPropose => Err(Refusal::Dishonest("a local message")),
-        // Snapshots come with their data, by the shard's hands, and a transfer is begun by Input::TransferLeader.
+        // The shard installs snapshots itself, and a transfer starts with `Input::TransferLeader`.
         MessageType::MsgSnapshot | MessageType::MsgTransferLeader => Err(Refusal::NotHere),
         _ => Ok(()),
     }
@@ -60,14 +64,14 @@ pub(crate) fn check(message: &Message, bounds: Bounds) -> Result<(), Refusal> {
 
 fn check_append(message: &Message) -> Result<(), Refusal> {
     if message.log_term == 0 && message.index != 0 {
-        return Err(Refusal::Dishonest("an append without its place"));
+        return Err(Refusal::Dishonest("append has no previous log term"));
     }
-    let mut before = (message.index, message.log_term);
+    let mut previous = (message.index, message.log_term);
     for entry in &message.entries {
-        if before.0.checked_add(1) != Some(entry.index) || entry.term < before.1 || entry.term > message.term {
-            return Err(Refusal::Dishonest("entries that do not follow each other"));
+        if previous.0.checked_add(1) != Some(entry.index) || entry.term < previous.1 || entry.term > message.term {
+            return Err(Refusal::Dishonest("entries are out of sequence"));
         }
-        before = (entry.index, entry.term);
+        previous = (entry.index, entry.term);
     }
     Ok(())
 }
@@ -93,6 +97,7 @@ mod tests {
 
     type Change = fn(&mut Message);
 
+    //RENAME refused error_after
     fn refused(kind: MessageType, change: Change) -> Option<Refusal> {
         let mut message = append();
         message.set_msg_type(kind);
@@ -102,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn dishonest_messages_are_refused() {
+    fn invalid_messages_are_rejected() {
         use MessageType::*;
         assert_eq!(refused(MsgAppend, |_| {}), None);
         let cases: [(MessageType, Change); 14] = [
@@ -129,7 +134,7 @@ mod tests {
                 m.index = u64::MAX;
                 m.entries.truncate(1);
             }),
-            Some(Refusal::Dishonest("entries that do not follow each other"))
+            Some(Refusal::Dishonest("entries are out of sequence"))
         );
     }
 }

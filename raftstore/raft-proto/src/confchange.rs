@@ -1,17 +1,17 @@
-//! Both shapes of a membership change seen as one, and their short text form (`v1 l2 r3`).
+//! A common interface for both versions of a conf change, and their short text form (`v1 l2 r3`).
 
 use crate::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 use std::borrow::Cow;
 
-/// What [`ConfChange`] and [`ConfChangeV2`] have in common.
+/// The common interface of [`ConfChange`] and [`ConfChangeV2`].
 pub trait ConfChangeI {
-    /// The change as a [`ConfChangeV2`], consumed.
+    /// Converts the change into a [`ConfChangeV2`].
     fn into_v2(self) -> ConfChangeV2;
 
-    /// The change as a [`ConfChangeV2`].
+    /// Returns the change as a [`ConfChangeV2`].
     fn as_v2(&self) -> Cow<'_, ConfChangeV2>;
 
-    /// The change as a [`ConfChange`], if it is one.
+    /// Returns the change as a [`ConfChange`], if it is one.
     fn as_v1(&self) -> Option<&ConfChange>;
 }
 
@@ -48,9 +48,9 @@ impl ConfChangeI for ConfChangeV2 {
 }
 
 impl ConfChangeV2 {
-    /// Whether the change goes through a joint configuration: `Some(true)` if raft leaves it by itself.
+    /// Returns `Some(auto_leave)` if the change enters a joint configuration.
     ///
-    /// Any change of more than one member does, and any that says so.
+    /// That is the case if it changes more than one peer or requests a joint transition.
     pub fn enter_joint(&self) -> Option<bool> {
         match self.transition() {
             ConfChangeTransition::Auto => (self.changes.len() > 1).then_some(true),
@@ -59,21 +59,21 @@ impl ConfChangeV2 {
         }
     }
 
-    /// True if the change ends a joint configuration: it changes nothing and asks for no transition.
+    /// Returns whether the change leaves a joint configuration: it is empty and its transition is `Auto`.
     pub fn leave_joint(&self) -> bool {
         self.changes.is_empty() && self.transition() == ConfChangeTransition::Auto
     }
 }
 
-/// One step of a change.
+/// Creates a change of a single peer.
 pub fn new_conf_change_single(node_id: u64, kind: ConfChangeType) -> ConfChangeSingle {
     ConfChangeSingle { change_type: kind as i32, node_id }
 }
 
-/// Reads `v1 l2 r3`: peer 1 becomes a voter, 2 a learner, 3 leaves.
+/// Parses `v1 l2 r3`: add voter 1, add learner 2, remove peer 3.
 ///
 /// # Errors
-/// A sentence that names the word which is none of these.
+/// Returns a message that names the invalid word.
 pub fn parse_conf_change(text: &str) -> Result<Vec<ConfChangeSingle>, String> {
     text.split_ascii_whitespace()
         .map(|word| {
@@ -89,17 +89,17 @@ pub fn parse_conf_change(text: &str) -> Result<Vec<ConfChangeSingle>, String> {
         .collect()
 }
 
-/// Writes what [`parse_conf_change`] reads.
+/// Formats `changes` in the syntax of [`parse_conf_change`].
 pub fn stringify_conf_change(changes: &[ConfChangeSingle]) -> String {
     let words: Vec<String> = changes
         .iter()
         .map(|change| {
-            let letter = match change.change_type() {
+            let prefix = match change.change_type() {
                 ConfChangeType::AddNode => 'v',
                 ConfChangeType::AddLearnerNode => 'l',
                 ConfChangeType::RemoveNode => 'r',
             };
-            format!("{letter}{}", change.node_id)
+            format!("{prefix}{}", change.node_id)
         })
         .collect();
     words.join(" ")
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_form_reads_back() {
+    fn text_form_round_trips() {
         let changes = parse_conf_change(" v1  l2 r3 ").expect("well formed");
         assert_eq!(stringify_conf_change(&changes), "v1 l2 r3");
         assert!(parse_conf_change("x1").is_err());
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn two_changes_are_joint_and_none_leaves() {
+    fn two_changes_enter_joint_and_an_empty_change_leaves_it() {
         let mut change = ConfChangeV2 { changes: parse_conf_change("v1").expect("well formed"), ..Default::default() };
         assert_eq!(change.enter_joint(), None);
         change.changes = parse_conf_change("v1 r2").expect("well formed");

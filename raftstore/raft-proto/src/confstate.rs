@@ -1,4 +1,4 @@
-//! Comparing and building member lists.
+//! Construction and comparison of `ConfState`.
 
 use crate::eraftpb::ConfState;
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ where
     V: IntoIterator<Item = u64>,
     L: IntoIterator<Item = u64>,
 {
-    /// Voters and learners, not joint.
+    /// Creates a non-joint configuration from voters and learners.
     fn from((voters, learners): (V, L)) -> ConfState {
         ConfState {
             voters: voters.into_iter().collect(),
@@ -18,14 +18,14 @@ where
     }
 }
 
-/// True if both name the same members in the same parts; order and repetition do not matter.
+/// Returns whether both states have the same peers in the same roles, ignoring order and duplicates.
 #[must_use]
 pub fn conf_state_eq(lhs: &ConfState, rhs: &ConfState) -> bool {
-    let parts = |state: &ConfState| {
+    let sets = |state: &ConfState| {
         [&state.voters, &state.learners, &state.voters_outgoing, &state.learners_next]
-            .map(|part| part.iter().copied().collect::<BTreeSet<u64>>())
+            .map(|ids| ids.iter().copied().collect::<BTreeSet<u64>>())
     };
-    lhs == rhs || (lhs.auto_leave == rhs.auto_leave && parts(lhs) == parts(rhs))
+    lhs == rhs || (lhs.auto_leave == rhs.auto_leave && sets(lhs) == sets(rhs))
 }
 
 #[cfg(test)]
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_does_not_matter_but_parts_do() {
+    fn equality_ignores_order_but_not_roles() {
         let state = |voters: &[u64], learners: &[u64]| ConfState::from((voters.to_vec(), learners.to_vec()));
         assert!(conf_state_eq(&state(&[1, 2], &[3]), &state(&[2, 1], &[3])));
         assert!(!conf_state_eq(&state(&[1, 2], &[3]), &state(&[1, 2, 3], &[])));

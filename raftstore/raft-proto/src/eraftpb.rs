@@ -1,17 +1,17 @@
-//! Package `eraftpb`: the messages, and the accessors by which raft-rs reaches their fields.
+//! The messages of package `eraftpb`, and the field accessors that raft-rs calls.
 //!
-//! The accessors follow the style of an older code generator, since raft-rs calls them by those names. A getter of an
-//! enum answers the first variant for a number that it does not know; raft-rs refuses such a message as a local one.
+//! The accessors have rust-protobuf's names because raft-rs expects them. An enum getter returns the first variant for
+//! an unknown number. For a message type that is `MsgHup`, which raft-rs rejects as a local message.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message as Prost};
 use std::sync::LazyLock;
 
-/// What an entry's data is.
+/// The type of an entry's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Enumeration)]
 #[repr(i32)]
 pub enum EntryType {
-    /// A command of the application; empty for the entry by which a leader begins its term.
+    /// An application command. The first entry of a leader's term is empty.
     EntryNormal = 0,
     /// A [`ConfChange`].
     EntryConfChange = 1,
@@ -19,7 +19,7 @@ pub enum EntryType {
     EntryConfChangeV2 = 2,
 }
 
-/// What a [`Message`] asks or answers.
+/// The type of a [`Message`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Enumeration)]
 #[repr(i32)]
 pub enum MessageType {
@@ -27,67 +27,67 @@ pub enum MessageType {
     MsgHup = 0,
     /// Local: send heartbeats.
     MsgBeat = 1,
-    /// Append these entries, if you lead.
+    /// Proposes entries to the leader.
     MsgPropose = 2,
-    /// A leader's entries.
+    /// Replicates the leader's entries.
     MsgAppend = 3,
-    /// Answer to `MsgAppend`.
+    /// Response to `MsgAppend`.
     MsgAppendResponse = 4,
-    /// A candidate's request.
+    /// A candidate's vote request.
     MsgRequestVote = 5,
-    /// Answer to `MsgRequestVote`.
+    /// Response to `MsgRequestVote`.
     MsgRequestVoteResponse = 6,
     /// A leader's snapshot.
     MsgSnapshot = 7,
-    /// A leader's sign of life.
+    /// A leader's heartbeat.
     MsgHeartbeat = 8,
-    /// Answer to `MsgHeartbeat`.
+    /// Response to `MsgHeartbeat`.
     MsgHeartbeatResponse = 9,
     /// Local: a message could not be delivered.
     MsgUnreachable = 10,
-    /// Local: how the sending of a snapshot ended.
+    /// Local: the result of sending a snapshot.
     MsgSnapStatus = 11,
-    /// Local: look whether a quorum still answers.
+    /// Local: check that a quorum is still active.
     MsgCheckQuorum = 12,
-    /// Hand the leadership over.
+    /// Requests a leader transfer.
     MsgTransferLeader = 13,
-    /// Campaign at once, without asking first.
+    /// Tells the transferee to campaign immediately, without a pre-vote.
     MsgTimeoutNow = 14,
-    /// Which index must I have applied to read?
+    /// Requests the index that must be applied before a linearizable read.
     MsgReadIndex = 15,
-    /// Answer to `MsgReadIndex`.
+    /// Response to `MsgReadIndex`.
     MsgReadIndexResp = 16,
-    /// Would you vote for me?
+    /// A pre-candidate's pre-vote request.
     MsgRequestPreVote = 17,
-    /// Answer to `MsgRequestPreVote`.
+    /// Response to `MsgRequestPreVote`.
     MsgRequestPreVoteResponse = 18,
 }
 
-/// How a [`ConfChangeV2`] goes into and out of a joint configuration.
+/// How a [`ConfChangeV2`] enters and leaves a joint configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Enumeration)]
 #[repr(i32)]
 pub enum ConfChangeTransition {
-    /// Simple for one change, else as `Implicit`.
+    /// Uses a simple change for one peer, and `Implicit` otherwise.
     Auto = 0,
-    /// Joint, left by raft itself.
+    /// Enters a joint configuration, which Raft leaves automatically.
     Implicit = 1,
-    /// Joint, left by an empty change that the application proposes.
+    /// Enters a joint configuration, which the application leaves by proposing an empty change.
     Explicit = 2,
 }
 
-/// What happens to a member.
+/// The type of a change to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Enumeration)]
 #[repr(i32)]
 pub enum ConfChangeType {
-    /// It becomes a voter.
+    /// Adds a voter or promotes a learner.
     AddNode = 0,
-    /// It leaves.
+    /// Removes a peer.
     RemoveNode = 1,
-    /// It becomes a learner.
+    /// Adds a learner or demotes a voter.
     AddLearnerNode = 2,
 }
 
-/// One position of a raft log.
+/// A Raft log entry.
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
 pub struct Entry {
     /// An [`EntryType`].
@@ -96,27 +96,27 @@ pub struct Entry {
     /// Term of the leader that appended it.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// Its position.
+    /// The log index.
     #[prost(uint64, tag = "3")]
     pub index: u64,
     /// The command.
     #[prost(bytes = "bytes", tag = "4")]
     pub data: Bytes,
-    /// Not used; kept since old logs carry it.
+    /// Unused. Old logs may contain it.
     #[prost(bool, tag = "5")]
     pub sync_log: bool,
-    /// Marks of the proposer, opaque to raft.
+    /// The proposer's context, opaque to Raft.
     #[prost(bytes = "bytes", tag = "6")]
     pub context: Bytes,
 }
 
-/// What a [`Snapshot`] stands for.
+/// The log position and configuration of a [`Snapshot`].
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
 pub struct SnapshotMetadata {
-    /// Members at that index.
+    /// The configuration at `index`.
     #[prost(message, optional, tag = "1")]
     pub conf_state: Option<ConfState>,
-    /// Last index that it covers.
+    /// The last index that the snapshot covers.
     #[prost(uint64, tag = "2")]
     pub index: u64,
     /// Term of that index.
@@ -124,18 +124,18 @@ pub struct SnapshotMetadata {
     pub term: u64,
 }
 
-/// State that takes the place of a log's beginning.
+/// A state snapshot that replaces a prefix of the log.
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
 pub struct Snapshot {
-    /// The application's part.
+    /// The application's data.
     #[prost(bytes = "bytes", tag = "1")]
     pub data: Bytes,
-    /// Raft's part.
+    /// Raft's metadata.
     #[prost(message, optional, tag = "2")]
     pub metadata: Option<SnapshotMetadata>,
 }
 
-/// What one member says to another.
+/// A Raft message.
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
 pub struct Message {
     /// A [`MessageType`].
@@ -153,7 +153,7 @@ pub struct Message {
     /// Term of the entry at `index`.
     #[prost(uint64, tag = "5")]
     pub log_term: u64,
-    /// The position that the message is about.
+    /// A log index. In `MsgAppend`, the index that precedes `entries`.
     #[prost(uint64, tag = "6")]
     pub index: u64,
     /// Entries from `index + 1` on.
@@ -165,16 +165,16 @@ pub struct Message {
     /// A snapshot, in `MsgSnapshot`.
     #[prost(message, optional, tag = "9")]
     pub snapshot: Option<Snapshot>,
-    /// The answer is no.
+    /// Whether the request was rejected.
     #[prost(bool, tag = "10")]
     pub reject: bool,
-    /// With `reject`: where to try next.
+    /// With `reject`: the index at which the leader should retry.
     #[prost(uint64, tag = "11")]
     pub reject_hint: u64,
-    /// Opaque; given back in the answer.
+    /// An opaque context, echoed in the response.
     #[prost(bytes = "bytes", tag = "12")]
     pub context: Bytes,
-    /// Index from which a follower wants a snapshot; 0 for none.
+    /// The minimum index of the snapshot that a follower requests; 0 for none.
     #[prost(uint64, tag = "13")]
     pub request_snapshot: u64,
     /// `priority` as older releases sent it.
@@ -188,7 +188,7 @@ pub struct Message {
     pub priority: i64,
 }
 
-/// What a member must not forget.
+/// The Raft state that a peer must persist.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Prost)]
 pub struct HardState {
     /// Highest term seen.
@@ -202,7 +202,7 @@ pub struct HardState {
     pub commit: u64,
 }
 
-/// The members of a group, by peer id.
+/// The configuration of a Raft group, as peer ids.
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
 pub struct ConfState {
     /// Voters (of the incoming configuration, if joint).
@@ -217,15 +217,15 @@ pub struct ConfState {
     /// Outgoing voters that become learners when the joint configuration is left.
     #[prost(uint64, repeated, tag = "4")]
     pub learners_next: Vec<u64>,
-    /// Raft leaves the joint configuration by itself.
+    /// Whether Raft leaves the joint configuration automatically.
     #[prost(bool, tag = "5")]
     pub auto_leave: bool,
 }
 
-/// One change of membership.
+/// A conf change of one peer.
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
 pub struct ConfChange {
-    /// Not used by raft.
+    /// Not used by Raft.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// A [`ConfChangeType`].
@@ -234,12 +234,12 @@ pub struct ConfChange {
     /// The peer.
     #[prost(uint64, tag = "3")]
     pub node_id: u64,
-    /// Opaque to raft.
+    /// Opaque to Raft.
     #[prost(bytes = "bytes", tag = "4")]
     pub context: Bytes,
 }
 
-/// One step of a [`ConfChangeV2`].
+/// The change of one peer within a [`ConfChangeV2`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Prost)]
 pub struct ConfChangeSingle {
     /// A [`ConfChangeType`].
@@ -250,7 +250,7 @@ pub struct ConfChangeSingle {
     pub node_id: u64,
 }
 
-/// Several changes of membership at once; without any, the end of a joint configuration.
+/// A conf change of several peers. An empty one leaves the joint configuration.
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
 pub struct ConfChangeV2 {
     /// A [`ConfChangeTransition`].
@@ -259,13 +259,13 @@ pub struct ConfChangeV2 {
     /// The changes, in order.
     #[prost(message, repeated, tag = "2")]
     pub changes: Vec<ConfChangeSingle>,
-    /// Opaque to raft.
+    /// Opaque to Raft.
     #[prost(bytes = "bytes", tag = "3")]
     pub context: Bytes,
 }
 
-/// Writes accessors of one message. `copy` fields are numbers, `own` fields are taken and replaced whole, `sub` fields
-/// are optional messages that read as their default, `kind` fields are enums.
+/// Generates the accessors of a message. `copy` fields are numbers, `own` fields are owned containers, `sub` fields are
+/// optional messages that read as their default when absent, and `kind` fields are enums.
 macro_rules! accessors {
     ($message:ident { $($kind:ident $field:ident: $type:ty, $get:ident, $set:ident, $take:ident, $mut:ident;)* }) => {
         impl $message { $(accessors!(@$kind $field: $type, $get, $set, $take, $mut);)* }
@@ -277,7 +277,7 @@ macro_rules! accessors {
         pub fn $set(&mut self, value: $type) { self.$field = value; }
     };
     (@kind $field:ident: $type:ty, $get:ident, $set:ident, $take:ident, $mut:ident) => {
-        #[doc = concat!("Reads `", stringify!($field), "`; the first variant for a number that is not known.")]
+        #[doc = concat!("Reads `", stringify!($field), "`. An unknown number reads as the first variant.")]
         pub fn $get(&self) -> $type { self.$field() }
     };
     (@own $field:ident: $type:ty, $get:ident, $set:ident, $take:ident, $mut:ident) => {
@@ -287,7 +287,7 @@ macro_rules! accessors {
         pub fn $set(&mut self, value: $type) { self.$field = value; }
         #[doc = concat!("Takes `", stringify!($field), "` out, leaving it empty.")]
         pub fn $take(&mut self) -> $type { std::mem::take(&mut self.$field) }
-        #[doc = concat!("Borrows `", stringify!($field), "` to change it.")]
+        #[doc = concat!("Borrows `", stringify!($field), "` mutably.")]
         pub fn $mut(&mut self) -> &mut $type { &mut self.$field }
     };
     (@sub $field:ident: $type:ty, $get:ident, $set:ident, $take:ident, $mut:ident) => {
@@ -300,7 +300,7 @@ macro_rules! accessors {
         pub fn $set(&mut self, value: $type) { self.$field = Some(value); }
         #[doc = concat!("Takes `", stringify!($field), "` out, leaving it absent.")]
         pub fn $take(&mut self) -> $type { self.$field.take().unwrap_or_default() }
-        #[doc = concat!("Borrows `", stringify!($field), "` to change it.")]
+        #[doc = concat!("Borrows `", stringify!($field), "` mutably.")]
         pub fn $mut(&mut self) -> &mut $type { self.$field.get_or_insert_with(Default::default) }
     };
 }
@@ -356,7 +356,7 @@ accessors!(ConfChangeV2 {
 });
 
 impl Snapshot {
-    /// True if it stands for nothing.
+    /// Returns whether the snapshot covers no entries.
     pub fn is_empty(&self) -> bool {
         self.get_metadata().index == 0
     }
@@ -366,9 +366,9 @@ impl Snapshot {
 mod tests {
     use super::*;
 
-    /// Field numbers, spelled out by hand: key byte = number * 8 + wire type.
+    /// The expected bytes are written out: key byte = field number * 8 + wire type.
     #[test]
-    fn a_message_has_the_bytes_that_tikv_sends() {
+    fn message_encoding_matches_tikv() {
         let message = Message {
             msg_type: MessageType::MsgAppend as i32,
             to: 2,
@@ -380,15 +380,15 @@ mod tests {
         };
         let bytes = message.encode_to_vec();
         assert_eq!(bytes, [8, 3, 16, 2, 32, 6, 58, 7, 16, 6, 24, 7, 34, 1, b'd', 120, 5, 0x80, 1, 1]);
-        assert_eq!(Message::decode(&bytes[..]).expect("its own bytes"), message);
+        assert_eq!(Message::decode(&bytes[..]).expect("decodes"), message);
     }
 
     #[test]
-    fn an_entry_s_data_is_a_slice_of_the_message_that_came_in() {
+    fn decoding_does_not_copy_entry_data() {
         let entry = Entry { data: Bytes::from(vec![7; 4096]), ..Default::default() };
         let message = Message { entries: vec![entry], ..Default::default() };
         let bytes = Bytes::from(message.encode_to_vec());
-        let message = Message::decode(bytes.clone()).expect("its own bytes");
+        let message = Message::decode(bytes.clone()).expect("decodes");
         let (outer, inner) = (bytes.as_ptr_range(), message.entries[0].data.as_ptr_range());
         assert!(outer.start <= inner.start && inner.end <= outer.end, "the data was copied");
     }

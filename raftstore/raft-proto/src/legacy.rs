@@ -1,7 +1,7 @@
-//! The trait of the `protobuf` 2 crate, which raft-rs names whatever the codec.
+//! Implements the `Message` trait of `protobuf` 2, which raft-rs requires with either codec.
 //!
-//! raft-rs uses three of its methods: `compute_size` of an entry, `write_to_bytes` and `merge_from_bytes` of a membership
-//! change. All bytes go through prost; the parser of `protobuf` 2 never sees any.
+//! raft-rs calls `compute_size` on entries, and `write_to_bytes` and `merge_from_bytes` on conf changes. All three
+//! delegate to prost, so the parser of `protobuf` 2 is never used.
 
 use crate::eraftpb::{ConfChange, ConfChangeV2, Entry};
 use prost::Message as Prost;
@@ -63,7 +63,7 @@ macro_rules! legacy {
             }
 
             fn mut_unknown_fields(&mut self) -> &mut UnknownFields {
-                unreachable!("prost drops unknown fields, so nobody may add one")
+                unreachable!("prost drops unknown fields, so they cannot be modified")
             }
 
             fn as_any(&self) -> &dyn Any {
@@ -71,7 +71,7 @@ macro_rules! legacy {
             }
 
             fn descriptor(&self) -> &'static MessageDescriptor {
-                unreachable!("reflection is not built, and raft-rs does not ask for it")
+                unreachable!("reflection is not implemented, and raft-rs does not use it")
             }
 
             fn new() -> Self {
@@ -93,16 +93,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_survives_the_old_trait_and_garbage_is_an_error() {
+    fn conf_change_round_trips_and_garbage_is_an_error() {
         let change = ConfChange { node_id: 9, change_type: 2, ..Default::default() };
         let bytes = change.write_to_bytes().expect("always encodes");
         assert_eq!(change.compute_size() as usize, bytes.len());
-        let mut back = ConfChange::default();
-        back.merge_from_bytes(&bytes).expect("its own bytes");
-        assert_eq!(back, change);
-        assert!(back.merge_from_bytes(&[0xff; 20]).is_err());
+        let mut decoded = ConfChange::default();
+        decoded.merge_from_bytes(&bytes).expect("decodes");
+        assert_eq!(decoded, change);
+        assert!(decoded.merge_from_bytes(&[0xff; 20]).is_err());
         let mut streamed = ConfChange::default();
-        streamed.merge_from(&mut CodedInputStream::from_bytes(&bytes)).expect("its own bytes");
+        streamed.merge_from(&mut CodedInputStream::from_bytes(&bytes)).expect("decodes");
         assert_eq!(streamed, change);
     }
 }

@@ -1,14 +1,14 @@
-//! `eraftpb`, the messages that raft-rs speaks, as our own prost types.
+//! `eraftpb`, the messages of raft-rs, as prost types.
 //!
-//! raft-rs 0.7 names a crate `raft-proto` for its messages. The published one runs `protoc` at build time, brings an
-//! old prost, a regex engine and a parser of Rust along, and has `Vec<u8>` in its entries. This crate takes its place
-//! through `[patch.crates-io]`: the same names, the same bytes on the wire, `bytes::Bytes` in the fields, so that an
-//! entry is cloned by counting a reference.
+//! raft-rs 0.7 takes its messages from the crate `raft-proto`. The published crate runs `protoc` at build time, depends
+//! on an old prost, a regex engine and a Rust parser, and stores entry data as `Vec<u8>`. This crate replaces it
+//! through `[patch.crates-io]`. It has the same names and wire format but uses `bytes::Bytes`, so cloning an entry does
+//! not copy its data.
 //!
-//! What is here is what raft-rs 0.7 and `raftstore` call, not all that a code generator would write.
+//! Only the items that raft-rs 0.7 and `raftstore` use are implemented.
 //!
-//! The field numbers are those of the release of `eraftpb.proto` that TiKV is built with. It has `commit_term = 15` and
-//! `priority = 16` in `Message`, where the copy in kvproto still says `priority = 15`; nodes talk by the former.
+//! Field numbers follow the `eraftpb.proto` that TiKV is built with: `Message` has `commit_term = 15` and `priority =
+//! 16`. The copy in kvproto is outdated and has `priority = 15`.
 
 mod confchange;
 mod confstate;

@@ -1,4 +1,4 @@
-//! Bytes to commands.
+//! Decodes commands.
 
 use super::{Admin, Body, CfName, Command, DecodeError, Header, Write, WriteOp, field};
 use crate::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType};
@@ -44,19 +44,19 @@ fn message<M: Message + Default>(bytes: Bytes) -> Result<M, DecodeError> {
     M::decode(bytes).map_err(|_| BAD_MESSAGE)
 }
 
-/// A field's message may come in several pieces.
+/// Merges one occurrence of a message field, which protobuf allows to occur several times.
 fn merge<M: Message + Default>(message: &mut Option<M>, piece: &[u8]) -> Result<(), DecodeError> {
     message.get_or_insert_default().merge(piece).map_err(|_| BAD_MESSAGE)
 }
 
-/// The command of a membership change stands in the change's context.
+/// Decodes the admin command that a conf change carries in its context.
 fn conf_change(mut change: ConfChangeV2) -> Result<Command<'static>, DecodeError> {
     match command(&std::mem::take(&mut change.context))? {
         Command::Admin(mut admin) => {
             admin.conf_change = Some(change);
             Ok(Command::Admin(admin))
         }
-        _ => Err(DecodeError::Malformed("a membership change without its command")),
+        _ => Err(DecodeError::Malformed("conf change has no admin command")),
     }
 }
 
@@ -64,21 +64,21 @@ fn command(bytes: &[u8]) -> Result<Command<'_>, DecodeError> {
     let (mut header, mut ops, mut admin) = (None, Vec::new(), None);
     for next in Fields::of(bytes) {
         match next? {
-            (at @ field::HEADER, value) => merge(&mut header, value.message(at)?)?,
-            (at @ field::REQUESTS, value) => ops.extend(write_op(value.message(at)?)?),
-            (at @ field::ADMIN_REQUEST, value) => merge(&mut admin, value.message(at)?)?,
+            (tag @ field::HEADER, value) => merge(&mut header, value.message(tag)?)?,
+            (tag @ field::REQUESTS, value) => ops.extend(write_op(value.message(tag)?)?),
+            (tag @ field::ADMIN_REQUEST, value) => merge(&mut admin, value.message(tag)?)?,
             _ => {}
         }
     }
     let header = Header::from_wire(header.ok_or(DecodeError::Malformed("no header"))?);
     match admin {
-        Some(_) if !ops.is_empty() => Err(DecodeError::Malformed("writes beside an admin command")),
+        Some(_) if !ops.is_empty() => Err(DecodeError::Malformed("both writes and an admin command")),
         Some(request) => Ok(Command::Admin(Box::new(Admin { header, request, conf_change: None }))),
         None => Ok(Command::Write(Write { header, ops })),
     }
 }
 
-/// Reads a `raft_cmdpb.Request`; `None` for a read that went through the log.
+/// Decodes a `raft_cmdpb.Request`. Returns `None` for a read that was proposed through the log.
 fn write_op(request: &[u8]) -> Result<Option<WriteOp<&[u8]>>, DecodeError> {
     let mut cmd_type = 0;
     for next in Fields::of(request) {
@@ -86,42 +86,44 @@ fn write_op(request: &[u8]) -> Result<Option<WriteOp<&[u8]>>, DecodeError> {
             cmd_type = value.varint(field::CMD_TYPE)? as i32;
         }
     }
-    let kind = match CmdType::try_from(cmd_type) {
+    let body_tag = match CmdType::try_from(cmd_type) {
         Ok(CmdType::Put) => field::PUT,
         Ok(CmdType::Delete) => field::DELETE,
         Ok(CmdType::DeleteRange) => field::DELETE_RANGE,
         Ok(CmdType::Get | CmdType::Snap | CmdType::ReadIndex) => return Ok(None),
         _ => return Err(DecodeError::Unsupported(cmd_type)),
     };
-    let Body { cf, key, value_or_end, notify_only } = body(request, kind)?;
+    let Body { cf, key, value_or_end, notify_only } = body(request, body_tag)?;
     let cf = CfName::from_wire(cf).ok_or_else(|| DecodeError::UnknownCf(String::from_utf8_lossy(cf).into()))?;
-    Ok(Some(match kind {
+    Ok(Some(match body_tag {
         field::PUT => WriteOp::Put { cf, key, value: value_or_end },
         field::DELETE => WriteOp::Delete { cf, key },
         _ => WriteOp::DeleteRange { cf, start: key, end: value_or_end, notify_only },
     }))
 }
 
-/// What stands in the field `kind` of a request.
-fn body(request: &[u8], kind: u32) -> Result<Body<'_>, DecodeError> {
+/// Decodes the message in field `body_tag` of a request.
+fn body(request: &[u8], body_tag: u32) -> Result<Body<'_>, DecodeError> {
     let mut found = None;
     for next in Fields::of(request) {
-        let (at, piece) = next?;
-        if at != kind {
+        let (tag, piece) = next?;
+        if tag != body_tag {
             continue;
         }
         let body: &mut Body<'_> = found.get_or_insert_default();
-        for next in Fields::of(piece.message(at)?) {
+        for next in Fields::of(piece.message(tag)?) {
             match next? {
-                (at @ field::CF, value) => body.cf = value.message(at)?,
-                (at @ field::KEY, value) => body.key = value.message(at)?,
-                (at @ field::VALUE_OR_END, value) if kind != field::DELETE => body.value_or_end = value.message(at)?,
-                (at @ field::NOTIFY_ONLY, value) if kind == field::DELETE_RANGE => {
-                    body.notify_only = value.varint(at)? != 0;
+                (tag @ field::CF, value) => body.cf = value.message(tag)?,
+                (tag @ field::KEY, value) => body.key = value.message(tag)?,
+                (tag @ field::VALUE_OR_END, value) if body_tag != field::DELETE => {
+                    body.value_or_end = value.message(tag)?
+                }
+                (tag @ field::NOTIFY_ONLY, value) if body_tag == field::DELETE_RANGE => {
+                    body.notify_only = value.varint(tag)? != 0;
                 }
                 _ => {}
             }
         }
     }
-    found.ok_or(DecodeError::Malformed("a request without its body"))
+    found.ok_or(DecodeError::Malformed("request has no body"))
 }

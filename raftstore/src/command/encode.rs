@@ -1,4 +1,4 @@
-//! Commands to bytes.
+//! Encodes commands.
 
 use super::{Body, Header, WriteOp, field};
 use bytes::Bytes;
@@ -7,10 +7,10 @@ use prost::encoding;
 use proto::raft_cmdpb::{AdminRequest, CmdType, RaftCmdRequest};
 use proto::shallow::wire::{bytes_len, delimited_len, put_bytes, put_prefix};
 
-/// A write as it stands in an entry, to which others can be joined as long as it is in none.
+/// An encoded write command. More writes can be appended to it until it is proposed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncodedWrite {
-    /// The header, then the changes: by the rules of protobuf, more of them may follow.
+    /// The header, then the operations. Protobuf allows appending further operations.
     data: Vec<u8>,
     header_len: usize,
 }
@@ -21,25 +21,26 @@ impl EncodedWrite {
         let header = header.to_wire();
         let header_len = delimited_len(field::HEADER, header.encoded_len());
         let requests = ops.iter().map(|op| Request::of(op.borrowed()));
-        let changes_len: usize = requests.clone().map(|request| delimited_len(field::REQUESTS, request.len())).sum();
-        let mut data = Vec::with_capacity(header_len + changes_len);
+        let ops_len: usize = requests.clone().map(|request| delimited_len(field::REQUESTS, request.len())).sum();
+        let mut data = Vec::with_capacity(header_len + ops_len);
         encoding::message::encode(field::HEADER, &header, &mut data);
         requests.for_each(|request| request.put(&mut data));
         EncodedWrite { data, header_len }
     }
 
-    /// Puts the changes of `later` behind those of this write, if both have the same header.
+    /// Appends the operations of `later` if both writes have the same header. Returns whether it did.
+    //RENAME join try_append
     pub fn join(&mut self, later: &EncodedWrite) -> bool {
-        let (header, changes) = later.data.split_at(later.header_len);
+        let (header, ops) = later.data.split_at(later.header_len);
         let is_same = self.data[..self.header_len] == *header;
         if is_same {
-            self.data.extend_from_slice(changes);
+            self.data.extend_from_slice(ops);
         }
         is_same
     }
 
-    /// Its length in bytes.
-    #[allow(clippy::len_without_is_empty, reason = "it has a header at least")]
+    /// Returns the encoded length in bytes.
+    #[allow(clippy::len_without_is_empty, reason = "never empty: it always has a header")]
     pub fn len(&self) -> usize {
         self.data.len()
     }
@@ -47,18 +48,18 @@ impl EncodedWrite {
 
 impl From<EncodedWrite> for Bytes {
     fn from(mut write: EncodedWrite) -> Bytes {
-        // Entries are kept for a while, and counted by their length.
+        // Entries stay cached and are accounted by length, so release the spare capacity.
         write.data.shrink_to_fit();
         write.data.into()
     }
 }
 
-/// Encodes a write. Keys and values are copied once, into the answer.
+/// Encodes a write. Keys and values are copied once.
 pub fn encode_write(header: &Header, ops: &[WriteOp<impl AsRef<[u8]>>]) -> Bytes {
     EncodedWrite::new(header, ops).into()
 }
 
-/// Encodes a change of the region itself.
+/// Encodes an admin command.
 pub fn encode_admin(header: &Header, request: AdminRequest) -> Bytes {
     let command = RaftCmdRequest { header: Some(header.to_wire()), admin_request: Some(request), ..Default::default() };
     command.encode_to_vec().into()
@@ -67,15 +68,17 @@ pub fn encode_admin(header: &Header, request: AdminRequest) -> Bytes {
 /// A `raft_cmdpb.Request` that changes data.
 struct Request<'a> {
     cmd_type: i32,
-    /// The field of its body.
+    /// The field number of `body`.
+    //RENAME kind body_tag
     kind: u32,
     body: Body<'a>,
 }
 
 impl<'a> Request<'a> {
     #[inline]
+    //RENAME of new
     fn of(op: WriteOp<&'a [u8]>) -> Request<'a> {
-        let (cmd_type, kind, cf, key, value_or_end, notify_only) = match op {
+        let (cmd_type, body_tag, cf, key, value_or_end, notify_only) = match op {
             WriteOp::Put { cf, key, value } => (CmdType::Put, field::PUT, cf, key, value, false),
             WriteOp::Delete { cf, key } => (CmdType::Delete, field::DELETE, cf, key, &[][..], false),
             WriteOp::DeleteRange { cf, start, end, notify_only } => {
@@ -83,7 +86,7 @@ impl<'a> Request<'a> {
             }
         };
         let body = Body { cf: cf.on_wire().as_bytes(), key, value_or_end, notify_only };
-        Request { cmd_type: cmd_type as i32, kind, body }
+        Request { cmd_type: cmd_type as i32, kind: body_tag, body }
     }
 
     #[inline]
@@ -98,7 +101,8 @@ impl<'a> Request<'a> {
         bytes_len(field::CF, cf) + bytes_len(field::KEY, key) + bytes_len(field::VALUE_OR_END, value_or_end) + flag
     }
 
-    /// Writes it as a field of its command.
+    /// Encodes the request as a field of `RaftCmdRequest`.
+    //RENAME put encode
     fn put(&self, out: &mut Vec<u8>) {
         put_prefix(field::REQUESTS, self.len(), out);
         encoding::int32::encode(field::CMD_TYPE, &self.cmd_type, out);

@@ -1,4 +1,4 @@
-//! The view alone, without raft-rs.
+//! Tests of `LogView` without a `RawNode`.
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn read(view: &LogView, low: u64, high: u64) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn an_append_in_the_middle_voids_what_followed() {
+fn append_in_the_middle_replaces_the_suffix() {
     let mut view = view([(6, 6), (7, 6), (8, 7)]);
     view.append(vec![entry(7, 8)]);
     assert_eq!(view.last_index(), Ok(7));
@@ -38,7 +38,7 @@ fn an_append_in_the_middle_voids_what_followed() {
 }
 
 #[test]
-fn terms_stay_known_when_bytes_are_gone() {
+fn terms_survive_eviction_and_compaction() {
     let mut view = view([(6, 6), (7, 7), (8, 7)]);
     view.evict(7, 0);
     assert_eq!(read(&view, 8, 9), [(8, 7)]);
@@ -54,7 +54,7 @@ fn terms_stay_known_when_bytes_are_gone() {
 }
 
 #[test]
-fn an_evicted_range_is_asked_for_once_and_served_when_it_came() {
+fn evicted_range_is_fetched_once_and_then_served() {
     let mut view = view([(6, 6), (7, 6), (8, 7)]);
     view.evict(7, 0);
     for _ in 0..2 {
@@ -67,13 +67,13 @@ fn an_evicted_range_is_asked_for_once_and_served_when_it_came() {
     assert!(view.take_wanted().is_empty());
     let waiters = view.fetched(6, vec![entry(6, 6), entry(7, 5)]);
     assert_eq!(waiters.len(), 2);
-    assert_eq!(read(&view, 6, 9), [(6, 6)], "an entry of another term is not ours any more");
+    assert_eq!(read(&view, 6, 9), [(6, 6)], "a fetched entry with a different term is dropped");
     view.drop_fetched();
     assert!(view.entries(6, 9, None, GetEntriesContext::empty(false)).is_err());
 }
 
 #[test]
-fn a_size_limit_gives_at_least_one_entry() {
+fn size_limit_returns_at_least_one_entry() {
     let view = view([(6, 6), (7, 6), (8, 7)]);
     let count = |max: u64| view.entries(6, 9, max, GetEntriesContext::empty(true)).expect("in memory").len();
     let size = entry(6, 6).encoded_len() as u64;

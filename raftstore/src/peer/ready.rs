@@ -1,6 +1,6 @@
-//! What raft-rs has ready, turned into effects.
+//! Turns the `Ready`s of raft-rs into effects.
 //!
-//! The order: the new role; messages that promise nothing new; the write; messages that wait for it; what to apply.
+//! The order is: role change, messages that need not wait, `Persist`, messages that wait for it, `Apply`, reads.
 
 use super::Peer;
 use crate::eraftpb::{Entry, HardState, Message, MessageType};
@@ -11,7 +11,7 @@ use prost::Message as _;
 use raft::{Ready, StateRole};
 
 impl Peer {
-    /// Turns what raft-rs has ready into effects.
+    //RENAME collect collect_effects
     pub(super) fn collect(&mut self) {
         for range in self.node.mut_store().take_wanted() {
             self.effects.push_back(Effect::FetchEntries {
@@ -29,6 +29,7 @@ impl Peer {
         }
     }
 
+    //RENAME collect_ready handle_ready
     fn collect_ready(&mut self, mut ready: Ready) {
         self.collect_role();
         let number = ready.number();
@@ -37,14 +38,14 @@ impl Peer {
         let reads = ready.take_read_states();
         let mut messages = ready.take_messages();
         messages.append(&mut ready.take_persisted_messages());
-        let tells =
+        let carries_commit =
             |message: &&Message| matches!(message.msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat);
-        let told = messages.iter().filter(tells).map(|message| message.commit).max();
-        self.told_commit = self.told_commit.max(told.unwrap_or(0));
+        let sent_commit = messages.iter().filter(carries_commit).map(|message| message.commit).max();
+        self.told_commit = self.told_commit.max(sent_commit.unwrap_or(0));
 
         let hard_state = self.node.raft.hard_state();
-        let votes = |state: &HardState| (state.term, state.vote);
-        let vote_changed = votes(&hard_state) != votes(&self.hard_state);
+        let term_and_vote = |state: &HardState| (state.term, state.vote);
+        let vote_changed = term_and_vote(&hard_state) != term_and_vote(&self.hard_state);
         let persist = vote_changed || !entries.is_empty();
         if persist {
             self.outstanding.begin(number, vote_changed);
@@ -82,6 +83,7 @@ impl Peer {
         }
     }
 
+    //RENAME collect_role emit_role_change
     fn collect_role(&mut self) {
         let raft = &self.node.raft;
         let role = Role {
@@ -101,6 +103,7 @@ impl Peer {
         }
     }
 
+    //RENAME hand_out emit_apply
     fn hand_out(&mut self, entries: Vec<Entry>) {
         let Some(last) = entries.last().map(|entry| entry.index) else {
             return;
@@ -123,8 +126,8 @@ impl Peer {
     }
 }
 
-/// The caller's name for a read, if its context says that it is one of this peer's. A leader that is another peer has added
-/// a number of its own to it.
+/// Returns the read id in `context` if the read is this peer's. Ignores the sequence number that a leader appends.
+//RENAME own_read local_read_id
 fn own_read(peer: u64, context: &[u8]) -> Option<u64> {
     let (owner, rest) = context.split_first_chunk::<8>()?;
     (u64::from_be_bytes(*owner) == peer).then_some(())?;
@@ -137,13 +140,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_own_reads_come_back() {
+    fn only_local_reads_are_reported() {
         let mut context = 3u64.to_be_bytes().to_vec();
         context.extend(9u64.to_be_bytes());
         assert_eq!(own_read(3, &context), Some(9));
         assert_eq!(own_read(4, &context), None);
         assert_eq!(own_read(3, &context[..12]), None);
         context.extend(1u64.to_be_bytes());
-        assert_eq!(own_read(3, &context), Some(9), "with what a leader has added");
+        assert_eq!(own_read(3, &context), Some(9), "the leader's suffix is ignored");
     }
 }

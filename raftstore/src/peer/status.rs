@@ -1,4 +1,4 @@
-//! What others may ask of a peer, between inputs.
+//! Accessors for the state of a peer.
 
 use super::Peer;
 use crate::eraftpb::HardState;
@@ -8,9 +8,8 @@ use base::{PeerId, RegionId};
 use proto::metapb;
 use raft::{ProgressState, StateRole};
 
-/// What others may know of a peer.
 impl Peer {
-    /// The region, as of the last [`Peer::set_region`] or [`Input::ConfChanged`](crate::Input::ConfChanged).
+    /// Returns the region as of the last [`Peer::set_region`] or [`Input::ConfChanged`](crate::Input::ConfChanged).
     pub fn region(&self) -> &metapb::Region {
         &self.region
     }
@@ -19,79 +18,80 @@ impl Peer {
     pub fn set_region(&mut self, region: metapb::Region) {
         assert!(
             raft_proto::conf_state_eq(&conf_state(&region), &conf_state(&self.region)),
-            "members change by ConfChanged only"
+            "only ConfChanged may change the peers"
         );
         self.region = region;
     }
 
-    /// The region's id.
+    /// Returns the region's id.
     pub fn region_id(&self) -> RegionId {
         RegionId(self.region.id)
     }
 
-    /// This peer, as its region lists it.
+    /// Returns this peer's metadata.
     pub fn peer(&self) -> &metapb::Peer {
         &self.peer
     }
 
-    /// This peer's id.
+    /// Returns this peer's id.
     pub fn id(&self) -> PeerId {
         PeerId(self.peer.id)
     }
 
-    /// Part, term and leader right now; [`Effect::Role`] may still have to say so.
+    /// Returns whether this peer is the leader. The matching [`Effect::Role`] may not have been polled yet.
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// The leader of the present term, if it is known.
+    /// Returns the leader of the current term, if known.
     pub fn leader(&self) -> Option<PeerId> {
         Some(PeerId(self.node.raft.leader_id)).filter(|id| id.0 != 0)
     }
 
-    /// The present term.
+    /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
 
-    /// True if this peer is the only voter, so that it is its own quorum.
+    /// Returns whether this peer is the only voter.
     pub fn is_sole_voter(&self) -> bool {
         let conf = self.node.raft.prs().conf();
         self.node.raft.prs().is_singleton() && conf.voters().contains(self.peer.id)
     }
 
-    /// True if the peer leads and has applied an entry of its term: then its engine holds all that was ever
-    /// acknowledged. A sole voter may read; others also need a lease or a quorum.
+    /// Returns whether this peer is the leader and has applied an entry of its term, and thus all writes acknowledged
+    /// in earlier terms. A sole voter may then read. Other leaders also need a lease or a ReadIndex.
     pub fn is_leader_up_to_date(&self) -> bool {
         self.is_leader() && self.node.raft.apply_to_current_term()
     }
 
-    /// Last index of the log, durable or not.
+    /// Returns the last log index, durable or not.
     pub fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
     }
 
-    /// Whether the log has this entry, or had it.
+    /// Returns whether the log, including its truncated position, has this term at this index.
+    //RENAME holds match_term
     pub fn holds(&self, position: LogPosition) -> bool {
         self.node.raft.raft_log.match_term(position.index, position.term)
     }
 
-    /// Last index known to be committed.
+    /// Returns the commit index.
     pub fn committed(&self) -> u64 {
         self.node.raft.raft_log.committed
     }
 
-    /// Last index that was said to be applied.
+    /// Returns the index of the last [`Input::Applied`](crate::Input::Applied).
     pub fn applied(&self) -> u64 {
         self.node.raft.raft_log.applied
     }
 
-    /// Index before the first one that the log holds.
+    /// Returns the index that precedes the log's first entry.
     pub fn truncated(&self) -> u64 {
         self.node.store().truncated()
     }
 
-    /// Place of `index`; `None` before the truncated index and beyond the log's end.
+    /// Returns the position of `index`, or `None` if it is below the truncated index or beyond the last index.
     pub fn position(&self, index: u64) -> Option<LogPosition> {
         let log = &self.node.raft.raft_log;
         if !(self.truncated()..=log.last_index()).contains(&index) {
@@ -101,49 +101,54 @@ impl Peer {
         Some(LogPosition { index, term })
     }
 
-    /// The hard state of the last [`Effect::Persist`] that had one, or the recovered one.
+    /// Returns the hard state of the last [`Effect::Persist`] that had one, or else the recovered one.
     pub fn hard_state(&self) -> HardState {
         self.hard_state
     }
 
-    /// Every other member with the index up to which its log is known to match, if this peer leads.
+    /// Returns every other peer with its matched index. Empty unless this peer is the leader.
     pub fn followers(&self) -> Vec<(PeerId, u64)> {
         if !self.is_leader() {
             return Vec::new();
         }
-        let all = self.node.raft.prs().iter();
-        let mut followers: Vec<_> =
-            all.filter(|(id, _)| **id != self.peer.id).map(|(id, progress)| (PeerId(*id), progress.matched)).collect();
+        let tracker = self.node.raft.prs().iter();
+        let mut followers: Vec<_> = tracker
+            .filter(|(id, _)| **id != self.peer.id)
+            .map(|(id, progress)| (PeerId(*id), progress.matched))
+            .collect();
         followers.sort_unstable();
         followers
     }
 
-    /// To whom this leader would best hand over: of those that could take over at once, the one with most of the log.
-    /// `None` if there is none, if this peer does not lead, or if it is handing over already.
+    /// Returns the peer with the longest log among those that pass [`Peer::can_transfer_to`].
+    //RENAME successor best_transferee
     pub fn successor(&self) -> Option<PeerId> {
         self.successor_among(|_| true)
     }
 
-    /// Whether nobody who reads at another member can have seen what this leader has not applied.
+    /// Returns whether this leader has applied every entry that a follower read may have observed.
     ///
-    /// A quorum of others may commit what the leader has not written yet, and apply it when they hear of that, before the
-    /// leader does: what one client saw there would be gone for the next one here. Whoever reads there has asked before, so
-    /// a leader whom nobody asks in its term need not look.
+    /// A quorum of followers can commit and apply an entry before the leader has persisted it. A leader read could then
+    /// miss a write that a follower read has returned. Every follower read sends a ReadIndex first, so the check is
+    /// skipped if none arrived in this term.
+    //RENAME has_applied_what_others_read has_caught_up_with_follower_reads
     pub fn has_applied_what_others_read(&self) -> bool {
         !self.others_read || self.applied() >= self.told_commit
     }
 
-    /// As [`successor`](Self::successor), among those that `fits` says are fit for it.
-    pub fn successor_among(&self, fits: impl Fn(PeerId) -> bool) -> Option<PeerId> {
-        let followers = self.followers().into_iter().filter(|(id, _)| fits(*id) && self.can_take_over(*id));
+    /// Like [`Peer::best_transferee`], but considers only peers that pass `filter`.
+    //RENAME successor_among best_transferee_among
+    pub fn successor_among(&self, filter: impl Fn(PeerId) -> bool) -> Option<PeerId> {
+        let followers = self.followers().into_iter().filter(|(id, _)| filter(*id) && self.can_take_over(*id));
         followers.max_by_key(|(id, matched)| (*matched, std::cmp::Reverse(*id))).map(|(id, _)| id)
     }
 
-    /// Whether this peer leads, hands over to nobody yet, and `to` is a voter that answers and keeps up. Others would not
-    /// campaign when they are asked to, and until that is noticed the region takes no writes.
+    /// Returns whether this peer is the leader, no transfer is in progress, and `to` is an active voter that keeps up.
+    /// A transfer to any other peer would block writes until it times out.
+    //RENAME can_take_over can_transfer_to
     pub fn can_take_over(&self, to: PeerId) -> bool {
-        let all = self.node.raft.prs();
-        // Who was out of reach once is probed until the next entry, which a frozen region never has.
+        let tracker = self.node.raft.prs();
+        // A once unreachable peer stays in `Probe` until the next append, which a region frozen for a merge never has.
         let last = self.last_index();
         let keeps_up = |progress: &raft::Progress| {
             progress.recent_active && (progress.state == ProgressState::Replicate || progress.matched == last)
@@ -151,11 +156,11 @@ impl Peer {
         self.is_leader()
             && to != self.id()
             && self.node.raft.lead_transferee.is_none()
-            && all.conf().voters().contains(to.0)
-            && all.get(to.0).is_some_and(keeps_up)
+            && tracker.conf().voters().contains(to.0)
+            && tracker.get(to.0).is_some_and(keeps_up)
     }
 
-    /// What the peer holds in memory, for gauges and budgets.
+    /// Returns the peer's memory usage, for metrics and limits.
     pub fn load(&self) -> PeerLoad {
         PeerLoad {
             cached_bytes: self.node.store().cached_bytes(),
@@ -165,25 +170,26 @@ impl Peer {
         }
     }
 
-    /// Drops applied entries from memory until at most `bytes` of entries are left. Entries not applied yet stay.
+    /// Evicts applied entries until the entry cache holds at most `bytes`. Unapplied entries stay.
+    //RENAME trim evict_entry_cache
     pub fn trim(&mut self, bytes: usize) {
         let applied = self.applied();
         self.node.mut_store().evict(applied, bytes);
     }
 
-    /// Ends the peer: every pending proposal comes out as rejected with `Unknown`.
+    /// Shuts the peer down, and rejects every pending proposal with `Unknown`.
     pub fn close(mut self) -> impl Iterator<Item = Effect> {
         let reason = RejectReason::Unknown;
         self.proposals.drain().into_iter().map(move |id| Effect::Rejected { id, reason })
     }
 }
 
-/// What a peer holds in memory.
+/// The memory usage of a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerLoad {
-    /// Bytes of log entries.
+    /// Bytes of cached entries.
     pub cached_bytes: usize,
-    /// Of those, bytes handed out to apply and not applied yet.
+    /// The part of `cached_bytes` that is in unfinished `Apply`s.
     pub applying_bytes: usize,
     /// Proposals not applied yet.
     pub proposals: usize,

@@ -1,4 +1,4 @@
-//! Commands against the protocol's own messages, byte for byte, and against garbage.
+//! Compares the command codec with the generated prost messages, and feeds it corrupt input.
 
 use base::Prng;
 use bytes::Bytes;
@@ -36,7 +36,8 @@ fn wire_header() -> RaftRequestHeader {
     }
 }
 
-/// The message tree that stands for an operation.
+/// Returns the generated message for an operation.
+//RENAME tree to_request
 fn tree(op: &WriteOp) -> Request {
     let name = |cf: &CfName| match cf {
         CfName::Default => String::new(),
@@ -67,6 +68,7 @@ fn tree(op: &WriteOp) -> Request {
     }
 }
 
+//RENAME any_bytes random_bytes
 fn any_bytes(prng: &mut Prng) -> Bytes {
     let len = *prng.pick(&[0, 1, 20, 127, 128, 300, 20_000]).expect("not empty");
     let mut bytes = vec![0; len];
@@ -74,6 +76,7 @@ fn any_bytes(prng: &mut Prng) -> Bytes {
     bytes.into()
 }
 
+//RENAME any_op random_op
 fn any_op(prng: &mut Prng) -> WriteOp {
     let cf = *prng.pick(&[CfName::Default, CfName::Lock, CfName::Write]).expect("not empty");
     let key = any_bytes(prng);
@@ -93,23 +96,23 @@ fn entry(data: impl Into<Bytes>) -> Entry {
 }
 
 #[test]
-fn writes_have_the_bytes_of_the_message_tree_and_read_back() {
+fn writes_encode_like_prost_and_round_trip() {
     let mut prng = Prng::new(11);
     for _ in 0..300 {
         let ops: Vec<WriteOp> = (0..prng.below(6)).map(|_| any_op(&mut prng)).collect();
         let bytes = encode_write(&header(), &ops);
-        let tree = RaftCmdRequest {
+        let expected = RaftCmdRequest {
             header: Some(wire_header()),
             requests: ops.iter().map(tree).collect(),
             ..Default::default()
         };
-        assert_eq!(bytes, tree.encode_to_vec());
+        assert_eq!(bytes, expected.encode_to_vec());
         assert_eq!(Command::decode(&entry(bytes)), Ok(write(&ops)));
     }
 }
 
 #[test]
-fn joined_writes_are_one_with_the_changes_of_both() {
+fn appended_write_has_the_operations_of_both() {
     let mut prng = Prng::new(12);
     for _ in 0..100 {
         let mut all: Vec<WriteOp> = (0..prng.below(4)).map(|_| any_op(&mut prng)).collect();
@@ -124,9 +127,9 @@ fn joined_writes_are_one_with_the_changes_of_both() {
     }
 }
 
-/// Other encoders may write fields in any order, twice, or in pieces, and may know more of them.
+/// Other encoders may reorder, repeat or split fields, and may add unknown ones.
 #[test]
-fn a_request_in_pieces_is_what_the_message_tree_makes_of_it() {
+fn repeated_fields_merge_like_prost() {
     let mut prng = Prng::new(13);
     for _ in 0..500 {
         let unknown = [0x78, 1];
@@ -134,13 +137,13 @@ fn a_request_in_pieces_is_what_the_message_tree_makes_of_it() {
         let mut bytes = Vec::new();
         prost::encoding::bytes::encode(2, &pieces, &mut bytes);
         prost::encoding::message::encode(1, &wire_header(), &mut bytes);
-        let plain = entry(RaftCmdRequest::decode(&bytes[..]).expect("a command").encode_to_vec());
-        assert_eq!(Command::decode(&entry(bytes)), Ok(Command::decode(&plain).expect("a write")));
+        let canonical = entry(RaftCmdRequest::decode(&bytes[..]).expect("a command").encode_to_vec());
+        assert_eq!(Command::decode(&entry(bytes)), Ok(Command::decode(&canonical).expect("a write")));
     }
 }
 
 #[test]
-fn admin_commands_read_back() {
+fn admin_commands_round_trip() {
     let requests = [
         AdminRequest {
             cmd_type: AdminCmdType::CompactLog as i32,
@@ -171,7 +174,7 @@ fn admin_commands_read_back() {
 }
 
 #[test]
-fn a_membership_entry_holds_its_command() {
+fn conf_change_entry_carries_its_command() {
     let request = AdminRequest {
         cmd_type: AdminCmdType::ChangePeerV2 as i32,
         change_peer_v2: Some(ChangePeerV2Request { changes: vec![] }),
@@ -179,53 +182,53 @@ fn a_membership_entry_holds_its_command() {
     };
     let command = encode_admin(&header(), request.clone());
     let change = to_conf_change(&[], command.clone());
-    let mut second = entry(change.encode_to_vec());
-    second.set_entry_type(EntryType::EntryConfChangeV2);
-    let Ok(Command::Admin(admin)) = Command::decode(&second) else {
-        panic!("an admin command");
+    let mut v2 = entry(change.encode_to_vec());
+    v2.set_entry_type(EntryType::EntryConfChangeV2);
+    let Ok(Command::Admin(admin)) = Command::decode(&v2) else {
+        panic!("expected an admin command");
     };
     assert_eq!(admin.request, request);
     assert!(admin.conf_change.is_some_and(|change| change.leave_joint()));
 
     let old = ConfChange { node_id: 4, context: command, ..Default::default() };
-    let mut first = entry(old.encode_to_vec());
-    first.set_entry_type(EntryType::EntryConfChange);
-    let Ok(Command::Admin(admin)) = Command::decode(&first) else {
-        panic!("an admin command");
+    let mut v1 = entry(old.encode_to_vec());
+    v1.set_entry_type(EntryType::EntryConfChange);
+    let Ok(Command::Admin(admin)) = Command::decode(&v1) else {
+        panic!("expected an admin command");
     };
     assert_eq!(admin.conf_change.map(|change| change.changes[0].node_id), Some(4));
 
     let mut bare = entry(ConfChangeV2::default().encode_to_vec());
     bare.data = Bytes::from_static(&[8, 0]);
     bare.set_entry_type(EntryType::EntryConfChangeV2);
-    assert!(Command::decode(&bare).is_err(), "a change without its command");
+    assert!(Command::decode(&bare).is_err(), "a conf change needs an admin command");
 }
 
 #[test]
-fn what_cannot_be_applied_is_refused_by_name() {
-    let with = |requests: Vec<Request>| {
+fn inapplicable_commands_return_a_specific_error() {
+    let decode_requests = |requests: Vec<Request>| {
         let command = RaftCmdRequest { header: Some(wire_header()), requests, ..Default::default() };
         Command::decode(&entry(command.encode_to_vec())).map(|command| command == write(&[]))
     };
     let kind = |kind: CmdType| Request { cmd_type: kind as i32, ..Default::default() };
     assert_eq!(Command::decode(&entry("")), Ok(Command::Empty));
-    assert_eq!(with(vec![kind(CmdType::IngestSst)]), Err(DecodeError::Unsupported(8)));
-    assert_eq!(with(vec![kind(CmdType::Prewrite)]), Err(DecodeError::Unsupported(6)));
-    assert_eq!(with(vec![kind(CmdType::Invalid)]), Err(DecodeError::Unsupported(0)));
-    let reads = with(vec![kind(CmdType::Get), kind(CmdType::Snap)]);
+    assert_eq!(decode_requests(vec![kind(CmdType::IngestSst)]), Err(DecodeError::Unsupported(8)));
+    assert_eq!(decode_requests(vec![kind(CmdType::Prewrite)]), Err(DecodeError::Unsupported(6)));
+    assert_eq!(decode_requests(vec![kind(CmdType::Invalid)]), Err(DecodeError::Unsupported(0)));
+    let reads = decode_requests(vec![kind(CmdType::Get), kind(CmdType::Snap)]);
     assert_eq!(reads, Ok(true), "reads through the log change nothing");
     let mut put = tree(&WriteOp::Put { cf: CfName::Default, key: "k".into(), value: "v".into() });
     put.put.as_mut().expect("a put").cf = "raft".into();
-    assert_eq!(with(vec![put.clone()]), Err(DecodeError::UnknownCf("raft".into())));
+    assert_eq!(decode_requests(vec![put.clone()]), Err(DecodeError::UnknownCf("raft".into())));
     put.cmd_type = CmdType::Delete as i32;
-    assert!(matches!(with(vec![put]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(decode_requests(vec![put]), Err(DecodeError::Malformed(_))));
     let headless = RaftCmdRequest { requests: vec![kind(CmdType::Get)], ..Default::default() };
     assert_eq!(Command::decode(&entry(headless.encode_to_vec())), Err(DecodeError::Malformed("no header")));
-    // TiKV's other encoding, which its first raft store cannot apply either.
+    // TiKV's SimpleWrite encoding, which its raftstore v1 cannot apply either.
     assert!(Command::decode(&entry(vec![0, 1, 2, 3])).is_err());
 }
 
-/// Any byte may be wrong anywhere: an error or some command, never a panic.
+/// Decoding corrupt bytes may succeed or fail, but must not panic.
 #[test]
 fn garbage_does_not_panic() {
     let mut prng = Prng::new(5);

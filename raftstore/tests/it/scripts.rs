@@ -1,4 +1,4 @@
-//! Runs `scripts/*.txt`: each is one behaviour of a raft group or of regions' epochs, named as a sentence.
+//! Runs `scripts/*.txt`. Each script tests one behaviour of a Raft group or of region metadata.
 
 use crate::harness::{Cluster, region, text};
 use base::PeerId;
@@ -27,17 +27,20 @@ fn scripts() {
 struct World {
     cluster: Option<Cluster>,
     config: RaftConfig,
-    /// Regions of scripts about epochs.
+    /// The regions of metadata scripts, by name.
     regions: BTreeMap<String, Region>,
 }
 
-/// A command's words: `name a b key=value`.
+/// The arguments of a command: `name a b key=value`.
+//RENAME Words Args
 struct Words<'a> {
+    //RENAME plain positional
     plain: Vec<&'a str>,
     named: BTreeMap<&'a str, &'a str>,
 }
 
 impl<'a> Words<'a> {
+    //RENAME of parse
     fn of(line: &'a str) -> Words<'a> {
         let (named, plain) = line.split_whitespace().partition::<Vec<_>, _>(|word| word.contains('='));
         let named = named.into_iter().filter_map(|word| word.split_once('='));
@@ -63,27 +66,27 @@ impl<'a> Words<'a> {
 
 impl script_runner::World for World {
     fn command(&mut self, line: &str, out: &mut String) {
-        let words = Words::of(line);
-        match words.plain[0] {
-            "config" => self.configure(&words),
+        let args = Words::of(line);
+        match args.plain[0] {
+            "config" => self.configure(&args),
             "group" => {
-                let region = region(&words.numbers("voters"), &words.numbers("learners"));
+                let region = region(&args.numbers("voters"), &args.numbers("learners"));
                 self.cluster = Some(Cluster::new(&region, &self.config, 42));
             }
             "region" | "change" | "split" | "prepare_merge" | "commit_merge" | "rollback_merge"
-            | "prepare_flashback" | "finish_flashback" => self.region_command(&words, out),
-            "takes" => self.takes(&words, out),
+            | "prepare_flashback" | "finish_flashback" => self.region_command(&args, out),
+            "accepts" => self.takes(&args, out),
             _ => {
                 let cluster = self.cluster.as_mut().expect("a group comes first");
-                cluster_command(cluster, &words, out);
+                cluster_command(cluster, &args, out);
             }
         }
     }
 }
 
 impl World {
-    fn configure(&mut self, words: &Words<'_>) {
-        for (name, value) in &words.named {
+    fn configure(&mut self, args: &Words<'_>) {
+        for (name, value) in &args.named {
             let value: u64 = value.parse().expect("a number");
             match *name {
                 "cache_bytes" => self.config.cache_bytes = value as usize,
@@ -95,29 +98,29 @@ impl World {
         }
     }
 
-    fn region_command(&mut self, words: &Words<'_>, out: &mut String) {
-        let name = words.plain[1].to_string();
+    fn region_command(&mut self, args: &Words<'_>, out: &mut String) {
+        let name = args.plain[1].to_string();
         let stored = |world: &World, name: &str| world.regions[name].clone();
-        let result: Result<Vec<(String, Region)>, String> = match words.plain[0] {
-            "region" => Ok(vec![(name.clone(), new_region(words))]),
+        let result: Result<Vec<(String, Region)>, String> = match args.plain[0] {
+            "region" => Ok(vec![(name.clone(), new_region(args))]),
             "change" => {
-                let changes: Vec<_> = words.plain[2..].iter().map(|word| change(word)).collect();
+                let changes: Vec<_> = args.plain[2..].iter().map(|word| change(word)).collect();
                 change_peers(&stored(self, &name), &changes)
                     .map(|region| vec![(name.clone(), region)])
                     .map_err(|error| error.to_string())
             }
-            "split" => split_region(&stored(self, &name), &split_request(words))
+            "split" => split_region(&stored(self, &name), &split_request(args))
                 .map(|parts| parts.into_iter().map(|part| (format!("r{}", part.id), part)).collect())
                 .map_err(|error| error.to_string()),
             "prepare_merge" => Ok(vec![(name.clone(), merge::prepare(&stored(self, &name)))]),
             "rollback_merge" => Ok(vec![(name.clone(), merge::rollback(&stored(self, &name)))]),
             "prepare_flashback" => {
-                let start_ts = words.named("ts").expect("a flashback has a beginning");
+                let start_ts = args.named("ts").expect("a flashback has a start_ts");
                 Ok(vec![(name.clone(), flashback::prepare(&stored(self, &name), start_ts))])
             }
             "finish_flashback" => Ok(vec![(name.clone(), flashback::finish(&stored(self, &name)))]),
             _ => {
-                let target = words.plain[2].to_string();
+                let target = args.plain[2].to_string();
                 merge::commit(&stored(self, &name), &stored(self, &target))
                     .map(|region| vec![(target, region)])
                     .map_err(|error| error.to_string())
@@ -134,18 +137,19 @@ impl World {
         }
     }
 
-    /// `takes r1 Write BatchSplit`: which of these commands the region takes, and which of them if they belong to a flashback.
-    fn takes(&self, words: &Words<'_>, out: &mut String) {
-        let region = &self.regions[words.plain[1]];
-        for (name, flags) in [("ordinary", 0), ("of a flashback", FLASHBACK)] {
-            let mut taken = words.plain[2..].to_vec();
-            taken.retain(|word| flashback::takes(region, command_kind(word), flags));
-            let _ = writeln!(out, "{name}: {}", if taken.is_empty() { "none".into() } else { taken.join(" ") });
+    /// `accepts r1 Write BatchSplit`: prints which commands the region accepts, without and with the flashback flag.
+    //RENAME takes print_accepted
+    fn takes(&self, args: &Words<'_>, out: &mut String) {
+        let region = &self.regions[args.plain[1]];
+        for (name, flags) in [("ordinary", 0), ("flashback", FLASHBACK)] {
+            let mut accepted = args.plain[2..].to_vec();
+            accepted.retain(|word| flashback::takes(region, command_kind(word), flags));
+            let _ = writeln!(out, "{name}: {}", if accepted.is_empty() { "none".into() } else { accepted.join(" ") });
         }
     }
 }
 
-/// The name of an admin command, or `Write`.
+/// Parses the name of an admin command, or `Write`.
 fn command_kind(word: &str) -> CommandKind {
     match word {
         "Write" => CommandKind::Data,
@@ -153,11 +157,11 @@ fn command_kind(word: &str) -> CommandKind {
     }
 }
 
-fn new_region(words: &Words<'_>) -> Region {
-    let peers = words.plain[2..].iter().map(|word| parse_peer(word)).collect();
-    let key = |name: &str| Bytes::copy_from_slice(words.named.get(name).unwrap_or(&"").as_bytes());
+fn new_region(args: &Words<'_>) -> Region {
+    let peers = args.plain[2..].iter().map(|word| parse_peer(word)).collect();
+    let key = |name: &str| Bytes::copy_from_slice(args.named.get(name).unwrap_or(&"").as_bytes());
     Region {
-        id: words.plain[1].trim_start_matches('r').parse().expect("a region like r1"),
+        id: args.plain[1].trim_start_matches('r').parse().expect("a region like r1"),
         start_key: key("start"),
         end_key: key("end"),
         region_epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }),
@@ -185,10 +189,10 @@ fn change(word: &str) -> ChangePeerRequest {
 }
 
 /// `keys=g,m ids=10,20 peers=11:12,21:22 [derive=left]`.
-fn split_request(words: &Words<'_>) -> BatchSplitRequest {
-    let keys = words.list("keys");
-    let ids = words.numbers("ids");
-    let peers = words.list("peers");
+fn split_request(args: &Words<'_>) -> BatchSplitRequest {
+    let keys = args.list("keys");
+    let ids = args.numbers("ids");
+    let peers = args.list("peers");
     let requests = keys.iter().enumerate().map(|(at, key)| SplitRequest {
         split_key: Bytes::copy_from_slice(key.as_bytes()),
         new_region_id: ids[at],
@@ -197,7 +201,7 @@ fn split_request(words: &Words<'_>) -> BatchSplitRequest {
     });
     BatchSplitRequest {
         requests: requests.collect(),
-        right_derive: words.named.get("derive") != Some(&"left"),
+        right_derive: args.named.get("derive") != Some(&"left"),
         share_source_region_size: false,
     }
 }
@@ -232,76 +236,76 @@ fn show_region(region: &Region) -> String {
     )
 }
 
-fn cluster_command(cluster: &mut Cluster, words: &Words<'_>, out: &mut String) {
+fn cluster_command(cluster: &mut Cluster, args: &Words<'_>, out: &mut String) {
     let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
-    let many = words.named("times").unwrap_or(1);
-    match words.plain[0] {
-        "campaign" => cluster.input(words.number(1), Input::Campaign),
-        "retire" => cluster.input(words.number(1), Input::Retire),
-        "tick" => (0..many).for_each(|_| cluster.input(words.number(1), Input::Tick)),
+    let times = args.named("times").unwrap_or(1);
+    match args.plain[0] {
+        "campaign" => cluster.input(args.number(1), Input::Campaign),
+        "retire" => cluster.input(args.number(1), Input::Retire),
+        "tick" => (0..times).for_each(|_| cluster.input(args.number(1), Input::Tick)),
         "propose" => {
-            let data = Bytes::copy_from_slice(words.named.get("data").unwrap_or(&"").as_bytes());
-            let id = words.named("id").expect("a proposal has an id");
+            let data = Bytes::copy_from_slice(args.named.get("data").unwrap_or(&"").as_bytes());
+            let id = args.named("id").expect("a proposal has an id");
             let context = Bytes::new();
-            let inputs = (id..id + many).map(|id| {
+            let inputs = (id..id + times).map(|id| {
                 let (data, context) = (data.clone(), context.clone());
                 Input::Propose { id, data, context }
             });
-            if words.plain.contains(&"together") {
-                cluster.node(words.number(1)).inputs(inputs);
-                cluster.post(words.number(1));
+            if args.plain.contains(&"batched") {
+                cluster.node(args.number(1)).inputs(inputs);
+                cluster.post(args.number(1));
             } else {
-                inputs.for_each(|input| cluster.input(words.number(1), input));
+                inputs.for_each(|input| cluster.input(args.number(1), input));
             }
         }
-        "change_peers" => propose_change(cluster, words),
+        "change_peers" => propose_change(cluster, args),
         "read" => {
-            let id = words.named("id").expect("a read has an id");
-            cluster.input(words.number(1), Input::ReadIndex { id });
+            let id = args.named("id").expect("a read has an id");
+            cluster.input(args.number(1), Input::ReadIndex { id });
         }
         "transfer" => {
-            let to = PeerId(words.named("to").expect("a transfer has a receiver"));
-            cluster.input(words.number(1), Input::TransferLeader { to });
+            let to = PeerId(args.named("to").expect("a transfer has a transferee"));
+            cluster.input(args.number(1), Input::TransferLeader { to });
         }
-        "persist" => cluster.persist(words.number(1), words.named("count").unwrap_or(u64::MAX) as usize),
-        "apply" => while cluster.apply(words.number(1)) {},
+        "persist" => cluster.persist(args.number(1), args.named("count").unwrap_or(u64::MAX) as usize),
+        "apply" => while cluster.apply(args.number(1)) {},
         "deliver" => {
             for message in std::mem::take(&mut cluster.net) {
                 cluster.hand_over(message);
             }
         }
         "unreachable" => {
-            let peer = PeerId(words.named("peer").expect("somebody is out of reach"));
-            cluster.input(words.number(1), Input::Unreachable { peer });
+            let peer = PeerId(args.named("peer").expect("the unreachable peer is named"));
+            cluster.input(args.number(1), Input::Unreachable { peer });
         }
         "drop" => cluster.net.clear(),
         "hold" => {
             let (held, rest) =
-                std::mem::take(&mut cluster.net).into_iter().partition(|message| message.from == words.number(1));
+                std::mem::take(&mut cluster.net).into_iter().partition(|message| message.from == args.number(1));
             cluster.net = rest;
             cluster.held.extend(Vec::from_iter(held));
         }
-        "double" => cluster.held.extend(cluster.net.iter().cloned()),
+        "duplicate" => cluster.held.extend(cluster.net.iter().cloned()),
         "release" => cluster.net.append(&mut cluster.held),
         "settle" => cluster.settle(),
-        "isolate" => drop(cluster.isolated.insert(words.number(1))),
+        "isolate" => drop(cluster.isolated.insert(args.number(1))),
         "heal" => cluster.isolated.clear(),
-        "flush" => cluster.node(words.number(1)).flush(),
+        "flush" => cluster.node(args.number(1)).flush(),
         "compact" => {
-            let index = words.named("index").expect("a compaction has an index");
-            cluster.node(words.number(1)).compact(index);
+            let index = args.named("index").expect("a compaction has an index");
+            cluster.node(args.number(1)).compact(index);
         }
-        "crash" => cluster.node(words.number(1)).crash(0),
+        "crash" => cluster.node(args.number(1)).crash(0),
         "restart" => {
-            let node = cluster.node(words.number(1));
-            if words.plain.contains(&"purged") {
+            let node = cluster.node(args.number(1));
+            if args.plain.contains(&"purged") {
                 node.purge();
             }
-            node.restart(words.named("quiet").unwrap_or(0) as u32);
+            node.restart(args.named("no_vote_ticks").unwrap_or(0) as u32);
         }
         "quiet" => {}
         "effects" => {
-            for line in std::mem::take(&mut cluster.node(words.number(1)).log) {
+            for line in std::mem::take(&mut cluster.node(args.number(1)).log) {
                 let _ = writeln!(out, "{line}");
             }
         }
@@ -321,39 +325,39 @@ fn cluster_command(cluster: &mut Cluster, words: &Words<'_>, out: &mut String) {
                 let _ = writeln!(out, "{id} {}", data.collect::<Vec<_>>().join(" "));
             }
         }
-        "members" => {
+        "peers" => {
             for id in &ids {
                 let peer = cluster.nodes[id].peer.as_ref().expect("running");
                 let _ = writeln!(out, "{id} {}", show_region(peer.region()));
             }
         }
         "reads" => {
-            let peer = cluster.nodes[&words.number(1)].peer.as_ref().expect("running");
-            let word = if peer.has_applied_what_others_read() { "may read" } else { "must ask" };
+            let peer = cluster.nodes[&args.number(1)].peer.as_ref().expect("running");
+            let word = if peer.has_applied_what_others_read() { "may read" } else { "needs read_index" };
             let _ = writeln!(out, "{word}");
         }
-        "heirs" => {
-            let peer = cluster.nodes[&words.number(1)].peer.as_ref().expect("running");
-            let heirs: Vec<String> =
+        "transferees" => {
+            let peer = cluster.nodes[&args.number(1)].peer.as_ref().expect("running");
+            let transferees: Vec<String> =
                 ids.iter().filter(|id| peer.can_take_over(PeerId(**id))).map(u64::to_string).collect();
-            let _ = writeln!(out, "heirs {}", heirs.join(" "));
+            let _ = writeln!(out, "transferees {}", transferees.join(" "));
         }
         "leader" => {
-            let leader = cluster.leader().map_or("nobody".to_string(), |id| id.to_string());
+            let leader = cluster.leader().map_or("none".to_string(), |id| id.to_string());
             let _ = writeln!(out, "leader {leader}");
         }
-        "forget" => cluster.nodes.values_mut().for_each(|node| node.log.clear()),
+        "clear_effects" => cluster.nodes.values_mut().for_each(|node| node.log.clear()),
         name => panic!("no such command: {name}"),
     }
 }
 
-/// `change_peers 1 id=5 add:2@2 ...`, by the leader, for the region as it knows it.
-fn propose_change(cluster: &mut Cluster, words: &Words<'_>) {
-    let at = words.number(1);
-    let changes: Vec<_> = words.plain[2..].iter().map(|word| change(word)).collect();
+/// `change_peers 1 id=5 add:2@2 ...`: proposes a conf change at peer 1, with its current epoch.
+fn propose_change(cluster: &mut Cluster, args: &Words<'_>) {
+    let at = args.number(1);
+    let changes: Vec<_> = args.plain[2..].iter().map(|word| change(word)).collect();
     for peer in changes.iter().filter_map(|change| change.peer.as_ref()) {
-        // The new peer's store starts it from nothing but the region's first state, as there are no snapshots here.
-        assert!(cluster.nodes.contains_key(&peer.id), "peers of all stores are there from the start");
+        // The harness sends no snapshots, so it cannot create a peer later.
+        assert!(cluster.nodes.contains_key(&peer.id), "every peer must exist from the start");
     }
     let region = cluster.nodes[&at].peer.as_ref().expect("running").region().clone();
     let request = AdminRequest {
@@ -365,10 +369,7 @@ fn propose_change(cluster: &mut Cluster, words: &Words<'_>) {
         Header { region_id: region.id, peer_id: at, store_id: at, epoch: epoch_of(&region), ..Default::default() };
     let change: ConfChangeV2 = to_conf_change(&changes, encode_admin(&header, request));
     assert!(change.encoded_len() > 0);
-    let input = Input::ProposeConfChange {
-        id: words.named("id").expect("a proposal has an id"),
-        change,
-        context: Bytes::new(),
-    };
+    let input =
+        Input::ProposeConfChange { id: args.named("id").expect("a proposal has an id"), change, context: Bytes::new() };
     cluster.input(at, input);
 }

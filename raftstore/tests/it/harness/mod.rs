@@ -1,6 +1,6 @@
-//! Peers of one region in memory: disks that know what is durable, a network that keeps messages until told otherwise.
+//! An in-memory Raft group with simulated disks and a simulated network.
 //!
-//! Nothing happens by itself. The scripts move it step by step, the model test by dice.
+//! The caller drives every step: scripts explicitly, and the model test at random.
 
 pub(crate) mod node;
 pub(crate) mod text;
@@ -14,15 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// All peers of one region; peer `n` is on store `n`.
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<u64, Node>,
-    /// Messages on their way, oldest first.
+    /// Messages in flight, oldest first.
     pub(crate) net: Vec<Message>,
-    /// Peers that nothing reaches and that reach nothing.
-    /// Messages that are late.
+    /// Delayed messages.
     pub(crate) held: Vec<Message>,
+    /// Peers that can neither send nor receive.
     pub(crate) isolated: BTreeSet<u64>,
 }
 
-/// The region that every cluster here begins with.
 pub(crate) fn region(voters: &[u64], learners: &[u64]) -> Region {
     let peer = |id: &u64, role: PeerRole| PeerMeta { id: *id, store_id: *id, role: role as i32, is_witness: false };
     let voters = voters.iter().map(|id| peer(id, PeerRole::Voter));
@@ -48,14 +47,14 @@ impl Cluster {
         self.nodes.get_mut(&id).expect("a peer of the cluster")
     }
 
-    /// Gives an input to a running peer and carries out its effects, except for those that take time.
+    /// Passes an input to a running peer and executes its effects. Writes and applies are only queued.
     pub(crate) fn input(&mut self, id: u64, input: Input) {
         let node = self.nodes.get_mut(&id).expect("a peer of the cluster");
         node.input(input);
         self.post(id);
     }
 
-    /// Moves what a peer sent to the network.
+    //RENAME post flush_outbox
     pub(crate) fn post(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).expect("a peer of the cluster");
         self.net.append(&mut node.outbox);
@@ -67,23 +66,25 @@ impl Cluster {
         self.post(id);
     }
 
-    /// Applies the oldest batch that a peer handed out; false if there is none.
+    /// Applies a peer's oldest pending batch. Returns false if there is none.
     pub(crate) fn apply(&mut self, id: u64) -> bool {
         let applied = self.node(id).apply();
         self.post(id);
         applied
     }
 
-    /// Delivers the message at `at`, or drops it if its receiver is out of reach.
+    /// Delivers the message at index `at` of `net`, or drops it if the receiver is unreachable.
+    //RENAME deliver deliver_at
     pub(crate) fn deliver(&mut self, at: usize) {
         let message = self.net.remove(at);
         self.hand_over(message);
     }
 
-    /// Hands a message to its receiver, if that can be reached.
+    /// Delivers a message, unless its sender or receiver is isolated or the receiver is down.
+    //RENAME hand_over deliver_message
     pub(crate) fn hand_over(&mut self, message: Message) {
-        let reaches = |id: &u64| !self.isolated.contains(id);
-        if !reaches(&message.to) || !reaches(&message.from) {
+        let is_connected = |id: &u64| !self.isolated.contains(id);
+        if !is_connected(&message.to) || !is_connected(&message.from) {
             return;
         }
         let to = message.to;
@@ -111,10 +112,10 @@ impl Cluster {
                 return;
             }
         }
-        panic!("the cluster does not come to rest");
+        panic!("the cluster did not settle");
     }
 
-    /// The peer that leads in the highest term.
+    /// Returns the leader with the highest term.
     pub(crate) fn leader(&self) -> Option<u64> {
         let leaders = self.nodes.iter().filter_map(|(id, node)| {
             let peer = node.peer.as_ref().filter(|peer| peer.is_leader())?;

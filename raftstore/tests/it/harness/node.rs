@@ -11,21 +11,21 @@ use raftstore::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// What survives a crash.
+/// The state that survives a crash.
 #[derive(Clone)]
 pub(crate) struct Disk {
     pub(crate) region: Region,
     pub(crate) hard_state: HardState,
     pub(crate) log: BTreeMap<u64, Entry>,
     pub(crate) truncated: LogPosition,
-    /// Up to where the engine was flushed, and what it held then.
+    /// The applied position at the engine's last flush. The next two fields are the engine's content at that flush.
     pub(crate) flushed: LogPosition,
     pub(crate) flushed_region: Region,
     pub(crate) flushed_data: Vec<(u64, Bytes)>,
 }
 
-/// What became of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Answer Outcome
 pub(crate) enum Answer {
     Applied,
     Rejected(RejectReason),
@@ -37,7 +37,7 @@ struct Persist {
     entries: Vec<Entry>,
 }
 
-/// One peer with its disk, its engine, and what it has begun.
+/// One peer with its disk, its engine and its pending effects.
 pub(crate) struct Node {
     pub(crate) peer: Option<Peer>,
     pub(crate) disk: Disk,
@@ -45,18 +45,21 @@ pub(crate) struct Node {
     waiting: VecDeque<(u64, Vec<Message>)>,
     pub(crate) outbox: Vec<Message>,
     pub(crate) applies: VecDeque<Vec<Committed>>,
-    /// Entries handed out to apply since the last look.
+    /// Entries emitted for apply since the last invariant check.
+    //RENAME handed_out newly_committed
     pub(crate) handed_out: Vec<Entry>,
     /// The engine's content: index and data of each applied entry.
     pub(crate) data: Vec<(u64, Bytes)>,
     pub(crate) applied: LogPosition,
+    //RENAME answers outcomes
     pub(crate) answers: BTreeMap<u64, Answer>,
     pub(crate) reads: Vec<(u64, u64)>,
     pub(crate) roles: Vec<Role>,
     pub(crate) sent: Vec<Message>,
     pub(crate) fetches: usize,
+    //RENAME snapshots_wanted snapshot_requests
     pub(crate) snapshots_wanted: usize,
-    /// Effects since the last look, as text.
+    /// Effects that a script has not printed yet.
     pub(crate) log: Vec<String>,
     meta: PeerMeta,
     config: RaftConfig,
@@ -64,9 +67,11 @@ pub(crate) struct Node {
 }
 
 /// A write that is not durable yet.
+//RENAME PersistView PendingWrite
 pub(crate) struct PersistView(Persist);
 
 impl Node {
+    //RENAME first new
     pub(crate) fn first(region: &Region, meta: &PeerMeta, config: &RaftConfig, seed: u64) -> Node {
         let init = PeerInit::first(region.clone(), *meta);
         let disk = Disk {
@@ -99,7 +104,7 @@ impl Node {
             config: config.clone(),
             seed,
         };
-        node.peer = Some(Peer::new(PeerInit { seed, ..init }, config).expect("a new region's state is sound"));
+        node.peer = Some(Peer::new(PeerInit { seed, ..init }, config).expect("a new region's state is valid"));
         node
     }
 
@@ -107,14 +112,14 @@ impl Node {
         self.inputs([input]);
     }
 
-    /// Gives several inputs before the effects are drained, as a turn does.
+    /// Passes several inputs before draining the effects, as a turn does.
     pub(crate) fn inputs(&mut self, inputs: impl IntoIterator<Item = Input>) {
         let Some(peer) = &mut self.peer else { return };
         inputs.into_iter().for_each(|input| peer.handle(input));
         self.drain();
     }
 
-    /// Carries out effects. A `Persist` and an `Apply` are only begun.
+    /// Executes effects. `Persist` and `Apply` are only queued.
     fn drain(&mut self) {
         while let Some(effect) = self.peer.as_mut().and_then(Peer::poll_effect) {
             self.log.push(text::effect(self.meta.id, &effect));
@@ -125,7 +130,7 @@ impl Node {
                 Effect::Send { messages, after_persist: Some(number) } => {
                     assert!(
                         self.persists.iter().any(|write| write.0.number == number),
-                        "a message waits for write {number}, which was not begun or is done"
+                        "a message waits for write {number}, which is not pending"
                     );
                     self.waiting.push_back((number, messages));
                 }
@@ -136,8 +141,8 @@ impl Node {
                     self.applies.push_back(entries);
                 }
                 Effect::Rejected { id, reason } => {
-                    let before = self.answers.insert(id, Answer::Rejected(reason));
-                    assert_eq!(before, None, "proposal {id} was answered twice");
+                    let previous = self.answers.insert(id, Answer::Rejected(reason));
+                    assert_eq!(previous, None, "proposal {id} completed twice");
                 }
                 Effect::Role(role) => self.roles.push(role),
                 Effect::FetchEntries { low, high, .. } => {
@@ -156,7 +161,7 @@ impl Node {
         self.outbox.extend(messages);
     }
 
-    /// Makes the oldest `count` writes durable, and says so once.
+    /// Makes the oldest `count` writes durable, and reports them with one `Persisted`.
     pub(crate) fn persist(&mut self, count: usize) {
         let mut last = None;
         for _ in 0..count.min(self.persists.len()) {
@@ -166,14 +171,14 @@ impl Node {
         }
         let Some(number) = last else { return };
         self.log.push(format!("{} durable #{number}", self.meta.id));
-        while self.waiting.front().is_some_and(|(wanted, _)| *wanted <= number) {
-            let (_, messages) = self.waiting.pop_front().expect("just seen");
+        while self.waiting.front().is_some_and(|(required, _)| *required <= number) {
+            let (_, messages) = self.waiting.pop_front().expect("checked above");
             self.send(messages);
         }
         self.input(Input::Persisted { number });
     }
 
-    /// Applies the oldest batch; false if there is none.
+    /// Applies the oldest pending batch. Returns false if there is none.
     pub(crate) fn apply(&mut self) -> bool {
         let Some(batch) = self.applies.pop_front() else {
             return false;
@@ -189,8 +194,8 @@ impl Node {
                 self.data.push((entry.index, entry.data));
             }
             if let Some(id) = committed.proposal {
-                let before = self.answers.insert(id, Answer::Applied);
-                assert_eq!(before, None, "proposal {id} was answered twice");
+                let previous = self.answers.insert(id, Answer::Applied);
+                assert_eq!(previous, None, "proposal {id} completed twice");
             }
         }
         let index = self.applied.index;
@@ -200,14 +205,14 @@ impl Node {
 
     fn apply_conf_change(&mut self, entry: &Entry) {
         let Ok(Command::Admin(admin)) = Command::decode(entry) else {
-            panic!("a membership entry holds an admin command");
+            panic!("a conf change entry holds an admin command");
         };
-        let changes = &admin.request.change_peer_v2.as_ref().expect("of that kind").changes;
+        let changes = &admin.request.change_peer_v2.as_ref().expect("a ChangePeerV2 request").changes;
         let Ok(region) = change_peers(&self.disk.region, changes) else {
             return;
         };
         self.disk.region = region.clone();
-        let change = admin.conf_change.expect("decoded from such an entry");
+        let change = admin.conf_change.expect("a conf change entry");
         self.peer.as_mut().expect("running").handle(Input::ConfChanged { change, region });
     }
 
@@ -231,7 +236,7 @@ impl Node {
         }
     }
 
-    /// Loses everything that is not durable, except that the oldest `durable` writes had just become so.
+    /// Loses all volatile state. The oldest `durable` pending writes reach the disk first.
     pub(crate) fn crash(&mut self, durable: usize) {
         if let Some(peer) = self.peer.take() {
             for effect in peer.close() {
@@ -244,7 +249,7 @@ impl Node {
             let write = self.persists.pop_front().expect("counted").0;
             self.disk.write(write);
         }
-        // Handed out, but the answer was lost: the proposer cannot know.
+        // These proposals are committed, but their proposer never learns the outcome.
         for committed in self.applies.drain(..).flatten() {
             if let Some(id) = committed.proposal {
                 self.answers.insert(id, Answer::Rejected(RejectReason::Unknown));
@@ -258,9 +263,8 @@ impl Node {
         self.applied = self.disk.flushed;
     }
 
-    /// Starts again from what is durable.
-    pub(crate) fn restart(&mut self, quiet_ticks: u32) {
-        assert!(self.peer.is_none(), "it runs");
+    pub(crate) fn restart(&mut self, no_vote_ticks: u32) {
+        assert!(self.peer.is_none(), "the peer is still running");
         let init = PeerInit {
             region: self.disk.region.clone(),
             peer: self.meta,
@@ -268,16 +272,16 @@ impl Node {
             truncated: self.disk.truncated,
             applied: self.disk.flushed,
             entries: self.disk.log.values().cloned().collect(),
-            quiet_ticks,
+            quiet_ticks: no_vote_ticks,
             seed: self.seed,
         };
-        self.peer = Some(Peer::new(init, &self.config).expect("what was durable is sound"));
+        self.peer = Some(Peer::new(init, &self.config).expect("the durable state is valid"));
         self.drain();
     }
 
-    /// Starts again with a log that was purged up to the flushed index.
+    /// Purges the log of a stopped peer up to the flushed index.
     pub(crate) fn purge(&mut self) {
-        assert!(self.peer.is_none(), "it runs");
+        assert!(self.peer.is_none(), "the peer is still running");
         self.disk.log = self.disk.log.split_off(&(self.disk.flushed.index + 1));
     }
 }
@@ -285,7 +289,7 @@ impl Node {
 impl Disk {
     fn write(&mut self, write: Persist) {
         if let Some(state) = write.hard_state {
-            assert!(state.term >= self.hard_state.term, "a durable term went back");
+            assert!(state.term >= self.hard_state.term, "a durable term decreased");
             self.hard_state = state;
         }
         if let Some(first) = write.entries.first() {
@@ -298,7 +302,8 @@ impl Disk {
         self.log.last_key_value().map_or(self.truncated.index, |(index, _)| *index)
     }
 
-    /// True if the entry at that place is, or was before it was applied and dropped, durable here.
+    /// Returns whether the entry is durable in the log, or was flushed and then compacted.
+    //RENAME holds has_entry
     pub(crate) fn holds(&self, index: u64, term: u64) -> bool {
         match self.log.get(&index) {
             Some(entry) => entry.term == term,

@@ -1,10 +1,9 @@
-//! Effects as short lines, for scripts.
+//! Formats effects and peer states for scripts.
 
 use raftstore::eraftpb::{Entry, EntryType, Message, MessageType};
 use raftstore::{Effect, Peer, RejectReason, RoleKind};
 use std::fmt::Write;
 
-/// One line for one effect of peer `id`.
 pub(crate) fn effect(id: u64, effect: &Effect) -> String {
     match effect {
         Effect::Persist { number, hard_state, entries } => {
@@ -21,9 +20,9 @@ pub(crate) fn effect(id: u64, effect: &Effect) -> String {
         }
         Effect::Apply(committed) => {
             let mut line = format!("{id} apply");
-            for one in committed {
-                let _ = write!(line, " {}", entry(&one.entry));
-                if let Some(proposal) = one.proposal {
+            for item in committed {
+                let _ = write!(line, " {}", entry(&item.entry));
+                if let Some(proposal) = item.proposal {
                     let _ = write!(line, "(id {proposal})");
                 }
             }
@@ -33,16 +32,15 @@ pub(crate) fn effect(id: u64, effect: &Effect) -> String {
             format!("{id} rejected {name} {}", rejection(reason))
         }
         Effect::Role(role) => {
-            let leader = role.leader.map_or("nobody".to_string(), |leader| leader.to_string());
+            let leader = role.leader.map_or("none".to_string(), |leader| leader.to_string());
             format!("{id} role {} term={} leader={leader}", kind(role.kind), role.term)
         }
         Effect::FetchEntries { low, high, .. } => format!("{id} fetch {low}..{high}"),
         Effect::ReadReady { id: name, index } => format!("{id} read {name} at {index}"),
-        Effect::SnapshotWanted { to } => format!("{id} snapshot wanted by {to}"),
+        Effect::SnapshotWanted { to } => format!("{id} snapshot needed by {to}"),
     }
 }
 
-/// One line for the state of a peer.
 pub(crate) fn state(id: u64, peer: Option<&Peer>) -> String {
     let Some(peer) = peer else {
         return format!("{id} down");
@@ -80,29 +78,29 @@ fn rejection(reason: &RejectReason) -> String {
 }
 
 fn list(entries: &[Entry]) -> String {
-    let entries: Vec<String> = entries.iter().map(|one| format!(" {}", entry(one))).collect();
+    let entries: Vec<String> = entries.iter().map(|item| format!(" {}", entry(item))).collect();
     entries.concat()
 }
 
-/// `index/term=data`.
+/// Formats an entry as `index/term=data`.
 pub(crate) fn entry(entry: &Entry) -> String {
     let data = match entry.entry_type() {
         EntryType::EntryNormal if entry.data.is_empty() => "-".to_string(),
         EntryType::EntryNormal => String::from_utf8_lossy(&entry.data).into_owned(),
-        _ => "members".to_string(),
+        _ => "conf_change".to_string(),
     };
     format!("{}/{}={data}", entry.index, entry.term)
 }
 
-/// `MsgAppend` and so on in plain words, with what matters of it.
+/// Formats a message: its type in snake case, receiver, index and entries.
 pub(crate) fn message(message: &Message) -> String {
     let name = format!("{:?}", message.msg_type());
     let mut words = String::new();
-    for letter in name.trim_start_matches("Msg").chars() {
-        if letter.is_uppercase() && !words.is_empty() {
+    for character in name.trim_start_matches("Msg").chars() {
+        if character.is_uppercase() && !words.is_empty() {
             words.push('_');
         }
-        words.extend(letter.to_lowercase());
+        words.extend(character.to_lowercase());
     }
     let mut line = format!("{words}->{}", message.to);
     if message.reject {
@@ -111,7 +109,7 @@ pub(crate) fn message(message: &Message) -> String {
     if message.index != 0 {
         let _ = write!(line, " at {}", message.index);
     }
-    // The one entry of a read is its name, in bytes.
+    // The entry of a ReadIndex is its binary context.
     if matches!(message.msg_type(), MessageType::MsgReadIndex | MessageType::MsgReadIndexResp) {
         return line;
     }

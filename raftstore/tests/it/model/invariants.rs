@@ -1,4 +1,4 @@
-//! What must hold in every run.
+//! The invariants that every run must keep.
 
 use super::Run;
 use crate::harness::node::Answer;
@@ -7,18 +7,18 @@ use raftstore::eraftpb::{Message, MessageType};
 use raftstore::{RejectReason, RoleKind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What must hold, seen over the whole run.
+/// The history of a run that the invariants are checked against.
 #[derive(Default)]
+//RENAME Rules History
 pub(crate) struct Rules {
-    /// Who led in a term.
     pub(crate) leaders: BTreeMap<u64, u64>,
-    /// Whom a peer voted for in a term.
+    /// The vote of each (peer, term).
     pub(crate) votes: BTreeMap<(u64, u64), u64>,
-    /// What was applied at an index, by whoever came first: term and data.
+    /// The term and data first applied at each index.
     pub(crate) applied: BTreeMap<u64, (u64, Bytes)>,
-    /// What stands at (index, term) in any durable log, and the term before it.
+    /// The data and previous term of each (index, term) seen in a durable log.
     pub(crate) entries: BTreeMap<(u64, u64), (Bytes, u64)>,
-    /// Index of a read, and the highest index applied anywhere when it was asked.
+    /// For each read id, the highest index applied on any peer when the read started.
     pub(crate) reads: BTreeMap<u64, u64>,
 }
 
@@ -45,17 +45,17 @@ impl Run {
         }
     }
 
-    /// What a message promises is durable when it leaves.
+    /// The state that a message depends on is durable when the message is sent.
     fn check_sent(&mut self, id: u64) {
         for message in std::mem::take(&mut self.cluster.node(id).sent) {
             self.reached.hash = base::hash::fold_bytes(self.reached.hash, &encoded(&message));
             let disk = &self.cluster.nodes[&id].disk;
             match message.msg_type() {
                 MessageType::MsgRequestVoteResponse if !message.reject => {
-                    let kept = &disk.hard_state;
-                    let same = kept.term == message.term && kept.vote == message.to;
+                    let durable = &disk.hard_state;
+                    let same = durable.term == message.term && durable.vote == message.to;
                     assert!(
-                        same || kept.term > message.term,
+                        same || durable.term > message.term,
                         "peer {id} voted in term {} before it was durable",
                         message.term
                     );
@@ -78,25 +78,25 @@ impl Run {
         }
     }
 
-    /// Everybody applies the same at an index, and only what a majority of voters holds durably.
+    /// All peers apply the same entry at an index, and only once it is durable on a majority of voters.
     fn check_data(&mut self, id: u64) {
         let node = &self.cluster.nodes[&id];
         for (index, data) in &node.data {
             if let Some((_, known)) = self.rules.applied.get(index) {
-                assert_eq!(known, data, "peer {id} applied something else at {index}");
+                assert_eq!(known, data, "peer {id} applied different data at {index}");
             }
         }
         for entry in std::mem::take(&mut self.cluster.node(id).handed_out) {
-            let now = (entry.term, entry.data.clone());
+            let current = (entry.term, entry.data.clone());
             if let Some(known) = self.rules.applied.get(&entry.index) {
-                assert_eq!(*known, now, "peer {id} commits something else at {}", entry.index);
+                assert_eq!(*known, current, "peer {id} committed a different entry at {}", entry.index);
                 continue;
             }
             let voters = self.ids.iter().filter(|id| self.is_voter(**id));
             let all = voters.clone().count();
             let holders = voters.filter(|id| self.cluster.nodes[id].disk.holds(entry.index, entry.term)).count();
             assert!(2 * holders > all, "{} was committed with {holders} of {all} holding it", entry.index);
-            self.rules.applied.insert(entry.index, now);
+            self.rules.applied.insert(entry.index, current);
         }
     }
 
@@ -106,7 +106,7 @@ impl Run {
         peer.role() == proto::metapb::PeerRole::Voter
     }
 
-    /// A read sees everything that was applied anywhere when it was asked.
+    /// A read sees every entry that any peer had applied when the read started.
     fn check_reads(&mut self, id: u64) {
         for (read, index) in std::mem::take(&mut self.cluster.node(id).reads) {
             let newest = self.rules.reads[&read];
@@ -118,34 +118,35 @@ impl Run {
     /// Log matching: one entry for each index and term, with one predecessor.
     pub(crate) fn check_logs(&mut self) {
         for (id, node) in &self.cluster.nodes {
-            let mut before = None;
+            let mut previous = None;
             for (index, entry) in &node.disk.log {
-                let before_term = match before {
+                let previous_term = match previous {
                     Some((last, term)) if last + 1 == *index => term,
                     Some((last, _)) => panic!("peer {id} has a gap after {last}"),
                     None => {
-                        before = Some((*index, entry.term));
+                        previous = Some((*index, entry.term));
                         continue;
                     }
                 };
-                let now = (entry.data.clone(), before_term);
-                let known = self.rules.entries.entry((*index, entry.term)).or_insert_with(|| now.clone());
-                assert_eq!(*known, now, "peer {id} holds another entry at {index}/{}", entry.term);
-                before = Some((*index, entry.term));
+                let current = (entry.data.clone(), previous_term);
+                let known = self.rules.entries.entry((*index, entry.term)).or_insert_with(|| current.clone());
+                assert_eq!(*known, current, "peer {id} holds another entry at {index}/{}", entry.term);
+                previous = Some((*index, entry.term));
             }
         }
     }
 
-    /// Nothing that was applied is ever lost from a majority's reach: terms of applied entries never fall.
+    /// Occasionally checks log matching, and that the terms of applied entries never decrease.
     fn check_applied(&mut self) {
         if self.prng.one_in(50) {
             self.check_logs();
             let terms: Vec<u64> = self.rules.applied.values().map(|(term, _)| *term).collect();
-            assert!(terms.is_sorted(), "terms of committed entries fall");
+            assert!(terms.is_sorted(), "terms of committed entries decrease");
         }
     }
 
-    /// What was answered as applied is there; what was answered as surely not done is not.
+    /// Every successful proposal was applied, and no rejected proposal was.
+    //RENAME check_answers check_outcomes
     pub(crate) fn check_answers(&mut self) {
         let ids: BTreeSet<u64> = self
             .rules
@@ -157,12 +158,12 @@ impl Run {
             })
             .collect();
         let data: Vec<_> = self.cluster.nodes.values().map(|node| &node.data).collect();
-        assert!(data.windows(2).all(|pair| pair[0] == pair[1]), "the peers' data differ at rest");
-        for (proposal, answer) in self.cluster.nodes.values().flat_map(|node| &node.answers) {
+        assert!(data.windows(2).all(|pair| pair[0] == pair[1]), "the peers' data differ after the cluster settled");
+        for (proposal, outcome) in self.cluster.nodes.values().flat_map(|node| &node.answers) {
             if self.rules.reads.contains_key(proposal) {
                 continue;
             }
-            match answer {
+            match outcome {
                 Answer::Applied => {
                     self.reached.applied += 1;
                     assert!(ids.contains(proposal), "proposal {proposal} was lost");
@@ -170,7 +171,7 @@ impl Run {
                 Answer::Rejected(RejectReason::Unknown) => {}
                 Answer::Rejected(reason) => {
                     self.reached.stale += u64::from(*reason == RejectReason::Stale);
-                    assert!(!ids.contains(proposal), "proposal {proposal} was applied though {reason:?}");
+                    assert!(!ids.contains(proposal), "proposal {proposal} was applied despite {reason:?}");
                 }
             }
         }

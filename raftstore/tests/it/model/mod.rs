@@ -1,5 +1,5 @@
-//! Random clusters against the rules of Raft: messages are dropped, doubled and reordered, writes become durable late or
-//! never, peers restart from what was durable.
+//! Checks Raft's invariants on random runs. Messages are dropped, duplicated and reordered, writes become durable late
+//! or never, and peers crash and restart.
 //!
 //! `SEED=n` runs one seed. Every failure prints its seed.
 
@@ -17,7 +17,7 @@ const SEEDS: u64 = 200;
 const STEPS: usize = 3000;
 
 #[test]
-fn no_run_breaks_a_rule_of_raft() {
+fn random_runs_keep_raft_invariants() {
     if let Some(seed) = std::env::var_os("SEED") {
         let seed = seed.to_str().and_then(|text| text.parse().ok()).expect("SEED is a number");
         println!("{:?}", Run::new(seed).go());
@@ -27,7 +27,7 @@ fn no_run_breaks_a_rule_of_raft() {
     for seed in 0..SEEDS {
         let caught = std::panic::catch_unwind(|| Run::new(seed).go());
         match caught {
-            Ok(reached) => sum.add(&reached),
+            Ok(coverage) => sum.add(&coverage),
             Err(panic) => {
                 println!("failed with SEED={seed}");
                 std::panic::resume_unwind(panic);
@@ -35,7 +35,7 @@ fn no_run_breaks_a_rule_of_raft() {
         }
     }
     println!("{SEEDS} seeds: {sum:?}");
-    // A run that reaches nothing proves nothing.
+    // Make sure that the runs cover the interesting cases.
     assert!(sum.applied > 20 * SEEDS && sum.crashes > SEEDS && sum.leaders > 2 * SEEDS, "{sum:?}");
     assert!(sum.stale > 0 && sum.fetches > 0 && sum.reads > 0 && sum.compactions > 0, "{sum:?}");
 }
@@ -48,8 +48,9 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
-/// What happened in a run.
+/// Counts of the events in a run.
 #[derive(Debug, Default, PartialEq, Eq)]
+//RENAME Reached Coverage
 struct Reached {
     applied: u64,
     stale: u64,
@@ -58,7 +59,7 @@ struct Reached {
     fetches: u64,
     reads: u64,
     compactions: u64,
-    /// Over all messages sent, in order.
+    /// A hash of all sent messages, in order.
     hash: u64,
 }
 
@@ -80,7 +81,9 @@ struct Run {
     cluster: Cluster,
     ids: Vec<u64>,
     next_proposal: u64,
+    //RENAME rules history
     rules: Rules,
+    //RENAME reached coverage
     reached: Reached,
 }
 
@@ -101,6 +104,7 @@ impl Run {
         }
     }
 
+    //RENAME go run
     fn go(mut self) -> Reached {
         let faults = self.prng.below(4);
         for _ in 0..STEPS {
@@ -111,6 +115,7 @@ impl Run {
         self.reached
     }
 
+    //RENAME any random_peer
     fn any(&mut self) -> u64 {
         *self.prng.pick(&self.ids).expect("a cluster has peers")
     }
@@ -144,7 +149,7 @@ impl Run {
         if waiting == 0 {
             return;
         }
-        // Far back in the queue now and then, else among the oldest.
+        // Usually pick one of the oldest messages, and occasionally any message.
         let at = if self.prng.one_in(20) { self.prng.below(waiting) } else { self.prng.below(waiting.min(4)) };
         if faults > 0 && self.prng.one_in(10) {
             self.cluster.net.remove(at as usize);
@@ -156,7 +161,7 @@ impl Run {
         }
     }
 
-    /// To the leader mostly, to anybody now and then.
+    /// Proposes at the leader, or occasionally at a random peer.
     fn propose(&mut self) {
         let id = match self.cluster.leader() {
             Some(leader) if !self.prng.one_in(10) => leader,
@@ -182,10 +187,10 @@ impl Run {
         }
     }
 
-    /// Drops what every peer has flushed, since nobody sends snapshots here.
+    /// Compacts only entries that every peer has flushed, because the harness sends no snapshots.
     fn compact(&mut self) {
-        let everywhere = self.cluster.nodes.values().map(|node| node.disk.flushed.index).min();
-        let index = everywhere.expect("a cluster has peers");
+        let min_flushed = self.cluster.nodes.values().map(|node| node.disk.flushed.index).min();
+        let index = min_flushed.expect("a cluster has peers");
         let id = self.any();
         let before = self.cluster.nodes[&id].disk.truncated;
         self.cluster.node(id).compact(index);
@@ -200,8 +205,8 @@ impl Run {
             node.crash(durable);
             self.reached.crashes += 1;
         } else {
-            let quiet = self.prng.below(3) as u32;
-            self.cluster.node(id).restart(quiet);
+            let no_vote_ticks = self.prng.below(3) as u32;
+            self.cluster.node(id).restart(no_vote_ticks);
             self.cluster.post(id);
             if self.prng.one_in(2) {
                 self.cluster.input(id, Input::Campaign);
@@ -215,7 +220,8 @@ impl Run {
         }
     }
 
-    /// Without faults the group finds a leader, takes a proposal, and everybody ends with the same data.
+    /// Stops the faults, then checks that the group elects a leader, commits a proposal and converges.
+    //RENAME come_to_rest converge
     fn come_to_rest(&mut self) {
         self.cluster.isolated.clear();
         for id in self.ids.clone() {
@@ -239,10 +245,9 @@ impl Run {
         }
         let states: Vec<String> =
             self.cluster.nodes.iter().map(|(id, node)| harness::text::state(*id, node.peer.as_ref())).collect();
-        panic!("the group does not come to rest: {states:#?}");
+        panic!("the group did not converge: {states:#?}");
     }
 
-    /// Proposes once more to whoever leads.
     fn propose_last(&mut self) -> Option<u64> {
         let leader = self.cluster.leader()?;
         self.next_proposal += 1;
@@ -261,10 +266,12 @@ impl Run {
         self.check_logs();
     }
 
+    //RENAME answer outcome
     fn answer(&self, proposal: u64) -> Option<Answer> {
         self.cluster.nodes.values().find_map(|node| node.answers.get(&proposal).copied())
     }
 
+    //RENAME at_rest has_converged
     fn at_rest(&self) -> bool {
         let mut applied = self.cluster.nodes.values().map(|node| node.applied);
         let first = applied.next().expect("a cluster has peers");
