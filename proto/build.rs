@@ -1,7 +1,7 @@
-//! Compiles `protos/*.proto` to Rust, without a protobuf compiler on the machine.
+//! Compiles `protos/*.proto` to Rust without `protoc`.
 //!
-//! Messages come from prost-build. Services come from [`services::Generator`], since handlers here are `!Send` and
-//! bound to no transport.
+//! prost-build generates the messages. [`services::Generator`] generates the services, because Basalt's handlers are
+//! `!Send` and independent of the transport.
 
 #[path = "build/commands.rs"]
 mod commands;
@@ -28,17 +28,17 @@ fn main() -> Result<(), Box<dyn Error>> {
     prost_build::Config::new()
         .bytes(["."])
         .btree_map(["."])
-        // A scan has thousands of pairs, and an error, which hardly any has, is many times the size of the rest.
+        // A scan returns thousands of pairs. The error is rare and many times larger than the other fields.
         .boxed(".kvrpcpb.KvPair.error")
         .service_generator(Box::new(services::Generator))
         .compile_fds(descriptors)?;
     Ok(())
 }
 
-/// The `.proto` files of `folder`, in the order of their names.
-fn proto_files(folder: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
+/// Returns the `.proto` files in `dir`, sorted by name.
+fn proto_files(dir: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "proto") {
             files.push(path);

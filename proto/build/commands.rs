@@ -1,9 +1,9 @@
-//! Generates `shallow::tag`: the commands of a batch by number and name, from the batch's own `oneof`.
+//! Generates `shallow::tag`, the tags and names of batch commands, from the `oneof` in `BatchCommandsRequest`.
 
 use prost_types::{DescriptorProto, FileDescriptorSet};
 use std::fmt::Write;
 
-/// The Rust of the module, or `None` if the protocol has no batch.
+/// Returns the module's source, or `None` if `BatchCommandsRequest.Request` is missing.
 pub(crate) fn generate(descriptors: &FileDescriptorSet) -> Option<String> {
     let file = descriptors.file.iter().find(|file| file.package() == "tikvpb")?;
     let request = named(&named(&file.message_type, "BatchCommandsRequest")?.nested_type, "Request")?;
@@ -16,7 +16,7 @@ pub(crate) fn generate(descriptors: &FileDescriptorSet) -> Option<String> {
     }
     Some(format!(
         "{constants}\n\
-         /// What the protocol calls the command of this number; `None` for none that this release knows.\n\
+         /// Returns the protocol's name for a command tag, or `None` if the tag is unknown.\n\
          pub fn name(tag: u32) -> Option<&'static str> {{\nmatch tag {{\n{names}_ => None,\n}}\n}}\n"
     ))
 }
@@ -25,14 +25,14 @@ fn named<'a>(messages: &'a [DescriptorProto], name: &str) -> Option<&'a Descript
     messages.iter().find(|message| message.name() == name)
 }
 
-/// `RawBatchGet` becomes `RAW_BATCH_GET`.
+/// Converts `RawBatchGet` to `RAW_BATCH_GET`.
 pub(crate) fn constant(name: &str) -> String {
     let mut constant = String::new();
-    for (at, letter) in name.char_indices() {
-        if at > 0 && letter.is_ascii_uppercase() {
+    for (at, character) in name.char_indices() {
+        if at > 0 && character.is_ascii_uppercase() {
             constant.push('_');
         }
-        constant.push(letter.to_ascii_uppercase());
+        constant.push(character.to_ascii_uppercase());
     }
     constant
 }

@@ -4,7 +4,7 @@ use crate::commands::constant;
 use prost_build::{Method, Service, ServiceGenerator};
 use std::fmt::Write;
 
-/// Writes a service's Rust into the module of its package.
+/// Writes the code for a service into the module of its package.
 pub(crate) struct Generator;
 
 impl ServiceGenerator for Generator {
@@ -17,26 +17,26 @@ impl ServiceGenerator for Generator {
     }
 }
 
-/// How a method's requests and answers stream, and what each shape's code looks like.
+/// The streaming shape of a method, and the parts of its signature that depend on the shape.
 struct Shape {
     variant: &'static str,
     /// Parameters of the server's method after the call context.
     parameters: String,
-    /// What the server's method answers.
+    /// The result type of the server's method.
     output: String,
 }
 
 impl Shape {
     fn of(method: &Method) -> Shape {
         let (request, response) = (&method.input_type, &method.output_type);
-        let answers = format!("answers: crate::rpc::Outbound<{response}>");
+        let responses = format!("responses: crate::rpc::Outbound<{response}>");
         match (method.client_streaming, method.server_streaming) {
             (false, false) => {
                 Shape { variant: "Unary", parameters: format!("request: {request}"), output: response.clone() }
             }
             (false, true) => Shape {
                 variant: "ServerStream",
-                parameters: format!("request: {request}, {answers}"),
+                parameters: format!("request: {request}, {responses}"),
                 output: "()".into(),
             },
             (true, false) => Shape {
@@ -46,14 +46,14 @@ impl Shape {
             },
             (true, true) => Shape {
                 variant: "Bidi",
-                parameters: format!("request: crate::rpc::Inbound<{request}>, {answers}"),
+                parameters: format!("request: crate::rpc::Inbound<{request}>, {responses}"),
                 output: "()".into(),
             },
         }
     }
 }
 
-/// `PD_NAME` and `PD_METHODS`: what the service is called and which methods it has, for those who dispatch by hand.
+/// Generates constants such as `PD_NAME` and `PD_METHODS`, for code that dispatches without the adapter.
 fn method_table(service: &Service, full_name: &str, out: &mut String) {
     let prefix = constant(&service.name);
     let mut rows = String::new();
@@ -76,14 +76,14 @@ fn server_trait(service: &Service, full_name: &str, out: &mut String) {
     put(
         out,
         format_args!(
-            "/// Handlers of `{full_name}`. Each answers UNIMPLEMENTED unless it is written.\n\
+            "/// Handlers of `{full_name}`. Each returns UNIMPLEMENTED by default.\n\
          pub trait {}: 'static {{\n",
             service.name
         ),
     );
     for method in &service.methods {
         let Shape { parameters, output, .. } = Shape::of(method);
-        let unused = if method.server_streaming { "(cx, request, answers)" } else { "(cx, request)" };
+        let unused = if method.server_streaming { "(cx, request, responses)" } else { "(cx, request)" };
         put(
             out,
             format_args!(
@@ -128,8 +128,8 @@ fn adapter(service: &Service, out: &mut String) {
                 &mut stream,
                 format_args!(
                     "\"{proto}\" => ::std::boxed::Box::pin(async move {{\n\
-                     let answer = handler.{name}(cx, crate::rpc::Inbound::new(inbound)).await?;\n\
-                     crate::rpc::Outbound::new(outbound).send(&answer).await\n\
+                     let response = handler.{name}(cx, crate::rpc::Inbound::new(inbound)).await?;\n\
+                     crate::rpc::Outbound::new(outbound).send(&response).await\n\
                  }}),\n"
                 ),
             ),
@@ -151,7 +151,7 @@ fn adapter(service: &Service, out: &mut String) {
             "/// Adapts a [`{name}`] to [`rpc::Service`](crate::rpc::Service).\n\
          pub struct {name}Service<S> {{ handler: ::std::rc::Rc<S> }}\n\
          impl<S: {name}> {name}Service<S> {{\n\
-             /// Serves with `handler`, which the caller may go on sharing.\n\
+             /// Creates a service that dispatches to `handler`.\n\
              pub fn new(handler: ::std::rc::Rc<S>) -> Self {{ Self {{ handler }} }}\n\
          }}\n\
          impl<S: {name}> crate::rpc::Service for {name}Service<S> {{\n\
@@ -190,9 +190,9 @@ fn client(service: &Service, full_name: &str, out: &mut String) {
          #[derive(Clone, Debug)]\n\
          pub struct {name}Client<C> {{ channel: C }}\n\
          impl<C: crate::rpc::Channel> {name}Client<C> {{\n\
-             /// Calls over `channel`.\n\
+             /// Creates a client on `channel`.\n\
              pub fn new(channel: C) -> Self {{ Self {{ channel }} }}\n\
-             /// What the calls go over.\n\
+             /// Returns the underlying channel.\n\
              pub fn channel(&self) -> &C {{ &self.channel }}\n"
         ),
     );

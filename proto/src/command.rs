@@ -1,36 +1,35 @@
-//! Commands that go to the region of a key, for clients that treat all alike: a context to put in, a call to make, and a region
-//! error to take out.
+//! A common interface for region requests, so that a client can route and retry all of them with the same code.
 
 use crate::kvrpcpb as kv;
 use crate::rpc::{CallContext, Channel, Status};
 use crate::{errorpb, tikvpb};
 
-/// A command to one region.
+/// A request to one region.
 pub trait RegionCommand: Clone + 'static {
-    /// What the region's store says.
+    /// The response type.
     type Answer: 'static;
 
-    /// Field `context`: which region is meant, and as what the client knows it.
+    /// Returns the `context` field, which names the region, its epoch and the peer.
     fn context(&mut self) -> &mut Option<kv::Context>;
 
-    /// Calls a store.
+    /// Sends the request to a store.
     ///
     /// # Errors
-    /// What the transport says, or the store about the call itself.
+    /// The gRPC status, if the transport or the store fails the call.
     fn send<C: Channel>(
         &self,
         to: &tikvpb::TikvClient<C>,
         cx: CallContext,
     ) -> impl Future<Output = Result<Self::Answer, Status>>;
 
-    /// Takes field `region_error` out of an answer.
-    fn region_error(answer: &mut Self::Answer) -> Option<errorpb::Error>;
+    /// Takes the `region_error` field out of a response.
+    fn region_error(response: &mut Self::Answer) -> Option<errorpb::Error>;
 }
 
 macro_rules! commands {
-    ($($request:ident, $answer:ident, $method:ident;)+) => {$(
+    ($($request:ident, $response:ident, $method:ident;)+) => {$(
         impl RegionCommand for kv::$request {
-            type Answer = kv::$answer;
+            type Answer = kv::$response;
 
             fn context(&mut self) -> &mut Option<kv::Context> {
                 &mut self.context
@@ -40,12 +39,12 @@ macro_rules! commands {
                 &self,
                 to: &tikvpb::TikvClient<C>,
                 cx: CallContext,
-            ) -> Result<kv::$answer, Status> {
+            ) -> Result<kv::$response, Status> {
                 to.$method(cx, self).await
             }
 
-            fn region_error(answer: &mut kv::$answer) -> Option<errorpb::Error> {
-                answer.region_error.take()
+            fn region_error(response: &mut kv::$response) -> Option<errorpb::Error> {
+                response.region_error.take()
             }
         }
     )+};

@@ -1,14 +1,14 @@
-//! Wire messages and service traits: one module per protobuf package, and the seam between services and transports.
+//! Wire messages and service traits: one module per protobuf package, and the interface between services and
+//! transports.
 //!
-//! - Messages are prost's, generated from `protos/*.proto`, which agree with TiKV's protocol of release 8.5 name by
-//!   name and number by number (`schema.txt` pins them). Every bytes field is a [`bytes::Bytes`]: decoded from a `Bytes`
-//!   it is a slice of that buffer, so one small field keeps the whole message's memory alive; copy what outlives
-//!   its request.
-//! - Fields that hold messages of `eraftpb` are plain bytes; raft-rs brings the types that decode them.
-//! - Per service, e.g. `pdpb.PD`: the handlers' trait [`pdpb::Pd`], its adapter [`pdpb::PdService`], and the caller's
-//!   stub [`pdpb::PdClient`]. [`rpc`] holds what they share. Nothing here names a transport, and nothing is `Send`.
-//! - [`command`] is for clients that send all commands to regions alike.
-//! - [`shallow`] reads the little that routing needs without decoding a message.
+//! - prost generates the messages from `protos/*.proto`. Their names and numbers match TiKV 8.5, and `schema.txt` pins
+//!   them. Every bytes field is a [`bytes::Bytes`] that shares the buffer it was decoded from. One small field keeps
+//!   the whole message in memory, so copy any field that outlives its request.
+//! - Fields that hold `eraftpb` messages are plain bytes, to be decoded with the types of raft-rs.
+//! - Each service, such as `pdpb.PD`, has a handler trait ([`pdpb::Pd`]), an adapter ([`pdpb::PdService`]) and a client
+//!   stub ([`pdpb::PdClient`]). They build on [`rpc`], are independent of the transport, and are not `Send`.
+//! - [`command`] is a common interface for region requests.
+//! - [`shallow`] reads routing fields without decoding the whole message.
 
 pub mod command;
 pub mod rpc;
@@ -30,51 +30,51 @@ macro_rules! packages {
 }
 
 packages! {
-    /// Envelopes of pushed-down work.
+    /// Coprocessor requests and responses.
     coprocessor = "coprocessor";
     /// The deadlock detector's service.
     deadlock = "deadlock";
-    /// How full a store's disk is.
+    /// Disk usage levels.
     disk_usage = "disk_usage";
-    /// TiFlash's disaggregated reads; named by [`tikvpb`], served by nobody here.
+    /// TiFlash's disaggregated reads. [`tikvpb`] refers to them, but Basalt does not serve them.
     disaggregated = "disaggregated";
-    /// Encryption at rest, as far as region metadata and snapshots name it.
+    /// The encryption-at-rest messages that region metadata and snapshots refer to.
     encryptionpb = "encryptionpb";
-    /// The one enum of raft's that administration commands name; raft-rs has the messages.
+    /// The Raft enum that admin commands refer to. The Raft messages come from raft-rs.
     eraftpb = "eraftpb";
     /// Region errors.
     errorpb = "errorpb";
-    /// The part of etcd's API that stock clients call on the placement driver.
+    /// The subset of etcd's API that stock clients call on PD.
     etcdserverpb = "etcdserverpb";
     /// gRPC's standard health check (`grpc.health.v1`).
     health = "grpc.health.v1";
-    /// Importing of SST files, as far as raft commands name it.
+    /// The SST import messages that Raft commands refer to.
     import_sstpb = "import_sstpb";
-    /// The placement driver's keyspace service.
+    /// PD's keyspace service.
     keyspacepb = "keyspacepb";
-    /// Requests and answers of the key-value API.
+    /// Requests and responses of the key-value API.
     kvrpcpb = "kvrpcpb";
-    /// What the members of our placement driver say to each other; no part of TiKV's protocol.
+    /// Basalt's protocol between PD members. It is not part of TiKV's protocol.
     memberpb = "memberpb";
-    /// The placement driver's small key-value store for settings.
+    /// PD's metadata key-value service.
     meta_storagepb = "meta_storagepb";
     /// Clusters, stores, regions, peers.
     metapb = "metapb";
-    /// TiDB's parallel processing; named by [`tikvpb`], served by nobody here.
+    /// TiDB's MPP tasks. [`tikvpb`] refers to them, but Basalt does not serve them.
     mpp = "mpp";
     /// etcd's keys and events.
     mvccpb = "mvccpb";
-    /// The placement driver's service.
+    /// The PD service.
     pdpb = "pdpb";
-    /// Commands in raft entries.
+    /// Commands in Raft entries.
     raft_cmdpb = "raft_cmdpb";
-    /// Messages between stores, and the states that a peer keeps.
+    /// Messages between stores, and the persistent states of a peer.
     raft_serverpb = "raft_serverpb";
     /// Replication across data centres.
     replication_modepb = "replication_modepb";
     /// Resource groups and their token buckets.
     resource_manager = "resource_manager";
-    /// The store's service.
+    /// The TiKV service.
     tikvpb = "tikvpb";
     /// Tracing of requests.
     tracepb = "tracepb";

@@ -1,46 +1,46 @@
-//! What the generated stubs share: a typed call over a [`Channel`].
+//! Typed calls over a [`Channel`], used by the generated stubs.
 
 use super::{CallContext, Channel, Inbound, Outbound, Status, decode, encode};
 use prost::Message;
 
-/// One request, one answer.
+/// Makes a unary call.
 ///
 /// # Errors
-/// The call's status, or INTERNAL if the answer cannot be decoded.
-pub async fn unary<Request: Message, Answer: Message + Default>(
+/// The call's status, or INTERNAL if the response cannot be decoded.
+pub async fn unary<Request: Message, Response: Message + Default>(
     channel: &impl Channel,
     path: &'static str,
     cx: CallContext,
     request: &Request,
-) -> Result<Answer, Status> {
+) -> Result<Response, Status> {
     decode(channel.unary(path, cx, encode(request)).await?)
 }
 
-/// One request, many answers.
+/// Starts a server-streaming call.
 ///
 /// # Errors
-/// The call's status if it ended before the request was sent; else the status comes with the answers.
-pub async fn server_stream<Request: Message, Answer: Message + Default>(
+/// The call's status if it ends before the request is sent. A later status comes from the response stream.
+pub async fn server_stream<Request: Message, Response: Message + Default>(
     channel: &impl Channel,
     path: &'static str,
     cx: CallContext,
     request: &Request,
-) -> Result<Inbound<Answer>, Status> {
-    let (outbound, inbound) = stream::<Request, Answer>(channel, path, cx).await?;
+) -> Result<Inbound<Response>, Status> {
+    let (outbound, inbound) = stream::<Request, Response>(channel, path, cx).await?;
     outbound.send(request).await?;
     outbound.close();
     Ok(inbound)
 }
 
-/// Many requests, one or many answers. For one answer, close the requests and then take [`Inbound::one`].
+/// Starts a client-streaming or bidirectional call. For the former, close the requests, then call [`Inbound::one`].
 ///
 /// # Errors
-/// The status if the call could not be started; else it comes with the answers.
-pub async fn stream<Request: Message, Answer: Message + Default>(
+/// The status if the call cannot be started. A later status comes from the response stream.
+pub async fn stream<Request: Message, Response: Message + Default>(
     channel: &impl Channel,
     path: &'static str,
     cx: CallContext,
-) -> Result<(Outbound<Request>, Inbound<Answer>), Status> {
+) -> Result<(Outbound<Request>, Inbound<Response>), Status> {
     let (inbound, outbound) = channel.stream(path, cx).await?;
     Ok((Outbound::new(outbound), Inbound::new(inbound)))
 }

@@ -1,20 +1,20 @@
-//! What comes with a call besides its messages.
+//! The deadline, metadata and peer address of a call.
 
 use std::net::SocketAddr;
 
-/// What a handler knows of a call, and what a caller may ask for.
+/// The context of a call. A client sets it, and a handler receives it.
 #[derive(Clone, Debug, Default)]
 pub struct CallContext {
-    /// When the caller stops waiting (`grpc-timeout`), on this core's clock. `None` = never.
+    /// The deadline (`grpc-timeout`) on this core's clock, if any.
     pub deadline: Option<base::Instant>,
-    /// The call's custom metadata; a server sees what the client sent.
+    /// The custom metadata that the client sent.
     pub metadata: Metadata,
-    /// Who calls, on a server. `None` on clients and for calls that came over no socket.
+    /// The client's address. `None` on a client, and for a call that did not arrive on a socket.
     pub peer: Option<SocketAddr>,
 }
 
 impl CallContext {
-    /// A caller's context that only has a deadline.
+    /// Creates a client context with only a deadline.
     pub fn with_deadline(deadline: base::Instant) -> CallContext {
         CallContext { deadline: Some(deadline), ..CallContext::default() }
     }
@@ -22,43 +22,43 @@ impl CallContext {
 
 /// Custom metadata: pairs of a lower-case ASCII name and a value, in the order sent; names may repeat.
 ///
-/// A name that ends in `-bin` has any bytes for a value (base64 is the transport's business), any other has
-/// printable ASCII. Names that gRPC and HTTP/2 use themselves (`:path`, `te`, `grpc-…`) do not appear.
+/// A name that ends in `-bin` has a binary value, which the transport encodes as base64. Other values are printable
+/// ASCII. Names reserved by gRPC and HTTP/2 (`:path`, `te`, `grpc-…`) do not appear.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata(Vec<(String, Vec<u8>)>);
 
 impl Metadata {
-    /// Nothing yet.
+    /// Creates empty metadata.
     pub fn new() -> Metadata {
         Metadata::default()
     }
 
-    /// Adds a pair; the name is made lower-case.
+    /// Adds a pair, converting the name to lower case.
     pub fn push(&mut self, name: &str, value: impl Into<Vec<u8>>) {
         self.0.push((name.to_ascii_lowercase(), value.into()));
     }
 
-    /// The first value of `name`, which must be lower-case.
+    /// Returns the first value of `name`, which must be lower-case.
     pub fn get(&self, name: &str) -> Option<&[u8]> {
-        self.iter().find(|(at, _)| *at == name).map(|(_, value)| value)
+        self.iter().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
-    /// The first value of `name` as text; `None` also if it is none.
+    /// Returns the first value of `name`, or `None` if it is absent or not UTF-8.
     pub fn get_str(&self, name: &str) -> Option<&str> {
         std::str::from_utf8(self.get(name)?).ok()
     }
 
-    /// All pairs in order.
+    /// Returns all pairs in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_slice()))
     }
 
-    /// How many pairs.
+    /// Returns the number of pairs.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is no pair.
+    /// Returns whether there are no pairs.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

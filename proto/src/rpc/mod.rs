@@ -1,12 +1,12 @@
-//! The seam between services and transports: what a handler is called with, and what a stub calls.
+//! The interface between services and transports.
 //!
 //! ```text
 //!   PdClient ──> Channel  ~~~ transport ~~~  Service <── PdService ──> Pd (handlers)
 //!        messages      bytes              bytes              messages
 //! ```
 //!
-//! The generated code on both sides speaks messages, the transport (`net`, or a test) moves [`Bytes`] and never looks
-//! into them. Everything belongs to one core: futures and handles are `!Send`, and no runtime is named.
+//! The generated code on both sides handles typed messages. The transport (`net`, or a test) moves opaque [`Bytes`].
+//! Futures and handles are `!Send` and stay on one core. The module is independent of the runtime.
 
 pub mod call;
 mod context;
@@ -24,7 +24,7 @@ use bytes::Bytes;
 /// Decodes a message. Its bytes fields share memory with `message`.
 ///
 /// # Errors
-/// INTERNAL, as gRPC asks of a message that cannot be decoded, if `message` is malformed or nested over 100 deep.
+/// INTERNAL, as gRPC specifies, if `message` is malformed or nested more than 100 levels deep.
 pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|error| Status::internal(format!("malformed message: {error}")))
 }

@@ -1,4 +1,4 @@
-//! What a transport dispatches to, and what a stub calls.
+//! [`Service`], to which a transport dispatches calls, and [`Channel`], on which a stub makes them.
 
 use super::{CallContext, RawInbound, RawOutbound, Status};
 use bytes::Bytes;
@@ -12,31 +12,31 @@ pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 /// Which sides of a method stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// One request, one answer.
+    /// One request, one response.
     Unary,
-    /// One request, many answers.
+    /// One request, many responses.
     ServerStream,
-    /// Many requests, one answer.
+    /// Many requests, one response.
     ClientStream,
-    /// Many requests, many answers.
+    /// Many requests, many responses.
     Bidi,
 }
 
-/// A service as a transport sees it: methods by name, messages as bytes.
+/// An untyped service: methods are names and messages are bytes.
 ///
-/// The transport asks for the [`shape`](Service::shape) first and calls [`unary`](Service::unary) for
-/// [`Shape::Unary`], else [`stream`](Service::stream). Dropping the future cancels the call.
+/// The transport calls [`shape`](Service::shape) first, then [`unary`](Service::unary) for [`Shape::Unary`] and
+/// [`stream`](Service::stream) otherwise. Dropping the future cancels the call.
 pub trait Service: 'static {
-    /// The full name, e.g. `tikvpb.Tikv`.
+    /// Returns the full name, e.g. `tikvpb.Tikv`.
     fn name(&self) -> &'static str;
 
-    /// The shape of a method; `None` for one that the service does not have (answer UNIMPLEMENTED).
+    /// Returns the shape of a method, or `None` for an unknown one. The transport then responds with UNIMPLEMENTED.
     fn shape(&self, method: &str) -> Option<Shape>;
 
-    /// Handles a unary call. UNIMPLEMENTED if the method is not unary.
+    /// Handles a unary call. Fails with UNIMPLEMENTED if the method is not unary.
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>>;
 
-    /// Handles a call of another shape; its result is the call's status, sent after the last answer.
+    /// Handles a streaming call. The result is the call's status, which is sent after the last response. Fails with
     /// UNIMPLEMENTED if the method is unary.
     fn stream(
         &self,
@@ -47,13 +47,13 @@ pub trait Service: 'static {
     ) -> LocalFuture<Result<(), Status>>;
 }
 
-/// A way to a server, as a stub sees it. Dropping a future, or a stream's inbound half, cancels the call.
+/// An untyped client channel. Dropping a future, or a stream's inbound half, cancels the call.
 pub trait Channel: 'static {
     /// Makes a unary call to `path` (`/tikvpb.Tikv/RawGet`).
     fn unary(&self, path: &'static str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>>;
 
-    /// Starts a call of another shape. It is ready when messages can be sent, which may be before the server has
-    /// answered anything; the call's status comes out of the inbound half.
+    /// Starts a streaming call. The future resolves once messages can be sent, possibly before the server responds. The
+    /// inbound half yields the call's status.
     fn stream(&self, path: &'static str, cx: CallContext) -> LocalFuture<Result<Streams, Status>>;
 }
 
@@ -70,7 +70,7 @@ impl<C: Channel + ?Sized> Channel for Rc<C> {
     }
 }
 
-/// A call that fails at once.
+/// Returns a future that fails immediately with `status`.
 pub fn refuse<T: 'static>(status: Status) -> LocalFuture<Result<T, Status>> {
     Box::pin(std::future::ready(Err(status)))
 }

@@ -1,53 +1,53 @@
-//! How a call ended.
+//! gRPC status codes and errors.
 
 use std::fmt;
 
 /// gRPC's status codes, with their numbers on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Code {
-    /// It worked.
+    /// Success.
     Ok = 0,
-    /// The caller gave up.
+    /// The caller cancelled the call.
     Cancelled = 1,
-    /// Nobody knows; also what PD's clients expect of many refusals.
+    /// An unclassified error. PD's clients also expect it for many rejected requests.
     Unknown = 2,
-    /// The request makes no sense, whatever the state.
+    /// The request is invalid regardless of the server's state.
     InvalidArgument = 3,
-    /// The deadline passed first; the work may have been done.
+    /// The deadline expired. The operation may still have taken effect.
     DeadlineExceeded = 4,
-    /// Something named in the request is not there.
+    /// A requested entity does not exist.
     NotFound = 5,
-    /// Something to be created is there already.
+    /// The entity to create already exists.
     AlreadyExists = 6,
-    /// The caller may not do this.
+    /// The caller lacks permission.
     PermissionDenied = 7,
-    /// A bound was reached: memory, message size, quota.
+    /// A limit was reached, such as memory, message size or a quota.
     ResourceExhausted = 8,
-    /// The state does not allow it; repeating is of no use until somebody changes the state.
+    /// The server's state does not allow the operation. A retry fails until that state changes.
     FailedPrecondition = 9,
-    /// A conflict; repeat the whole sequence.
+    /// A conflict occurred. Retry the whole sequence of operations.
     Aborted = 10,
-    /// A position beyond what exists.
+    /// A position is outside the valid range.
     OutOfRange = 11,
-    /// No such method, or one that is not served.
+    /// The method is unknown or not served.
     Unimplemented = 12,
-    /// An invariant broke, or bytes that are no message.
+    /// An invariant was violated, or a message is malformed.
     Internal = 13,
-    /// Not now; repeating may help.
+    /// The service is temporarily unavailable. A retry may succeed.
     Unavailable = 14,
-    /// Lost for good.
+    /// Data was irrecoverably lost.
     DataLoss = 15,
-    /// The caller did not say who it is.
+    /// The caller has no valid credentials.
     Unauthenticated = 16,
 }
 
 impl Code {
-    /// The number on the wire.
+    /// Returns the number on the wire.
     pub fn number(self) -> u32 {
         self as u32
     }
 
-    /// The code for a number from the wire; UNKNOWN for one that gRPC does not define, as its specification asks.
+    /// Returns the code for a wire number. An undefined number maps to UNKNOWN, as gRPC specifies.
     pub fn from_number(number: u32) -> Code {
         match number {
             0 => Code::Ok,
@@ -73,12 +73,12 @@ impl Code {
 
 /// Why a call failed: `grpc-status` and `grpc-message`.
 ///
-/// The message is plain Unicode text of any content; percent-encoding is the transport's business.
+/// The message is arbitrary Unicode text. The transport percent-encodes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// What kind of failure.
+    /// The status code.
     pub code: Code,
-    /// What happened, for people; a few clients match on its text.
+    /// A human-readable description. Some clients match on its text.
     pub message: String,
 }
 
@@ -89,48 +89,48 @@ macro_rules! constructors {
 }
 
 impl Status {
-    /// A status of any code.
+    /// Creates a status with the given code.
     pub fn new(code: Code, message: impl Into<String>) -> Status {
         Status { code, message: message.into() }
     }
 
-    /// UNIMPLEMENTED, with the text for a method that a service lacks.
+    /// Creates the UNIMPLEMENTED status for a method that a service lacks.
     pub fn no_method(service: &str, method: &str) -> Status {
         Status::unimplemented(format!("method {method} of service {service} is not implemented"))
     }
 
     constructors! {
-        /// CANCELLED: the caller gave up.
+        /// CANCELLED: the caller cancelled the call.
         cancelled => Cancelled;
-        /// UNKNOWN: what Go servers answer for a plain error.
+        /// UNKNOWN: the code that Go servers return for a plain error.
         unknown => Unknown;
-        /// INVALID_ARGUMENT: the request makes no sense, whatever the state.
+        /// INVALID_ARGUMENT: the request is invalid regardless of the server's state.
         invalid_argument => InvalidArgument;
-        /// DEADLINE_EXCEEDED: the deadline passed first.
+        /// DEADLINE_EXCEEDED: the deadline expired.
         deadline_exceeded => DeadlineExceeded;
-        /// NOT_FOUND: something named in the request is not there.
+        /// NOT_FOUND: a requested entity does not exist.
         not_found => NotFound;
-        /// ALREADY_EXISTS: something to be created is there already.
+        /// ALREADY_EXISTS: the entity to create already exists.
         already_exists => AlreadyExists;
-        /// PERMISSION_DENIED: the caller may not do this.
+        /// PERMISSION_DENIED: the caller lacks permission.
         permission_denied => PermissionDenied;
-        /// RESOURCE_EXHAUSTED: a bound was reached.
+        /// RESOURCE_EXHAUSTED: a limit was reached.
         resource_exhausted => ResourceExhausted;
-        /// FAILED_PRECONDITION: the state does not allow it.
+        /// FAILED_PRECONDITION: the server's state does not allow the operation.
         failed_precondition => FailedPrecondition;
-        /// ABORTED: a conflict.
+        /// ABORTED: a conflict occurred.
         aborted => Aborted;
-        /// OUT_OF_RANGE: a position beyond what exists.
+        /// OUT_OF_RANGE: a position is outside the valid range.
         out_of_range => OutOfRange;
-        /// UNIMPLEMENTED: no such method.
+        /// UNIMPLEMENTED: the method is unknown or not served.
         unimplemented => Unimplemented;
-        /// INTERNAL: an invariant broke, or bytes that are no message.
+        /// INTERNAL: an invariant was violated, or a message is malformed.
         internal => Internal;
-        /// UNAVAILABLE: not now; repeating may help.
+        /// UNAVAILABLE: a retry may succeed.
         unavailable => Unavailable;
-        /// DATA_LOSS: lost for good.
+        /// DATA_LOSS: data was irrecoverably lost.
         data_loss => DataLoss;
-        /// UNAUTHENTICATED: the caller did not say who it is.
+        /// UNAUTHENTICATED: the caller has no valid credentials.
         unauthenticated => Unauthenticated;
     }
 }

@@ -1,4 +1,4 @@
-//! Streams of messages: bytes below, typed above.
+//! Message streams: the untyped halves that a transport implements, and typed wrappers for them.
 
 use super::{Status, decode, encode};
 use bytes::Bytes;
@@ -8,46 +8,45 @@ use std::marker::PhantomData;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-/// The receiving half of a call, as a transport gives it.
+/// The untyped receiving half of a call.
 ///
-/// On a server its end is the client's half-close. On a client its end is the status OK, an error is the status, and
-/// dropping it before either cancels the call.
+/// On a server, the stream ends when the client half-closes. On a client, it ends with status OK or yields the error
+/// status. Dropping it before then cancels the call.
 pub trait RawInbound {
-    /// The next message; `None` at the end, and from then on. One task polls at a time.
+    /// Polls for the next message. Keeps returning `None` after the end. Only one task may poll at a time.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>>;
 
-    /// Bytes of the next message that have arrived, if the transport knows: they tell a slow sender from a silent one.
+    /// Returns how much of the next message has arrived, if known. This distinguishes a slow sender from a silent one.
     fn partial_bytes(&self) -> usize {
         0
     }
 
-    /// Asks a server to go on reading messages below this size while its memory for requests is used up.
+    /// Makes a server keep reading messages below this size while its request memory quota is exhausted.
     fn exempt_small_messages(&mut self, _bytes: usize) {}
 }
 
-/// The sending half of a call, as a transport gives it.
+/// The untyped sending half of a call.
 ///
-/// Several tasks of the core may share it and wait on it at once: an implementation keeps every waiter's waker, not
-/// only the last one's. Its memory is bounded: it takes a message only when the flow-control window or its own buffer
-/// has room. Dropping the last handle is the same as [`close`](RawOutbound::close).
+/// Several tasks of a core may wait on it at once, so an implementation must keep every task's waker. It bounds memory
+/// by accepting a message only when the flow-control window or its buffer has space. Dropping the last handle is the
+/// same as [`close`](RawOutbound::close).
 pub trait RawOutbound {
-    /// Takes `message` out of its option when there is room; messages go out in the order in which they were taken.
-    /// Pending is back-pressure: the message stays where it is. An error means that the call is over.
+    /// Takes `message` out of its option once there is space. Messages are sent in the order in which they are taken.
+    /// `Pending` means backpressure and leaves the message in place. An error means that the call has ended.
     fn poll_send(&self, cx: &mut Context<'_>, message: &mut Option<Bytes>) -> Poll<Result<(), Status>>;
 
-    /// No more messages. On a client this is the half-close; on a server it has no effect, since the handler's result
-    /// ends the call.
+    /// Half-closes the call on a client. Has no effect on a server, where the handler's result ends the call.
     fn close(&self);
 }
 
-/// The receiving half of a call, of messages of one type.
+/// The typed receiving half of a call.
 pub struct Inbound<M> {
     raw: Box<dyn RawInbound>,
     message: PhantomData<fn() -> M>,
 }
 
 impl<M: prost::Message + Default> Inbound<M> {
-    /// Decodes what comes out of `raw`.
+    /// Wraps `raw` to decode its messages.
     pub fn new(raw: Box<dyn RawInbound>) -> Inbound<M> {
         Inbound { raw, message: PhantomData }
     }
@@ -57,9 +56,9 @@ impl<M: prost::Message + Default> Inbound<M> {
         self.raw.partial_bytes()
     }
 
-    /// The next message, or `None` at the end.
+    /// Returns the next message, or `None` at the end.
     ///
-    /// It may be dropped while it waits without losing a message.
+    /// Cancel-safe: dropping the future loses no message.
     ///
     /// # Errors
     /// The call's status, or INTERNAL for a message that cannot be decoded. The stream stays usable after the latter.
@@ -67,12 +66,12 @@ impl<M: prost::Message + Default> Inbound<M> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// [`next`](Inbound::next) for those who poll several things in one place.
+    /// The polling form of [`next`](Inbound::next).
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<M>, Status>> {
         self.raw.poll_message(cx).map(|message| message.transpose()?.map(decode).transpose())
     }
 
-    /// The one message of a stream that must have one. What follows it is not looked at.
+    /// Returns the only message of a stream. Further messages are ignored.
     ///
     /// # Errors
     /// As [`next`](Inbound::next), and INTERNAL if the stream ends without a message.
@@ -80,33 +79,33 @@ impl<M: prost::Message + Default> Inbound<M> {
         self.next().await?.ok_or_else(|| Status::internal("the stream ended without its message"))
     }
 
-    /// The bytes below, for those who parse them on their own.
+    /// Returns the untyped stream.
     pub fn into_raw(self) -> Box<dyn RawInbound> {
         self.raw
     }
 }
 
-/// The sending half of a call, of messages of one type. Clones send into the same call.
+/// The typed sending half of a call. Clones send on the same call.
 pub struct Outbound<M> {
     raw: Rc<dyn RawOutbound>,
     message: PhantomData<fn(M)>,
 }
 
 impl<M: prost::Message> Outbound<M> {
-    /// Encodes into `raw`.
+    /// Wraps `raw` to encode its messages.
     pub fn new(raw: Rc<dyn RawOutbound>) -> Outbound<M> {
         Outbound { raw, message: PhantomData }
     }
 
-    /// Sends a message when there is room. If it is dropped while it waits, nothing was sent.
+    /// Waits for buffer space, then sends a message. If the future is dropped while it waits, nothing is sent.
     ///
     /// # Errors
-    /// The status that ended the call; CANCELLED or UNAVAILABLE where the other side has gone.
+    /// The status that ended the call. CANCELLED or UNAVAILABLE if the other side has disconnected.
     pub async fn send(&self, message: &M) -> Result<(), Status> {
         self.send_encoded(encode(message)).await
     }
 
-    /// Sends a message that is encoded already, under the same rules as [`send`](Outbound::send).
+    /// Like [`send`](Outbound::send), for a message that is already encoded.
     ///
     /// # Errors
     /// As [`send`](Outbound::send).
@@ -115,12 +114,12 @@ impl<M: prost::Message> Outbound<M> {
         poll_fn(|cx| self.raw.poll_send(cx, &mut message)).await
     }
 
-    /// No more messages: the half-close of a client. Without effect on a server.
+    /// Half-closes the call on a client. Has no effect on a server.
     pub fn close(&self) {
         self.raw.close();
     }
 
-    /// The bytes below, for those who encode on their own.
+    /// Returns the untyped stream.
     pub fn into_raw(self) -> Rc<dyn RawOutbound> {
         self.raw
     }

@@ -1,7 +1,7 @@
-//! Batches of commands (`tikvpb.Tikv/BatchCommands`), taken apart and put together without touching the commands.
+//! Splits and assembles `tikvpb.Tikv/BatchCommands` messages without decoding the commands.
 //!
-//! A batch is `repeated Request requests = 1; repeated uint64 request_ids = 2`, a `Request` is one `oneof` of
-//! messages, and answers look the same and use the same numbers.
+//! A batch is `repeated Request requests = 1; repeated uint64 request_ids = 2`, where `Request` is a `oneof` of
+//! messages. Responses have the same layout and field numbers.
 
 use super::wire::{Fields, Value, delimited_len, put_prefix, varint};
 use super::{ShallowError, tag};
@@ -11,56 +11,58 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use std::borrow::Cow;
 
-/// How many commands a batch may hold. Clients send 128 unless they are configured otherwise.
+/// The maximum number of commands in a batch. Clients send up to 128 by default.
 ///
-/// An empty command takes 3 bytes of a message and 48 of ours, so without a bound a message of the permitted size
-/// could fill gigabytes.
+/// An empty command takes 3 bytes on the wire and 48 in memory, so without a limit one message could allocate
+/// gigabytes.
 pub const BATCH_COMMANDS_MAX: usize = 1 << 16;
 
+//RENAME PARTS COMMANDS
 const PARTS: u32 = 1;
 const IDS: u32 = 2;
 const HEALTH_FEEDBACK: u32 = 4;
 
-/// One command of a batch, or the answer to one.
+/// One request or response in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// The client's number for it; unique among those in flight on its stream.
+    /// The client's request id, unique among those in flight on its stream.
     pub id: u64,
-    /// Which command: its number in `BatchCommandsRequest.Request.cmd`, which is also that of its answer ([`tag`]).
-    /// 0 = none that this release knows, to be answered by none.
+    /// The field number in `BatchCommandsRequest.Request.cmd` ([`tag`]), which the response shares. An unknown command
+    /// has tag 0 and gets an empty response.
     pub tag: u32,
-    /// The encoded request, e.g. a `kvrpcpb.RawGetRequest`; it shares the batch's memory.
+    /// The encoded message, e.g. a `kvrpcpb.RawGetRequest`. It shares the batch's memory.
     pub body: Bytes,
 }
 
-/// Takes a `BatchCommandsRequest` apart. The commands share its memory.
+/// Splits a `BatchCommandsRequest` into commands that share its memory.
 ///
 /// # Errors
-/// [`ShallowError`] if the bytes are no batch, if commands and ids are not equally many, or if they are more than
+/// [`ShallowError`] if the batch is malformed, the numbers of commands and ids differ, or either exceeds
 /// [`BATCH_COMMANDS_MAX`].
 pub fn batch_commands(request: &Bytes) -> Result<Vec<Command>, ShallowError> {
     split(request)
 }
 
-/// Takes a `BatchCommandsResponse` apart, for clients. Load and health are not looked at.
+/// Splits a `BatchCommandsResponse`, for clients. Ignores the load and health fields.
 ///
 /// # Errors
 /// As [`batch_commands`].
+//RENAME batch_answers batch_responses
 pub fn batch_answers(response: &Bytes) -> Result<Vec<Command>, ShallowError> {
     split(response)
 }
 
-/// Puts a `BatchCommandsRequest` together, for clients. `tag` 0 becomes a request without a command.
+/// Encodes a `BatchCommandsRequest`, for clients. Tag 0 becomes a request without a command.
 pub fn encode_batch_request(commands: &[Command]) -> Bytes {
     join(commands, 0).into()
 }
 
-/// Puts a `BatchCommandsResponse` together. `tag` 0 becomes an answer without a command.
+/// Encodes a `BatchCommandsResponse`. Tag 0 becomes a response without a command.
 ///
 /// Cost: each body is copied once into the message.
-pub fn encode_batch_response(answers: &[Command], health: Option<&HealthFeedback>) -> Bytes {
+pub fn encode_batch_response(responses: &[Command], health: Option<&HealthFeedback>) -> Bytes {
     let feedback_len = health.map_or(0, |health| delimited_len(HEALTH_FEEDBACK, health.encoded_len()));
-    let mut out = join(answers, feedback_len);
+    let mut out = join(responses, feedback_len);
     if let Some(health) = health {
         prost::encoding::message::encode(HEALTH_FEEDBACK, health, &mut out);
     }
@@ -90,7 +92,7 @@ fn split(batch: &Bytes) -> Result<Vec<Command>, ShallowError> {
     Ok(commands)
 }
 
-/// How many commands and ids there are, so that nothing is allocated for too many.
+/// Counts the commands and ids, so that an oversized batch is rejected before any allocation.
 fn count(batch: &[u8]) -> Result<(usize, usize), ShallowError> {
     let (mut commands, mut ids) = (0, 0);
     for field in Fields::of(batch) {
@@ -103,7 +105,7 @@ fn count(batch: &[u8]) -> Result<(usize, usize), ShallowError> {
     Ok((commands, ids))
 }
 
-/// Ids come packed, or one by one from old encoders.
+/// Calls `take` for each id. Ids are packed, or unpacked from old encoders.
 fn each_id(value: Value<'_>, mut take: impl FnMut(u64)) -> Result<(), ShallowError> {
     let Value::Bytes(mut packed) = value else {
         take(value.varint(IDS)?);
@@ -115,11 +117,10 @@ fn each_id(value: Value<'_>, mut take: impl FnMut(u64)) -> Result<(), ShallowErr
     Ok(())
 }
 
-/// Reads one `Request`: the last command wins, and repeated occurrences of it are merged, which on the wire is to
-/// put one behind the other.
-fn command(batch: &Bytes, part: &[u8]) -> Result<Command, ShallowError> {
+/// Parses one `Request`. The last command wins. Its repeated occurrences are merged by concatenating their bytes.
+fn command(batch: &Bytes, encoded: &[u8]) -> Result<Command, ShallowError> {
     let (mut command, mut body) = (0, Cow::Borrowed(&[][..]));
-    for field in Fields::of(part) {
+    for field in Fields::of(encoded) {
         let (field, value) = field?;
         if tag::name(field).is_none() {
             continue;
@@ -138,28 +139,29 @@ fn command(batch: &Bytes, part: &[u8]) -> Result<Command, ShallowError> {
     Ok(Command { id: 0, tag: command, body })
 }
 
-/// Both kinds of batch up to their ids, with room for `extra` bytes.
-fn join(parts: &[Command], extra: usize) -> Vec<u8> {
-    let ids_len: usize = parts.iter().map(|part| encoded_len_varint(part.id)).sum();
-    let ids_field = if parts.is_empty() { 0 } else { delimited_len(IDS, ids_len) };
-    let parts_len: usize = parts.iter().map(|part| delimited_len(PARTS, part_len(part))).sum();
-    let mut out = Vec::with_capacity(parts_len + ids_field + extra);
-    for part in parts {
-        put_prefix(PARTS, part_len(part), &mut out);
-        if part.tag != 0 {
-            put_prefix(part.tag, part.body.len(), &mut out);
-            out.extend_from_slice(&part.body);
+/// Encodes the commands and ids of a request or response batch, and reserves `extra` more bytes.
+fn join(commands: &[Command], extra: usize) -> Vec<u8> {
+    let ids_len: usize = commands.iter().map(|command| encoded_len_varint(command.id)).sum();
+    let ids_field = if commands.is_empty() { 0 } else { delimited_len(IDS, ids_len) };
+    let commands_len: usize = commands.iter().map(|command| delimited_len(PARTS, part_len(command))).sum();
+    let mut out = Vec::with_capacity(commands_len + ids_field + extra);
+    for command in commands {
+        put_prefix(PARTS, part_len(command), &mut out);
+        if command.tag != 0 {
+            put_prefix(command.tag, command.body.len(), &mut out);
+            out.extend_from_slice(&command.body);
         }
     }
-    if !parts.is_empty() {
+    if !commands.is_empty() {
         put_prefix(IDS, ids_len, &mut out);
-        for part in parts {
-            encode_varint(part.id, &mut out);
+        for command in commands {
+            encode_varint(command.id, &mut out);
         }
     }
     out
 }
 
-fn part_len(part: &Command) -> usize {
-    if part.tag == 0 { 0 } else { delimited_len(part.tag, part.body.len()) }
+//RENAME part_len command_len
+fn part_len(command: &Command) -> usize {
+    if command.tag == 0 { 0 } else { delimited_len(command.tag, command.body.len()) }
 }

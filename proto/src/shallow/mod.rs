@@ -1,16 +1,16 @@
-//! Reads what routing needs from encoded messages, without decoding them.
+//! Reads routing fields from encoded messages without decoding them.
 //!
-//! A connection's core must know to which region a request belongs, and which commands a batch holds; the region's
-//! core decodes the rest. These functions walk over the fields of one or two levels and skip all others by length.
+//! A connection's core needs only a request's region and a batch's commands. The region's core decodes the rest. These
+//! functions scan the fields of one or two levels and skip all others by length.
 //!
-//! They agree with a full decoder where that succeeds: of a repeated scalar the last one counts, repeated occurrences
-//! of a message are merged, unknown fields are skipped (groups too). What they do not look into may still be
-//! malformed, so success here promises nothing about a later decode. No input makes them panic.
+//! They agree with a full decoder whenever it succeeds: the last occurrence of a scalar wins, occurrences of a message
+//! are merged, and unknown fields and groups are skipped. Skipped fields may be malformed, so a later decode can still
+//! fail. No input makes them panic.
 
 mod batch;
 pub mod wire;
 
-/// The commands of a batch: their numbers in `BatchCommandsRequest.Request.cmd`, which their answers share.
+/// The field numbers of the commands in `BatchCommandsRequest.Request.cmd`. Responses use the same numbers.
 pub mod tag {
     include!(concat!(env!("OUT_DIR"), "/commands.rs"));
 }
@@ -31,7 +31,7 @@ use wire::Fields;
 /// Cost: a few nanoseconds per top-level field; all are visited, since a second `Context` would override the first.
 ///
 /// # Errors
-/// [`ShallowError`] if the bytes are no message, or field 1 is none.
+/// [`ShallowError`] if the request or its field 1 is not a valid message.
 pub fn region_id(request: &[u8]) -> Result<u64, ShallowError> {
     const CONTEXT: u32 = 1;
     const REGION_ID: u32 = 1;
@@ -47,7 +47,7 @@ pub fn region_id(request: &[u8]) -> Result<u64, ShallowError> {
     Ok(region_id)
 }
 
-/// The encoded `Context` (field 1) of a request; nothing if it is not there exactly once, or the bytes are no message.
+/// Returns the encoded `Context` (field 1) of a request. `None` if it is absent or repeated, or on malformed input.
 pub fn context(request: &[u8]) -> Option<&[u8]> {
     const CONTEXT: u32 = 1;
     let mut context = None;
@@ -63,7 +63,7 @@ pub fn context(request: &[u8]) -> Option<&[u8]> {
 /// Reads `Context.cluster_id` (field 35) like [`region_id`]; 0 if it is absent.
 ///
 /// # Errors
-/// [`ShallowError`] if the bytes are no message, or field 1 is none.
+/// [`ShallowError`] if the request or its field 1 is not a valid message.
 pub fn cluster_id(request: &[u8]) -> Result<u64, ShallowError> {
     const CONTEXT: u32 = 1;
     const CLUSTER_ID: u32 = 35;
@@ -79,27 +79,27 @@ pub fn cluster_id(request: &[u8]) -> Result<u64, ShallowError> {
     Ok(cluster_id)
 }
 
-/// Why bytes are not the message that they should be.
+/// Why a message is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShallowError {
-    /// A field goes beyond the end of its message.
+    /// A field extends beyond the end of its message.
     Truncated,
-    /// A variable-length integer does not fit into 64 bits.
+    /// A varint does not fit into 64 bits.
     VarintTooLong,
     /// A field's number is 0 or above 2^29-1, or its wire type does not exist.
     BadKey(u64),
-    /// A field is encoded as another type than it has.
+    /// A field has the wrong wire type.
     WrongType {
         /// The field's number.
         field: u32,
     },
-    /// A group ends that did not begin, does not end, or is nested over 100 deep.
+    /// A group's start and end do not match, or groups are nested more than 100 levels deep.
     BadGroup,
-    /// A batch has another number of ids than of commands.
+    /// A batch has different numbers of commands and ids.
     IdsDoNotMatch {
-        /// How many commands.
+        /// The number of commands.
         commands: usize,
-        /// How many ids.
+        /// The number of ids.
         ids: usize,
     },
     /// A batch holds more than [`BATCH_COMMANDS_MAX`] commands or ids.
@@ -111,8 +111,8 @@ impl fmt::Display for ShallowError {
         match self {
             ShallowError::Truncated => f.write_str("a field goes beyond the end of its message"),
             ShallowError::VarintTooLong => f.write_str("an integer does not fit into 64 bits"),
-            ShallowError::BadKey(key) => write!(f, "{key} is no field key"),
-            ShallowError::WrongType { field } => write!(f, "field {field} has another type"),
+            ShallowError::BadKey(key) => write!(f, "invalid field key {key}"),
+            ShallowError::WrongType { field } => write!(f, "field {field} has the wrong wire type"),
             ShallowError::BadGroup => f.write_str("a group is unbalanced or nested too deep"),
             ShallowError::IdsDoNotMatch { commands, ids } => {
                 write!(f, "the batch has {commands} commands but {ids} ids")
@@ -126,7 +126,7 @@ impl fmt::Display for ShallowError {
 
 impl std::error::Error for ShallowError {}
 
-/// INTERNAL as for every message that cannot be decoded; RESOURCE_EXHAUSTED for too large a batch.
+/// An oversized batch maps to RESOURCE_EXHAUSTED. Other errors map to INTERNAL, like any decoding error.
 impl From<ShallowError> for Status {
     fn from(error: ShallowError) -> Status {
         match error {

@@ -1,7 +1,7 @@
-//! Protobuf's wire format, one field at a time, borrowed from the message.
+//! Zero-copy access to protobuf's wire format, one field at a time.
 //!
-//! For the few messages of which a core reads or writes a million a second: the generated ones are hundreds of bytes long, and
-//! count a reference for each of their fields.
+//! Meant for the few messages that a core handles a million times per second. The generated structs are hundreds of
+//! bytes large and update a reference count for each bytes field.
 
 use super::ShallowError;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
@@ -9,22 +9,22 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, k
 const GROUP_DEPTH_MAX: u32 = 100;
 const FIELD_MAX: u64 = (1 << 29) - 1;
 
-/// The value of a field, as far as its wire type tells.
+/// The value of a field, by wire type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
     /// Wire type 0.
     Varint(u64),
     /// Wire type 2: bytes, text, a message, or packed numbers.
     Bytes(&'a [u8]),
-    /// Fixed-size numbers and groups, which nobody here reads.
+    /// A fixed-size number or a group. Its content is skipped.
     Other,
 }
 
 impl<'a> Value<'a> {
-    /// The value of the integer `field`.
+    /// Returns the value as an integer. `field` is used for the error.
     ///
     /// # Errors
-    /// [`ShallowError::WrongType`] if it is none.
+    /// [`ShallowError::WrongType`] if the value is not a varint.
     #[inline]
     pub fn varint(self, field: u32) -> Result<u64, ShallowError> {
         match self {
@@ -33,10 +33,10 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The bytes of the message, string or byte string `field`.
+    /// Returns the bytes of a message, string or byte string. `field` is used for the error.
     ///
     /// # Errors
-    /// [`ShallowError::WrongType`] if it is none of these.
+    /// [`ShallowError::WrongType`] if the value is not length-delimited.
     #[inline]
     pub fn message(self, field: u32) -> Result<&'a [u8], ShallowError> {
         match self {
@@ -46,14 +46,15 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Iterates over the fields of a message: number and value, in order. After an error it ends.
+/// Iterates over the field numbers and values of a message, in wire order. Stops after an error.
 pub struct Fields<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Fields<'a> {
-    /// Those of an encoded message.
+    /// Creates an iterator over an encoded message.
     #[inline]
+    //RENAME of new
     pub fn of(message: &'a [u8]) -> Fields<'a> {
         Fields { rest: message }
     }
@@ -114,7 +115,7 @@ impl<'a> Fields<'a> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Result<(u32, Value<'a>), ShallowError>;
 
-    // PERF: inlined with all that it calls, so that fields and errors stay in registers.
+    // PERF: inlined together with its callees, so that fields and errors stay in registers.
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
@@ -128,7 +129,7 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// Takes a variable-length integer off the front of `bytes`.
+/// Consumes a varint from the front of `bytes`.
 #[inline(always)]
 pub(super) fn varint(bytes: &mut &[u8]) -> Result<u64, ShallowError> {
     let (number, rest) = match **bytes {
@@ -154,26 +155,26 @@ fn long_varint(bytes: &[u8]) -> Result<(u64, &[u8]), ShallowError> {
     Err(ShallowError::Truncated)
 }
 
-/// Bytes that `field` takes with `len` bytes in it.
+/// Returns the encoded size of a length-delimited `field` with `len` bytes of content.
 #[inline]
 pub fn delimited_len(field: u32, len: usize) -> usize {
     key_len(field) + encoded_len_varint(len as u64) + len
 }
 
-/// Writes what stands before the `len` bytes of `field`.
+/// Writes the key and length of a length-delimited `field`.
 #[inline]
 pub fn put_prefix(field: u32, len: usize, out: &mut Vec<u8>) {
     encode_key(field, WireType::LengthDelimited, out);
     encode_varint(len as u64, out);
 }
 
-/// Bytes that [`put_bytes`] writes.
+/// Returns the number of bytes that [`put_bytes`] writes.
 #[inline]
 pub fn bytes_len(field: u32, bytes: &[u8]) -> usize {
     if bytes.is_empty() { 0 } else { delimited_len(field, bytes.len()) }
 }
 
-/// Writes a string or byte string; nothing if it is empty, as proto3 wants.
+/// Writes a string or byte string. An empty one is omitted, as in proto3.
 #[inline]
 pub fn put_bytes(field: u32, bytes: &[u8], out: &mut Vec<u8>) {
     if !bytes.is_empty() {
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_bytes_have_their_error() {
+    fn malformed_input_returns_a_specific_error() {
         use ShallowError::*;
         for (message, error) in [
             (&[0x08][..], Truncated),
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_nest_a_hundred_deep_and_no_deeper() {
+    fn group_nesting_is_limited_to_100() {
         let nested = |depth: usize| [vec![0x0b; depth], vec![0x0c; depth]].concat();
         assert_eq!(fields(&nested(100)), Ok(vec![(1, Value::Other)]));
         assert_eq!(fields(&nested(101)), Err(ShallowError::BadGroup));

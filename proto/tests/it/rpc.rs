@@ -1,4 +1,4 @@
-//! Generated traits, adapters and stubs, joined by a loopback that is nothing but two bounded queues.
+//! Tests the generated traits, adapters and stubs over a loopback channel made of two bounded queues.
 
 use bytes::Bytes;
 use proto::health::{HealthCheckRequest, HealthCheckResponse};
@@ -17,12 +17,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 #[test]
-fn a_unary_call_arrives_with_its_context_and_comes_back() {
+fn unary_call_carries_its_context_and_returns_a_response() {
     struct Member;
     impl Pd for Member {
         async fn get_members(&self, cx: CallContext, request: GetMembersRequest) -> Result<GetMembersResponse, Status> {
             assert_eq!(cx.deadline, Some(base::Instant(7)));
-            assert_eq!(cx.metadata.get_str("who"), Some("test"));
+            assert_eq!(cx.metadata.get_str("caller"), Some("test"));
             let cluster_id = request.header.ok_or_else(|| Status::invalid_argument("no header"))?.cluster_id;
             let header = Some(pdpb::ResponseHeader { cluster_id, error: None });
             Ok(GetMembersResponse { header, ..Default::default() })
@@ -30,17 +30,17 @@ fn a_unary_call_arrives_with_its_context_and_comes_back() {
     }
     let client = PdClient::new(Loopback::to(PdService::new(Rc::new(Member))));
     let mut cx = CallContext::with_deadline(base::Instant(7));
-    cx.metadata.push("Who", "test");
+    cx.metadata.push("Caller", "test");
     let header = Some(pdpb::RequestHeader { cluster_id: 42, ..Default::default() });
-    let answer = run(client.get_members(cx.clone(), &GetMembersRequest { header })).expect("it is served");
-    assert_eq!(answer.header.map(|header| header.cluster_id), Some(42));
+    let response = run(client.get_members(cx.clone(), &GetMembersRequest { header })).expect("the call succeeds");
+    assert_eq!(response.header.map(|header| header.cluster_id), Some(42));
 
-    let refusal = run(client.get_members(cx, &GetMembersRequest { header: None }));
-    assert_eq!(refusal, Err(Status::invalid_argument("no header")));
+    let rejected = run(client.get_members(cx, &GetMembersRequest { header: None }));
+    assert_eq!(rejected, Err(Status::invalid_argument("no header")));
 }
 
 #[test]
-fn what_is_not_written_is_unimplemented() {
+fn default_handlers_return_unimplemented() {
     struct Nothing;
     impl Pd for Nothing {}
     let service = PdService::new(Rc::new(Nothing));
@@ -50,15 +50,15 @@ fn what_is_not_written_is_unimplemented() {
     assert_eq!(service.shape("WatchGlobalConfig"), Some(Shape::ServerStream));
     assert_eq!(service.shape("get_members"), None);
 
-    // Known but not written, unknown, and of another shape.
+    // A method without a handler, an unknown method, and a streaming method.
     for method in ["GetMembers", "Nonsense", "Tso"] {
-        let status = run(service.unary(method, CallContext::default(), Bytes::new())).expect_err("nothing is served");
+        let status = run(service.unary(method, CallContext::default(), Bytes::new())).expect_err("no handler");
         assert_eq!(status.code, Code::Unimplemented);
         assert!(status.message.contains(method) && status.message.contains("pdpb.PD"), "{status}");
     }
     let client = PdClient::new(Loopback::to(service));
-    let (_requests, mut answers) = run(client.tso(CallContext::default())).expect("the stream starts");
-    assert_eq!(run(answers.next()).expect_err("nothing is served").code, Code::Unimplemented);
+    let (_requests, mut responses) = run(client.tso(CallContext::default())).expect("the stream starts");
+    assert_eq!(run(responses.next()).expect_err("no handler").code, Code::Unimplemented);
 }
 
 #[test]
@@ -102,16 +102,16 @@ fn a_bidi_stream_flows_both_ways_under_back_pressure() {
             &self,
             _: CallContext,
             mut request: Inbound<TsoRequest>,
-            answers: Outbound<TsoResponse>,
+            responses: Outbound<TsoResponse>,
         ) -> Result<(), Status> {
             while let Some(request) = request.next().await? {
-                answers.send(&TsoResponse { count: request.count, ..Default::default() }).await?;
+                responses.send(&TsoResponse { count: request.count, ..Default::default() }).await?;
             }
             Err(Status::unavailable("no more"))
         }
     }
     let client = PdClient::new(Loopback::to(PdService::new(Rc::new(Oracle))));
-    let (requests, mut answers) = run(client.tso(CallContext::default())).expect("the stream starts");
+    let (requests, mut responses) = run(client.tso(CallContext::default())).expect("the stream starts");
     let send = async {
         for count in 1..=100 {
             requests.send(&TsoRequest { count, ..Default::default() }).await?;
@@ -122,9 +122,9 @@ fn a_bidi_stream_flows_both_ways_under_back_pressure() {
     let receive = async {
         let mut seen = Vec::new();
         loop {
-            match answers.next().await {
-                Ok(Some(answer)) => seen.push(answer.count),
-                Ok(None) => panic!("it ends with a status"),
+            match responses.next().await {
+                Ok(Some(response)) => seen.push(response.count),
+                Ok(None) => panic!("the stream must end with an error status"),
                 Err(status) => return (seen, status),
             }
         }
@@ -136,18 +136,18 @@ fn a_bidi_stream_flows_both_ways_under_back_pressure() {
 }
 
 #[test]
-fn a_server_stream_answers_one_request() {
+fn server_stream_sends_many_responses() {
     struct Healthy;
     impl health::Health for Healthy {
         async fn watch(
             &self,
             _: CallContext,
             request: HealthCheckRequest,
-            answers: Outbound<HealthCheckResponse>,
+            responses: Outbound<HealthCheckResponse>,
         ) -> Result<(), Status> {
             assert_eq!(request.service, "tikvpb.Tikv");
             for status in [2, 1] {
-                answers.clone().send(&HealthCheckResponse { status }).await?;
+                responses.clone().send(&HealthCheckResponse { status }).await?;
             }
             Ok(())
         }
@@ -156,15 +156,15 @@ fn a_server_stream_answers_one_request() {
     assert_eq!(service.name(), "grpc.health.v1.Health");
     let client = health::HealthClient::new(Rc::new(Loopback::to(service)) as Rc<dyn Channel>);
     let request = HealthCheckRequest { service: "tikvpb.Tikv".into() };
-    let mut answers = run(client.watch(CallContext::default(), &request)).expect("it starts");
+    let mut responses = run(client.watch(CallContext::default(), &request)).expect("the stream starts");
     for status in [2, 1] {
-        assert_eq!(run(answers.next()), Ok(Some(HealthCheckResponse { status })));
+        assert_eq!(run(responses.next()), Ok(Some(HealthCheckResponse { status })));
     }
-    assert_eq!(run(answers.next()), Ok(None));
+    assert_eq!(run(responses.next()), Ok(None));
 }
 
 #[test]
-fn a_client_stream_gets_one_answer() {
+fn client_stream_gets_one_response() {
     struct Store(Cell<u64>);
     impl tikvpb::Tikv for Store {
         async fn raft(
@@ -183,20 +183,20 @@ fn a_client_stream_gets_one_answer() {
     }
     let store = Rc::new(Store(Cell::new(0)));
     let client = tikvpb::TikvClient::new(Loopback::to(tikvpb::TikvService::new(Rc::clone(&store))));
-    let (messages, answer) = run(client.raft(CallContext::default())).expect("it starts");
+    let (messages, response) = run(client.raft(CallContext::default())).expect("the stream starts");
     let send = async {
         for region_id in 1..=10 {
-            messages.send(&raft_serverpb::RaftMessage { region_id, ..Default::default() }).await.expect("it is taken");
+            messages.send(&raft_serverpb::RaftMessage { region_id, ..Default::default() }).await.expect("sent");
         }
         messages.close();
     };
-    let ((), done) = run(join(send, answer.one()));
+    let ((), done) = run(join(send, response.one()));
     assert_eq!(done, Ok(raft_serverpb::Done::default()));
     assert_eq!(store.0.get(), 55);
 
     let request = RawGetRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-    let answer = run(client.raw_get(CallContext::default(), &request)).expect("it is served");
-    assert_eq!(answer.value, "k");
+    let response = run(client.raw_get(CallContext::default(), &request)).expect("the call succeeds");
+    assert_eq!(response.value, "k");
 }
 
 #[test]
@@ -214,25 +214,26 @@ fn a_stream_that_ends_without_its_message_is_internal() {
 fn bytes_fields_share_the_messages_memory() {
     let request = RawGetRequest { key: Bytes::from(vec![b'k'; 100]), ..Default::default() };
     let encoded = proto::rpc::encode(&request);
-    let decoded: RawGetRequest = proto::rpc::decode(encoded.clone()).expect("it is whole");
+    let decoded: RawGetRequest = proto::rpc::decode(encoded.clone()).expect("decodes");
     assert!(encoded.as_ptr_range().contains(&decoded.key.as_ptr()));
 }
 
-/// A channel that hands each call to a service in the same task.
+/// A channel that dispatches each call to a service in the same task.
 struct Loopback {
     service: Rc<dyn Service>,
 }
 
 impl Loopback {
+    //RENAME to new
     fn to(service: impl Service) -> Loopback {
         Loopback { service: Rc::new(service) }
     }
 
-    /// Splits `/pdpb.PD/Tso` and checks that the service is the one that is meant.
+    /// Returns the method of a path such as `/pdpb.PD/Tso`, and checks the service name.
     fn method(&self, path: &'static str) -> &'static str {
         let (service, method) = path[1..].split_once('/').expect("a path has two parts");
         assert_eq!(service, self.service.name());
-        assert!(self.service.shape(method).is_some(), "the stub calls what the service has");
+        assert!(self.service.shape(method).is_some(), "the service must have the method");
         method
     }
 }
@@ -243,15 +244,15 @@ impl Channel for Loopback {
     }
 
     fn stream(&self, path: &'static str, cx: CallContext) -> LocalFuture<Result<Streams, Status>> {
-        let (requests, answers) = (Pipe::default(), Pipe::default());
-        let call = self.service.stream(self.method(path), cx, Box::new(requests.clone()), Rc::new(answers.clone()));
-        let inbound = ServedBy { call: Some(call), answers };
+        let (requests, responses) = (Pipe::default(), Pipe::default());
+        let call = self.service.stream(self.method(path), cx, Box::new(requests.clone()), Rc::new(responses.clone()));
+        let inbound = ServedBy { call: Some(call), answers: responses };
         let streams: Streams = (Box::new(inbound), Rc::new(requests));
         Box::pin(std::future::ready(Ok(streams)))
     }
 }
 
-/// A queue of at most two messages, then its end.
+/// A queue of at most two messages, and the stream's final status.
 #[derive(Clone, Default)]
 struct Pipe {
     queue: Rc<RefCell<VecDeque<Bytes>>>,
@@ -295,8 +296,10 @@ impl RawOutbound for Pipe {
 }
 
 /// The client's inbound half, which drives the server's handler whenever it is polled.
+//RENAME ServedBy DrivingInbound
 struct ServedBy {
     call: Option<LocalFuture<Result<(), Status>>>,
+    //RENAME answers responses
     answers: Pipe,
 }
 
@@ -312,25 +315,25 @@ impl RawInbound for ServedBy {
     }
 }
 
-/// Polls both until both are done.
+/// Polls both futures until both are done.
 async fn join<A: Future, B: Future>(a: A, b: B) -> (A::Output, B::Output) {
     let (mut a, mut b) = (pin!(a), pin!(b));
-    let (mut a_is, mut b_is) = (None, None);
+    let (mut a_output, mut b_output) = (None, None);
     std::future::poll_fn(move |cx| {
-        if a_is.is_none()
+        if a_output.is_none()
             && let Poll::Ready(output) = a.as_mut().poll(cx)
         {
-            a_is = Some(output);
+            a_output = Some(output);
         }
-        if b_is.is_none()
+        if b_output.is_none()
             && let Poll::Ready(output) = b.as_mut().poll(cx)
         {
-            b_is = Some(output);
+            b_output = Some(output);
         }
-        match (a_is.take(), b_is.take()) {
+        match (a_output.take(), b_output.take()) {
             (Some(a), Some(b)) => Poll::Ready((a, b)),
             (a, b) => {
-                (a_is, b_is) = (a, b);
+                (a_output, b_output) = (a, b);
                 Poll::Pending
             }
         }
@@ -338,7 +341,7 @@ async fn join<A: Future, B: Future>(a: A, b: B) -> (A::Output, B::Output) {
     .await
 }
 
-/// Polls a future to its end; the queues wake nobody, so it just polls again, for a bounded number of times.
+/// Busy-polls a future a bounded number of times, because the queues do not use wakers.
 fn run<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     let mut cx = Context::from_waker(Waker::noop());
@@ -347,5 +350,5 @@ fn run<T>(future: impl Future<Output = T>) -> T {
             return output;
         }
     }
-    panic!("the future never ends");
+    panic!("the future did not complete");
 }

@@ -1,4 +1,4 @@
-//! The compiled protocol is, line by line, what `schema.txt` says.
+//! Checks the compiled protocol against `schema.txt`, line by line.
 
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -6,7 +6,7 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 use std::collections::BTreeSet;
 
 #[test]
-fn the_compiled_protocol_is_the_one_in_facts_txt() {
+fn compiled_protocol_matches_schema_txt() {
     let expected: BTreeSet<String> =
         include_str!("../../schema.txt").lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect();
     let set = FileDescriptorSet::decode(proto::DESCRIPTOR_SET).expect("the build wrote it");
@@ -15,7 +15,7 @@ fn the_compiled_protocol_is_the_one_in_facts_txt() {
         describe_file(file, &mut compiled);
     }
 
-    assert!(expected.len() > 700, "schema.txt is there and whole");
+    assert!(expected.len() > 700, "schema.txt is truncated");
     let missing: Vec<_> = expected.difference(&compiled).collect();
     let surplus: Vec<_> = compiled.difference(&expected).collect();
     assert!(missing.is_empty() && surplus.is_empty(), "missing: {missing:#?}\nsurplus: {surplus:#?}");

@@ -1,4 +1,4 @@
-//! The shallow parsers against prost's full decoder, on random messages and on damaged ones.
+//! Compares the shallow parsers with prost's full decoder, on random and on corrupt messages.
 
 use base::Prng;
 use bytes::Bytes;
@@ -10,14 +10,16 @@ use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest, BatchComman
 use proto::{coprocessor, kvrpcpb, metapb};
 
 #[test]
-fn region_id_is_the_one_that_prost_decodes() {
+fn region_id_matches_prost() {
     for seed in 0..2_000 {
         let prng = &mut Prng::new(seed);
-        for request in
-            [any_get(prng).encode_to_vec(), any_batch_put(prng).encode_to_vec(), any_coprocessor(prng).encode_to_vec()]
-        {
-            // The second is merged into the first: contexts too.
-            let merged = [request.clone(), any_get(prng).encode_to_vec()].concat();
+        for request in [
+            random_get(prng).encode_to_vec(),
+            random_batch_put(prng).encode_to_vec(),
+            random_coprocessor(prng).encode_to_vec(),
+        ] {
+            // Concatenated messages are merged, including their contexts.
+            let merged = [request.clone(), random_get(prng).encode_to_vec()].concat();
             for message in [request, merged] {
                 let expected = context_of(&message).expect("these are messages").region_id;
                 assert_eq!(shallow::region_id(&message), Ok(expected), "seed {seed}");
@@ -27,30 +29,30 @@ fn region_id_is_the_one_that_prost_decodes() {
 }
 
 #[test]
-fn region_id_of_a_damaged_request_is_prosts_or_an_error() {
-    let (mut agreed, mut refused) = (0, 0);
+fn region_id_of_a_corrupt_request_matches_prost_or_fails() {
+    let (mut agreed, mut rejected) = (0, 0);
     for seed in 0..20_000 {
         let prng = &mut Prng::new(seed);
-        let message = damage(any_get(prng).encode_to_vec(), prng);
+        let message = damage(random_get(prng).encode_to_vec(), prng);
         match (shallow::region_id(&message), context_of(&message)) {
             (Ok(region_id), Some(context)) => {
                 assert_eq!(region_id, context.region_id, "seed {seed}");
                 agreed += 1;
             }
             (Err(error), Some(_)) => {
-                panic!("seed {seed}: prost decodes what is refused with {error}")
+                panic!("seed {seed}: prost accepts the message, but the shallow parser fails: {error}")
             }
-            (Err(_), None) => refused += 1,
+            (Err(_), None) => rejected += 1,
             (Ok(_), None) => {}
         }
     }
-    assert!(agreed > 1_000 && refused > 1_000, "both sides were reached: {agreed} and {refused}");
+    assert!(agreed > 1_000 && rejected > 1_000, "both outcomes must be covered: {agreed} and {rejected}");
 }
 
 #[test]
-fn a_context_is_found_if_it_is_there_once() {
+fn context_is_returned_if_it_occurs_once() {
     for seed in 0..500 {
-        let get = any_get(&mut Prng::new(seed));
+        let get = random_get(&mut Prng::new(seed));
         let once = get.encode_to_vec();
         let decoded = shallow::context(&once).map(|context| kvrpcpb::Context::decode(context).expect("a context"));
         assert_eq!(decoded, get.context, "seed {seed}");
@@ -59,7 +61,7 @@ fn a_context_is_found_if_it_is_there_once() {
 }
 
 #[test]
-fn region_id_wants_a_context_in_field_1() {
+fn region_id_requires_a_context_in_field_1() {
     let empty = BatchCommandsEmptyRequest { test_id: 7, delay_time: 0 }.encode_to_vec();
     assert_eq!(shallow::region_id(&empty), Err(ShallowError::WrongType { field: 1 }));
     assert_eq!(shallow::region_id(&[]), Ok(0));
@@ -68,10 +70,10 @@ fn region_id_wants_a_context_in_field_1() {
 }
 
 #[test]
-fn commands_are_those_that_prost_decodes_and_share_the_batch() {
+fn commands_match_prost_and_share_the_batch_buffer() {
     for seed in 0..1_000 {
         let prng = &mut Prng::new(seed);
-        let batch = any_batch(prng);
+        let batch = random_batch(prng);
         let bytes = Bytes::from(batch.encode_to_vec());
         let commands = shallow::batch_commands(&bytes).expect("this is a batch");
         assert_same(&batch, &commands, seed);
@@ -83,11 +85,11 @@ fn commands_are_those_that_prost_decodes_and_share_the_batch() {
 }
 
 #[test]
-fn a_batch_from_an_odd_encoder_is_read_as_prost_reads_it() {
+fn non_canonical_batch_matches_prost() {
     for seed in 0..2_000 {
         let prng = &mut Prng::new(seed);
-        let bytes = odd_batch(prng);
-        let batch = BatchCommandsRequest::decode(bytes.clone()).expect("odd, but a batch");
+        let bytes = non_canonical_batch(prng);
+        let batch = BatchCommandsRequest::decode(bytes.clone()).expect("a valid batch");
         match shallow::batch_commands(&bytes) {
             Ok(commands) => assert_same(&batch, &commands, seed),
             Err(error) => {
@@ -100,11 +102,11 @@ fn a_batch_from_an_odd_encoder_is_read_as_prost_reads_it() {
 }
 
 #[test]
-fn a_damaged_batch_is_prosts_or_an_error() {
-    let (mut agreed, mut refused) = (0, 0);
+fn corrupt_batch_matches_prost_or_fails() {
+    let (mut agreed, mut rejected) = (0, 0);
     for seed in 0..20_000 {
         let prng = &mut Prng::new(seed);
-        let message = Bytes::from(damage(any_batch(prng).encode_to_vec(), prng));
+        let message = Bytes::from(damage(random_batch(prng).encode_to_vec(), prng));
         match (shallow::batch_commands(&message), BatchCommandsRequest::decode(message.clone())) {
             (Ok(commands), Ok(batch)) => {
                 assert_same(&batch, &commands, seed);
@@ -114,20 +116,20 @@ fn a_damaged_batch_is_prosts_or_an_error() {
                 assert_eq!((commands, ids), (batch.requests.len(), batch.request_ids.len()), "seed {seed}");
             }
             (Err(error), Ok(_)) => {
-                panic!("seed {seed}: prost decodes what is refused with {error}")
+                panic!("seed {seed}: prost accepts the message, but the shallow parser fails: {error}")
             }
-            (Err(_), Err(_)) => refused += 1,
+            (Err(_), Err(_)) => rejected += 1,
             (Ok(_), Err(_)) => {}
         }
     }
-    assert!(agreed > 1_000 && refused > 1_000, "both sides were reached: {agreed} and {refused}");
+    assert!(agreed > 1_000 && rejected > 1_000, "both outcomes must be covered: {agreed} and {rejected}");
 }
 
 #[test]
 fn random_bytes_never_panic() {
     for seed in 0..20_000 {
         let prng = &mut Prng::new(seed);
-        let message = any_bytes(prng, 64);
+        let message = random_bytes(prng, 64);
         let _ = shallow::region_id(&message);
         let _ = shallow::batch_commands(&message);
         let _ = shallow::batch_answers(&message);
@@ -149,7 +151,7 @@ fn counts_must_match_and_stay_in_bounds() {
 }
 
 #[test]
-fn answers_have_the_numbers_of_their_commands() {
+fn responses_use_the_tags_of_their_requests() {
     let numbers = |message: &str| -> Vec<(u32, String)> {
         let line = include_str!("../../schema.txt").lines().find_map(|line| line.strip_prefix(message));
         let fields = line.expect("the batch is in the protocol").split("; ");
@@ -173,38 +175,38 @@ fn an_unknown_command_keeps_its_id() {
 }
 
 #[test]
-fn answers_are_encoded_as_prost_encodes_them() {
+fn responses_encode_like_prost() {
     use batch_commands_response::{Response, response};
     for seed in 0..1_000 {
         let prng = &mut Prng::new(seed);
-        let mut whole = BatchCommandsResponse::default();
-        let mut parts = Vec::new();
+        let mut expected = BatchCommandsResponse::default();
+        let mut responses = Vec::new();
         for _ in 0..prng.below(6) {
             let id = prng.next_u64() >> prng.below(64);
-            let value = any_bytes(prng, 300);
+            let value = random_bytes(prng, 300);
             let get = kvrpcpb::RawGetResponse { value, ..Default::default() };
             let (command, body, cmd) = match prng.below(3) {
                 0 => (0, Bytes::new(), None),
                 1 => (tag::EMPTY, Bytes::new(), Some(response::Cmd::Empty(Default::default()))),
                 _ => (tag::RAW_GET, get.encode_to_vec().into(), Some(response::Cmd::RawGet(get))),
             };
-            parts.push(Command { id, tag: command, body });
-            whole.request_ids.push(id);
-            whole.responses.push(Response { cmd });
+            responses.push(Command { id, tag: command, body });
+            expected.request_ids.push(id);
+            expected.responses.push(Response { cmd });
         }
-        whole.health_feedback = prng.one_in(2).then(|| kvrpcpb::HealthFeedback {
+        expected.health_feedback = prng.one_in(2).then(|| kvrpcpb::HealthFeedback {
             store_id: prng.below(9),
             feedback_seq_no: prng.next_u64(),
             slow_score: 1,
         });
-        let encoded = shallow::encode_batch_response(&parts, whole.health_feedback.as_ref());
-        assert_eq!(encoded, whole.encode_to_vec(), "seed {seed}");
-        assert_eq!(shallow::batch_answers(&encoded), Ok(parts), "seed {seed}");
+        let encoded = shallow::encode_batch_response(&responses, expected.health_feedback.as_ref());
+        assert_eq!(encoded, expected.encode_to_vec(), "seed {seed}");
+        assert_eq!(shallow::batch_answers(&encoded), Ok(responses), "seed {seed}");
     }
 }
 
 #[test]
-fn a_command_in_a_million_pieces_is_merged_in_one_go() {
+fn command_split_into_a_million_fields_is_merged() {
     let mut request = Vec::new();
     for _ in 0..1_000_000 {
         request.extend([13 << 3 | 2, 2, 0x12, 0]);
@@ -220,15 +222,15 @@ fn assert_same(batch: &BatchCommandsRequest, commands: &[Command], seed: u64) {
     let ids: Vec<u64> = commands.iter().map(|command| command.id).collect();
     assert_eq!(ids, batch.request_ids, "seed {seed}");
     for (command, request) in commands.iter().zip(&batch.requests) {
-        let mut alone = Vec::new();
+        let mut encoded = Vec::new();
         if command.tag != 0 {
-            put(command.tag, &command.body, &mut alone);
+            put(command.tag, &command.body, &mut encoded);
         }
-        assert_eq!(Request::decode(&alone[..]).as_ref(), Ok(request), "seed {seed}");
+        assert_eq!(Request::decode(&encoded[..]).as_ref(), Ok(request), "seed {seed}");
     }
 }
 
-/// What prost reads in field 1 of a `GetRequest`-like message, whatever else is in it.
+/// Decodes field 1 of a request with prost, and ignores the other fields.
 fn context_of(message: &[u8]) -> Option<kvrpcpb::Context> {
     /// Field 1 of all requests.
     #[derive(Clone, PartialEq, prost::Message)]
@@ -239,7 +241,7 @@ fn context_of(message: &[u8]) -> Option<kvrpcpb::Context> {
     Some(HasContext::decode(message).ok()?.context.unwrap_or_default())
 }
 
-fn any_context(prng: &mut Prng) -> Option<kvrpcpb::Context> {
+fn random_context(prng: &mut Prng) -> Option<kvrpcpb::Context> {
     (!prng.one_in(8)).then(|| kvrpcpb::Context {
         region_id: if prng.one_in(4) { 0 } else { prng.next_u64() >> prng.below(64) },
         region_epoch: prng.one_in(2).then(|| metapb::RegionEpoch { conf_ver: prng.below(4), version: prng.below(300) }),
@@ -255,66 +257,66 @@ fn any_context(prng: &mut Prng) -> Option<kvrpcpb::Context> {
     })
 }
 
-fn any_bytes(prng: &mut Prng, limit: u64) -> Bytes {
+fn random_bytes(prng: &mut Prng, limit: u64) -> Bytes {
     let mut bytes = vec![0; prng.below(limit) as usize];
     prng.fill(&mut bytes);
     bytes.into()
 }
 
-fn any_get(prng: &mut Prng) -> kvrpcpb::RawGetRequest {
-    kvrpcpb::RawGetRequest { context: any_context(prng), key: any_bytes(prng, 40), cf: "default".into() }
+fn random_get(prng: &mut Prng) -> kvrpcpb::RawGetRequest {
+    kvrpcpb::RawGetRequest { context: random_context(prng), key: random_bytes(prng, 40), cf: "default".into() }
 }
 
-fn any_batch_put(prng: &mut Prng) -> kvrpcpb::RawBatchPutRequest {
+fn random_batch_put(prng: &mut Prng) -> kvrpcpb::RawBatchPutRequest {
     let pairs = (0..prng.below(5))
-        .map(|_| kvrpcpb::KvPair { key: any_bytes(prng, 20), value: any_bytes(prng, 200), ..Default::default() })
+        .map(|_| kvrpcpb::KvPair { key: random_bytes(prng, 20), value: random_bytes(prng, 200), ..Default::default() })
         .collect();
-    kvrpcpb::RawBatchPutRequest { context: any_context(prng), pairs, for_cas: prng.one_in(2), ..Default::default() }
+    kvrpcpb::RawBatchPutRequest { context: random_context(prng), pairs, for_cas: prng.one_in(2), ..Default::default() }
 }
 
-fn any_coprocessor(prng: &mut Prng) -> coprocessor::Request {
-    coprocessor::Request { context: any_context(prng), tp: 103, data: any_bytes(prng, 100), ..Default::default() }
+fn random_coprocessor(prng: &mut Prng) -> coprocessor::Request {
+    coprocessor::Request { context: random_context(prng), tp: 103, data: random_bytes(prng, 100), ..Default::default() }
 }
 
-fn any_request(prng: &mut Prng) -> Request {
+fn random_request(prng: &mut Prng) -> Request {
     let cmd = match prng.below(5) {
         0 => None,
         1 => Some(Cmd::Empty(BatchCommandsEmptyRequest { test_id: prng.below(200), delay_time: 0 })),
-        2 => Some(Cmd::RawBatchPut(any_batch_put(prng))),
-        3 => Some(Cmd::Coprocessor(any_coprocessor(prng))),
-        _ => Some(Cmd::RawGet(any_get(prng))),
+        2 => Some(Cmd::RawBatchPut(random_batch_put(prng))),
+        3 => Some(Cmd::Coprocessor(random_coprocessor(prng))),
+        _ => Some(Cmd::RawGet(random_get(prng))),
     };
     Request { cmd }
 }
 
-fn any_batch(prng: &mut Prng) -> BatchCommandsRequest {
-    let requests: Vec<_> = (0..prng.below(5)).map(|_| any_request(prng)).collect();
+fn random_batch(prng: &mut Prng) -> BatchCommandsRequest {
+    let requests: Vec<_> = (0..prng.below(5)).map(|_| random_request(prng)).collect();
     let request_ids = requests.iter().map(|_| prng.next_u64() >> prng.below(64)).collect();
     BatchCommandsRequest { requests, request_ids }
 }
 
-/// A batch as no sane encoder writes it: ids packed, split and alone, between and before commands; commands in
-/// pieces, overridden, of unknown numbers; unknown fields everywhere.
-fn odd_batch(prng: &mut Prng) -> Bytes {
+/// Returns a valid but non-canonical batch. Ids are packed or unpacked, and interleaved with commands. Commands are
+/// split, overridden or unknown. Unknown fields occur at every level.
+fn non_canonical_batch(prng: &mut Prng) -> Bytes {
     let mut batch = Vec::new();
     for _ in 0..prng.below(4) {
-        odd_ids(prng, &mut batch);
+        put_random_ids(prng, &mut batch);
         let mut request = Vec::new();
         for _ in 0..prng.below(4) {
             match prng.below(4) {
-                0 => odd_field(prng, &mut request),
+                0 => put_unknown_field(prng, &mut request),
                 1 => put(1000, b"newer", &mut request),
-                _ => any_request(prng).encode(&mut request).expect("a Vec grows"),
+                _ => random_request(prng).encode(&mut request).expect("a Vec grows"),
             }
         }
         put(1, &request, &mut batch);
-        odd_field(prng, &mut batch);
+        put_unknown_field(prng, &mut batch);
     }
-    odd_ids(prng, &mut batch);
+    put_random_ids(prng, &mut batch);
     batch.into()
 }
 
-fn odd_ids(prng: &mut Prng, out: &mut Vec<u8>) {
+fn put_random_ids(prng: &mut Prng, out: &mut Vec<u8>) {
     match prng.below(4) {
         0 => {}
         1 => {
@@ -329,7 +331,7 @@ fn odd_ids(prng: &mut Prng, out: &mut Vec<u8>) {
     }
 }
 
-fn odd_field(prng: &mut Prng, out: &mut Vec<u8>) {
+fn put_unknown_field(prng: &mut Prng, out: &mut Vec<u8>) {
     match prng.below(4) {
         0 => {
             encode_key(900, WireType::StartGroup, out);
@@ -355,7 +357,8 @@ fn put(field: u32, body: &[u8], out: &mut Vec<u8>) {
     out.extend(body);
 }
 
-/// Flips, cuts, inserts or doubles a little.
+/// Flips a bit, truncates, inserts a byte or repeats the tail, once or twice.
+//RENAME damage corrupt
 fn damage(mut message: Vec<u8>, prng: &mut Prng) -> Vec<u8> {
     for _ in 0..=prng.below(2) {
         if message.is_empty() {
