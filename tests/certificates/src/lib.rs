@@ -1,5 +1,5 @@
-//! Certificates of all kinds, good and bad, made anew for each test, and a client that shows them. It is rustls by itself
-//! and knows nothing of `net`.
+//! Generates valid and invalid certificates for tests, and TLS client configurations that present them. It uses rustls
+//! directly and is independent of `net`.
 
 use std::sync::Arc;
 
@@ -8,21 +8,23 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 
-/// Who signs.
+/// A certificate authority (CA).
 pub struct Authority {
-    /// Its certificate.
+    /// The CA's certificate.
     pub pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// What a certificate is to say.
+/// The parameters of a certificate.
 #[derive(Clone, Copy, Debug)]
+//RENAME Wish CertificateSpec
 pub struct Wish<'a> {
-    /// Its common name.
+    /// The common name (CN).
+    //RENAME common common_name
     pub common: &'a str,
-    /// Names and addresses that it is for.
+    /// The DNS names and IP addresses that the certificate is valid for.
     pub hosts: &'a [&'a str],
-    /// It ended years ago.
+    /// Whether the certificate has expired.
     pub is_expired: bool,
 }
 
@@ -36,15 +38,15 @@ impl Default for Wish<'_> {
 pub struct Identity {
     /// The certificate.
     pub certificate: String,
-    /// Its key.
+    /// The private key.
     pub key: String,
 }
 
 impl Authority {
-    /// One that nobody knows yet.
+    /// Creates a self-signed CA with a new key.
     ///
     /// # Panics
-    /// If it cannot be made.
+    /// If key generation or signing fails.
     pub fn new(name: &str) -> Authority {
         let mut params = CertificateParams::new([]).expect("no names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -54,15 +56,15 @@ impl Authority {
         Authority { pem, issuer: Issuer::new(params, key) }
     }
 
-    /// A certificate as wished.
+    /// Issues a certificate with a new key.
     ///
     /// # Panics
-    /// If it cannot be made.
-    pub fn sign(&self, wish: &Wish<'_>) -> Identity {
-        let hosts: Vec<_> = wish.hosts.iter().map(|&host| host.to_owned()).collect();
+    /// If a host is invalid, or key generation or signing fails.
+    pub fn sign(&self, spec: &Wish<'_>) -> Identity {
+        let hosts: Vec<_> = spec.hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).expect("names");
-        params.distinguished_name.push(DnType::CommonName, wish.common);
-        if wish.is_expired {
+        params.distinguished_name.push(DnType::CommonName, spec.common);
+        if spec.is_expired {
             (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2021, 1, 1));
         }
         let key = KeyPair::generate().expect("a key");
@@ -70,10 +72,10 @@ impl Authority {
         Identity { certificate, key: key.serialize_pem() }
     }
 
-    /// As [`client`], of one that trusts this authority.
+    /// Like [`client`], with this CA as the trust root.
     ///
     /// # Panics
-    /// As there.
+    /// As [`client`].
     pub fn client(
         &self,
         identity: Option<&Identity>,
@@ -84,19 +86,19 @@ impl Authority {
 }
 
 impl Identity {
-    /// The certificate as it is shown.
+    /// Returns the certificate in DER form.
     ///
     /// # Panics
-    /// If it is none.
+    /// If the certificate is not valid PEM.
     pub fn der(&self) -> CertificateDer<'static> {
         CertificateDer::from_pem_slice(self.certificate.as_bytes()).expect("PEM")
     }
 }
 
-/// The settings of a client that trusts `ca` (PEM) and is `identity`, or nobody.
+/// Returns the configuration of a client that trusts `ca` (PEM) and presents `identity`, if any.
 ///
 /// # Panics
-/// If they are no certificates, or the key is another one's.
+/// If a certificate is invalid, or the key does not match its certificate.
 pub fn client(
     ca: &str,
     identity: Option<&Identity>,
@@ -112,7 +114,7 @@ pub fn client(
         None => builder.with_no_client_auth(),
         Some(identity) => {
             let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).expect("PEM");
-            builder.with_client_auth_cert(vec![identity.der()], key).expect("they belong together")
+            builder.with_client_auth_cert(vec![identity.der()], key).expect("the key matches the certificate")
         }
     })
 }

@@ -1,52 +1,55 @@
-//! Lists to which transactions append, and the cycles in what depends on what, as Elle (Kingsbury and Alvaro, VLDB 2020)
-//! finds them. Every element is appended once, so that a list tells its own history.
+//! The list-append checker of Elle (Kingsbury and Alvaro, VLDB 2020), which finds cycles in the dependency graph of
+//! transactions. Each element is appended once, so a list reveals its own version order.
 //!
-//! Snapshot isolation allows a cycle only if two transactions in a row each miss a write of the next one (Cerone and Gotsman,
-//! 2018): with D for "wrote before" and "was read by", and R for "missed a write of", D followed by at most one R has no
-//! cycle. A cycle with two R in a row is write skew, which is found and counted.
+//! Snapshot isolation allows only cycles with two consecutive anti-dependencies (Cerone and Gotsman, 2018). With D for
+//! ww and wr edges and R for rw edges, the relation "D followed by at most one R" must be acyclic. A cycle with two
+//! consecutive R edges is write skew, which is allowed and reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A list as one transaction saw it.
+/// The reads and appends of one transaction.
 #[derive(Clone, Debug, Default)]
 pub struct Appender {
-    /// For people.
+    /// A description for error messages.
     pub name: String,
-    /// It has committed.
+    /// Whether the transaction committed.
     pub is_committed: bool,
-    /// What it saw of others, by list.
+    /// The elements that it read from other transactions, by list.
     pub reads: BTreeMap<usize, Vec<u64>>,
-    /// What it appended, in its order, by list.
+    /// The elements that it appended, in order, by list.
     pub appends: BTreeMap<usize, Vec<u64>>,
 }
 
-/// What depends on what.
+/// A dependency from one transaction to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Edge {
-    /// It wrote before the other did.
+    /// ww: the target overwrote the source's version.
+    //RENAME Wrote WriteWrite
     Wrote,
-    /// The other has read it.
+    /// wr: the target read the source's version.
+    //RENAME WasRead WriteRead
     WasRead,
-    /// It has missed a write of the other.
+    /// rw (anti-dependency): the target overwrote the version that the source read.
+    //RENAME Missed ReadWrite
     Missed,
 }
 
 type Graph = BTreeMap<usize, BTreeSet<(usize, Edge)>>;
 
-/// Checks a history; answers whether there was write skew.
+/// Checks a history. Returns whether it contains write skew.
 ///
 /// # Errors
-/// The anomaly, by the name that it has in Adya's thesis, and who takes part.
+/// The anomaly's name from Adya's thesis, and the transactions involved.
 pub fn check(txns: &[Appender]) -> Result<bool, String> {
     let orders = orders(txns)?;
     let graph = graph(txns, &orders)?;
     let show = |cycle: &[usize]| cycle.iter().map(|at| txns[*at].name.clone()).collect::<Vec<_>>().join("; ");
     for (name, edges) in [("G0", &[Edge::Wrote][..]), ("G1c", &[Edge::Wrote, Edge::WasRead])] {
-        let some = graph.iter().map(|(from, to)| {
+        let subgraph = graph.iter().map(|(from, to)| {
             let to = to.iter().filter(|(_, edge)| edges.contains(edge)).map(|(to, _)| *to).collect();
             (*from, to)
         });
-        if let Some(cycle) = cycle(&some.collect()) {
+        if let Some(cycle) = cycle(&subgraph.collect()) {
             return Err(format!("{name}: {}", show(&cycle)));
         }
     }
@@ -57,7 +60,8 @@ pub fn check(txns: &[Appender]) -> Result<bool, String> {
     Ok(cycle(&all.collect()).is_some())
 }
 
-/// The elements of each list in their order. All reads of a list must be beginnings of the longest.
+/// Returns the version order of each list. Every read of a list must be a prefix of the longest one.
+//RENAME orders version_orders
 fn orders(txns: &[Appender]) -> Result<BTreeMap<usize, Vec<u64>>, String> {
     let mut orders: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
     for txn in txns.iter().filter(|txn| txn.is_committed) {
@@ -74,7 +78,7 @@ fn orders(txns: &[Appender]) -> Result<BTreeMap<usize, Vec<u64>>, String> {
         for (list, seen) in &txn.reads {
             let appended = txn.appends.get(list).filter(|_| txn.is_committed).into_iter().flatten();
             let all: Vec<u64> = seen.iter().chain(appended).copied().collect();
-            // Nobody may have seen more of it than this one, which was aborted.
+            // An aborted transaction may be the list's only reader, so the entry may not exist yet.
             let order = orders.entry(*list).or_default();
             if !order.starts_with(&all) {
                 return Err(format!("list {list} is {all:?} for {}, and {order:?} for others", txn.name));
@@ -101,7 +105,7 @@ fn graph(txns: &[Appender], orders: &BTreeMap<usize, Vec<u64>>) -> Result<Graph,
         for element in order {
             let writer = writers.get(&(*list, *element));
             match writer.map(|writer| &txns[*writer]) {
-                None => return Err(format!("list {list} has {element}, which nobody appended")),
+                None => return Err(format!("list {list} has {element}, which was never appended")),
                 Some(writer) if !writer.is_committed => {
                     return Err(format!("G1a: list {list} has {element} of {}, which was aborted", writer.name));
                 }
@@ -119,7 +123,7 @@ fn graph(txns: &[Appender], orders: &BTreeMap<usize, Vec<u64>>) -> Result<Graph,
                 let writer = writers[&(*list, *last)];
                 if writer != at && txns[writer].appends[list].last() != Some(last) {
                     return Err(format!(
-                        "G1b: {} has read {last} of list {list} within {}",
+                        "G1b: {} read {last} of list {list}, an intermediate state of {}",
                         txn.name, txns[writer].name
                     ));
                 }
@@ -133,34 +137,35 @@ fn graph(txns: &[Appender], orders: &BTreeMap<usize, Vec<u64>>) -> Result<Graph,
     Ok(graph)
 }
 
-/// The members of a cycle with what leads from each to the next one, and through whom.
+/// Formats a cycle with the edges between its transactions.
+//RENAME steps format_cycle
 fn steps(txns: &[Appender], graph: &Graph, cycle: &[usize]) -> String {
-    let none = BTreeSet::new();
+    let empty = BTreeSet::new();
     let mut out = String::new();
     for (at, from) in cycle.iter().enumerate() {
         let to = cycle[(at + 1) % cycle.len()];
-        let edges = graph.get(from).unwrap_or(&none);
+        let edges = graph.get(from).unwrap_or(&empty);
         let direct = edges.iter().find(|(next, edge)| *next == to && *edge != Edge::Missed);
-        let has_missed = |via: &&(usize, Edge)| graph.get(&via.0).unwrap_or(&none).contains(&(to, Edge::Missed));
-        let way = match (direct, edges.iter().filter(|(_, edge)| *edge != Edge::Missed).find(has_missed)) {
+        let has_missed = |via: &&(usize, Edge)| graph.get(&via.0).unwrap_or(&empty).contains(&(to, Edge::Missed));
+        let label = match (direct, edges.iter().filter(|(_, edge)| *edge != Edge::Missed).find(has_missed)) {
             (Some((_, edge)), _) => format!("{edge:?}"),
-            (None, Some((via, edge))) => format!("{edge:?}, {}, Missed", txns[*via].name),
+            (None, Some((via, edge))) => format!("{edge:?}, {}, ReadWrite", txns[*via].name),
             (None, None) => String::new(),
         };
-        out += &format!("{} -[{way}]-> ", txns[*from].name);
+        out += &format!("{} -[{label}]-> ", txns[*from].name);
     }
     out
 }
 
-/// D, or D and then R.
+/// Returns the relation "D followed by at most one R".
 fn composed(graph: &Graph) -> BTreeMap<usize, Vec<usize>> {
-    let none = BTreeSet::new();
+    let empty = BTreeSet::new();
     let mut out = BTreeMap::new();
     for (from, edges) in graph {
         let mut to = Vec::new();
         for (via, _) in edges.iter().filter(|(_, edge)| *edge != Edge::Missed) {
             to.push(*via);
-            let missed = graph.get(via).unwrap_or(&none).iter().filter(|(_, edge)| *edge == Edge::Missed);
+            let missed = graph.get(via).unwrap_or(&empty).iter().filter(|(_, edge)| *edge == Edge::Missed);
             to.extend(missed.map(|(to, _)| *to));
         }
         out.insert(*from, to);
@@ -168,7 +173,8 @@ fn composed(graph: &Graph) -> BTreeMap<usize, Vec<usize>> {
     out
 }
 
-/// A cycle, if there is one: all its members, by a walk in depth.
+/// Returns the nodes of one cycle, if any, found by depth-first search.
+//RENAME cycle find_cycle
 fn cycle(graph: &BTreeMap<usize, Vec<usize>>) -> Option<Vec<usize>> {
     let mut done: BTreeSet<usize> = BTreeSet::new();
     for start in graph.keys() {
@@ -212,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_is_no_anomaly() {
+    fn serial_history_has_no_anomaly() {
         let txns = [
             txn("a", &[(0, &[])], &[(0, &[1, 2])]),
             txn("b", &[(0, &[1, 2]), (1, &[])], &[(1, &[3])]),
@@ -242,27 +248,27 @@ mod tests {
     }
 
     #[test]
-    fn what_an_aborted_one_wrote_is_g1a() {
+    fn aborted_read_is_g1a() {
         let mut txns = [txn("a", &[], &[(0, &[1])]), txn("b", &[(0, &[1])], &[])];
         txns[0].is_committed = false;
         assert!(error(&txns).starts_with("G1a"));
     }
 
     #[test]
-    fn a_state_within_a_transaction_is_g1b() {
+    fn intermediate_read_is_g1b() {
         let txns =
             [txn("a", &[(0, &[])], &[(0, &[1, 2])]), txn("b", &[(0, &[1])], &[]), txn("c", &[(0, &[1, 2])], &[])];
         assert!(error(&txns).starts_with("G1b"));
     }
 
     #[test]
-    fn two_that_read_each_other_are_g1c() {
+    fn circular_information_flow_is_g1c() {
         let txns = [txn("a", &[(1, &[2])], &[(0, &[1])]), txn("b", &[(0, &[1])], &[(1, &[2])])];
         assert!(error(&txns).starts_with("G1c"));
     }
 
     #[test]
-    fn half_a_transaction_is_g_single() {
+    fn read_skew_is_g_single() {
         let txns = [
             txn("a", &[], &[(0, &[1]), (1, &[2])]),
             txn("b", &[(0, &[1]), (1, &[])], &[]),
@@ -284,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_nobody_can_explain_are_found() {
+    fn incompatible_orders_and_unknown_elements_are_found() {
         let lost = [txn("a", &[(0, &[])], &[(0, &[1])]), txn("b", &[(0, &[])], &[(0, &[2])])];
         assert!(error(&lost).contains("for others"), "one append is lost");
         let two = [
@@ -294,6 +300,6 @@ mod tests {
             txn("d", &[(0, &[2])], &[]),
         ];
         assert!(error(&two).contains("for others"), "two orders");
-        assert!(error(&[txn("a", &[(0, &[7])], &[])]).contains("nobody appended"));
+        assert!(error(&[txn("a", &[(0, &[7])], &[])]).contains("never appended"));
     }
 }

@@ -1,18 +1,18 @@
-//! Accounts between which money moves: every snapshot has all of it.
+//! The bank checker: transactions move money between accounts, and every snapshot must have the same total.
 
 /// Balances of all accounts at one timestamp.
 #[derive(Clone, Debug)]
 pub struct Audit {
-    /// Its timestamp.
+    /// The snapshot's timestamp.
     pub ts: u64,
-    /// What was found of each account.
+    /// The balance of each account.
     pub balances: Vec<i64>,
 }
 
-/// Whether each audit finds `total`.
+/// Checks that the balances of every audit sum to `total`.
 ///
 /// # Errors
-/// The first that does not.
+/// The first audit with a different sum.
 pub fn check(audits: &[Audit], total: i64) -> Result<(), String> {
     match audits.iter().find(|audit| audit.balances.iter().sum::<i64>() != total) {
         None => Ok(()),

@@ -1,15 +1,15 @@
-//! Long forks: keys that are written once each, by transactions that know nothing of each other. Two snapshots may not
-//! disagree about which came first.
+//! The long-fork checker: independent transactions write one key each, and all snapshots must agree on their order.
 
 use std::collections::BTreeSet;
 
-/// Keys of one group that a snapshot found.
+/// The keys of one group that a snapshot contains.
+//RENAME Seen VisibleKeys
 pub type Seen = BTreeSet<usize>;
 
 /// Checks the snapshots of one group.
 ///
 /// # Errors
-/// Two, each of which has seen a write that the other has not.
+/// Two snapshots that each contain a write that the other lacks.
 pub fn check(snapshots: &[Seen]) -> Result<(), String> {
     let all: BTreeSet<&Seen> = snapshots.iter().collect();
     for one in &all {

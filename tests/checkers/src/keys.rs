@@ -1,10 +1,11 @@
-//! Keys and values of the workloads. A key's first digits are a hash of the rest, so that each workload lies in all regions;
-//! a value begins with a number that no other one has.
+//! Keys and values of the workloads. A key starts with a hash of its remainder, which spreads each workload over all
+//! regions. A value starts with a unique id.
 
 use bytes::Bytes;
 
-/// What a key belongs to.
+/// The workload that a key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+//RENAME Family KeyKind
 pub enum Family {
     /// Accounts.
     Bank,
@@ -14,14 +15,15 @@ pub enum Family {
     Fork,
     /// Counters.
     Count,
-    /// Pairs of which one may be off.
+    /// Pairs of keys for the write-skew workload.
     Skew,
     /// Keys that are only inserted.
     Insert,
-    /// Keys that one client writes.
+    /// Keys that only one client writes.
     Own,
 }
 
+//RENAME FAMILIES KEY_KINDS
 const FAMILIES: [(Family, &str); 7] = [
     (Family::Bank, "bank"),
     (Family::List, "list"),
@@ -32,47 +34,48 @@ const FAMILIES: [(Family, &str); 7] = [
     (Family::Own, "own"),
 ];
 
-/// Below all keys.
+/// A lower bound of all keys.
 pub const FIRST: &str = "00-";
-/// Above all keys.
+/// An upper bound of all keys.
 pub const LAST: &str = "99~";
-/// The first account, which is what faults of several steps are about.
+/// Returns the key of the first account, which multi-step faults target.
 pub fn hot() -> Bytes {
     key(Family::Bank, 0)
 }
 
-/// The key of a number.
-pub fn key(family: Family, number: u64) -> Bytes {
-    let name = FAMILIES.iter().find(|(other, _)| *other == family).map_or("", |(_, name)| name);
+/// Returns the key of a workload with the given number.
+pub fn key(kind: Family, number: u64) -> Bytes {
+    let name = FAMILIES.iter().find(|(other, _)| *other == kind).map_or("", |(_, name)| name);
     let text = format!("{name}-{number:05}");
     format!("{:02}-{text}", base::hash::fold_bytes(7, text.as_bytes()) % 100).into()
 }
 
-/// What a key is.
+/// Returns the workload and number of a key.
 pub fn parse(key: &Bytes) -> Option<(Family, u64)> {
     let text = std::str::from_utf8(key).ok()?;
     let mut parts = text.split('-').skip(1);
     let name = parts.next()?;
-    let family = FAMILIES.iter().find(|(_, other)| *other == name)?.0;
-    Some((family, parts.next()?.parse().ok()?))
+    let kind = FAMILIES.iter().find(|(_, other)| *other == name)?.0;
+    Some((kind, parts.next()?.parse().ok()?))
 }
 
-/// A value: its number, what it says, and some filling.
-pub fn value(number: u64, says: &str, filling: u64) -> Bytes {
-    format!("{number}:{says}:{}", "x".repeat(filling as usize)).into()
+/// Returns a value made of a unique id, a payload and `padding` filler bytes.
+pub fn value(id: u64, payload: &str, padding: u64) -> Bytes {
+    format!("{id}:{payload}:{}", "x".repeat(padding as usize)).into()
 }
 
-/// What a value says; nothing of an absent one.
+/// Returns the payload of a value, or `None` if the value is absent.
+//RENAME says payload
 pub fn says(value: Option<&Bytes>) -> Option<&str> {
     std::str::from_utf8(value?).ok()?.split(':').nth(1)
 }
 
-/// A number that a value says, or another one if there is none.
+/// Parses the payload as a number. Returns `absent` if there is no value.
 pub fn number(value: Option<&Bytes>, absent: i64) -> i64 {
     says(value).map_or(absent, |text| text.parse().unwrap_or(i64::MIN))
 }
 
-/// A list that a value says.
+/// Parses the payload as a list.
 pub fn list(value: Option<&Bytes>) -> Vec<u64> {
     says(value).map_or_else(Vec::new, |text| text.split(',').filter_map(|element| element.parse().ok()).collect())
 }
@@ -82,10 +85,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_values_tell_what_they_are() {
-        for (family, number) in [(Family::Bank, 0), (Family::Own, 71_003)] {
-            let key = key(family, number);
-            assert_eq!(parse(&key), Some((family, number)));
+    fn keys_and_values_round_trip() {
+        for (kind, number) in [(Family::Bank, 0), (Family::Own, 71_003)] {
+            let key = key(kind, number);
+            assert_eq!(parse(&key), Some((kind, number)));
             assert!(key[..] > *FIRST.as_bytes() && key[..] < *LAST.as_bytes(), "{key:?}");
         }
         let value = value(9, "1,2", 300);

@@ -1,5 +1,5 @@
-//! The checkers of histories, which the simulator (`basalt-tests`) asks: what clients saw in, the first anomaly out. Pure, and a
-//! crate of their own, so that their tests do without a simulated cluster, which takes minutes to compile.
+//! Consistency checkers for the simulator's client histories. Each is a pure function that returns the first anomaly.
+//! They are a separate crate so that their tests do not need the simulator, which takes minutes to compile.
 
 pub mod appends;
 pub mod bank;

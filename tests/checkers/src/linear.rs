@@ -1,29 +1,28 @@
-//! Whether a history of one key is linearizable: whether there is an order of all its calls, each at one moment between
-//! its beginning and its end, in which every answer is the one that a single register would have given.
+//! The linearizability checker for one key. A history is linearizable if each call can take effect at one instant
+//! between its start and end, such that a single register would return the same results.
 //!
-//! The search is that of Wing and Gong (1993) with the memory of Lowe (2017): a set of calls that were put in order, and
-//! the value after them, is tried once. Two shortcuts make it nearly linear for what a store does: a read that fits is
-//! taken at once, since it changes nothing; and a write of unknown fate whose value nobody ever saw is left out, since an
-//! order with it is also one without it.
+//! The search is that of Wing and Gong (1993) with the memoization of Lowe (2017): each pair of linearized set and
+//! register value is explored once. Two shortcuts make it nearly linear in practice. A read of the current value is
+//! linearized immediately, because it changes nothing. A write with an unknown outcome is dropped if no call observed
+//! its value, because any valid order stays valid without it.
 
 use std::collections::BTreeSet;
 
-/// What the register holds: the number of the write that it comes from, nothing while it is absent. Each write of a
-/// history has a number of its own.
+/// The register's value: the unique id of the write that set it, or `None` if the key is absent.
 pub type Value = Option<u64>;
 
-/// One call and its answer.
+/// An operation and its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// A read returned this.
+    /// A read that returned this value.
     Read(Value),
     /// A put, or a delete.
     Write(Value),
-    /// A compare-and-swap found `expected` and wrote `value`, if its fate is known; else it did so if it found it.
+    /// A successful compare-and-swap. If its outcome is unknown, it wrote `value` only if it found `expected`.
     Swap {
-        /// What it compares with.
+        /// The value to compare with.
         expected: Value,
-        /// What it writes then.
+        /// The value to write.
         value: Value,
     },
 }
@@ -31,65 +30,70 @@ pub enum Action {
 /// A call of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// When it began; any clock that all calls share.
+    /// The start time, on a clock that all calls share.
     pub start: u64,
-    /// When its answer was there; nothing if its fate is unknown: it may take effect at any later time, or never.
+    /// The completion time. `None` if the outcome is unknown: the call may take effect at any later time, or never.
     pub end: Option<u64>,
-    /// What it did.
+    /// The operation.
     pub action: Action,
 }
 
-/// What a history is.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order.
+    /// A valid order exists.
     Linearizable,
-    /// No order explains it; the calls that the longest one could not go on with.
+    /// No valid order exists. Holds the calls that could not extend the longest valid prefix.
+    //RENAME Broken NotLinearizable
     Broken(Vec<Call>),
-    /// The search would have taken too long.
+    /// The search exceeded its step limit.
     Undecided,
 }
 
-/// Judges the calls of one key, which began absent, with at most `steps` steps.
+/// Checks the calls on one initially absent key, in at most `steps` search steps.
 pub fn check(calls: &[Call], steps: usize) -> Verdict {
     let mut calls: Vec<Call> =
         calls.iter().filter(|call| call.end.is_some() || is_seen(call, calls)).copied().collect();
     calls.sort_by_key(|call| (call.start, call.end));
-    let left = calls.iter().filter(|call| call.end.is_some()).count();
+    let remaining = calls.iter().filter(|call| call.end.is_some()).count();
     let words = calls.len().div_ceil(64);
-    let search = Search { calls, ordered: vec![0; words], value: None, left, seen: BTreeSet::new() };
+    let search = Search { calls, ordered: vec![0; words], value: None, left: remaining, seen: BTreeSet::new() };
     search.run(steps)
 }
 
-/// Whether anybody may have seen what a call of unknown fate wrote.
+/// Returns whether any call may have observed the value that `call` wrote.
+//RENAME is_seen is_observed
 fn is_seen(call: &Call, calls: &[Call]) -> bool {
-    let wrote = match call.action {
+    let written = match call.action {
         Action::Read(_) => return false,
         Action::Write(value) | Action::Swap { value, .. } => value,
     };
-    let sees = |other: &Call| match other.action {
-        Action::Read(value) => value == wrote,
-        Action::Swap { expected, .. } => expected == wrote,
+    let observes = |other: &Call| match other.action {
+        Action::Read(value) => value == written,
+        Action::Swap { expected, .. } => expected == written,
         Action::Write(_) => false,
     };
-    calls.iter().any(sees)
+    calls.iter().any(observes)
 }
 
 struct Search {
     calls: Vec<Call>,
-    /// A bit for each call that has its place.
+    /// One bit per call, set once the call is linearized.
+    //RENAME ordered linearized
     ordered: Vec<u64>,
     value: Value,
-    /// Calls with an end that have no place yet.
+    /// The number of completed calls that are not linearized yet.
+    //RENAME left remaining
     left: usize,
     seen: BTreeSet<(Vec<u64>, Value)>,
 }
 
-/// A call that was given the next place, and how to go back.
+/// A linearized call, with the state needed to backtrack.
+//RENAME Placed Frame
 struct Placed {
     call: usize,
     before: Value,
-    /// It fits at once and changes nothing: if it leads nowhere, no other one does.
+    /// The call is a read of the current value. If the search fails after it, no alternative succeeds either.
     is_forced: bool,
 }
 
@@ -102,8 +106,8 @@ impl Search {
             if self.left == 0 {
                 return Verdict::Linearizable;
             }
-            let ready = self.ready(from);
-            match ready {
+            let candidate = self.ready(from);
+            match candidate {
                 Some((call, after, is_forced)) => {
                     self.place(call, true);
                     if self.seen.insert((self.ordered.clone(), after)) {
@@ -120,28 +124,30 @@ impl Search {
                         fewest = self.left;
                         stuck = self.frontier().into_iter().map(|call| self.calls[call]).collect();
                     }
-                    let Some(placed) = path.pop() else { return Verdict::Broken(stuck) };
-                    self.place(placed.call, false);
-                    self.value = placed.before;
-                    from = if placed.is_forced { self.calls.len() } else { placed.call + 1 };
+                    let Some(frame) = path.pop() else { return Verdict::Broken(stuck) };
+                    self.place(frame.call, false);
+                    self.value = frame.before;
+                    from = if frame.is_forced { self.calls.len() } else { frame.call + 1 };
                 }
             }
         }
         Verdict::Undecided
     }
 
+    //RENAME is_placed is_linearized
     fn is_placed(&self, call: usize) -> bool {
         self.ordered[call / 64] >> (call % 64) & 1 == 1
     }
 
-    fn place(&mut self, call: usize, is_placed: bool) {
+    //RENAME place set_linearized
+    fn place(&mut self, call: usize, is_linearized: bool) {
         self.ordered[call / 64] ^= 1 << (call % 64);
         if self.calls[call].end.is_some() {
-            self.left = if is_placed { self.left - 1 } else { self.left + 1 };
+            self.left = if is_linearized { self.left - 1 } else { self.left + 1 };
         }
     }
 
-    /// The calls that may come next: none without a place ended before they began.
+    /// Returns the calls that may be linearized next: no unlinearized call ended before they started.
     fn frontier(&self) -> Vec<usize> {
         let mut first_end = u64::MAX;
         let mut found = Vec::new();
@@ -157,25 +163,29 @@ impl Search {
         found
     }
 
-    /// The first call from `from` on that may come next with its answer, the value after it, and whether it is forced.
+    /// Returns the first valid frontier call at or after `from`, the value after it, and whether the choice is forced.
+    //RENAME ready next_candidate
     fn ready(&self, from: usize) -> Option<(usize, Value, bool)> {
         if from >= self.calls.len() {
             return None;
         }
         let frontier = self.frontier();
-        let fits = |call: usize| match self.calls[call].action {
+        let value_after = |call: usize| match self.calls[call].action {
             Action::Read(value) => (value == self.value).then_some(value),
             Action::Write(value) => Some(value),
             Action::Swap { expected, value } => (expected == self.value).then_some(value),
         };
         if from == 0 {
             let is_read = |call: &&usize| matches!(self.calls[**call].action, Action::Read(_));
-            let read = frontier.iter().filter(is_read).find(|call| fits(**call).is_some());
+            let read = frontier.iter().filter(is_read).find(|call| value_after(**call).is_some());
             if let Some(read) = read {
                 return Some((*read, self.value, true));
             }
         }
-        frontier.into_iter().filter(|call| *call >= from).find_map(|call| fits(call).map(|after| (call, after, false)))
+        frontier
+            .into_iter()
+            .filter(|call| *call >= from)
+            .find_map(|call| value_after(call).map(|after| (call, after, false)))
     }
 }
 
@@ -185,15 +195,16 @@ mod tests {
 
     const STEPS: usize = 100_000;
 
-    /// A history as a text, a line a call: `start end action…`, `?` as the end of a call of unknown fate, `-` for absent.
+    /// Checks a history with one call per line: `start end action…`. `?` is an unknown outcome, and `-` an absent key.
+    //RENAME judge check_script
     fn judge(script: &str) -> Verdict {
         let value = |word: &str| if word == "-" { None } else { Some(word.parse().expect("a number")) };
         let call = |line: &str| {
             let words: Vec<&str> = line.split_whitespace().collect();
             let action = match words[2..] {
                 ["read", found] => Action::Read(value(found)),
-                ["write", wrote] => Action::Write(value(wrote)),
-                ["swap", expected, wrote] => Action::Swap { expected: value(expected), value: value(wrote) },
+                ["write", written] => Action::Write(value(written)),
+                ["swap", expected, written] => Action::Swap { expected: value(expected), value: value(written) },
                 _ => panic!("{line}"),
             };
             let end = (words[1] != "?").then(|| words[1].parse().expect("a time"));
@@ -203,16 +214,17 @@ mod tests {
         check(&lines.map(call).collect::<Vec<_>>(), STEPS)
     }
 
+    //RENAME is_broken is_violation
     fn is_broken(script: &str) -> bool {
         matches!(judge(script), Verdict::Broken(_))
     }
 
     #[test]
-    fn one_after_another() {
+    fn sequential_calls() {
         assert_eq!(judge(""), Verdict::Linearizable);
         assert_eq!(judge("1 2 read -\n 3 4 write 7\n 5 6 read 7\n 7 8 write -\n 9 10 read -"), Verdict::Linearizable);
-        assert!(is_broken("1 2 read 7"), "what nobody wrote");
-        assert!(is_broken("1 2 read 7\n 3 4 write 7"), "what was not written yet");
+        assert!(is_broken("1 2 read 7"), "a value that was never written");
+        assert!(is_broken("1 2 read 7\n 3 4 write 7"), "a value that is written later");
     }
 
     #[test]
@@ -233,57 +245,57 @@ mod tests {
     }
 
     #[test]
-    fn writes_at_the_same_time_take_either_order() {
+    fn concurrent_writes_take_either_order() {
         for last in ["1", "2"] {
             assert_eq!(judge(&format!("1 5 write 1\n 2 4 write 2\n 6 7 read {last}")), Verdict::Linearizable);
         }
-        assert!(is_broken("1 5 write 1\n 2 4 write 2\n 6 7 read 1\n 8 9 read 2"), "but one of them");
+        assert!(is_broken("1 5 write 1\n 2 4 write 2\n 6 7 read 1\n 8 9 read 2"), "only one order applies");
         assert!(is_broken("1 5 write 1\n 2 4 write 2\n 6 7 read -"));
     }
 
     #[test]
-    fn a_write_of_unknown_fate() {
+    fn a_write_with_an_unknown_outcome() {
         assert_eq!(judge("1 ? write 1\n 3 4 read -\n 5 6 read 1"), Verdict::Linearizable, "late");
         assert_eq!(judge("1 ? write 1\n 3 4 read -\n 5 6 read -"), Verdict::Linearizable, "never");
-        assert!(is_broken("1 ? write 1\n 3 4 read 1\n 5 6 read -"), "it does not go away again");
-        assert!(is_broken("1 2 read 1\n 3 ? write 1"), "not before it began");
-        assert!(is_broken("1 ? write 1\n 2 3 write 2\n 4 5 read 1\n 6 7 read 2"), "once only");
+        assert!(is_broken("1 ? write 1\n 3 4 read 1\n 5 6 read -"), "an observed write cannot be undone");
+        assert!(is_broken("1 2 read 1\n 3 ? write 1"), "observed before it started");
+        assert!(is_broken("1 ? write 1\n 2 3 write 2\n 4 5 read 1\n 6 7 read 2"), "applied twice");
         assert_eq!(judge("1 2 write 1\n 3 ? write -\n 5 6 read 1\n 7 8 read -"), Verdict::Linearizable);
     }
 
     #[test]
     fn compare_and_swap() {
         assert_eq!(judge("1 2 swap - 1\n 3 4 swap 1 2\n 5 6 read 2"), Verdict::Linearizable);
-        assert!(is_broken("1 4 swap - 1\n 2 5 swap - 2"), "two that found the same");
+        assert!(is_broken("1 4 swap - 1\n 2 5 swap - 2"), "two swaps from the same value");
         assert!(is_broken("1 2 write 1\n 3 6 swap 1 2\n 4 7 swap 1 3"));
         assert_eq!(judge("1 2 write 1\n 3 ? swap 1 2\n 4 7 swap 1 3\n 8 9 read 3"), Verdict::Linearizable);
         assert!(
             is_broken("1 2 write 1\n 3 ? swap 1 2\n 4 7 swap 1 3\n 8 9 read 2"),
-            "one in doubt found what was gone"
+            "the undetermined swap matched an overwritten value"
         );
         assert_eq!(judge("1 2 write 1\n 3 ? swap 1 2\n 4 5 read 2\n 6 7 swap 2 3"), Verdict::Linearizable);
     }
 
     #[test]
-    fn what_is_broken_is_named() {
-        let Verdict::Broken(stuck) = judge("1 2 write 1\n 3 4 write 2\n 5 6 read 1") else { panic!("it is broken") };
+    fn violation_names_the_stuck_calls() {
+        let Verdict::Broken(stuck) = judge("1 2 write 1\n 3 4 write 2\n 5 6 read 1") else { panic!("no violation") };
         assert_eq!(stuck, [Call { start: 5, end: Some(6), action: Action::Read(Some(1)) }]);
     }
 
-    /// Against every order of the calls.
+    /// The reference tries every order of the calls.
     #[test]
-    fn it_agrees_with_trying_everything() {
-        fn any_order(left: &[Call], value: Value) -> bool {
-            if left.iter().all(|call| call.end.is_none()) {
+    fn agrees_with_brute_force() {
+        fn any_order(remaining: &[Call], value: Value) -> bool {
+            if remaining.iter().all(|call| call.end.is_none()) {
                 return true;
             }
-            (0..left.len()).any(|at| {
-                let mut rest = left.to_vec();
+            (0..remaining.len()).any(|at| {
+                let mut rest = remaining.to_vec();
                 let call = rest.remove(at);
                 let after = match call.action {
                     Action::Read(found) => (found == value).then_some(value),
-                    Action::Write(wrote) => Some(wrote),
-                    Action::Swap { expected, value: wrote } => (expected == value).then_some(wrote),
+                    Action::Write(written) => Some(written),
+                    Action::Swap { expected, value: written } => (expected == value).then_some(written),
                 };
                 let is_first = rest.iter().all(|other| other.end.is_none_or(|end| end >= call.start));
                 is_first && after.is_some_and(|after| any_order(&rest, after))
@@ -314,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_that_would_not_end_is_given_up() {
+    fn search_stops_at_the_step_limit() {
         let write = |number| Call { start: 1, end: None, action: Action::Write(Some(number)) };
         let mut calls: Vec<Call> = (1..=20).map(write).collect();
         calls.extend((1..=20).map(|number| Call {

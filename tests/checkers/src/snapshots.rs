@@ -1,5 +1,5 @@
-//! Snapshot isolation by timestamps. Once it is known of each transaction when it began and committed, one thing only can be
-//! right for each read: the newest commit at or below its timestamp.
+//! The snapshot isolation checker. Given every transaction's start and commit timestamps, each read has exactly one
+//! correct result: the newest commit at or below its timestamp.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use crate::txn::{Read, Scan, Txn};
 type Versions<'a> = BTreeMap<u64, &'a Txn>;
 
 /// All versions of all keys.
+//RENAME Versioned VersionMap
 struct Versioned<'a> {
     data: BTreeMap<&'a Bytes, Versions<'a>>,
 }
@@ -19,33 +20,33 @@ fn value<'a>(txn: &'a Txn, key: &Bytes) -> Option<&'a Bytes> {
     txn.writes.get(key).and_then(Option::as_ref)
 }
 
-/// Checks a history in which no fate is unknown but those of transactions of which nothing is stored.
+/// Checks a history. Every outcome must be known, except for transactions that stored nothing.
 ///
 /// # Errors
-/// The first read that saw something else, write over what its transaction had not seen, insert of what was there, or
-/// transaction that began before what was acknowledged when it was asked for.
+/// The first wrong read, write-write conflict, insert over an existing key, or violation of real-time order.
 pub fn check(txns: &[Txn]) -> Result<(), String> {
-    let versioned = Versioned::of(txns)?;
+    let versions = Versioned::of(txns)?;
     for txn in txns {
         for read in &txn.reads {
-            let wrong = if read.ts == u64::MAX { versioned.newest(read) } else { versioned.read(read) };
-            wrong.map_err(|wrong| format!("{wrong}; read by {}", txn.show()))?;
+            let result = if read.ts == u64::MAX { versions.newest(read) } else { versions.read(read) };
+            result.map_err(|result| format!("{result}; read by {}", txn.show()))?;
         }
         for scan in &txn.scans {
-            versioned.scan(scan).map_err(|wrong| format!("{wrong}; scanned by {}", txn.show()))?;
+            versions.scan(scan).map_err(|result| format!("{result}; scanned by {}", txn.show()))?;
         }
-        versioned.writes(txn)?;
+        versions.writes(txn)?;
     }
     real_time(txns)
 }
 
 impl<'a> Versioned<'a> {
+    //RENAME of new
     fn of(txns: &'a [Txn]) -> Result<Versioned<'a>, String> {
         let mut data: BTreeMap<&Bytes, Versions<'a>> = BTreeMap::new();
         for txn in txns {
             let Some(commit_ts) = txn.commit_ts() else { continue };
             if commit_ts <= txn.start_ts {
-                return Err(format!("it committed before it began: {}", txn.show()));
+                return Err(format!("commit_ts is not above start_ts: {}", txn.show()));
             }
             for key in txn.writes.keys() {
                 if let Some(other) = data.entry(key).or_default().insert(commit_ts, txn) {
@@ -56,35 +57,39 @@ impl<'a> Versioned<'a> {
         Ok(Versioned { data })
     }
 
+    //RENAME at writer_at
     fn at(&self, key: &Bytes, ts: u64) -> Option<&'a Txn> {
         self.data.get(key)?.range(..=ts).next_back().map(|(_, txn)| *txn)
     }
 
+    //RENAME read check_read
     fn read(&self, read: &Read) -> Result<(), String> {
         let writer = self.at(&read.key, read.ts);
         let expected = writer.and_then(|txn| value(txn, &read.key));
         if expected == read.found.as_ref() {
             return Ok(());
         }
-        let writer = writer.map_or_else(|| "nobody".into(), Txn::show);
-        Err(format!("{:?} at {} is {:?}, expected {expected:?} of {writer}", read.key, read.ts, read.found))
+        let writer = writer.map_or_else(|| "no transaction".into(), Txn::show);
+        Err(format!("{:?} at {} is {:?}, expected {expected:?} from {writer}", read.key, read.ts, read.found))
     }
 
-    /// A read of the newest sees a commit that nothing newer was acknowledged over before it began.
+    /// A read at `u64::MAX` must see the last commit acknowledged before it started, or a newer one.
+    //RENAME newest check_latest_read
     fn newest(&self, read: &Read) -> Result<(), String> {
-        let none = BTreeMap::new();
-        let versions = self.data.get(&read.key).unwrap_or(&none);
+        let empty = BTreeMap::new();
+        let versions = self.data.get(&read.key).unwrap_or(&empty);
         let is_seen = |txn: Option<&Txn>| txn.and_then(|txn| value(txn, &read.key)) == read.found.as_ref();
         let acknowledged = versions.iter().rev().find(|(_, txn)| txn.is_acknowledged() && txn.ended < read.began);
-        let least = acknowledged.map_or(0, |(ts, _)| *ts);
-        let candidates = versions.range(least..).map(|(_, txn)| Some(*txn));
+        let min_ts = acknowledged.map_or(0, |(ts, _)| *ts);
+        let candidates = versions.range(min_ts..).map(|(_, txn)| Some(*txn));
         let first = acknowledged.is_none().then_some(None);
         if candidates.chain(first).any(is_seen) {
             return Ok(());
         }
-        Err(format!("the newest {:?} is {:?}, though a commit at {least} was acknowledged", read.key, read.found))
+        Err(format!("the newest {:?} is {:?}, though a commit at {min_ts} was acknowledged", read.key, read.found))
     }
 
+    //RENAME scan check_scan
     fn scan(&self, scan: &Scan) -> Result<(), String> {
         let mut expected = Vec::new();
         for key in self.data.keys().filter(|key| **key >= &scan.start && **key < &scan.end) {
@@ -104,13 +109,14 @@ impl<'a> Versioned<'a> {
                     .data
                     .get(key)
                     .and_then(|versions| versions.values().find(|txn| txn.writes[key].as_ref() == Some(value)));
-                format!("{key:?} of {}", writer.map_or_else(|| "nobody".into(), |txn| txn.show()))
+                format!("{key:?} from {}", writer.map_or_else(|| "no transaction".into(), |txn| txn.show()))
             }
         };
         let (wanted, found) = (show(expected.get(at)), show(scan.found.get(at)));
-        Err(format!("a scan at {} finds {found} in place {at}, expected {wanted}", scan.ts))
+        Err(format!("a scan at {} returned {found} at position {at}, expected {wanted}", scan.ts))
     }
 
+    //RENAME writes check_writes
     fn writes(&self, txn: &Txn) -> Result<(), String> {
         let Some(commit_ts) = txn.commit_ts() else { return Ok(()) };
         for (key, since) in &txn.guards {
@@ -118,34 +124,35 @@ impl<'a> Versioned<'a> {
             let between =
                 versions.range(since + 1..).find(|(ts, other)| **ts < commit_ts && other.start_ts != txn.start_ts);
             if let Some((_, other)) = between {
-                return Err(format!("{} wrote {key:?} unseen by {}", other.show(), txn.show()));
+                return Err(format!("write conflict: {} wrote {key:?} concurrently with {}", other.show(), txn.show()));
             }
         }
         for key in &txn.inserts {
             if let Some(found) = self.at(key, commit_ts - 1).filter(|other| value(other, key).is_some()) {
-                return Err(format!("{} inserted {key:?}, which was there of {}", txn.show(), found.show()));
+                return Err(format!("{} inserted {key:?}, which {} had already written", txn.show(), found.show()));
             }
         }
         Ok(())
     }
 }
 
-/// What is acknowledged before a transaction begins is below its timestamp.
+/// Checks that a transaction's snapshot includes every commit that was acknowledged before it started.
+//RENAME real_time check_real_time_order
 fn real_time(txns: &[Txn]) -> Result<(), String> {
-    let mut ends: Vec<&Txn> = txns.iter().filter(|txn| txn.is_acknowledged()).collect();
-    ends.sort_by_key(|txn| txn.ended);
-    let mut begins: Vec<&Txn> = txns.iter().collect();
-    begins.sort_by_key(|txn| txn.began);
-    let mut ends = ends.into_iter().peekable();
+    let mut by_end: Vec<&Txn> = txns.iter().filter(|txn| txn.is_acknowledged()).collect();
+    by_end.sort_by_key(|txn| txn.ended);
+    let mut by_start: Vec<&Txn> = txns.iter().collect();
+    by_start.sort_by_key(|txn| txn.began);
+    let mut by_end = by_end.into_iter().peekable();
     let mut highest: Option<&Txn> = None;
-    for txn in begins {
-        while let Some(ended) = ends.next_if(|ended| ended.ended < txn.began) {
+    for txn in by_start {
+        while let Some(ended) = by_end.next_if(|ended| ended.ended < txn.began) {
             if highest.is_none_or(|other| other.commit_ts() < ended.commit_ts()) {
                 highest = Some(ended);
             }
         }
         if let Some(before) = highest.filter(|before| before.commit_ts() > Some(txn.start_ts)) {
-            return Err(format!("{} began below what was acknowledged: {}", txn.show(), before.show()));
+            return Err(format!("{} has a start_ts below an acknowledged commit: {}", txn.show(), before.show()));
         }
     }
     Ok(())
@@ -184,31 +191,31 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_is_what_was_acknowledged_or_newer() {
+    fn latest_read_sees_the_last_acknowledged_commit_or_newer() {
         let mut late = txn(6, 9, "k", "b");
         late.ended = 200;
         let history = |found| [txn(1, 5, "k", "a"), late.clone(), read(u64::MAX, "k", found)];
         assert_eq!(check(&history(Some("a"))), Ok(()));
         assert_eq!(check(&history(Some("b"))), Ok(()));
         assert!(check(&history(None)).is_err());
-        let mut silent = late.clone();
-        (silent.told, silent.ended) = (Fate::Unknown, 50);
-        let history = [txn(1, 5, "k", "a"), silent, read(u64::MAX, "k", Some("a"))];
-        assert_eq!(check(&history), Ok(()), "nobody was told of the other one");
+        let mut unacknowledged = late.clone();
+        (unacknowledged.told, unacknowledged.ended) = (Fate::Unknown, 50);
+        let history = [txn(1, 5, "k", "a"), unacknowledged, read(u64::MAX, "k", Some("a"))];
+        assert_eq!(check(&history), Ok(()), "the newer commit was never acknowledged");
     }
 
     #[test]
-    fn nobody_writes_over_what_it_has_not_seen() {
+    fn write_conflicts_are_found() {
         assert!(check(&[txn(1, 5, "k", "a"), txn(4, 9, "k", "b")]).is_err());
         assert_eq!(check(&[txn(1, 5, "k", "a"), txn(5, 9, "k", "b")]), Ok(()));
         let mut locked = txn(4, 9, "k", "b");
         locked.guards.insert("k".into(), 6);
         locked.began = 0;
-        assert_eq!(check(&[txn(1, 5, "k", "a"), locked]), Ok(()), "it was locked after that");
+        assert_eq!(check(&[txn(1, 5, "k", "a"), locked]), Ok(()), "the key was locked after the first commit");
     }
 
     #[test]
-    fn an_insert_finds_nothing() {
+    fn insert_requires_an_absent_key() {
         let mut second = txn(6, 9, "k", "b");
         second.inserts.push("k".into());
         assert!(check(&[txn(1, 5, "k", "a"), second.clone()]).is_err());
@@ -231,15 +238,15 @@ mod tests {
     }
 
     #[test]
-    fn what_begins_later_is_above_what_was_acknowledged() {
+    fn later_transaction_starts_above_acknowledged_commits() {
         let first = txn(1, 5, "k", "a");
         let mut second = txn(3, 9, "l", "b");
         second.began = 4;
         assert_eq!(check(&[first.clone(), second.clone()]), Ok(()), "they overlap");
         second.began = 6;
         assert!(check(&[first.clone(), second.clone()]).is_err());
-        let mut silent = first;
-        silent.told = Fate::Unknown;
-        assert_eq!(check(&[silent, second]), Ok(()), "its client gave up, and others committed it later");
+        let mut unacknowledged = first;
+        unacknowledged.told = Fate::Unknown;
+        assert_eq!(check(&[unacknowledged, second]), Ok(()), "a lock resolver committed it after its client gave up");
     }
 }

@@ -1,85 +1,92 @@
-//! What a transaction did, and what its client was told.
+//! The history of one transaction: its reads, writes and outcome.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// What a client knows of the end of a transaction.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+//RENAME Fate TxnOutcome
 pub enum Fate {
-    /// It has committed at this timestamp.
+    /// Committed at this timestamp.
     Committed(u64),
-    /// It never will.
+    /// Will never commit.
     Aborted,
-    /// Its coordinator has died, or heard nothing.
+    /// The coordinator died or got no response.
     Unknown,
 }
 
-/// One value that was seen.
+/// A point read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// Of this key.
+    /// The key.
     pub key: Bytes,
-    /// At which timestamp; `u64::MAX`: the newest.
+    /// The read timestamp. `u64::MAX` reads the latest version.
     pub ts: u64,
-    /// When the read began, on the clock of all clients.
+    /// The start time, on the clock that all clients share.
+    //RENAME began started_at
     pub began: u64,
-    /// Nothing if the key was absent.
+    /// The value, or `None` if the key was absent.
     pub found: Option<Bytes>,
-    /// It came with the lock of the key, and nobody may have written it since.
+    /// Whether the value came with a pessimistic lock, which must keep out later writes.
     pub is_locked: bool,
 }
 
-/// All keys that were seen of a range.
+/// A range scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scan {
-    /// The first key.
+    /// Start key, inclusive.
     pub start: Bytes,
-    /// Not included.
+    /// End key, exclusive.
     pub end: Bytes,
-    /// At which timestamp.
+    /// The read timestamp.
     pub ts: u64,
-    /// In the order of keys.
+    /// The returned pairs, in key order.
     pub found: Vec<(Bytes, Bytes)>,
 }
 
 /// A transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Txn {
-    /// Its name.
+    /// The start timestamp, which identifies the transaction.
     pub start_ts: u64,
-    /// When its first timestamp was asked for.
+    /// When the client requested the start timestamp.
+    //RENAME began started_at
     pub began: u64,
-    /// When its client knew of its end.
+    /// When the client learned the outcome.
+    //RENAME ended finished_at
     pub ended: u64,
-    /// How it was to commit, for people.
+    /// The commit mode, for error messages.
     pub mode: String,
-    /// The key that its fate hangs on, if anything of it may be stored.
+    /// The primary key, if the transaction may have stored anything.
     pub primary: Option<Bytes>,
-    /// Single keys that it saw.
+    /// The point reads.
     pub reads: Vec<Read>,
-    /// Ranges that it saw.
+    /// The scans.
     pub scans: Vec<Scan>,
-    /// What it writes; nothing is a removal.
+    /// The writes. `None` is a delete.
     pub writes: BTreeMap<Bytes, Option<Bytes>>,
-    /// Keys that it writes, or only locks, with the timestamp since which nobody else may have written them.
+    /// Each written or locked key, with the timestamp after which another transaction's write is a conflict.
+    //RENAME guards conflict_ts
     pub guards: BTreeMap<Bytes, u64>,
-    /// Keys that it claims to be absent before.
+    /// The keys that it asserts to be absent.
     pub inserts: Vec<Bytes>,
-    /// What its client was told.
+    /// The outcome reported to the client.
+    //RENAME told reported
     pub told: Fate,
-    /// What has become of it, once that is known.
+    /// The actual outcome, once known.
+    //RENAME fate outcome
     pub fate: Fate,
-    /// Garbage is collected beyond its beginning: nobody knows any more what became of it, but by `fate`.
+    /// Whether GC has passed `start_ts`. The cluster can then no longer report the outcome.
     pub is_collected: bool,
 }
 
 impl Txn {
-    /// One that has begun.
-    pub fn new(start_ts: u64, began: u64) -> Txn {
+    /// Creates the record of a transaction that has just started.
+    pub fn new(start_ts: u64, started_at: u64) -> Txn {
         Txn {
             start_ts,
-            began,
+            began: started_at,
             ended: 0,
             mode: String::new(),
             primary: None,
@@ -94,14 +101,15 @@ impl Txn {
         }
     }
 
-    /// Its client knows its end from `now` on.
-    pub fn end(&mut self, fate: Fate, now: u64) {
+    /// Records that the client learned `outcome` at time `now`.
+    //RENAME end finish
+    pub fn end(&mut self, outcome: Fate, now: u64) {
         self.ended = now;
-        self.told = fate;
-        self.fate = fate;
+        self.told = outcome;
+        self.fate = outcome;
     }
 
-    /// When it committed.
+    /// Returns the commit timestamp, if the transaction committed.
     pub fn commit_ts(&self) -> Option<u64> {
         match self.fate {
             Fate::Committed(ts) => Some(ts),
@@ -109,15 +117,15 @@ impl Txn {
         }
     }
 
-    /// Whether its client was told that it has committed. What others find out later was acknowledged to nobody.
+    /// Returns whether the client was told of the commit. A commit that is only discovered later does not count.
     pub fn is_acknowledged(&self) -> bool {
         matches!(self.told, Fate::Committed(_))
     }
 
-    /// One line for people.
+    /// Returns a one-line description for error messages.
     pub fn show(&self) -> String {
-        let Txn { start_ts, mode, began, ended, told, fate, .. } = self;
-        let told = if told == fate { String::new() } else { format!(", told {told:?}") };
-        format!("{start_ts} ({mode}, from {began} to {ended}): {fate:?}{told}")
+        let Txn { start_ts, mode, began: started_at, ended: finished_at, told: reported, fate: outcome, .. } = self;
+        let reported = if reported == outcome { String::new() } else { format!(", reported {reported:?}") };
+        format!("{start_ts} ({mode}, from {started_at} to {finished_at}): {outcome:?}{reported}")
     }
 }

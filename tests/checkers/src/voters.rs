@@ -1,9 +1,10 @@
-//! How many voters a region may have had, by what nodes know of it: some lag behind.
+//! A lower bound on a region's past voter count, from the possibly stale metadata of its peers.
 
 use proto::metapb::{self, PeerRole};
 
-/// The fewest voters of all configurations from the oldest known one to the newest, each with its version. A step of the
-/// version adds or removes one voter at most.
+/// Returns the fewest voters that any configuration from the oldest to the newest in `known` may have had. `known`
+/// holds `(conf_ver, voters)` pairs. Each step of `conf_ver` adds or removes at most one voter.
+//RENAME fewest min_voters
 pub fn fewest(mut known: Vec<(u64, usize)>) -> Option<usize> {
     known.sort_unstable();
     let between = known.windows(2).map(|pair| {
@@ -13,11 +14,12 @@ pub fn fewest(mut known: Vec<(u64, usize)>) -> Option<usize> {
     between.chain(known.iter().map(|(_, voters)| *voters)).min()
 }
 
-/// Of a joint configuration, the fewer of both.
+/// Returns the number of voters. For a joint configuration, counts the smaller side.
+//RENAME voters_of voter_count
 pub fn voters_of(region: &metapb::Region) -> usize {
-    let voters = |gone: PeerRole| {
-        let votes = |peer: &&metapb::Peer| !matches!(peer.role(), PeerRole::Learner) && peer.role() != gone;
-        region.peers.iter().filter(votes).count()
+    let voters = |excluded: PeerRole| {
+        let is_voter = |peer: &&metapb::Peer| !matches!(peer.role(), PeerRole::Learner) && peer.role() != excluded;
+        region.peers.iter().filter(is_voter).count()
     };
     let (new, old) = (voters(PeerRole::DemotingVoter), voters(PeerRole::IncomingVoter));
     new.min(old)
@@ -28,11 +30,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configurations_that_nobody_has_any_more() {
+    fn accounts_for_unobserved_configurations() {
         assert_eq!((fewest(vec![]), fewest(vec![(5, 3), (5, 3)])), (None, Some(3)));
-        // One change: it is the one or the other.
+        // One change: there is no configuration in between.
         assert_eq!((fewest(vec![(6, 3), (5, 2)]), fewest(vec![(5, 2), (6, 2)])), (Some(2), Some(2)));
-        // Two: a voter was removed, then a learner promoted.
+        // Two changes: a voter may have been removed, then a learner promoted.
         assert_eq!((fewest(vec![(5, 2), (7, 2)]), fewest(vec![(7, 3), (5, 3)])), (Some(1), Some(2)));
         assert_eq!(fewest(vec![(5, 3), (9, 3)]), Some(1));
     }
@@ -48,6 +50,6 @@ mod tests {
         assert_eq!(quorum_of(&region(&[Voter])), 1);
         assert_eq!(quorum_of(&region(&[Voter, Voter, Voter, Learner])), 2);
         assert_eq!(quorum_of(&region(&[Voter, Voter, Voter, IncomingVoter, DemotingVoter])), 3);
-        assert_eq!(quorum_of(&region(&[Voter, IncomingVoter])), 1, "one did before");
+        assert_eq!(quorum_of(&region(&[Voter, IncomingVoter])), 1, "the outgoing configuration has one voter");
     }
 }

@@ -8,15 +8,15 @@ const SEPARATOR: &[u8; 4] = b"\xf5<>\xf5";
 /// Each block takes at least 4 KiB of a file.
 const BLOCKS_MAX: usize = 24;
 
-/// The block begins a new file.
+/// The block starts a new file.
 pub(crate) const NEW_FILE: u8 = 1;
 /// The bytes are only the payload; the target generates the header.
 pub(crate) const PAYLOAD_ONLY: u8 = 2;
-/// The header's length stays as it is.
+/// Do not recompute the header's length.
 pub(crate) const KEEP_LENGTH: u8 = 4;
-/// The header's position and link to the previous block stay as they are.
+/// Do not recompute the header's position and link to the previous block.
 pub(crate) const KEEP_LINK: u8 = 8;
-/// The header's checksum stays as it is.
+/// Do not recompute the header's checksum.
 pub(crate) const KEEP_CHECKSUM: u8 = 16;
 
 /// One block of an input.

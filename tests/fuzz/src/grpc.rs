@@ -34,7 +34,7 @@ pub(crate) fn run(input: &[u8]) -> bool {
     }
 }
 
-/// The messages of a stream, and how it ends: whether that is between two messages, or an error.
+/// Returns the messages of a stream, and either whether it ends on a message boundary or the framing error.
 fn deframe(stream: &[u8], chunk_lens: impl IntoIterator<Item = usize>) -> (Vec<Framed>, Result<bool, FrameError>) {
     let mut deframer = Deframer::new(MESSAGE_BYTES_MAX);
     let (mut rest, mut messages) = (Bytes::copy_from_slice(stream), Vec::new());
@@ -70,7 +70,7 @@ fn frame(is_compressed: bool, message: &[u8]) -> Vec<u8> {
     [&prefix(is_compressed, message.len()), message].concat()
 }
 
-/// Inflates the input, and its compressed form, which has a valid checksum.
+/// Inflates the input, and also its compressed form, which has a valid checksum.
 fn check_gzip(input: &[u8]) -> bool {
     let deflated = gzip::deflate(input);
     assert_eq!(gzip::inflate(&deflated, input.len()).as_deref(), Ok(input));
@@ -92,9 +92,9 @@ fn check_headers(input: &[u8]) -> bool {
         assert_eq!(timeout::parse(timeout::format(duration).as_bytes()), Some(duration));
     }
     if let Some(read) = status::read(&map) {
-        let again = status::read(&status::trailers(&read)).expect("trailers have a status");
-        assert_eq!(again.code, read.code);
-        assert!(read.message.starts_with(&again.message) && (again == read || read.message.len() > 2048));
+        let reread = status::read(&status::trailers(&read)).expect("trailers have a status");
+        assert_eq!(reread.code, read.code);
+        assert!(read.message.starts_with(&reread.message) && (reread == read || read.message.len() > 2048));
     }
     let metadata = headers::metadata(&map);
     let mut written = HeaderMap::new();

@@ -1,4 +1,4 @@
-//! Segment files in memory, whose operations are ready at once.
+//! In-memory segment files whose operations complete immediately.
 
 use base::Instant;
 use executor::{AlignedBuf, Haste};
@@ -21,7 +21,7 @@ impl MemoryDisk {
         file
     }
 
-    /// The content of each file, in the order of the names.
+    /// Returns the content of each file, sorted by name.
     pub(crate) fn contents(&self) -> Vec<Vec<u8>> {
         self.0.borrow().values().map(|file| file.0.borrow().clone()).collect()
     }
@@ -51,7 +51,7 @@ impl Disk for MemoryDisk {
     }
 }
 
-/// An access beyond the end of a file is a fault of the log, so it panics.
+/// An access beyond the end of a file is a bug in the Raft log, so it panics.
 impl DiskFile for MemoryFile {
     fn len_bytes(&self) -> u64 {
         self.0.borrow().len() as u64

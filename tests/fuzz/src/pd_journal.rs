@@ -2,7 +2,7 @@
 //!
 //! The first block of an input is the image, and the others are the journal's records. If the first has the option
 //! `PAYLOAD_ONLY`, all are payloads and no file is read, which is much faster. The offsets in the headers are those of
-//! docs/formats.md.
+//! docs/reference/formats.md.
 
 use crate::blocks::{self, Block, KEEP_CHECKSUM, KEEP_LENGTH, KEEP_LINK, NEW_FILE};
 use crate::blocks::{PAYLOAD_ONLY, get_u32, set_u32, set_u64};
@@ -58,7 +58,7 @@ fn simulate<T: 'static>(future: impl Future<Output = T> + 'static) -> T {
     let sim = Sim::new(0, SimConfig::default());
     let node = sim.add_node("pd", Ipv4Addr::new(10, 0, 0, 1).into());
     sim.start(node, 1, |_| Box::pin(std::future::pending()));
-    sim.block_on(node, future, Duration::from_secs(3600)).expect("file operations end")
+    sim.block_on(node, future, Duration::from_secs(3600)).expect("file operations complete")
 }
 
 async fn open() -> Option<(FileJournal, Opened)> {
@@ -66,7 +66,7 @@ async fn open() -> Option<(FileJournal, Opened)> {
     FileJournal::open(Path::new(DIRECTORY), config).await.ok()
 }
 
-/// Returns whether a member starts. The image that it then writes must give the same member again.
+/// Returns whether a member starts. The image that it then writes must decode to the same state.
 fn check(opened: &Opened) -> bool {
     let stored = if opened.is_first_version {
         State::load(opened.image.iter().chain(&opened.records)).ok().map(first)
@@ -75,16 +75,16 @@ fn check(opened: &Opened) -> bool {
     };
     let Some(mut node) = stored.and_then(start) else { return false };
     let Some(Write::Image(image)) = node.begin_write(|_| false) else { panic!("a member first writes an image") };
-    let again = match Stored::read(Some(&image), &[]) {
-        Ok(again) => again,
-        // Entries may have carried an index from the largest one that is read to above it.
+    let reread = match Stored::read(Some(&image), &[]) {
+        Ok(reread) => reread,
+        // Applying entries may have pushed the index above the largest one that the decoder accepts.
         Err(_) if node.applied().index > u64::MAX / 2 => return false,
         Err(error) => panic!("a member cannot read its own image: {error}"),
     };
-    assert_eq!(&again.roster, node.roster());
-    assert_eq!(again.state.image(), node.state().image());
-    assert_eq!(again.state.regions().count(), node.state().regions().count());
-    again.state.to_lead().commit(vec![Op::put("key", "value")]);
+    assert_eq!(&reread.roster, node.roster());
+    assert_eq!(reread.state.image(), node.state().image());
+    assert_eq!(reread.state.regions().count(), node.state().regions().count());
+    reread.state.to_lead().commit(vec![Op::put("key", "value")]);
     true
 }
 
@@ -93,7 +93,8 @@ fn start(stored: Stored) -> Option<Node> {
     Node::new(NodeConfig { tick, raft, keep_bytes: 200, seed: 0, faults: Faults::default() }, stored).ok()
 }
 
-/// The only member of a new group.
+/// Returns the stored state of the only member of a new group.
+//RENAME first single_member
 fn first(state: State) -> Stored {
     let member = MemberRecord { id: 1, role: MemberRole::Voter, name: "a".into(), url: "http://a:1".into() };
     Stored::first(state, 1, Roster::new(7, vec![member], vec![9]))
@@ -121,7 +122,7 @@ fn encode_files(image: &Block<'_>, records: &[Block<'_>]) -> Vec<(String, Vec<u8
             file.extend_from_slice(&bytes);
         }
         let name = format!("journal-{:016}", blocks::get_u64(&file, JOURNAL_AT));
-        // A crash during its creation may leave a file of any length.
+        // A crash while a file is created may leave it at any length.
         if let Some(last) = records.last().filter(|last| last.has(PAYLOAD_ONLY)) {
             file.truncate(file.len() - last.bytes.len().max(HEADER).next_multiple_of(UNIT) + last.bytes.len());
         }
@@ -130,7 +131,7 @@ fn encode_files(image: &Block<'_>, records: &[Block<'_>]) -> Vec<(String, Vec<u8
     files
 }
 
-/// The whole units of `record`, which follows a record with the checksum `previous`.
+/// Encodes `record` and pads it to whole units. `previous` is the checksum of the preceding record.
 fn encode_record(record: &Block<'_>, previous: u32) -> Vec<u8> {
     let len = record.bytes.len().max(HEADER);
     let mut bytes = vec![0; len.next_multiple_of(UNIT)];
@@ -170,7 +171,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// One change of each kind.
+/// Returns one encoded state change of each kind.
 fn changes() -> Bytes {
     let mut state = State::create(ClusterId(7));
     state.take_changes();
@@ -180,12 +181,12 @@ fn changes() -> Bytes {
     state.put_region(&metapb::Region { id: 4, ..metapb::Region::default() });
     state.drop_region(4);
     state.end_lease(3);
-    let mut run = BytesMut::new();
-    state.take_changes().iter().for_each(|change| change.encode(&mut run));
-    run.freeze()
+    let mut encoded = BytesMut::new();
+    state.take_changes().iter().for_each(|change| change.encode(&mut encoded));
+    encoded.freeze()
 }
 
-/// What a member writes while it changes its state and its group: each image with the records that follow it.
+/// Runs a member through state and membership changes. Returns each image that it writes, with the records after it.
 fn histories() -> Vec<Vec<Bytes>> {
     let mut node = start(first(State::create(ClusterId(7)))).expect("a new member starts");
     let mut histories: Vec<Vec<Bytes>> = Vec::new();
@@ -204,7 +205,7 @@ fn histories() -> Vec<Vec<Bytes>> {
         node.tick(Instant(tick * 100_000_000));
         settle(&mut node);
     }
-    assert!(node.leads().is_some(), "the only member leads");
+    assert!(node.leads().is_some(), "the only member must become leader");
     node.propose(1, changes());
     settle(&mut node);
     let add =
@@ -220,7 +221,7 @@ fn histories() -> Vec<Vec<Bytes>> {
     histories
 }
 
-/// The input for the files that the journal makes of an image and its records.
+/// Writes an image and its records through the journal, and returns the files as a fuzz input.
 async fn seed_with_files(payloads: Vec<Bytes>) -> Vec<u8> {
     let (journal, _) = open().await.expect("an empty directory opens");
     journal.replace(payloads[0].clone()).await.expect("the disk does not fail");

@@ -1,4 +1,4 @@
-//! The shallow protobuf parser must accept whatever prost accepts, and read the same values.
+//! The shallow protobuf parser must accept every input that prost accepts, and read the same values.
 
 use bytes::Bytes;
 use prost::Message;

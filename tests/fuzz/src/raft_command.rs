@@ -1,4 +1,4 @@
-//! The commands in Raft entries: compared with prost, and encoded again.
+//! Decodes the commands in Raft entries, compares them with prost's result, and re-encodes them.
 
 use bytes::Bytes;
 use prost::Message;
@@ -29,7 +29,7 @@ pub(crate) fn check(encoded: Bytes) -> bool {
     true
 }
 
-/// Encoded entries, with one command of each form.
+/// Returns encoded entries, with one command of each form.
 pub(crate) fn seeds() -> Vec<Bytes> {
     let epoch = RegionEpoch { conf_ver: 1, version: 2 };
     let header = Header { region_id: 1, peer_id: 2, store_id: 3, epoch, term: 6, flags: 1 };

@@ -2,7 +2,7 @@
 //!
 //! The first block of an input is the engine's state: the last event in place of the options, then three bytes (region,
 //! peer, applied index) for each peer. If no block follows, its bytes are a Raft entry. The offsets in a block's header
-//! are those of docs/formats.md.
+//! are those of docs/reference/formats.md.
 
 use crate::blocks::{self, Block, KEEP_CHECKSUM, KEEP_LENGTH, KEEP_LINK, NEW_FILE, PAYLOAD_ONLY};
 use crate::blocks::{get_u32, increment, set_u32, set_u64};
@@ -41,7 +41,7 @@ pub(crate) fn run(input: &[u8]) -> bool {
 }
 
 fn complete<T>(future: impl Future<Output = T>) -> T {
-    future.now_or_never().expect("nothing waits for a disk in memory")
+    future.now_or_never().expect("in-memory I/O is always ready")
 }
 
 async fn open(disk: &MemoryDisk, engine: &EngineState) -> Result<(RaftLog<MemoryDisk>, Recovered), OpenError> {
@@ -55,7 +55,7 @@ async fn open(disk: &MemoryDisk, engine: &EngineState) -> Result<(RaftLog<Memory
     RaftLog::open_on(disk.clone(), ShardId(0), config, engine).await
 }
 
-/// Returns whether the log is undamaged and has a peer.
+/// Returns whether the log is free of corruption and has a peer.
 async fn check(disk: &MemoryDisk, engine: &EngineState) -> bool {
     let Ok((log, recovered)) = open(disk, engine).await else { return false };
     for (&region, peer) in &recovered.peers {
@@ -65,10 +65,10 @@ async fn check(disk: &MemoryDisk, engine: &EngineState) -> bool {
         }
     }
     let is_usable = match &recovered.corruption {
-        Some(damage) => log.accept_corruption(damage).await.is_ok(),
+        Some(corruption) => log.accept_corruption(corruption).await.is_ok(),
         None => true,
     };
-    // Maintenance copies records forward, so the second open reads what the encoder made of the decoded records.
+    // A purge rewrites live records, so the second open reads the decoded records after re-encoding.
     if is_usable
         && log.purge().await.is_ok()
         && let Ok((_, reopened)) = open(disk, engine).await
@@ -105,7 +105,7 @@ fn write_files(blocks: &[Block<'_>]) -> MemoryDisk {
     disk
 }
 
-/// The whole units of `block`, which follows the header `previous` and begins at `unit` of its file.
+/// Encodes `block` and pads it to whole units. It follows the header `previous` and starts at `unit` of its file.
 fn encode_block(block: &Block<'_>, previous: &[u8; HEADER], unit: u32) -> Vec<u8> {
     let start = if block.has(PAYLOAD_ONLY) { HEADER } else { 0 };
     let len = (start + block.bytes.len()).max(HEADER);
@@ -135,7 +135,7 @@ fn encode_block(block: &Block<'_>, previous: &[u8; HEADER], unit: u32) -> Vec<u8
     bytes
 }
 
-/// The bytes that a block's checksum covers, by its header.
+/// Returns the number of bytes that a block's checksum covers, according to its header.
 fn block_len(block: &[u8]) -> usize {
     HEADER + (get_u32(block, LENGTH_AT) as usize).next_multiple_of(4) + 4 * get_u32(block, ESCAPES_AT) as usize
 }
@@ -174,7 +174,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         seeds.push(seed(&history, 1, false, options));
     }
     seeds.push(seed(&history, 1, true, 0));
-    // At one of the four alignments the magic number begins a unit, and is escaped.
+    // At one of the four alignments, the magic number starts a unit and is escaped.
     let escaped = (0..4).map(|shift| [&[0; 3][..shift], &MAGIC.repeat(UNIT / 4)].concat());
     let escaped = escaped.map(|data| seed(&[history[0].clone(), entries(7, 6, &[&data, b"g"])], 2, false, KEEP_LENGTH));
     seeds.extend(escaped.max_by_key(|seed| blocks::split(seed).iter().skip(1).map(escapes).sum::<u32>()));
@@ -185,23 +185,23 @@ fn escapes(block: &Block<'_>) -> u32 {
     get_u32(block.bytes, ESCAPES_AT)
 }
 
-/// The input for a log with these records, of which the engine has applied the first entries.
-fn seed(records: &[Record], records_per_commit: usize, is_maintained: bool, options: u8) -> Vec<u8> {
+/// Returns the input for a log with these records. The engine has applied its first entries.
+fn seed(records: &[Record], records_per_commit: usize, is_purged: bool, options: u8) -> Vec<u8> {
     let disk = MemoryDisk::default();
     complete(async {
         let (log, _) = open(&disk, &EngineState::default()).await.expect("an empty log opens");
         for records in records.chunks(records_per_commit) {
-            records.iter().for_each(|record| log.append(record.clone()).expect("the record follows"));
+            records.iter().for_each(|record| log.append(record.clone()).expect("a valid record"));
             log.commit().await.expect("the disk does not fail");
         }
-        if is_maintained {
+        if is_purged {
             log.purge().await.expect("the disk does not fail");
         }
     });
     let mut input = Vec::new();
     blocks::push(&mut input, 0, &[1, 2, 8]);
-    // Recycled files are not in the order of their blocks, whose links therefore stay as they are.
-    let options = if is_maintained { options | KEEP_LINK } else { options };
+    // Recycled files are not in block order, so keep their links.
+    let options = if is_purged { options | KEEP_LINK } else { options };
     for file in disk.contents() {
         for at in (0..file.len()).step_by(UNIT).filter(|at| file[*at..].starts_with(MAGIC)) {
             let block = &file[at..];
