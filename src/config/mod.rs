@@ -3,13 +3,13 @@
 //! A key that means what one of TiKV's means bears TiKV's name. Other keys of TiKV are accepted with one warning, so
 //! that a TiKV file starts a node; keys that neither knows are an error. Under `security` no key is ignored.
 
-mod check;
+mod effective;
 mod machine;
-mod report;
 mod security;
 mod sizing;
 #[cfg(test)]
 mod tests;
+mod validate;
 mod values;
 
 use std::path::Path;

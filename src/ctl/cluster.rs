@@ -6,7 +6,7 @@ use net::HttpResponse;
 use proto::{kvrpcpb, metapb, pdpb, rpc, tikvpb};
 use serde_json::Value;
 
-use super::ask::Ask;
+use super::pd_api::Ask;
 use crate::config::Error;
 
 /// Attempts before a region error or a lost connection is reported.

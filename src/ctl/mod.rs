@@ -1,13 +1,13 @@
 //! `basalt ctl`: looks into a running cluster through the same protocol as any client, asks its placement driver for
 //! what operators do, in the words of `pd-ctl`, and looks into the folder of a node that does not run.
 
-mod ask;
+mod check_log;
 mod cluster;
 mod consistency;
-mod damage;
-mod keys;
 mod lists;
-mod show;
+mod output;
+mod pd_api;
+mod raw_kv;
 
 use clap::Subcommand;
 
@@ -74,27 +74,27 @@ enum CtlCommand {
         #[arg(long)]
         raw: bool,
     },
-    #[command(about = "Stores: what they hold, and taking them out", after_help = ask::STORE_HELP)]
+    #[command(about = "Stores: what they hold, and taking them out", after_help = pd_api::STORE_HELP)]
     Store {
         /// See below.
         words: Vec<String>,
     },
-    #[command(about = "Operators: what is done with regions, and having it done", after_help = ask::OPERATOR_HELP)]
+    #[command(about = "Operators: what is done with regions, and having it done", after_help = pd_api::OPERATOR_HELP)]
     Operator {
         /// See below.
         words: Vec<String>,
     },
-    #[command(about = "Schedulers: what the placement driver does by itself", after_help = ask::SCHEDULER_HELP)]
+    #[command(about = "Schedulers: what the placement driver does by itself", after_help = pd_api::SCHEDULER_HELP)]
     Scheduler {
         /// See below.
         words: Vec<String>,
     },
-    #[command(about = "Settings of the placement driver", after_help = ask::CONFIG_HELP)]
+    #[command(about = "Settings of the placement driver", after_help = pd_api::CONFIG_HELP)]
     Config {
         /// See below.
         words: Vec<String>,
     },
-    #[command(about = "Members of the placement driver: who they are, and who leads", after_help = ask::MEMBER_HELP)]
+    #[command(about = "Members of the placement driver: who they are, and who leads", after_help = pd_api::MEMBER_HELP)]
     Member {
         /// See below.
         words: Vec<String>,
@@ -102,7 +102,7 @@ enum CtlCommand {
     /// Have all replicas of a region hash their data at the same entry, and compare. Ends with an error if they differ.
     Consistency(ConsistencyArgs),
     /// Look for damaged raft logs in the folder of a node that does not run.
-    Damage(damage::DamageArgs),
+    Damage(check_log::DamageArgs),
 }
 
 #[derive(clap::Args)]
@@ -124,21 +124,21 @@ pub fn run(args: CtlArgs) -> Result<(), Error> {
     executor::run_one(executor::IoChoice::Epoll, move || async move {
         // What cannot be understood is refused before anybody is asked.
         let ask = match &args.command {
-            CtlCommand::Store { words } => Some(ask::store(&strs(words))?),
-            CtlCommand::Operator { words } => Some(ask::operator(&strs(words))?),
-            CtlCommand::Scheduler { words } => Some(ask::scheduler(&strs(words))?),
-            CtlCommand::Config { words } => Some(ask::config(&strs(words))?),
-            CtlCommand::Member { words } => Some(ask::member(&strs(words))?),
+            CtlCommand::Store { words } => Some(pd_api::store(&strs(words))?),
+            CtlCommand::Operator { words } => Some(pd_api::operator(&strs(words))?),
+            CtlCommand::Scheduler { words } => Some(pd_api::scheduler(&strs(words))?),
+            CtlCommand::Config { words } => Some(pd_api::config(&strs(words))?),
+            CtlCommand::Member { words } => Some(pd_api::member(&strs(words))?),
             _ => None,
         };
         let connect = async || Cluster::connect(&args.pd, args.security.config().load()?).await;
         if let Some(ask) = ask {
             let answer = connect().await?.ask(&ask).await?;
-            print!("{}", show::text(ask.form, &answer));
+            print!("{}", output::text(ask.form, &answer));
             return Ok(());
         }
         match args.command {
-            CtlCommand::Damage(args) => damage::damage(args, connect).await,
+            CtlCommand::Damage(args) => check_log::damage(args, connect).await,
             CtlCommand::Stores => connect().await?.stores().await,
             CtlCommand::Regions { limit } => connect().await?.regions(limit).await,
             CtlCommand::Get { key } => connect().await?.get(key.as_bytes()).await,

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::show::Form;
+use super::output::Form;
 
 /// A request under `/pd/api/v1`, and how its answer is shown.
 #[derive(Clone, Debug, PartialEq)]
