@@ -23,7 +23,6 @@ use toml::Value;
 
 pub use machine::Machine;
 pub use sizing::Sizing;
-pub use values::{Bytes, Span};
 use values::{bytes, bytes_or_default, compression, flag, labels, number, size, span, sst_compression, text};
 
 /// The store label that names an injected fault.

@@ -104,6 +104,50 @@ fn what_makes_no_sense_is_refused() {
     }
 }
 
+#[test]
+fn sizes_have_binary_units_and_may_have_fractions() {
+    for (text, bytes) in [
+        ("0", 0),
+        ("7B", 7),
+        ("4K", 4 << 10),
+        ("1GB", 1 << 30),
+        (" 2\tMiB ", 2 << 20),
+        ("8000000TiB", 8_000_000 << 40),
+        ("18446744073709551615", u64::MAX),
+        ("1.5GB", 1_610_612_736),
+        ("512mb", 512 << 20),
+        ("1PiB", 1 << 50),
+    ] {
+        assert_eq!(values::parse_size(text).expect(text), bytes, "{text}");
+    }
+    for text in ["", "MiB", "-1MiB", "1,5GB", "1parsec", "1GB2MB", "16777216TiB"] {
+        assert!(values::parse_size(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn durations_may_be_compound_or_fractional() {
+    let century = 100 * 365 * 86_400_000;
+    for (text, millis) in [
+        ("0s", 0),
+        ("100ms", 100),
+        ("090m", 5_400_000),
+        (" 2\th ", 7_200_000),
+        ("5000000000000h", century),
+        ("18446744073709551615ms", century),
+        ("1h30m", 5_400_000),
+        ("0.5s", 500),
+        ("7d", 604_800_000),
+        ("1d2h3m4s5ms", 93_784_005),
+        ("1us", 1),
+    ] {
+        assert_eq!(values::parse_duration(text).expect(text), Duration::from_millis(millis), "{text}");
+    }
+    for text in ["", "0", "10", "s", "-1s", "-1d", "1h ago", "30m1h", "1mo", "1y", "1M"] {
+        assert!(values::parse_duration(text).is_err(), "{text}");
+    }
+}
+
 const MIB: u64 = 1 << 20;
 const LARGE: Machine = Machine { allowed_cpus: 16, usable_cpus: 16, memory_bytes: 256 << 30, open_files: 1 << 20 };
 

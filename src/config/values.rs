@@ -2,56 +2,37 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
 use engine::rocks::Compression;
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
 use toml::Value;
 
-/// Longer times are cut to this, a century, so that they can be added to a clock.
-const SPAN_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+/// Longer durations are clamped to a century, so that adding one to a clock cannot overflow.
+const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// A number of bytes: an integer, or text such as `"256MiB"`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bytes(pub u64);
-
-/// A time: text such as `"10s"`, `"100ms"`, `"1m"`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span(pub Duration);
-
-impl std::str::FromStr for Bytes {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let text = text.trim();
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let number: u64 = text[..digits].parse().map_err(|_| format!("`{text}` is not a number of bytes"))?;
-        let shift = match text[digits..].trim() {
-            "" | "B" => 0,
-            "K" | "KB" | "KiB" => 10,
-            "M" | "MB" | "MiB" => 20,
-            "G" | "GB" | "GiB" => 30,
-            "T" | "TB" | "TiB" => 40,
-            unit => return Err(format!("`{unit}` is no unit of bytes; try KiB, MiB or GiB")),
-        };
-        number.checked_mul(1 << shift).map(Bytes).ok_or_else(|| format!("`{text}` is too large"))
+/// Parses a size such as `256MiB` or `1.5GB`. All units are binary, as in TiKV.
+pub(super) fn parse_size(text: &str) -> anyhow::Result<u64> {
+    match parse_size::Config::new().with_binary().parse_size(normalize_spaces(text)) {
+        Ok(bytes) => Ok(bytes),
+        Err(parse_size::Error::PosOverflow) => bail!("`{text}` is too large"),
+        Err(_) => bail!("`{text}` is not a size; write it like 512KiB, 256MiB or 1.5GB"),
     }
 }
 
-impl std::str::FromStr for Span {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let text = text.trim();
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let number: u64 = text[..digits].parse().map_err(|_| format!("`{text}` is not a time"))?;
-        let millis = match text[digits..].trim() {
-            "ms" => 1,
-            "s" => 1000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            unit => return Err(format!("`{unit}` is no unit of time; try ms, s, m or h")),
-        };
-        number
-            .checked_mul(millis)
-            .map(|millis| Span(Duration::from_millis(millis)))
-            .ok_or_else(|| format!("`{text}` is too long"))
-    }
+/// Parses a duration such as `500ms`, `1h30m` or `7d`, and rounds it up to whole milliseconds.
+pub(super) fn parse_duration(text: &str) -> anyhow::Result<Duration> {
+    let (parser, input) = (SpanParser::new(), normalize_spaces(text));
+    // Only a `Span` accepts days, but its range is smaller than a `Duration`'s.
+    let with_days = |_| parser.parse_span(&input)?.to_duration(SpanRelativeTo::days_are_24_hours())?.try_into();
+    let Ok(duration) = parser.parse_unsigned_duration(&input).or_else(with_days) else {
+        bail!("`{text}` is not a duration; write it like 500ms, 10s, 1h30m or 7d");
+    };
+    Ok(Duration::from_millis(duration.min(DURATION_MAX).as_nanos().div_ceil(1_000_000) as u64))
+}
+
+fn normalize_spaces(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn number(key: &str, value: &Value) -> Result<u64, String> {
@@ -65,7 +46,7 @@ pub(super) fn number(key: &str, value: &Value) -> Result<u64, String> {
 
 pub(super) fn bytes(key: &str, value: &Value) -> Result<u64, String> {
     match value {
-        Value::String(text) => text.parse().map(|Bytes(bytes)| bytes).map_err(|error| format!("{key}: {error}")),
+        Value::String(text) => parse_size(text).map_err(|error| format!("{key}: {error}")),
         other => number(key, other),
     }
 }
@@ -76,7 +57,7 @@ pub(super) fn size(key: &str, value: &Value) -> Result<usize, String> {
 
 pub(super) fn span(key: &str, value: &Value) -> Result<Duration, String> {
     let text = text(key, value)?;
-    text.parse().map(|Span(span)| span.min(SPAN_MAX)).map_err(|error| format!("{key}: {error}"))
+    parse_duration(&text).map_err(|error| format!("{key}: {error}"))
 }
 
 pub(super) fn flag(key: &str, value: &Value) -> Result<bool, String> {
