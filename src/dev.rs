@@ -150,7 +150,7 @@ async fn start_pds(
         if args.allow_buffered {
             command.arg("--allow-buffered");
         }
-        command.args(config.security.flags());
+        command.args(config.tls().flags());
         pds.push(launch(folder(at), command, children).await?);
         if let Some(member) = children.last_mut() {
             member.is_spare = ports.len() > 1;
@@ -252,7 +252,7 @@ fn print_hints(ready: &serde_json::Value, config: &Config) {
         eprintln!("node {:<13}{}   status page {}", node["store_id"].to_string(), text("address"), text("status"));
     }
     let binary = std::env::current_exe().map_or_else(|_| "basalt".into(), |path| path.display().to_string());
-    let flags = config.security.flags();
+    let flags = config.tls().flags();
     let flags: String = flags.iter().map(|flag| format!(" {}", flag.to_string_lossy())).collect();
     let ctl = format!("{binary} ctl --pd {pd}{flags}");
     eprintln!("try               {ctl} put hello world && {ctl} get hello");

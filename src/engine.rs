@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::ShardId;
-use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
+use engine::rocks::{BlockCache, Compression, RocksEngine, RocksOptions};
 use engine::{Engine, RawFormat, TtlFilter};
 use server::EngineSource;
 use shard::ApiMode;
 
-use crate::config::{Config, Sizing};
+use crate::config::{Config, Sizing, SstCompression};
 
 /// Opens RocksDB for each shard; the block cache is the node's.
 pub struct RocksSource {
@@ -43,9 +43,12 @@ impl RocksSource {
             cache: BlockCache::new(sizing.block_cache_bytes as usize),
             options: RocksOptions {
                 ttl,
-                block_bytes: config.block_size,
-                bottommost_compression: config.bottommost_compression,
-                enable_compaction_filter: config.gc_in_compactions,
+                block_bytes: config.block_size as usize,
+                bottommost_compression: match config.bottommost_compression {
+                    SstCompression::Lz4 => Compression::Lz4,
+                    SstCompression::Zstd => Compression::Zstd,
+                },
+                enable_compaction_filter: config.gc_compaction_filter,
                 memtable_bytes_max: usual.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
                 background_jobs: sizing.background_jobs as i32,
             },

@@ -1,5 +1,7 @@
 //! What the process may use of its machine, and how many cores fit into that.
 
+use anyhow::{Result, bail};
+
 /// Most cores of a node. Each is a shard, and a data directory keeps its shards for ever.
 const CORES_MAX: usize = 1024;
 /// Memory budget that each core has at least, unless `--cores` asks for more of them.
@@ -43,17 +45,17 @@ impl Machine {
     }
 
     /// The number of cores for `--cores wanted`.
-    pub(super) fn cores(&self, wanted: usize, budget_bytes: u64) -> Result<usize, String> {
+    pub(super) fn cores(&self, wanted: usize, budget_bytes: u64) -> Result<usize> {
         if wanted == 0 {
             return Ok(self.usable_cpus.min((budget_bytes / CORE_BYTES) as usize).clamp(1, CORES_MAX));
         }
         let most = CORES_MAX.min((self.memory_bytes / IDLE_CORE_BYTES) as usize);
         if wanted > most {
-            return Err(format!(
+            bail!(
                 "--cores is {wanted}, but at most {most} can run here; this process has {} CPUs and {}MiB of memory",
                 self.usable_cpus,
                 self.memory_bytes >> 20
-            ));
+            );
         }
         Ok(wanted)
     }

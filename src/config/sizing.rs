@@ -4,13 +4,14 @@
 //! shards (up to three fifths) and the traffic of the cores. Where it is too little for their defaults, all limits of a group shrink
 //! in proportion.
 
+use anyhow::{Result, bail};
 use raftlog::{ENTRY_BYTES_MAX, LogConfig};
 use server::MemoryBudget;
-use shard::{ApiMode, MaintenanceConfig, ShardConfig};
+use shard::{ApiMode, GcConfig, MaintenanceConfig, PessimisticConfig, ShardConfig};
 
 use super::machine::IDLE_CORE_BYTES;
-use super::values::show;
-use super::{Config, Machine};
+use super::values::format_size;
+use super::{Config, GrpcCompression, LogSyncMode, Machine};
 
 const MIB: u64 = 1 << 20;
 /// The program, its threads and its connections. An eighth of the budget is added for compactions, snapshots, open SSTs and the
@@ -80,24 +81,24 @@ impl Sizing {
     ///
     /// # Errors
     /// If the node cannot run within the machine's limits. The text names the keys and the figures.
-    pub fn new(
-        config: &Config,
-        machine: &Machine,
-        wanted_cores: usize,
-        stored_shards: usize,
-    ) -> Result<Sizing, String> {
+    pub fn new(config: &Config, machine: &Machine, wanted_cores: usize, stored_shards: usize) -> Result<Sizing> {
         let mut warnings = Vec::new();
         let total_bytes = budget_bytes(config, machine, &mut warnings)?;
         let cores = machine.cores(wanted_cores, total_bytes)?;
         let shards = cores.max(stored_shards) as u64;
+        let sync = match config.log_sync {
+            LogSyncMode::Auto => None,
+            LogSyncMode::Fdatasync => Some(executor::LogSync::Fdatasync),
+            LogSyncMode::Dsync => Some(executor::LogSync::Dsync),
+        };
         let mut sizing = Sizing {
             cores,
             budget: MemoryBudget { total_bytes, parts: Vec::new() },
             block_cache_bytes: 0,
             background_jobs: config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64),
             shard: shard_config(config, shards),
-            log: LogConfig { sync: config.sync()?, ..LogConfig::default() },
-            server: net::ServerConfig { gzip: config.gzip, ..Default::default() },
+            log: LogConfig { sync, ..LogConfig::default() },
+            server: net::ServerConfig { gzip: config.grpc_compression == GrpcCompression::Gzip, ..Default::default() },
             warnings,
         };
         sizing.budget.parts.push(("reserve", PROGRAM_BYTES + shards * IDLE_CORE_BYTES + total_bytes / 8 / MIB * MIB));
@@ -123,9 +124,9 @@ impl Sizing {
             Some(bytes) if bytes > machine.memory_bytes => {
                 self.warnings.push(format!(
                     "{key} is {}, but this process may use only {}MiB of memory; {} is used instead",
-                    show(bytes),
+                    format_size(bytes),
                     machine.memory_bytes / MIB,
-                    show(usual)
+                    format_size(usual)
                 ));
                 usual
             }
@@ -134,7 +135,7 @@ impl Sizing {
         let blocks = size("storage.block-cache.capacity", config.block_cache, total * 2 / 5 / MIB * MIB);
         let rows = size("basalt.row-cache", config.row_cache, blocks / 8);
         let usual_locks = (self.shard.pessimistic.node_bytes_max as u64).min(total / 32 / MIB * MIB);
-        let locks = size("pessimistic-txn.in-memory-instance-size-limit", config.lock_memory, usual_locks);
+        let locks = size("pessimistic-txn.in-memory-instance-size-limit", config.node_lock_memory, usual_locks);
         self.block_cache_bytes = blocks;
         self.shard.row_cache_bytes = rows / shards;
         self.shard.pessimistic.node_bytes_max = locks as usize;
@@ -147,10 +148,10 @@ impl Sizing {
         let unapplied = |shard: &ShardConfig| shard.raft.uncommitted_bytes_max + shard.raft.applying_bytes_max as u64;
         let queues = (shard.inbox_max_bytes + shard.entry_cache_bytes) as u64 + unapplied(shard);
         let scale = Scale::fitting(MEMTABLE_FACTOR * shard.replay_cap_bytes + queues, available, Scale::WRITE_PATH_MIN);
-        let derived_cap = scale.of(shard.replay_cap_bytes).max(4 * config.log_segment.unwrap_or(0));
+        let derived_cap = scale.of(shard.replay_cap_bytes).max(4 * config.log_segment_size.unwrap_or(0));
         let cap = config.replay_cap.unwrap_or(derived_cap);
         self.log.replay_cap_bytes = cap;
-        self.log.segment_bytes = config.log_segment.unwrap_or(self.log.segment_bytes.min(cap / 4 / MIB * MIB));
+        self.log.segment_bytes = config.log_segment_size.unwrap_or(self.log.segment_bytes.min(cap / 4 / MIB * MIB));
         (shard.replay_cap_bytes, shard.flush_at_bytes) = (cap, cap / 2);
         shard.replay_batch_bytes = scale.of_size(shard.replay_batch_bytes);
         shard.inbox_max_bytes = scale.of_size(shard.inbox_max_bytes);
@@ -212,15 +213,15 @@ impl Sizing {
         if config.raft_entry_max_size > entry {
             self.warnings.push(format!(
                 "raftstore.raft-entry-max-size is {}, but the most is {}; larger writes are refused with RaftEntryTooLarge",
-                show(config.raft_entry_max_size),
-                show(entry)
+                format_size(config.raft_entry_max_size),
+                format_size(entry)
             ));
         }
         if entry * ENTRY_COPIES > total / 2 {
             self.warnings.push(format!(
                 "a write of raftstore.raft-entry-max-size ({}) takes up to {}MiB of memory, more than half of the budget of \
                  {}MiB; lower it, or raise memory-usage-limit",
-                show(entry),
+                format_size(entry),
                 entry * ENTRY_COPIES / MIB,
                 total / MIB
             ));
@@ -228,18 +229,18 @@ impl Sizing {
     }
 
     /// Connections get at most half of the open files: a node cannot go on without a file that its log or engine asks for.
-    fn divide_files(&mut self, machine: &Machine, shards: u64) -> Result<(), String> {
+    fn divide_files(&mut self, machine: &Machine, shards: u64) -> Result<()> {
         let (limit, log) = (machine.open_files, &self.log);
         // No log grows beyond the memory: the memtables have the same data.
         let segments = 2 * log.replay_cap_bytes.min(machine.memory_bytes) / log.segment_bytes;
         let needed = PROCESS_FILES + shards * (SHARD_FILES + segments);
         if needed > limit {
-            return Err(format!(
+            bail!(
                 "{shards} shards with basalt.replay-cap {} in segments of {} need {needed} open files, but the limit is \
                  {limit}; raise it (ulimit -Hn, LimitNOFILE), raise basalt.log-segment-size, or lower --cores",
-                show(log.replay_cap_bytes),
-                show(log.segment_bytes)
-            ));
+                format_size(log.replay_cap_bytes),
+                format_size(log.segment_bytes)
+            );
         }
         let connections = (limit / 2).min(limit - needed) / self.cores as u64;
         self.server.connections_max = self.server.connections_max.min(connections.max(1));
@@ -255,17 +256,21 @@ impl Sizing {
     }
 }
 
-fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) -> Result<u64, String> {
+fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) -> Result<u64> {
     match config.memory_limit {
         Some(limit) if limit < BUDGET_BYTES_MIN => {
-            Err(format!("memory-usage-limit is {}; a node needs at least {}", show(limit), show(BUDGET_BYTES_MIN)))
+            bail!(
+                "memory-usage-limit is {}; a node needs at least {}",
+                format_size(limit),
+                format_size(BUDGET_BYTES_MIN)
+            )
         }
         Some(limit) if limit > machine.memory_bytes => {
             warnings.push(format!(
                 "memory-usage-limit is {}, but this process may use only {}MiB of memory; {} is used instead",
-                show(limit),
+                format_size(limit),
                 machine.memory_bytes / MIB,
-                show(machine.default_budget_bytes())
+                format_size(machine.default_budget_bytes())
             ));
             Ok(machine.default_budget_bytes())
         }
@@ -275,7 +280,6 @@ fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) 
 
 /// The settings of one of `shards` shards, with the default memory limits.
 fn shard_config(config: &Config, shards: u64) -> ShardConfig {
-    let node = config.maintenance;
     ShardConfig {
         region_max_bytes: config.region_max_size,
         region_split_bytes: config.region_split_size,
@@ -283,19 +287,32 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         region_split_keys: config.region_split_keys,
         split_check_diff_bytes: config.region_split_check_diff,
         batch_split_limit: usize::try_from(config.batch_split_limit).unwrap_or(usize::MAX),
-        flush_bytes_min: config.flush_min,
+        flush_bytes_min: config.flush_min_size,
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,
-        advance_ts_interval: config.resolve_every,
-        gc: config.gc,
-        // Rounded up: 0 would turn the scrub off.
-        maintenance: MaintenanceConfig {
-            scrub_bytes_per_second: node.scrub_bytes_per_second.div_ceil(shards),
-            soft_pending_bytes: node.soft_pending_bytes.div_ceil(shards),
-            hard_pending_bytes: node.hard_pending_bytes.div_ceil(shards),
-            ..node
+        advance_ts_interval: config.advance_ts_interval,
+        gc: GcConfig {
+            life_time: config.gc_life_time,
+            poll_interval: config.gc_poll_interval,
+            bytes_per_second: config.gc_bytes_per_second,
         },
-        pessimistic: config.pessimistic,
+        maintenance: MaintenanceConfig {
+            check_interval: config.compact_check_interval,
+            ttl_interval: config.ttl_check_interval,
+            scrub_interval: config.scrub_interval,
+            flow_control: config.flow_control,
+            l0_files_threshold: config.l0_files_threshold,
+            // Rounded up: 0 would turn the scrub off.
+            scrub_bytes_per_second: config.scrub_bytes_per_second.div_ceil(shards),
+            soft_pending_bytes: config.soft_pending_bytes.div_ceil(shards),
+            hard_pending_bytes: config.hard_pending_bytes.div_ceil(shards),
+        },
+        pessimistic: PessimisticConfig {
+            pipelined: config.pipelined_locks,
+            in_memory: config.in_memory_locks,
+            region_bytes_max: usize::try_from(config.region_lock_memory).unwrap_or(usize::MAX),
+            ..Default::default()
+        },
         versioned_raw_keys: config.api() == ApiMode::V2,
         ..Default::default()
     }

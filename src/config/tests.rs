@@ -1,12 +1,32 @@
 //! Tests of keys, checks and sizing.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::time::Duration;
+
+use anyhow::Result;
+use serde_json::json;
+use shard::{PessimisticConfig, ShardConfig};
+
+use super::load::Loader;
 use super::*;
 
-fn load(text: &str) -> Result<(Config, Vec<String>), String> {
-    let table: toml::Table = text.parse().expect("toml");
-    let (mut config, mut unused) = (Config::default(), Vec::new());
-    config.take_table("", &table, &mut unused)?;
-    config.check().map(|()| (config, unused))
+/// Returns the configuration and the ignored keys.
+fn load_with(text: &str, variables: &[(&str, &str)]) -> Result<(Config, Vec<String>)> {
+    let mut loader = Loader::default();
+    loader.merge_toml(text)?;
+    loader.merge_environment(variables.iter().map(|(name, value)| (name.into(), value.into())), |_| true)?;
+    Ok((loader.finish()?, loader.ignored))
+}
+
+fn load(text: &str) -> Result<(Config, Vec<String>)> {
+    load_with(text, &[])
+}
+
+#[track_caller]
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
+    let error = format!("{:#}", result.expect_err(expected));
+    assert!(error.contains(expected), "expected `{expected}` in: {error}");
 }
 
 #[test]
@@ -30,16 +50,15 @@ fn certificates_have_tikvs_keys() {
          cert-allowed-cn = [\"tidb\", \"pd\"]\nredact-info-log = false",
     )
     .expect("valid");
-    let security = &config.security;
+    let security = config.tls();
     assert_eq!(
         [&security.ca_path, &security.cert_path, &security.key_path].map(|path| path.display().to_string()),
         ["/ca.pem", "/cert.pem", "/key.pem"]
     );
     assert_eq!(security.cert_allowed_cn, ["tidb", "pd"]);
     assert!(unused.is_empty());
-    let mut config = Config::default();
-    config.take("security.cert-allowed-cn", &Value::String("tidb, pd".into())).expect("from the environment");
-    assert_eq!(config.security.cert_allowed_cn, ["tidb", "pd"]);
+    let (config, _) = load_with("", &[("BASALT_SECURITY__CERT_ALLOWED_CN", "tidb, pd")]).expect("valid");
+    assert_eq!(config.tls().cert_allowed_cn, ["tidb", "pd"]);
     assert!(load("[security]\ncert-allowed-cn = 5").is_err());
 }
 
@@ -52,14 +71,14 @@ fn other_keys_of_tikv_are_accepted_and_unknown_ones_are_not() {
 
 #[test]
 fn pessimistic_locks_have_tikvs_keys_and_limits() {
-    let keys = |text: &str| load(text).map(|(config, unused)| (sized(&config).shard.pessimistic, unused));
+    let keys = |text: &str| load(text).map(|(config, unused)| (sized(&config).shard.pessimistic, unused)).expect(text);
     let usual =
         PessimisticConfig { pipelined: true, in_memory: true, region_bytes_max: 512 << 10, node_bytes_max: 100 << 20 };
-    assert_eq!(keys(""), Ok((usual, Vec::new())));
+    assert_eq!(keys(""), (usual, Vec::new()));
     let text =
         "[pessimistic-txn]\nin-memory = false\nin-memory-peer-size-limit = \"1MiB\"\nwake-up-delay-duration = \"20ms\"";
     let changed = PessimisticConfig { in_memory: false, region_bytes_max: 1 << 20, ..usual };
-    assert_eq!(keys(text), Ok((changed, vec!["pessimistic-txn.wake-up-delay-duration".to_owned()])));
+    assert_eq!(keys(text), (changed, vec!["pessimistic-txn.wake-up-delay-duration".to_owned()]));
 }
 
 #[test]
@@ -67,22 +86,22 @@ fn pd_keys_are_honoured_or_reported_as_unused() {
     let text = "[pd]\nupdate-interval = '2s'\nenable-forwarding = true\nendpoints = ['pd:2379']\n\
                 retry-interval = '300ms'\nretry-log-every = 10\nretry-max-count = -1";
     let (config, unused) = load(text).expect("valid");
-    assert_eq!(config.pd, PdOptions { update_interval: Duration::from_secs(2), enable_forwarding: true });
+    assert_eq!(config.pd(), PdOptions { update_interval: Duration::from_secs(2), enable_forwarding: true });
     assert_eq!(unused, ["pd.endpoints", "pd.retry-interval", "pd.retry-log-every", "pd.retry-max-count"]);
 }
 
 #[test]
 fn block_size_and_compression_can_be_set() {
     let (config, _) = load("[basalt]\nblock-size = \"4KiB\"\nbottommost-compression = \"zstd\"").expect("valid");
-    assert_eq!((config.block_size, config.bottommost_compression), (4 << 10, Compression::Zstd));
+    assert_eq!((config.block_size, config.bottommost_compression), (4 << 10, SstCompression::Zstd));
 }
 
 #[test]
 fn snapshots_have_a_bandwidth_or_no_bound() {
-    let rate = |text: &str| load(text).map(|(config, _)| config.snapshots.bytes_per_second);
-    assert_eq!(rate(""), Ok(100 << 20));
-    assert_eq!(rate("[server]\nsnap-io-max-bytes-per-sec = \"1MiB\""), Ok(1 << 20));
-    assert_eq!(rate("[server]\nsnap-io-max-bytes-per-sec = 0"), Ok(0));
+    let rate = |text: &str| load(text).expect(text).0.snapshots().bytes_per_second;
+    assert_eq!(rate(""), 100 << 20);
+    assert_eq!(rate("[server]\nsnap-io-max-bytes-per-sec = \"1MiB\""), 1 << 20);
+    assert_eq!(rate("[server]\nsnap-io-max-bytes-per-sec = 0"), 0);
 }
 
 #[test]
@@ -155,7 +174,7 @@ fn sized(config: &Config) -> Sizing {
     Sizing::new(config, &LARGE, 0, 0).expect("it fits")
 }
 
-fn size_for(text: &str, machine: Machine, cores: usize) -> Result<Sizing, String> {
+fn size_for(text: &str, machine: Machine, cores: usize) -> Result<Sizing> {
     Sizing::new(&load(text)?.0, &machine, cores, 0)
 }
 
@@ -172,12 +191,11 @@ fn security_keys_are_honoured_or_refused_with_a_suggestion() {
         ("security.redact-info-log = true", "does not redact"),
         ("security.redact-info-log = 'marker'", "does not redact"),
     ] {
-        let error = load(text).expect_err(text);
-        assert!(error.contains(said), "{text}: {error}");
+        assert_rejected(load(text), said);
     }
     let plain = "[security.encryption]\ndata-encryption-method = 'plaintext'\ndata-key-rotation-period = '7d'\n\
                  master-key = { type = 'plaintext' }";
-    assert_eq!(load(plain), Ok((Config::default(), Vec::new())));
+    assert_eq!(load(plain).expect("valid"), (Config::default(), Vec::new()));
 }
 
 #[test]
@@ -203,8 +221,7 @@ fn values_out_of_range_are_refused_by_name() {
         ("memory-usage-limit", "'1MiB'"),
         ("server.labels", "{ injected-fault = 'none' }"),
     ] {
-        let error = size_for(&format!("{key} = {value}"), LARGE, 0).expect_err(key);
-        assert!(error.contains(key), "{key} = {value}: {error}");
+        assert_rejected(size_for(&format!("{key} = {value}"), LARGE, 0), key);
     }
 }
 
@@ -257,15 +274,102 @@ fn settings_that_do_not_fit_are_reported_with_figures() {
         let warnings = size_for(text, LARGE, 1).expect(text).warnings;
         assert!(warnings.iter().any(|warning| warning.contains(said)), "{text}: {warnings:?}");
     }
-    let error = size_for("", Machine { open_files: 256, ..LARGE }, 0).expect_err("too few files");
-    assert!(error.contains("need 800 open files, but the limit is 256"), "{error}");
-    assert!(size_for("", LARGE, 10_000).expect_err("too many").contains("--cores"));
+    let few_files = Machine { open_files: 256, ..LARGE };
+    assert_rejected(size_for("", few_files, 0), "need 800 open files, but the limit is 256");
+    assert_rejected(size_for("", LARGE, 10_000), "--cores");
 }
 
 #[test]
 fn a_quota_sets_the_cores_and_shared_cpus_are_not_pinned() {
     let limited = Machine { allowed_cpus: 96, usable_cpus: 4, ..LARGE };
-    assert_eq!(size_for("", limited, 0).map(|sizing| sizing.cores), Ok(4));
+    assert_eq!(size_for("", limited, 0).expect("valid").cores, 4);
     assert!(!limited.has_exclusive_cpus(4) && !limited.has_exclusive_cpus(96));
     assert!(LARGE.has_exclusive_cpus(16) && LARGE.has_exclusive_cpus(8) && !LARGE.has_exclusive_cpus(4));
+}
+
+#[test]
+fn the_environment_overrides_the_file() {
+    let variables = [
+        ("BASALT_COPROCESSOR__BATCH_SPLIT_LIMIT", "7"),
+        ("BASALT_STORAGE__FLOW_CONTROL__ENABLE", "false"),
+        ("BASALT_MEMORY_USAGE_LIMIT", "0"),
+        ("BASALT_SECURITY__CA_PATH", "007"),
+        ("BASALT_DATA_DIR", "not a key"),
+    ];
+    let text = "memory-usage-limit = '1.5GB'\ncoprocessor.batch-split-limit = 0\nbasalt.gc-life-time = '1h30m'";
+    let expected = Config {
+        batch_split_limit: 7,
+        flow_control: false,
+        ca_path: "007".into(),
+        gc_life_time: Duration::from_secs(5400),
+        ..Config::default()
+    };
+    assert_eq!(load_with(text, &variables).expect("valid").0, expected);
+}
+
+#[test]
+fn the_environment_does_not_hide_an_unsupported_value_in_the_file() {
+    let variables = [("BASALT_SECURITY__ENCRYPTION__DATA_ENCRYPTION_METHOD", "plaintext")];
+    let text = "security.encryption.data-encryption-method = 'aes256-ctr'";
+    assert_rejected(load_with(text, &variables), "encryption at rest");
+}
+
+#[test]
+fn invalid_variables_are_rejected_by_name() {
+    for (name, value) in
+        [("BASALT_ROCKSDB__MAX_OPEN_FILES", "5"), ("BASALT_STORAGE__ENABLE_TTL", "1"), ("BASALT_SERVER__LABELS", "a=b")]
+    {
+        assert_rejected(load_with("", &[(name, value)]), name);
+    }
+    let variable = ("BASALT_SECURITY__CA_PATH".into(), OsString::from_vec(vec![0xff]));
+    assert_rejected(Loader::default().merge_environment([variable], |_| true), "not UTF-8");
+}
+
+#[test]
+fn values_of_the_wrong_type_are_rejected_by_name() {
+    for (key, value) in [
+        ("basalt.log-sync", "1"),
+        ("basalt.log-stall", "500"),
+        ("basalt.row-cache", "-1"),
+        ("basalt.row-cache", "1.5"),
+        ("storage.enable-ttl", "'yes'"),
+        ("storage.api-version", "{ major = 1 }"),
+        ("server.labels", "{ zone = 1 }"),
+        ("server.labels", "1979-05-27"),
+        ("security.ca-path", "7"),
+    ] {
+        assert_rejected(load(&format!("{key} = {value}")), key);
+    }
+}
+
+#[test]
+fn quoted_keys_may_contain_dots() {
+    let (config, _) = load("'storage.api-version' = '2'\n[server.labels]\n'k8s.io/zone' = 'a'").expect("valid");
+    assert_eq!(config.api(), ApiMode::V2);
+    assert_eq!(config.labels["k8s.io/zone"], "a");
+}
+
+#[test]
+fn the_effective_configuration_has_tikv_sections_and_derived_values() {
+    let (config, _) = load("storage.api-version = 2\nraftstore.raft-entry-max-size = '1GiB'").expect("valid");
+    let document: serde_json::Value = config.to_json(&sized(&config)).parse().expect("JSON");
+    let raftstore = json!({
+        "raft-entry-max-size": "128MiB",
+        "region-compact-check-interval": "10000ms",
+        "region-split-check-diff": "16MiB",
+    });
+    for (pointer, expected) in [
+        ("/raftstore", raftstore),
+        ("/memory-usage-limit", json!("196608MiB")),
+        ("/storage/engine", json!("raft-kv")),
+        ("/storage/enable-ttl", json!(true)),
+        ("/storage/flow-control/l0-files-threshold", json!(20)),
+        ("/pessimistic-txn/in-memory-instance-size-limit", json!("102400KiB")),
+        ("/security/encryption", json!({ "data-encryption-method": "plaintext" })),
+        ("/basalt/block-size", json!("16384B")),
+        ("/basalt/log-sync", json!("auto")),
+    ] {
+        assert_eq!(document.pointer(pointer), Some(&expected), "{pointer}");
+    }
+    assert!(!document.to_string().contains("null"), "{document}");
 }

@@ -1,18 +1,54 @@
-//! The values of keys, from TOML or from the text of an environment variable.
+//! Value formats, as serde `with` modules. Each accepts a TOML value or the string of an environment variable.
 
+use std::collections::BTreeMap;
+use std::convert::identity;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::bail;
-use engine::rocks::Compression;
+use anyhow::{Context as _, Result, bail};
 use jiff::SpanRelativeTo;
 use jiff::fmt::friendly::SpanParser;
+use serde::de::value::StringDeserializer;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use toml::Value;
 
 /// Longer durations are clamped to a century, so that adding one to a clock cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
+/// Values of `server.grpc-compression-type`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GrpcCompression {
+    /// Responses are not compressed.
+    None,
+    /// Responses are compressed for clients that accept gzip.
+    Gzip,
+}
+
+/// Values of `basalt.bottommost-compression`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SstCompression {
+    /// Faster reads.
+    Lz4,
+    /// Smaller files.
+    Zstd,
+}
+
+/// Values of `basalt.log-sync`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogSyncMode {
+    /// A probe at start-up selects the mode.
+    Auto,
+    /// Each write is followed by `fdatasync`.
+    Fdatasync,
+    /// Log files are opened with `O_DSYNC`.
+    Dsync,
+}
+
 /// Parses a size such as `256MiB` or `1.5GB`. All units are binary, as in TiKV.
-pub(super) fn parse_size(text: &str) -> anyhow::Result<u64> {
+pub(super) fn parse_size(text: &str) -> Result<u64> {
     match parse_size::Config::new().with_binary().parse_size(normalize_spaces(text)) {
         Ok(bytes) => Ok(bytes),
         Err(parse_size::Error::PosOverflow) => bail!("`{text}` is too large"),
@@ -21,7 +57,7 @@ pub(super) fn parse_size(text: &str) -> anyhow::Result<u64> {
 }
 
 /// Parses a duration such as `500ms`, `1h30m` or `7d`, and rounds it up to whole milliseconds.
-pub(super) fn parse_duration(text: &str) -> anyhow::Result<Duration> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration> {
     let (parser, input) = (SpanParser::new(), normalize_spaces(text));
     // Only a `Span` accepts days, but its range is smaller than a `Duration`'s.
     let with_days = |_| parser.parse_span(&input)?.to_duration(SpanRelativeTo::days_are_24_hours())?.try_into();
@@ -35,79 +71,115 @@ fn normalize_spaces(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-pub(super) fn number(key: &str, value: &Value) -> Result<u64, String> {
-    let number = match value {
-        Value::Integer(number) => u64::try_from(*number).ok(),
-        Value::String(text) => text.parse().ok(),
-        _ => None,
-    };
-    number.ok_or_else(|| format!("{key} must be a whole number, not {value}"))
-}
-
-pub(super) fn bytes(key: &str, value: &Value) -> Result<u64, String> {
-    match value {
-        Value::String(text) => parse_size(text).map_err(|error| format!("{key}: {error}")),
-        other => number(key, other),
-    }
-}
-
-pub(super) fn size(key: &str, value: &Value) -> Result<usize, String> {
-    Ok(usize::try_from(bytes(key, value)?).unwrap_or(usize::MAX))
-}
-
-pub(super) fn span(key: &str, value: &Value) -> Result<Duration, String> {
-    let text = text(key, value)?;
-    parse_duration(&text).map_err(|error| format!("{key}: {error}"))
-}
-
-pub(super) fn flag(key: &str, value: &Value) -> Result<bool, String> {
-    match value {
-        Value::Boolean(flag) => Ok(*flag),
-        Value::String(text) => text.parse().map_err(|_| format!("{key} must be true or false, not `{text}`")),
-        other => Err(format!("{key} must be true or false, not {other}")),
-    }
-}
-
-pub(super) fn text(key: &str, value: &Value) -> Result<String, String> {
-    value.as_str().map(str::to_string).ok_or_else(|| format!("{key} must be text, not {value}"))
-}
-
-pub(super) fn sst_compression(key: &str, value: &Value) -> Result<Compression, String> {
-    match text(key, value)?.as_str() {
-        "lz4" => Ok(Compression::Lz4),
-        "zstd" => Ok(Compression::Zstd),
-        other => Err(format!("{key} is `{other}`; use lz4 or zstd")),
-    }
-}
-
-/// A list; from the environment, with commas.
-pub(super) fn names(key: &str, value: &Value) -> Result<Vec<String>, String> {
-    match value {
-        Value::Array(names) => names.iter().map(|name| text(key, name)).collect(),
-        Value::String(names) => Ok(names.split(',').map(|name| name.trim().into()).collect()),
-        other => Err(format!("{key} must be a list of names, not {other}")),
-    }
-}
-
-pub(super) fn compression(key: &str, value: &Value) -> Result<bool, String> {
-    match text(key, value)?.as_str() {
-        "none" => Ok(false),
-        "gzip" => Ok(true),
-        other => Err(format!("{key} is `{other}`; Basalt knows none and gzip")),
-    }
-}
-
-pub(super) fn labels(key: &str, value: &Value) -> Result<Vec<(String, String)>, String> {
-    let table = value.as_table().ok_or_else(|| format!("{key} must be a table"))?;
-    table.iter().map(|(name, value)| Ok((name.clone(), text(name, value)?))).collect()
-}
-
-/// A size for which 0 asks for the default, as in TiKV.
-pub(super) fn bytes_or_default(key: &str, value: &Value) -> Result<Option<u64>, String> {
-    Ok(Some(bytes(key, value)?).filter(|bytes| *bytes > 0))
-}
-
-/// A size as it is written in a configuration.
-pub(super) fn show(bytes: u64) -> String {
+/// Formats a size in MiB if it is a whole number of them, and otherwise in bytes.
+pub(super) fn format_size(bytes: u64) -> String {
     if bytes.is_multiple_of(1 << 20) { format!("{}MiB", bytes >> 20) } else { format!("{bytes}B") }
+}
+
+fn to_string(value: &Value) -> Result<String> {
+    value.as_str().map(str::to_owned).with_context(|| format!("expected a string, found {value}"))
+}
+
+fn to_integer(value: &Value) -> Result<u64> {
+    let integer = match value {
+        Value::String(text) => text.parse().ok(),
+        other => other.as_integer().and_then(|integer| integer.try_into().ok()),
+    };
+    integer.with_context(|| format!("expected a non-negative integer, found {value}"))
+}
+
+fn to_size(value: &Value) -> Result<u64> {
+    value.as_str().map_or_else(|| to_integer(value), parse_size)
+}
+
+fn to_duration(value: &Value) -> Result<Duration> {
+    parse_duration(&to_string(value)?)
+}
+
+fn to_boolean(value: &Value) -> Result<bool> {
+    let boolean = value.as_bool().or_else(|| value.as_str()?.parse().ok());
+    boolean.with_context(|| format!("expected true or false, found {value}"))
+}
+
+/// Accepts an array of strings, or one string with commas.
+fn to_list(value: &Value) -> Result<Vec<String>> {
+    match value {
+        Value::Array(items) => items.iter().map(to_string).collect(),
+        Value::String(items) => Ok(items.split(',').map(|item| item.trim().into()).collect()),
+        other => bail!("expected a list of strings, found {other}"),
+    }
+}
+
+fn to_table(value: &Value) -> Result<BTreeMap<String, String>> {
+    let table = value.as_table().with_context(|| format!("expected a table, found {value}"))?;
+    table.iter().map(|(name, value)| Ok((name.clone(), to_string(value)?))).collect()
+}
+
+/// Defines a serde `with` module. `read` converts a TOML value, and `write` returns the value to serialize. The field
+/// may have the type `$type` or `Option<$type>`.
+macro_rules! format_module {
+    ($name:ident: $type:ty, read: $read:expr, write: $write:expr) => {
+        pub(super) mod $name {
+            use super::*;
+
+            pub(in crate::config) fn deserialize<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+            where
+                D: Deserializer<'de>,
+                T: From<$type>,
+            {
+                let read: fn(&Value) -> Result<$type> = $read;
+                read(&Value::deserialize(deserializer)?).map(T::from).map_err(serde::de::Error::custom)
+            }
+
+            pub(in crate::config) fn serialize<S, T>(field: &T, serializer: S) -> Result<S::Ok, S::Error>
+            where
+                S: Serializer,
+                T: Clone + Into<Option<$type>>,
+            {
+                field.clone().into().map($write).serialize(serializer)
+            }
+        }
+    };
+}
+
+format_module!(integer: u64, read: to_integer, write: identity);
+format_module!(size: u64, read: to_size, write: format_size);
+format_module!(size_in_kib: u64, read: to_size, write: |bytes| format!("{}KiB", bytes >> 10));
+format_module!(size_in_bytes: u64, read: to_size, write: |bytes| format!("{bytes}B"));
+format_module!(duration: Duration, read: to_duration, write: |duration| format!("{}ms", duration.as_millis()));
+format_module!(boolean: bool, read: to_boolean, write: identity);
+format_module!(string: String, read: to_string, write: identity);
+format_module!(path: PathBuf, read: |value| to_string(value).map(PathBuf::from), write: identity);
+format_module!(list: Vec<String>, read: to_list, write: identity);
+format_module!(table: BTreeMap<String, String>, read: to_table, write: identity);
+
+/// A size for which 0 selects the default, as in TiKV.
+pub(super) mod size_or_auto {
+    pub(in crate::config) use super::size::serialize;
+    use super::*;
+
+    pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+        size::deserialize(deserializer).map(|bytes: u64| (bytes > 0).then_some(bytes))
+    }
+}
+
+/// An enum variant, by name only: figment would also accept its index.
+pub(super) mod choice {
+    use super::*;
+
+    pub(in crate::config) fn deserialize<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+    where
+        D: Deserializer<'de>,
+        T: Deserialize<'de>,
+    {
+        let name = StringDeserializer::<serde::de::value::Error>::new(string::deserialize(deserializer)?);
+        T::deserialize(name).map_err(serde::de::Error::custom)
+    }
+
+    pub(in crate::config) fn serialize<S: Serializer>(
+        field: &impl Serialize,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        field.serialize(serializer)
+    }
 }

@@ -1,0 +1,255 @@
+//! Declares every configuration key: its name, value format, default and description.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use engine::rocks::RocksOptions;
+use pd_client::PdOptions;
+use serde::{Deserialize, Serialize};
+use shard::{GcConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
+
+use super::security::{no_encryption, no_redaction};
+use super::values::{
+    GrpcCompression, LogSyncMode, SstCompression, boolean, choice, duration, integer, list, path, size, size_in_bytes,
+    size_in_kib, size_or_auto, string, table,
+};
+
+/// A configuration key.
+pub(super) struct Key {
+    /// The dotted name.
+    pub(super) name: &'static str,
+    /// Whether `/config` includes the key.
+    pub(super) is_reported: bool,
+}
+
+/// Defines [`Config`], its defaults and [`KEYS`]. `#[key]` takes the dotted name, the serde module for the value, and
+/// `unreported` if `/config` omits the key.
+macro_rules! keys {
+    ($(
+        $(#[doc = $doc:literal])+
+        #[key($name:literal, $format:literal $(, $unreported:ident)?)]
+        $field:ident: $type:ty = $default:expr,
+    )+) => {
+        /// A node's configuration, with one field per key. `None` means that the value is derived at start-up.
+        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default)]
+        pub struct Config {
+            $($(#[doc = $doc])+ #[serde(rename = $name, with = $format)] pub $field: $type,)+
+        }
+
+        impl Default for Config {
+            fn default() -> Config {
+                Config { $($field: $default,)+ }
+            }
+        }
+
+        pub(super) const KEYS: &[Key] = &[$(Key {
+            name: $name,
+            is_reported: stringify!($($unreported)?).is_empty(),
+        },)+];
+    };
+}
+
+keys! {
+    /// Memory budget from which all caches and queues are sized; at least 128 MiB. 0 selects the default.
+    /// `basalt dev` divides the default among its nodes. Default: 75% of the machine's or the cgroup's memory.
+    #[key("memory-usage-limit", "size_or_auto")]
+    memory_limit: Option<u64> = None,
+
+    /// Store labels, as a table of strings. The name `injected-fault` is reserved.
+    #[key("server.labels", "table", unreported)]
+    labels: BTreeMap<String, String> = BTreeMap::new(),
+    /// `none`, or `gzip` to compress responses for clients that accept it.
+    #[key("server.grpc-compression-type", "choice")]
+    grpc_compression: GrpcCompression = GrpcCompression::None,
+    /// Disk bandwidth limit per node for sending and receiving Raft snapshots; at least 1 MiB, or 0 for no limit.
+    #[key("server.snap-io-max-bytes-per-sec", "size")]
+    snapshot_bytes_per_second: u64 = SnapshotConfig::default().bytes_per_second,
+
+    /// Interval between refreshes of PD's member list; at least 100 ms. A restart needs one live member in `--pd`.
+    #[key("pd.update-interval", "duration")]
+    pd_update_interval: Duration = PdOptions::default().update_interval,
+    /// Sends requests through a PD follower while the PD leader is unreachable.
+    #[key("pd.enable-forwarding", "boolean")]
+    pd_forwarding: bool = PdOptions::default().enable_forwarding,
+
+    /// TiKV API version, 1 or 2, which sets the format of keys and raw values. Fixed at the first start.
+    #[key("storage.api-version", "integer")]
+    api_version: u64 = 1,
+    /// Stores a TTL with each raw value. Always on with API V2. Fixed at the first start.
+    #[key("storage.enable-ttl", "boolean")]
+    enable_ttl: bool = false,
+    /// Minimum interval between two checks of a region for expired values.
+    #[key("storage.ttl-check-poll-interval", "duration")]
+    ttl_check_interval: Duration = MaintenanceConfig::default().ttl_interval,
+    /// Free disk space below which client writes get `DiskFull`; at most 1024 TiB, or 0 for no reserve.
+    /// Default: 5 GiB or 5% of the capacity, whichever is less; at least twice `basalt.replay-cap` per core, up to 10%
+    /// of the capacity.
+    #[key("storage.reserve-space", "size", unreported)]
+    reserve_space: Option<u64> = None,
+    /// Cache of uncompressed SST blocks, shared by all cores. 0 selects the default. Default: 40% of the memory budget.
+    #[key("storage.block-cache.capacity", "size_or_auto")]
+    block_cache: Option<u64> = None,
+    /// Throttles writes while compactions lag.
+    #[key("storage.flow-control.enable", "boolean")]
+    flow_control: bool = MaintenanceConfig::default().flow_control,
+    /// Number of overlapping level-0 files at which a shard throttles writes; at least 5. At three times as many it
+    /// rejects them with `ServerIsBusy`.
+    #[key("storage.flow-control.l0-files-threshold", "integer")]
+    l0_files_threshold: u64 = MaintenanceConfig::default().l0_files_threshold,
+    /// Pending compaction bytes per node at which writes are throttled. Each shard gets an equal share.
+    #[key("storage.flow-control.soft-pending-compaction-bytes-limit", "size")]
+    soft_pending_bytes: u64 = MaintenanceConfig::default().soft_pending_bytes,
+    /// Pending compaction bytes per node at which writes are rejected with `ServerIsBusy`; at least the soft limit.
+    #[key("storage.flow-control.hard-pending-compaction-bytes-limit", "size")]
+    hard_pending_bytes: u64 = MaintenanceConfig::default().hard_pending_bytes,
+
+    /// Disk space that SSTs and Raft logs may use. 0 means the whole disk.
+    #[key("raftstore.capacity", "size", unreported)]
+    capacity: u64 = 0,
+    /// Largest write; not 0. Values above 128 MiB are clamped with a warning. Upgrade all nodes before writing 16 MiB
+    /// or more at once.
+    #[key("raftstore.raft-entry-max-size", "size")]
+    raft_entry_max_size: u64 = ShardConfig::default().entry_max_bytes,
+    /// Bytes written to a region between two split checks.
+    #[key("raftstore.region-split-check-diff", "size")]
+    region_split_check_diff: u64 = ShardConfig::default().split_check_diff_bytes,
+    /// Interval at which region sizes are checked and ranges with much dead data are compacted; at least 100 ms, or
+    /// `0s` to disable these compactions.
+    #[key("raftstore.region-compact-check-interval", "duration")]
+    compact_check_interval: Duration = MaintenanceConfig::default().check_interval,
+    /// Interval between region heartbeats to PD; not 0.
+    #[key("raftstore.pd-heartbeat-tick-interval", "duration", unreported)]
+    pd_heartbeat: Duration = Duration::from_secs(60),
+    /// Interval between store heartbeats to PD; not 0.
+    #[key("raftstore.pd-store-heartbeat-tick-interval", "duration", unreported)]
+    pd_store_heartbeat: Duration = Duration::from_secs(10),
+
+    /// Size above which a region is split; at least `region-split-size`.
+    #[key("coprocessor.region-max-size", "size")]
+    region_max_size: u64 = ShardConfig::default().region_max_bytes,
+    /// Size of the regions that a split creates; not 0.
+    #[key("coprocessor.region-split-size", "size")]
+    region_split_size: u64 = ShardConfig::default().region_split_bytes,
+    /// Number of keys above which a region is split; at least `region-split-keys`. As in TiKV, only records in the
+    /// write CF count, so raw data splits by size alone.
+    #[key("coprocessor.region-max-keys", "integer")]
+    region_max_keys: u64 = ShardConfig::default().region_max_keys,
+    /// Number of keys in the regions that a split creates; not 0.
+    #[key("coprocessor.region-split-keys", "integer")]
+    region_split_keys: u64 = ShardConfig::default().region_split_keys,
+    /// Maximum number of split keys that one split check produces; not 0.
+    #[key("coprocessor.batch-split-limit", "integer")]
+    batch_split_limit: u64 = ShardConfig::default().batch_split_limit as u64,
+
+    /// Threads for flushes and compactions, from 1 to 1024. Default: one per core, from 4 to 64.
+    #[key("rocksdb.max-background-jobs", "integer")]
+    background_jobs: Option<u64> = None,
+
+    /// Acknowledges a pessimistic lock before it is applied. A leader crash can lose the lock, which the transaction
+    /// detects at prewrite.
+    #[key("pessimistic-txn.pipelined", "boolean")]
+    pipelined_locks: bool = PessimisticConfig::default().pipelined,
+    /// Keeps pessimistic locks in the leader's memory only. Requires `pipelined`.
+    #[key("pessimistic-txn.in-memory", "boolean")]
+    in_memory_locks: bool = PessimisticConfig::default().in_memory,
+    /// Memory for in-memory pessimistic locks per region.
+    #[key("pessimistic-txn.in-memory-peer-size-limit", "size_in_kib")]
+    region_lock_memory: u64 = PessimisticConfig::default().region_bytes_max as u64,
+    /// Memory for in-memory pessimistic locks per node. Default: 100 MiB, at most 1/32 of the memory budget.
+    #[key("pessimistic-txn.in-memory-instance-size-limit", "size_in_kib")]
+    node_lock_memory: Option<u64> = None,
+
+    /// Interval at which leaders advance the resolved timestamp and report it to followers and PD; at least 100 ms,
+    /// or `0s` to disable. Regions that serve stale reads also advance it once per second.
+    #[key("resolved-ts.advance-ts-interval", "duration")]
+    advance_ts_interval: Duration = ShardConfig::default().advance_ts_interval,
+
+    /// Lets compactions drop versions below the GC safe point, in addition to the GC worker.
+    #[key("gc.enable-compaction-filter", "boolean")]
+    gc_compaction_filter: bool = true,
+
+    /// Trusted CA certificates (PEM). With the three paths set, every port requires mutual TLS. Changed files are
+    /// reloaded without a restart.
+    #[key("security.ca-path", "path")]
+    ca_path: PathBuf = PathBuf::new(),
+    /// The node's certificate, followed by any intermediate certificates (PEM).
+    #[key("security.cert-path", "path")]
+    cert_path: PathBuf = PathBuf::new(),
+    /// Private key of the certificate (PEM).
+    #[key("security.key-path", "path")]
+    key_path: PathBuf = PathBuf::new(),
+    /// Common names or DNS names that client certificates may have. An empty list admits every certificate of the CA.
+    #[key("security.cert-allowed-cn", "list")]
+    cert_allowed_cn: Vec<String> = Vec::new(),
+    /// Must be `false` or `"off"`: log redaction is not supported.
+    #[key("security.redact-info-log", "no_redaction")]
+    redact_info_log: () = (),
+    /// Must be `"plaintext"`: encryption at rest is not supported.
+    #[key("security.encryption.data-encryption-method", "no_encryption")]
+    data_encryption_method: () = (),
+    /// Must be `"plaintext"`. Any other key under `master-key` is an error.
+    #[key("security.encryption.master-key.type", "no_encryption", unreported)]
+    master_key_type: () = (),
+    /// Must be `"plaintext"`. Any other key under `previous-master-key` is an error.
+    #[key("security.encryption.previous-master-key.type", "no_encryption", unreported)]
+    previous_master_key_type: () = (),
+    /// Has no effect, as in TiKV without encryption.
+    #[key("security.encryption.data-key-rotation-period", "string", unreported)]
+    data_key_rotation_period: String = "7d".into(),
+    /// Has no effect, as in TiKV without encryption.
+    #[key("security.encryption.enable-file-dictionary-log", "boolean", unreported)]
+    enable_file_dictionary_log: bool = true,
+    /// Has no effect, as in TiKV without encryption.
+    #[key("security.encryption.file-dictionary-rewrite-threshold", "size", unreported)]
+    file_dictionary_rewrite_threshold: u64 = 1_000_000,
+
+    /// Cache of recently read rows, for all shards together. 0 disables it. Default: 1/8 of the block cache.
+    #[key("basalt.row-cache", "size", unreported)]
+    row_cache: Option<u64> = None,
+    /// Data block size of new SSTs, from 1 KiB to 1 MiB.
+    #[key("basalt.block-size", "size_in_bytes")]
+    block_size: u64 = RocksOptions::default().block_bytes as u64,
+    /// Compression of the last level: `lz4`, or `zstd` for smaller files and more CPU per cache miss.
+    #[key("basalt.bottommost-compression", "choice")]
+    bottommost_compression: SstCompression = SstCompression::Lz4,
+    /// Raft log that a restart may have to replay, per shard; from four log segments (64 MiB unless
+    /// `basalt.log-segment-size` is set) to 1024 TiB. A shard flushes at half of it. Default: 256 MiB, less with a
+    /// small memory budget.
+    #[key("basalt.replay-cap", "size")]
+    replay_cap: Option<u64> = None,
+    /// A shard flushes early once its memtables reach this size and a quarter of the size of its SSTs, unless a quarter
+    /// of their contents is locks and write records; at least 1 MiB.
+    #[key("basalt.flush-min-size", "size")]
+    flush_min_size: u64 = ShardConfig::default().flush_bytes_min,
+    /// Size of a Raft log file: a multiple of 4 KiB, up to 1 GiB. Default: 16 MiB, at most a quarter of
+    /// `basalt.replay-cap`.
+    #[key("basalt.log-segment-size", "size")]
+    log_segment_size: Option<u64> = None,
+    /// How Raft log writes are made durable: `fdatasync`, `dsync` or `auto`. `auto` selects `dsync` unless a probe at
+    /// start-up finds it more than twice as slow.
+    #[key("basalt.log-sync", "choice")]
+    log_sync: LogSyncMode = LogSyncMode::Auto,
+    /// A shard gives up its leaders when a Raft log write takes longer than this; not 0.
+    #[key("basalt.log-stall", "duration", unreported)]
+    log_stall: Duration = ShardConfig::default().log_stall,
+    /// Read rate per node of the background verification of SST checksums. 0 disables it. At the default rate, a pass
+    /// over 2 TB takes three days.
+    #[key("basalt.scrub-max-bytes-per-sec", "size")]
+    scrub_bytes_per_second: u64 = MaintenanceConfig::default().scrub_bytes_per_second,
+    /// Interval between two verification passes; at least 1 s.
+    #[key("basalt.scrub-interval", "duration")]
+    scrub_interval: Duration = MaintenanceConfig::default().scrub_interval,
+    /// How far the GC safe point trails the current time in a cluster without TiDB; at least 1 s, or `0s` to let clients
+    /// advance it. GC removes older versions and resolves the locks of older transactions. A region rejects an older
+    /// read or prewrite once it has removed versions that the request might need.
+    #[key("basalt.gc-life-time", "duration")]
+    gc_life_time: Duration = GcConfig::default().life_time,
+    /// Interval at which a node fetches the GC safe point from PD; at least 100 ms.
+    #[key("basalt.gc-poll-interval", "duration")]
+    gc_poll_interval: Duration = GcConfig::default().poll_interval,
+    /// Bandwidth limit per node for the reads and deletes of GC and size checks; at least 1 MiB, or 0 for no limit.
+    #[key("basalt.gc-io-max-bytes-per-sec", "size")]
+    gc_bytes_per_second: u64 = GcConfig::default().bytes_per_second,
+}
