@@ -2,45 +2,12 @@
 //! ends them when it ends, however it ends.
 
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use basalt::cli::DevArgs;
 use basalt::config::{Config, Error, MEMORY_LIMIT_VARIABLE, Machine};
-
-#[derive(clap::Args)]
-pub(crate) struct DevArgs {
-    /// Number of nodes.
-    #[arg(long, default_value_t = 1)]
-    nodes: usize,
-    /// Number of members of the placement driver: 1, 3 or 5. The others listen on the ports behind the first one's.
-    #[arg(long, default_value_t = 1)]
-    pds: u16,
-    /// Cores of each node; 0 takes every CPU that this process may use.
-    #[arg(long, default_value_t = 0)]
-    cores: usize,
-    /// Port of the placement driver; 0 picks a free one.
-    #[arg(long, default_value_t = 2379)]
-    pd_port: u16,
-    /// Folder that holds everything of this cluster.
-    #[arg(long, default_value = "basalt-data")]
-    data_dir: PathBuf,
-    /// How cores do I/O: auto, uring, uring-basic, glommio or epoll.
-    #[arg(long, default_value = "auto")]
-    io: String,
-    /// Allow a filesystem without O_DIRECT (tmpfs). For tests.
-    #[arg(long)]
-    allow_buffered: bool,
-    /// Configuration file of the nodes (TOML, TiKV's names).
-    #[arg(long)]
-    config: Option<PathBuf>,
-    /// A fault to plant in the nodes, for tests that must notice it.
-    #[arg(long, default_value = "none", hide = true)]
-    plant: String,
-    /// End when the process that started this one ends.
-    #[arg(long, hide = true)]
-    die_with_parent: bool,
-}
 
 /// How long a child may take until it is ready. A large log to replay takes seconds.
 const START_LIMIT: Duration = Duration::from_secs(120);

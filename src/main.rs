@@ -7,61 +7,35 @@ mod serve;
 
 use std::process::ExitCode;
 
-use basalt::{ctl, security};
-use clap::{Parser, Subcommand};
+use basalt::cli::{Cli, Command};
+use basalt::config::Error;
+use basalt::ctl;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
 /// Lines of PD's log that may wait to be written. More are dropped.
 const LOG_LINES_MAX: usize = 16_384;
 
-#[derive(Parser)]
-#[command(name = "basalt", version, about = "A distributed, transactional key-value store that speaks TiKV's protocol")]
-struct Cli {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand)]
-enum Command {
-    /// Start a whole cluster on this machine: a placement driver and nodes, each a process of its own.
-    Dev(dev::DevArgs),
-    /// Run one node.
-    Serve(serve::ServeArgs),
-    /// Run a placement driver.
-    Pd(pd::PdArgs),
-    /// Look into a running cluster: stores, regions, get, put, scan. Look for damage in a stopped node's folder.
-    Ctl(ctl::CtlArgs),
-    /// Measure a cluster and this machine.
-    Perf(PerfArgs),
-}
-
-#[derive(clap::Args)]
-struct PerfArgs {
-    #[command(flatten)]
-    security: security::SecurityArgs,
-    #[command(flatten)]
-    perf: perf::PerfArgs,
-}
-
 fn main() -> ExitCode {
-    let cli = Cli::parse();
-    let log_thread = init_logs(&cli.command);
-    let result = match cli.command {
-        Command::Dev(args) => dev::run(args),
-        Command::Serve(args) => serve::run(args),
-        Command::Pd(args) => pd::run(args),
-        Command::Ctl(args) => ctl::run(args),
-        Command::Perf(args) => perf::run(args.perf, args.security.config()).map_err(Into::into),
-    };
-    // Queued lines come before the last words.
-    drop(log_thread);
-    match result {
+    match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("basalt: {error}");
             ExitCode::FAILURE
         }
+    }
+}
+
+fn run() -> Result<(), Error> {
+    let cli = Cli::parse_or_exit()?;
+    // Dropping the guard flushes the queued log lines, before `main` prints an error.
+    let _log_guard = init_logs(&cli.command);
+    match cli.command {
+        Command::Dev(args) => dev::run(args),
+        Command::Serve(args) => serve::run(args),
+        Command::Pd(args) => pd::run(args),
+        Command::Ctl(args) => ctl::run(args),
+        Command::Perf(args) => perf::run(args.perf, args.security.config()).map_err(Into::into),
     }
 }
 

@@ -1,56 +1,9 @@
 //! `basalt pd`: the placement driver.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
-
 use futures_util::FutureExt as _;
 
+use basalt::cli::PdArgs;
 use basalt::config::{Config, Error};
-use basalt::security::SecurityArgs;
-
-#[derive(clap::Args)]
-pub(crate) struct PdArgs {
-    /// Where clients, nodes and people connect (gRPC and HTTP on one port); port 0 picks a free one.
-    #[arg(long, default_value = "127.0.0.1:2379")]
-    addr: SocketAddr,
-    /// The URL that clients are told; default: this member's URL of the initial cluster, or the address that was bound.
-    #[arg(long, default_value = "")]
-    advertise_url: String,
-    /// All members of a new group of 1, 3 or 5, this one among them: name=http://host:port, separated by commas. Default:
-    /// this member alone. A folder that is not empty knows its members; URLs given here are taken for newer than those that
-    /// it knows.
-    #[arg(long, value_delimiter = ',', value_parser = member)]
-    initial_cluster: Vec<(String, String)>,
-    /// URLs of members of a running group, separated by commas: with an empty folder this member is added to it. A folder
-    /// that is not empty knows its group.
-    #[arg(long, value_delimiter = ',', conflicts_with = "initial_cluster")]
-    join: Vec<String>,
-    /// Folder that holds everything of this member.
-    #[arg(long, env = "BASALT_DATA_DIR")]
-    data_dir: PathBuf,
-    /// This member's name.
-    #[arg(long, default_value = "pd")]
-    name: String,
-    #[command(flatten)]
-    security: SecurityArgs,
-    /// How it does I/O: auto, uring, uring-basic, glommio or epoll.
-    #[arg(long, default_value = "auto")]
-    io: executor::IoChoice,
-    /// Allow a filesystem without O_DIRECT (tmpfs). For tests.
-    #[arg(long)]
-    allow_buffered: bool,
-    /// End when the process that started this one ends.
-    #[arg(long, hide = true)]
-    die_with_parent: bool,
-}
-
-/// Reads `name=url`.
-fn member(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((name, url)) if !name.is_empty() && !url.is_empty() => Ok((name.to_owned(), url.to_owned())),
-        _ => Err(format!("{text:?} is not name=http://host:port")),
-    }
-}
 
 pub(crate) fn run(args: PdArgs) -> Result<(), Error> {
     if args.die_with_parent {

@@ -1,59 +1,11 @@
 //! `basalt serve`: one node.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
+use basalt::cli::ServeArgs;
 use basalt::config::{Config, Error, FAULT_LABEL, Machine, NodeLine, Sizing};
 use basalt::engine::RocksSource;
 use server::{DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
-
-#[derive(clap::Args)]
-pub(crate) struct ServeArgs {
-    /// Addresses of the placement driver, `host:port`, separated by commas.
-    #[arg(long, value_delimiter = ',', required_unless_present = "join", env = "BASALT_PD")]
-    pd: Vec<String>,
-    /// The same, for a node that joins a cluster that is there: it never makes a new one, and refuses to start where it
-    /// would have to.
-    #[arg(long, value_delimiter = ',', value_name = "PD")]
-    join: Vec<String>,
-    /// Folder that holds everything of this node.
-    #[arg(long, env = "BASALT_DATA_DIR")]
-    data_dir: PathBuf,
-    /// Where clients connect; port 0 picks a free one.
-    #[arg(long, default_value = "127.0.0.1:20160")]
-    addr: SocketAddr,
-    /// The address that clients are told; default: the one that was bound.
-    #[arg(long, default_value = "")]
-    advertise_addr: String,
-    /// Where the status page is; port 0 picks a free one.
-    #[arg(long, default_value = "127.0.0.1:20180")]
-    status_addr: SocketAddr,
-    /// Number of cores; 0 takes every CPU that this process may use, within its cgroup's quota and its memory budget.
-    #[arg(long, default_value_t = 0)]
-    cores: usize,
-    /// How cores do I/O: auto, uring, uring-basic, glommio or epoll.
-    #[arg(long, default_value = "auto")]
-    io: executor::IoChoice,
-    /// Do not pin cores to CPUs. They are pinned only if they take half to all of the allowed CPUs and no quota applies.
-    #[arg(long)]
-    no_pin: bool,
-    /// Spin for a moment before a core sleeps: lower latency, more CPU when idle.
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(..=u64::from(u32::MAX)))]
-    idle_spin_us: u64,
-    /// Allow a filesystem without O_DIRECT (tmpfs): every write goes through the page cache. For tests.
-    #[arg(long)]
-    allow_buffered: bool,
-    /// A fault to plant, for tests that must notice it: no-sync, late-sync, hang, fail or slow.
-    #[arg(long, default_value = "none", hide = true)]
-    plant: executor::LogFault,
-    /// End when the process that started this one ends.
-    #[arg(long, hide = true)]
-    die_with_parent: bool,
-    /// Configuration file (TOML, TiKV's names).
-    #[arg(long)]
-    config: Option<PathBuf>,
-}
 
 pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
     if args.die_with_parent {

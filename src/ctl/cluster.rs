@@ -6,7 +6,7 @@ use net::HttpResponse;
 use proto::{kvrpcpb, metapb, pdpb, rpc, tikvpb};
 use serde_json::Value;
 
-use super::pd_api::Ask;
+use super::pd_api::PdRequest;
 use crate::config::Error;
 
 /// Attempts before a region error or a lost connection is reported.
@@ -71,10 +71,10 @@ impl Cluster {
     ///
     /// # Errors
     /// The placement driver's own words, if it refuses.
-    pub(super) async fn ask(&self, ask: &Ask) -> Result<Value, Error> {
-        let body = ask.body.as_ref().map(Value::to_string).unwrap_or_default();
-        let path = format!("/pd/api/v1{}", ask.path);
-        let asked = (ask.method, path.as_str());
+    pub(super) async fn http(&self, request: &PdRequest) -> Result<Value, Error> {
+        let body = request.body.as_ref().map(Value::to_string).unwrap_or_default();
+        let path = format!("/pd/api/v1{}", request.path);
+        let asked = (request.method, path.as_str());
         let answer = net::fetch(&self.pd_url, self.channels.tls.as_ref(), asked, body.as_bytes(), CALL_TIME).await?;
         let HttpResponse { status, body, .. } = answer;
         let value = serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8_lossy(&body).trim().into());

@@ -14,6 +14,8 @@ use clap::Subcommand;
 use crate::config::Error;
 use crate::security::SecurityArgs;
 use cluster::Cluster;
+use pd_api::PdCommand;
+pub(crate) use pd_api::pd_command_usage;
 
 /// The arguments of `basalt ctl`.
 #[derive(clap::Args)]
@@ -74,31 +76,8 @@ enum CtlCommand {
         #[arg(long)]
         raw: bool,
     },
-    #[command(about = "Stores: what they hold, and taking them out", after_help = pd_api::STORE_HELP)]
-    Store {
-        /// See below.
-        words: Vec<String>,
-    },
-    #[command(about = "Operators: what is done with regions, and having it done", after_help = pd_api::OPERATOR_HELP)]
-    Operator {
-        /// See below.
-        words: Vec<String>,
-    },
-    #[command(about = "Schedulers: what the placement driver does by itself", after_help = pd_api::SCHEDULER_HELP)]
-    Scheduler {
-        /// See below.
-        words: Vec<String>,
-    },
-    #[command(about = "Settings of the placement driver", after_help = pd_api::CONFIG_HELP)]
-    Config {
-        /// See below.
-        words: Vec<String>,
-    },
-    #[command(about = "Members of the placement driver: who they are, and who leads", after_help = pd_api::MEMBER_HELP)]
-    Member {
-        /// See below.
-        words: Vec<String>,
-    },
+    #[command(flatten)]
+    Pd(PdCommand),
     /// Have all replicas of a region hash their data at the same entry, and compare. Ends with an error if they differ.
     Consistency(ConsistencyArgs),
     /// Look for damaged raft logs in the folder of a node that does not run.
@@ -122,22 +101,14 @@ struct ConsistencyArgs {
 /// What was asked for is not understood, was refused, or nobody answers.
 pub fn run(args: CtlArgs) -> Result<(), Error> {
     executor::run_one(executor::IoChoice::Epoll, move || async move {
-        // What cannot be understood is refused before anybody is asked.
-        let ask = match &args.command {
-            CtlCommand::Store { words } => Some(pd_api::store(&strs(words))?),
-            CtlCommand::Operator { words } => Some(pd_api::operator(&strs(words))?),
-            CtlCommand::Scheduler { words } => Some(pd_api::scheduler(&strs(words))?),
-            CtlCommand::Config { words } => Some(pd_api::config(&strs(words))?),
-            CtlCommand::Member { words } => Some(pd_api::member(&strs(words))?),
-            _ => None,
-        };
         let connect = async || Cluster::connect(&args.pd, args.security.config().load()?).await;
-        if let Some(ask) = ask {
-            let answer = connect().await?.ask(&ask).await?;
-            print!("{}", output::text(ask.form, &answer));
-            return Ok(());
-        }
         match args.command {
+            CtlCommand::Pd(command) => {
+                let request = command.into_request()?;
+                let response = connect().await?.http(&request).await?;
+                print!("{}", output::render(request.format, &response));
+                Ok(())
+            }
             CtlCommand::Damage(args) => check_log::damage(args, connect).await,
             CtlCommand::Stores => connect().await?.stores().await,
             CtlCommand::Regions { limit } => connect().await?.regions(limit).await,
@@ -150,15 +121,6 @@ pub fn run(args: CtlArgs) -> Result<(), Error> {
             // Without a number it is all of them.
             CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region).await,
             CtlCommand::Split { key, raw } => connect().await?.split(key.as_bytes(), raw).await,
-            CtlCommand::Store { .. }
-            | CtlCommand::Operator { .. }
-            | CtlCommand::Scheduler { .. }
-            | CtlCommand::Config { .. }
-            | CtlCommand::Member { .. } => unreachable!("asked above"),
         }
     })
-}
-
-fn strs(words: &[String]) -> Vec<&str> {
-    words.iter().map(String::as_str).collect()
 }

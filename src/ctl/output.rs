@@ -6,9 +6,9 @@ use serde_json::Value;
 
 /// How an answer is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum Format {
     /// A sentence.
-    Words,
+    Message,
     /// A list, an item a line.
     Lines,
     /// An object of objects, a value a line.
@@ -22,17 +22,17 @@ pub(super) enum Form {
 }
 
 /// The answer as text; it ends with a new line unless it is empty.
-pub(super) fn text(form: Form, answer: &Value) -> String {
-    match form {
-        Form::Words => plain(answer) + "\n",
-        Form::Lines => items(answer).fold(String::new(), |out, item| out + &plain(item) + "\n"),
-        Form::Fields => {
+pub(super) fn render(format: Format, answer: &Value) -> String {
+    match format {
+        Format::Message => plain(answer) + "\n",
+        Format::Lines => items(answer).fold(String::new(), |out, item| out + &plain(item) + "\n"),
+        Format::Fields => {
             let mut out = String::new();
             fields(&mut out, "", answer);
             out
         }
-        Form::Stores => table(STORES, items(&answer["stores"]).map(store_row)),
-        Form::Limits => {
+        Format::Stores => table(STORES, items(&answer["stores"]).map(store_row)),
+        Format::Limits => {
             let limits = answer.as_object().into_iter().flatten();
             table(
                 &["store", "add-peer", "remove-peer"],
@@ -40,7 +40,7 @@ pub(super) fn text(form: Form, answer: &Value) -> String {
                     .map(|(store, limit)| vec![store.clone(), plain(&limit["add-peer"]), plain(&limit["remove-peer"])]),
             )
         }
-        Form::Members => {
+        Format::Members => {
             let leader = &answer["leader"]["member_id"];
             table(
                 &["member", "id", "addresses", "role"],
@@ -130,14 +130,14 @@ mod tests {
                         "leader_weight": 1.0, "region_weight": 0.5 },
         }]});
         assert_eq!(
-            text(Form::Stores, &stores),
+            render(Format::Stores, &stores),
             "id  address         state  leaders  regions  capacity  available  weights  labels\n\
              12  10.0.0.1:20160  Up     3        5        10GiB     5GiB       1.0/0.5  zone=a\n"
         );
-        assert_eq!(text(Form::Lines, &json!(["a", "b"])), "a\nb\n");
-        assert_eq!(text(Form::Lines, &json!([])), "");
-        assert_eq!(text(Form::Words, &json!("Done.")), "Done.\n");
-        let shown = text(Form::Fields, &json!({ "schedule": { "limit": 4 }, "name": "pd" }));
+        assert_eq!(render(Format::Lines, &json!(["a", "b"])), "a\nb\n");
+        assert_eq!(render(Format::Lines, &json!([])), "");
+        assert_eq!(render(Format::Message, &json!("Done.")), "Done.\n");
+        let shown = render(Format::Fields, &json!({ "schedule": { "limit": 4 }, "name": "pd" }));
         let lines: Vec<Vec<&str>> = shown.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines, [["name", "pd"], ["schedule.limit", "4"]]);
         let members = json!({
@@ -147,7 +147,7 @@ mod tests {
             "leader": { "member_id": 2 },
         });
         assert_eq!(
-            text(Form::Members, &members),
+            render(Format::Members, &members),
             "member  id  addresses   role\na       1   http://h:1  follows\nb       2   http://h:2  leads\n        3               learns\n"
         );
     }

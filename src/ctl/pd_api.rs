@@ -1,250 +1,409 @@
-//! From words, which are `pd-ctl`'s, to a request of the placement driver's REST paths. Pure.
+//! The commands that follow pd-ctl's syntax, and their translation into requests to PD's HTTP API.
 
+use anyhow::{Context as _, Result, bail};
+use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use super::output::Form;
+use super::output::Format;
 
-/// A request under `/pd/api/v1`, and how its answer is shown.
+/// A request under `/pd/api/v1`, and the output format of its response.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Ask {
+pub(super) struct PdRequest {
     pub(super) method: &'static str,
     pub(super) path: String,
     pub(super) body: Option<Value>,
-    pub(super) form: Form,
+    pub(super) format: Format,
 }
 
-pub(super) const STORE_HELP: &str = "\
-store [list]                             the stores
-store ID                                 one store
-store ID label KEY=VALUE...              set labels; an empty value removes one
-store delete ID                          drain it: its replicas go elsewhere, then it is a tombstone
-store delete ID force                    the same, and its machine or folder is gone for good: its address is free at once
-store cancel-delete ID                   keep it after all
-store remove-tombstone                   forget the stores that are gone, but those that a region still names
-store weight ID LEADERS REGIONS          how much it takes, 1 being usual
-store limit                              replicas a minute that stores may gain and lose
-store limit ID|all RATE [add-peer|remove-peer]";
-
-pub(super) const OPERATOR_HELP: &str = "\
-operator [list]                          what is under way
-operator records                         what has ended
-operator check REGION                    what is done with a region, or was done last
-operator add transfer-leader REGION STORE
-operator add transfer-region REGION STORE...
-operator add transfer-peer REGION FROM_STORE TO_STORE
-operator add add-peer|add-learner|remove-peer REGION STORE
-operator add merge-region SOURCE_REGION TARGET_REGION
-operator add split-region REGION [scan|approximate]
-operator add split-region REGION usekey HEX_KEY...
-operator add scatter-region REGION
-operator remove REGION                   give it up";
-
-pub(super) const SCHEDULER_HELP: &str = "\
-scheduler [list]                         what runs
-scheduler add NAME                       such as balance-leader-scheduler
-scheduler add evict-leader-scheduler STORE
-scheduler remove NAME                    evict-leader-scheduler-STORE for one store
-scheduler pause NAME|all SECONDS
-scheduler resume NAME|all";
-
-pub(super) const CONFIG_HELP: &str = "\
-config [show]                            everything
-config show schedule|replication         one section
-config set KEY VALUE                     such as max-replicas 3";
-
-pub(super) const MEMBER_HELP: &str = "\
-member [list]                            the members of the placement driver
-member add URL                           let a member in that will start at URL with --join
-member delete name NAME                  take a member out
-member delete id ID
-member leader resign                     let another one lead
-member leader transfer NAME";
-
-fn get(path: impl Into<String>, form: Form) -> Ask {
-    Ask { method: "GET", path: path.into(), body: None, form }
+#[derive(Subcommand)]
+pub(super) enum PdCommand {
+    /// Show, label, limit and remove stores. Lists them by default.
+    #[command(disable_help_subcommand = true)]
+    Store {
+        /// Store to show or to label.
+        id: Option<u64>,
+        #[command(subcommand)]
+        command: Option<StoreCommand>,
+    },
+    /// Show, add and cancel operators. Lists the running ones by default.
+    #[command(disable_help_subcommand = true)]
+    Operator {
+        #[command(subcommand)]
+        command: Option<OperatorCommand>,
+    },
+    /// Show, add, remove and pause schedulers. Lists them by default.
+    #[command(disable_help_subcommand = true)]
+    Scheduler {
+        #[command(subcommand)]
+        command: Option<SchedulerCommand>,
+    },
+    /// Show and change PD's configuration. Shows all of it by default.
+    #[command(disable_help_subcommand = true)]
+    Config {
+        #[command(subcommand)]
+        command: Option<ConfigCommand>,
+    },
+    /// Show and change PD's members and leader. Lists the members by default.
+    #[command(disable_help_subcommand = true)]
+    Member {
+        #[command(subcommand)]
+        command: Option<MemberCommand>,
+    },
 }
 
-fn post(path: impl Into<String>, body: Value) -> Ask {
-    Ask { method: "POST", path: path.into(), body: Some(body), form: Form::Words }
+#[derive(Subcommand)]
+pub(super) enum StoreCommand {
+    /// List the stores with their state, load and labels.
+    List,
+    /// Set labels of a store. An empty value removes the label.
+    #[command(override_usage = "basalt ctl store ID label KEY=VALUE...")]
+    Label {
+        #[arg(value_name = "KEY=VALUE", required = true, value_parser = parse_label)]
+        labels: Vec<(String, String)>,
+    },
+    /// Move a store's replicas to other stores, then make it a tombstone.
+    Delete {
+        id: u64,
+        /// Declare the store's machine or data permanently lost, which frees its address at once.
+        #[arg(value_name = "force", value_parser = ["force"], hide_possible_values = true)]
+        force: Option<String>,
+    },
+    /// Cancel the removal of a store that is not a tombstone yet.
+    CancelDelete { id: u64 },
+    /// Forget tombstone stores, except those that a region still refers to.
+    RemoveTombstone,
+    /// Set a store's balancing weights. Both are 1 by default.
+    Weight {
+        id: u64,
+        #[arg(value_parser = parse_finite)]
+        leader_weight: f64,
+        #[arg(value_parser = parse_finite)]
+        region_weight: f64,
+    },
+    /// Show or set how many peers per minute a store may gain or lose.
+    Limit {
+        /// A store ID, or all.
+        #[arg(requires = "rate")]
+        store: Option<String>,
+        /// Peers per minute.
+        #[arg(value_parser = parse_finite)]
+        rate: Option<f64>,
+        /// add-peer or remove-peer. Defaults to both.
+        #[arg(value_name = "TYPE")]
+        kind: Option<String>,
+    },
 }
 
-fn delete(path: impl Into<String>) -> Ask {
-    Ask { method: "DELETE", path: path.into(), body: None, form: Form::Words }
+#[derive(Subcommand)]
+pub(super) enum OperatorCommand {
+    /// List the running operators.
+    List,
+    /// List the finished operators.
+    Records,
+    /// Show a region's running operator, or else its last one.
+    Check { region: u64 },
+    /// Create an operator.
+    #[command(subcommand, arg_required_else_help = false)]
+    Add(Operator),
+    /// Cancel a region's operator.
+    Remove { region: u64 },
 }
 
-fn id(text: &str, what: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("`{text}` is no id of a {what}"))
+#[derive(Subcommand)]
+pub(super) enum Operator {
+    /// Transfer a region's leadership to its peer on a store.
+    TransferLeader { region: u64, store: u64 },
+    /// Move a region's peers to the given stores.
+    TransferRegion {
+        region: u64,
+        #[arg(value_name = "STORE", required = true)]
+        stores: Vec<u64>,
+    },
+    /// Move one peer of a region to another store.
+    TransferPeer { region: u64, from_store: u64, to_store: u64 },
+    /// Add a voter on a store.
+    AddPeer { region: u64, store: u64 },
+    /// Add a learner on a store.
+    AddLearner { region: u64, store: u64 },
+    /// Remove a region's peer from a store.
+    RemovePeer { region: u64, store: u64 },
+    /// Merge a region into an adjacent one.
+    MergeRegion { source_region: u64, target_region: u64 },
+    /// Split a region in half, or at the given keys.
+    SplitRegion {
+        region: u64,
+        /// How to choose the split keys.
+        #[arg(default_value = "scan", value_parser = ["scan", "approximate", "usekey"])]
+        policy: String,
+        /// Split keys in hex, for the policy usekey.
+        #[arg(value_name = "HEX_KEY")]
+        keys: Vec<String>,
+    },
+    /// Scatter a region's peers and leader over the stores.
+    ScatterRegion { region: u64 },
 }
 
-fn store_id(text: &str) -> Result<u64, String> {
-    id(text, "store")
+#[derive(Subcommand)]
+pub(super) enum SchedulerCommand {
+    /// List the schedulers.
+    List,
+    /// Add a scheduler, such as balance-leader-scheduler.
+    Add {
+        name: String,
+        /// Store ID, for evict-leader-scheduler.
+        store: Option<u64>,
+    },
+    /// Remove a scheduler. The name evict-leader-scheduler-STORE stops the eviction from one store only.
+    Remove { name: String },
+    /// Pause a scheduler, or with the name all, every scheduler.
+    Pause { name: String, seconds: u64 },
+    /// Resume a scheduler, or with the name all, every scheduler.
+    Resume { name: String },
 }
 
-fn region_id(text: &str) -> Result<u64, String> {
-    id(text, "region")
+#[derive(Subcommand)]
+pub(super) enum ConfigCommand {
+    /// Show the configuration.
+    Show {
+        /// Section to show.
+        #[arg(default_value = "all")]
+        section: Section,
+    },
+    /// Change a setting, such as max-replicas.
+    Set { key: String, value: String },
 }
 
-fn real(text: &str) -> Result<f64, String> {
-    text.parse().ok().filter(|number: &f64| number.is_finite()).ok_or_else(|| format!("`{text}` is no number"))
+#[derive(Clone, Copy, ValueEnum)]
+pub(super) enum Section {
+    All,
+    Schedule,
+    Replication,
 }
 
-fn usage(words: &[&str], help: &str) -> String {
-    format!("`{}` is not understood. What there is:\n{help}", words.join(" "))
+#[derive(Subcommand)]
+pub(super) enum MemberCommand {
+    /// List the members and their roles.
+    List,
+    /// Add a member that will start at this URL with --join.
+    Add { url: String },
+    /// Remove a member.
+    #[command(subcommand, arg_required_else_help = false)]
+    Delete(MemberSelector),
+    /// Change the leader.
+    #[command(subcommand, arg_required_else_help = false)]
+    Leader(LeaderCommand),
 }
 
-/// `member …`.
-///
-/// # Errors
-/// What is not understood, and what would be.
-pub(super) fn member(words: &[&str]) -> Result<Ask, String> {
-    Ok(match words {
-        [] | ["list"] => get("/members", Form::Members),
-        ["add", url] => Ask { form: Form::Fields, ..post("/members", json!({ "url": url })) },
-        ["delete", "name", name] => delete(format!("/members/name/{name}")),
-        ["delete", "id", number] => delete(format!("/members/id/{}", id(number, "member")?)),
-        ["leader", "resign"] => post("/leader/resign", json!({})),
-        ["leader", "transfer", name] => post(format!("/leader/transfer/{name}"), json!({})),
-        _ => return Err(usage(words, MEMBER_HELP)),
-    })
+#[derive(Subcommand)]
+pub(super) enum MemberSelector {
+    /// Remove the member with this name.
+    Name { name: String },
+    /// Remove the member with this ID.
+    Id { id: u64 },
 }
 
-/// `store …`.
-///
-/// # Errors
-/// What is not understood, and what would be.
-pub(super) fn store(words: &[&str]) -> Result<Ask, String> {
-    Ok(match words {
-        [] | ["list"] => get("/stores", Form::Stores),
-        ["delete", id] => delete(format!("/store/{}", store_id(id)?)),
-        ["delete", id, "force"] => delete(format!("/store/{}?force=true", store_id(id)?)),
-        ["cancel-delete", id] => post(format!("/store/{}/state?state=Up", store_id(id)?), json!({})),
-        ["remove-tombstone"] => delete("/stores/remove-tombstone"),
-        ["weight", id, leader, region] => {
-            let body = json!({ "leader": real(leader)?, "region": real(region)? });
-            post(format!("/store/{}/weight", store_id(id)?), body)
-        }
-        ["limit"] => get("/stores/limit", Form::Limits),
-        ["limit", id, rate, kinds @ ..] if kinds.len() <= 1 => {
-            let mut body = json!({ "rate": real(rate)? });
-            if let [kind] = kinds {
-                body["type"] = json!(kind);
+#[derive(Subcommand)]
+pub(super) enum LeaderCommand {
+    /// Transfer leadership to any other member.
+    Resign,
+    /// Transfer leadership to the member with this name.
+    Transfer { name: String },
+}
+
+fn parse_finite(text: &str) -> Result<f64> {
+    text.parse().ok().filter(|number: &f64| number.is_finite()).context("expected a finite number")
+}
+
+fn parse_label(text: &str) -> Result<(String, String)> {
+    text.split_once('=').map(|(key, value)| (key.into(), value.into())).context("expected KEY=VALUE")
+}
+
+/// Returns one line for each form of the pd-ctl command `name`, or `None` if there is no such command.
+pub(crate) fn pd_command_usage(name: &str) -> Option<String> {
+    let commands = PdCommand::augment_subcommands(clap::Command::new("ctl"));
+    Some(usage_lines("basalt ctl", commands.find_subcommand(name)?).join("\n"))
+}
+
+fn usage_lines(parent: &str, command: &clap::Command) -> Vec<String> {
+    if let Some(usage) = command.get_overridden_usage() {
+        return vec![format!("  {usage}")];
+    }
+    let path = format!("{parent} {}", command.get_name());
+    let arguments = command.get_positionals().map(|arg| {
+        let name = arg.get_value_names().map_or(arg.get_id().as_str(), |names| &names[0]);
+        let dots = if matches!(arg.get_action(), clap::ArgAction::Append) { "..." } else { "" };
+        if arg.is_required_set() { format!(" {name}{dots}") } else { format!(" [{name}{dots}]") }
+    });
+    let own = (!command.is_subcommand_required_set()).then(|| format!("  {path}{}", arguments.collect::<String>()));
+    own.into_iter().chain(command.get_subcommands().flat_map(|child| usage_lines(&path, child))).collect()
+}
+
+fn get(path: impl Into<String>, format: Format) -> PdRequest {
+    PdRequest { method: "GET", path: path.into(), body: None, format }
+}
+
+fn post(path: impl Into<String>, body: Value) -> PdRequest {
+    PdRequest { method: "POST", path: path.into(), body: Some(body), format: Format::Message }
+}
+
+fn delete(path: impl Into<String>) -> PdRequest {
+    PdRequest { method: "DELETE", path: path.into(), body: None, format: Format::Message }
+}
+
+impl PdCommand {
+    /// Returns the request that carries out the command.
+    ///
+    /// # Errors
+    /// The combination of arguments is invalid.
+    pub(super) fn into_request(self) -> Result<PdRequest> {
+        match self {
+            PdCommand::Store { id: Some(id), command } => match command {
+                None => Ok(get(format!("/store/{id}"), Format::Fields)),
+                Some(StoreCommand::Label { labels }) => {
+                    Ok(post(format!("/store/{id}/label"), Value::from_iter(labels)))
+                }
+                Some(_) => bail!("only `label` may follow `store {id}`; see `basalt ctl store --help`"),
+            },
+            PdCommand::Store { id: None, command } => store(command.unwrap_or(StoreCommand::List)),
+            PdCommand::Operator { command } => operator(command.unwrap_or(OperatorCommand::List)),
+            PdCommand::Scheduler { command } => Ok(scheduler(command.unwrap_or(SchedulerCommand::List))),
+            PdCommand::Config { command } => {
+                Ok(config(command.unwrap_or(ConfigCommand::Show { section: Section::All })))
             }
-            match *id {
-                "all" => post("/stores/limit", body),
-                id => post(format!("/store/{}/limit", store_id(id)?), body),
+            PdCommand::Member { command } => Ok(member(command.unwrap_or(MemberCommand::List))),
+        }
+    }
+}
+
+fn store(command: StoreCommand) -> Result<PdRequest> {
+    Ok(match command {
+        StoreCommand::List => get("/stores", Format::Stores),
+        StoreCommand::Label { .. } => bail!("the store ID is missing; use `store ID label KEY=VALUE...`"),
+        StoreCommand::Delete { id, force: None } => delete(format!("/store/{id}")),
+        StoreCommand::Delete { id, force: Some(_) } => delete(format!("/store/{id}?force=true")),
+        StoreCommand::CancelDelete { id } => post(format!("/store/{id}/state?state=Up"), json!({})),
+        StoreCommand::RemoveTombstone => delete("/stores/remove-tombstone"),
+        StoreCommand::Weight { id, leader_weight, region_weight } => {
+            post(format!("/store/{id}/weight"), json!({ "leader": leader_weight, "region": region_weight }))
+        }
+        StoreCommand::Limit { store: None, .. } => get("/stores/limit", Format::Limits),
+        StoreCommand::Limit { store: Some(store), rate, kind } => {
+            let mut body = json!({ "rate": rate });
+            if let Some(kind) = kind {
+                body["type"] = kind.into();
+            }
+            match store.parse::<u64>() {
+                Ok(id) => post(format!("/store/{id}/limit"), body),
+                Err(_) if store == "all" => post("/stores/limit", body),
+                Err(_) => bail!("`{store}` is neither a store ID nor `all`"),
             }
         }
-        [id, "label", labels @ ..] if !labels.is_empty() => {
-            let pairs = labels.iter().map(|label| {
-                let (key, value) = label.split_once('=').ok_or_else(|| format!("`{label}` is not KEY=VALUE"))?;
-                Ok((key.to_string(), Value::from(value)))
-            });
-            let pairs: serde_json::Map<String, Value> = pairs.collect::<Result<_, String>>()?;
-            post(format!("/store/{}/label", store_id(id)?), Value::Object(pairs))
-        }
-        [id] if id.starts_with(|first: char| first.is_ascii_digit()) => {
-            get(format!("/store/{}", store_id(id)?), Form::Fields)
-        }
-        _ => return Err(usage(words, STORE_HELP)),
     })
 }
 
-/// `operator …`.
-///
-/// # Errors
-/// What is not understood, and what would be.
-pub(super) fn operator(words: &[&str]) -> Result<Ask, String> {
-    let body = match words {
-        [] | ["list"] => return Ok(get("/operators", Form::Lines)),
-        ["records"] => return Ok(get("/operators/records", Form::Lines)),
-        ["check", region] => return Ok(get(format!("/operators/{}", region_id(region)?), Form::Words)),
-        ["remove", region] => return Ok(delete(format!("/operators/{}", region_id(region)?))),
-        ["add", "transfer-leader", region, store] => {
-            json!({ "region_id": region_id(region)?, "to_store_id": store_id(store)? })
-        }
-        ["add", "transfer-region", region, stores @ ..] if !stores.is_empty() => {
-            let stores: Vec<u64> = stores.iter().map(|store| store_id(store)).collect::<Result<_, _>>()?;
-            json!({ "region_id": region_id(region)?, "to_store_ids": stores })
-        }
-        ["add", "transfer-peer", region, from, to] => json!({
-            "region_id": region_id(region)?,
-            "from_store_id": store_id(from)?,
-            "to_store_id": store_id(to)?,
-        }),
-        ["add", "add-peer" | "add-learner" | "remove-peer", region, store] => {
-            json!({ "region_id": region_id(region)?, "store_id": store_id(store)? })
-        }
-        ["add", "merge-region", source, target] => {
-            json!({ "source_region_id": region_id(source)?, "target_region_id": region_id(target)? })
-        }
-        ["add", "split-region", region] => json!({ "region_id": region_id(region)?, "policy": "scan" }),
-        ["add", "split-region", region, policy @ ("scan" | "approximate")] => {
-            json!({ "region_id": region_id(region)?, "policy": policy })
-        }
-        ["add", "split-region", region, "usekey", keys @ ..] if !keys.is_empty() => {
-            json!({ "region_id": region_id(region)?, "policy": "usekey", "keys": keys })
-        }
-        ["add", "scatter-region", region] => json!({ "region_id": region_id(region)? }),
-        _ => return Err(usage(words, OPERATOR_HELP)),
-    };
-    let mut body = body;
-    body["name"] = json!(words[1]);
-    Ok(post("/operators", body))
-}
-
-/// `scheduler …`.
-///
-/// # Errors
-/// What is not understood, and what would be.
-pub(super) fn scheduler(words: &[&str]) -> Result<Ask, String> {
-    Ok(match words {
-        [] | ["list"] => get("/schedulers", Form::Lines),
-        ["add", name] => post("/schedulers", json!({ "name": name })),
-        ["add", name, store] => post("/schedulers", json!({ "name": name, "store_id": store_id(store)? })),
-        ["remove", name] => delete(format!("/schedulers/{name}")),
-        ["pause", name, seconds] => {
-            let seconds: u64 = seconds.parse().map_err(|_| format!("`{seconds}` is no number of seconds"))?;
-            post(format!("/schedulers/{name}"), json!({ "delay": seconds }))
-        }
-        ["resume", name] => post(format!("/schedulers/{name}"), json!({ "delay": 0 })),
-        _ => return Err(usage(words, SCHEDULER_HELP)),
+fn operator(command: OperatorCommand) -> Result<PdRequest> {
+    Ok(match command {
+        OperatorCommand::List => get("/operators", Format::Lines),
+        OperatorCommand::Records => get("/operators/records", Format::Lines),
+        OperatorCommand::Check { region } => get(format!("/operators/{region}"), Format::Message),
+        OperatorCommand::Add(operator) => post("/operators", operator_body(operator)?),
+        OperatorCommand::Remove { region } => delete(format!("/operators/{region}")),
     })
 }
 
-/// `config …`.
-///
-/// # Errors
-/// What is not understood, and what would be.
-pub(super) fn config(words: &[&str]) -> Result<Ask, String> {
-    Ok(match words {
-        [] | ["show"] | ["show", "all"] => get("/config", Form::Fields),
-        ["show", "schedule"] => get("/config/schedule", Form::Fields),
-        ["show", "replication"] => get("/config/replicate", Form::Fields),
-        ["set", key, value] => {
-            // Numbers and truth values as such, all else as text.
-            let value =
-                serde_json::from_str(value).ok().filter(|value: &Value| value.is_number() || value.is_boolean());
-            let text = words[2];
-            post("/config", json!({ *key: value.unwrap_or_else(|| text.into()) }))
+fn operator_body(operator: Operator) -> Result<Value> {
+    let on_store =
+        |name: &str, region: u64, store: u64| json!({ "name": name, "region_id": region, "store_id": store });
+    Ok(match operator {
+        Operator::TransferLeader { region, store } => {
+            json!({ "name": "transfer-leader", "region_id": region, "to_store_id": store })
         }
-        _ => return Err(usage(words, CONFIG_HELP)),
+        Operator::TransferRegion { region, stores } => {
+            json!({ "name": "transfer-region", "region_id": region, "to_store_ids": stores })
+        }
+        Operator::TransferPeer { region, from_store: from, to_store: to } => {
+            json!({ "name": "transfer-peer", "region_id": region, "from_store_id": from, "to_store_id": to })
+        }
+        Operator::AddPeer { region, store } => on_store("add-peer", region, store),
+        Operator::AddLearner { region, store } => on_store("add-learner", region, store),
+        Operator::RemovePeer { region, store } => on_store("remove-peer", region, store),
+        Operator::MergeRegion { source_region, target_region } => {
+            json!({ "name": "merge-region", "source_region_id": source_region, "target_region_id": target_region })
+        }
+        Operator::SplitRegion { region, policy, keys } => {
+            let mut body = json!({ "name": "split-region", "region_id": region, "policy": policy });
+            match (policy == "usekey", keys.is_empty()) {
+                (true, true) => bail!("the policy `usekey` needs at least one key"),
+                (true, false) => body["keys"] = keys.into(),
+                (false, false) => bail!("the policy `{policy}` takes no keys; use `usekey`"),
+                (false, true) => {}
+            }
+            body
+        }
+        Operator::ScatterRegion { region } => json!({ "name": "scatter-region", "region_id": region }),
     })
+}
+
+fn scheduler(command: SchedulerCommand) -> PdRequest {
+    match command {
+        SchedulerCommand::List => get("/schedulers", Format::Lines),
+        SchedulerCommand::Add { name, store: None } => post("/schedulers", json!({ "name": name })),
+        SchedulerCommand::Add { name, store: Some(id) } => post("/schedulers", json!({ "name": name, "store_id": id })),
+        SchedulerCommand::Remove { name } => delete(format!("/schedulers/{name}")),
+        SchedulerCommand::Pause { name, seconds } => post(format!("/schedulers/{name}"), json!({ "delay": seconds })),
+        SchedulerCommand::Resume { name } => post(format!("/schedulers/{name}"), json!({ "delay": 0 })),
+    }
+}
+
+fn config(command: ConfigCommand) -> PdRequest {
+    match command {
+        ConfigCommand::Show { section: Section::All } => get("/config", Format::Fields),
+        ConfigCommand::Show { section: Section::Schedule } => get("/config/schedule", Format::Fields),
+        ConfigCommand::Show { section: Section::Replication } => get("/config/replicate", Format::Fields),
+        ConfigCommand::Set { key, value } => {
+            // Numbers and booleans keep their JSON type. Any other value is sent as a string.
+            let typed = serde_json::from_str(&value).ok().filter(|json: &Value| json.is_number() || json.is_boolean());
+            post("/config", json!({ key: typed.unwrap_or(value.into()) }))
+        }
+    }
+}
+
+fn member(command: MemberCommand) -> PdRequest {
+    match command {
+        MemberCommand::List => get("/members", Format::Members),
+        MemberCommand::Add { url } => PdRequest { format: Format::Fields, ..post("/members", json!({ "url": url })) },
+        MemberCommand::Delete(MemberSelector::Name { name }) => delete(format!("/members/name/{name}")),
+        MemberCommand::Delete(MemberSelector::Id { id }) => delete(format!("/members/id/{id}")),
+        MemberCommand::Leader(LeaderCommand::Resign) => post("/leader/resign", json!({})),
+        MemberCommand::Leader(LeaderCommand::Transfer { name }) => post(format!("/leader/transfer/{name}"), json!({})),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
 
-    fn words(text: &str) -> Vec<&str> {
-        text.split_whitespace().collect()
+    #[derive(Parser)]
+    struct Cli {
+        #[command(subcommand)]
+        command: PdCommand,
+    }
+
+    fn request(command: &str, arguments: &str) -> Result<PdRequest> {
+        Cli::try_parse_from(["ctl", command].into_iter().chain(arguments.split_whitespace()))?.command.into_request()
+    }
+
+    fn assert_requests(command: &str, cases: &[(&str, &str)]) {
+        for (arguments, expected) in cases {
+            let request = request(command, arguments).expect(arguments);
+            assert_eq!(format!("{} {} {}", request.method, request.path, request.body.unwrap_or_default()), *expected);
+        }
     }
 
     #[test]
-    fn words_become_the_requests_of_pd_ctl() {
-        let asked = |ask: Result<Ask, String>| {
-            let ask = ask.expect("understood");
-            format!("{} {} {}", ask.method, ask.path, ask.body.unwrap_or_default())
-        };
+    fn commands_become_the_requests_of_pd_ctl() {
         let stores = [
             ("", "GET /stores null"),
             ("7", "GET /store/7 null"),
@@ -258,7 +417,7 @@ mod tests {
             ("limit 7 30", r#"POST /store/7/limit {"rate":30.0}"#),
             ("limit all 30 add-peer", r#"POST /stores/limit {"rate":30.0,"type":"add-peer"}"#),
         ];
-        stores.iter().for_each(|(text, expected)| assert_eq!(asked(store(&words(text))), *expected));
+        assert_requests("store", &stores);
         let operators = [
             ("list", "GET /operators null"),
             ("check 2", "GET /operators/2 null"),
@@ -274,7 +433,7 @@ mod tests {
                 r#"POST /operators {"keys":["7a"],"name":"split-region","policy":"usekey","region_id":2}"#,
             ),
         ];
-        operators.iter().for_each(|(text, expected)| assert_eq!(asked(operator(&words(text))), *expected));
+        assert_requests("operator", &operators);
         let members = [
             ("", "GET /members null"),
             ("add http://h:1", r#"POST /members {"url":"http://h:1"}"#),
@@ -282,32 +441,35 @@ mod tests {
             ("delete id 17", "DELETE /members/id/17 null"),
             ("leader transfer pd-1", "POST /leader/transfer/pd-1 {}"),
         ];
-        members.iter().for_each(|(text, expected)| assert_eq!(asked(member(&words(text))), *expected));
+        assert_requests("member", &members);
         let schedulers = [
             ("add evict-leader-scheduler 3", r#"POST /schedulers {"name":"evict-leader-scheduler","store_id":3}"#),
             ("remove evict-leader-scheduler-3", "DELETE /schedulers/evict-leader-scheduler-3 null"),
             ("resume all", r#"POST /schedulers/all {"delay":0}"#),
         ];
-        schedulers.iter().for_each(|(text, expected)| assert_eq!(asked(scheduler(&words(text))), *expected));
+        assert_requests("scheduler", &schedulers);
         let settings = [
             ("set max-replicas 5", r#"POST /config {"max-replicas":5}"#),
             ("set max-store-down-time 10m", r#"POST /config {"max-store-down-time":"10m"}"#),
             ("set location-labels zone,host", r#"POST /config {"location-labels":"zone,host"}"#),
         ];
-        settings.iter().for_each(|(text, expected)| assert_eq!(asked(config(&words(text))), *expected));
+        assert_requests("config", &settings);
     }
 
     #[test]
-    fn what_is_not_understood_is_answered_with_what_would_be() {
-        for text in ["nonsense", "delete", "delete x", "7 label", "7 label zone", "weight 7 1", "limit 7 nan", "7 8"] {
-            assert!(store(&words(text)).is_err(), "{text}");
+    fn malformed_commands_are_rejected() {
+        for (command, cases) in [
+            ("store", "nonsense, delete, delete x, delete 7 now, 7 label, 7 label zone, label zone=a, 7 8"),
+            ("store", "7 list, 7 delete 8, weight 7 1, limit 7, limit 7 nan, limit some 1, limit 7 1 add-peer 2"),
+            ("operator", "add, add fly 2, add transfer-leader 2, add transfer-region 2, add add-peer a 2, remove"),
+            ("operator", "add split-region 2 usekey, add split-region 2 scan 7a, add split-region 2 7a"),
+            ("scheduler", "pause all soon"),
+            ("member", "delete pd-1, delete id pd-1, leader"),
+            ("config", "set max-replicas, show nonsense"),
+        ] {
+            for arguments in cases.split(", ") {
+                assert!(request(command, arguments).is_err(), "{command} {arguments}");
+            }
         }
-        for text in ["add", "add fly 2", "add transfer-leader 2", "add add-peer a 2", "remove"] {
-            assert!(operator(&words(text)).is_err(), "{text}");
-        }
-        assert!(scheduler(&words("pause all soon")).is_err());
-        assert!(member(&words("delete pd-1")).is_err() && member(&words("delete id pd-1")).is_err());
-        let told = config(&words("set max-replicas")).expect_err("no value");
-        assert!(told.contains("config set KEY VALUE"), "{told}");
     }
 }

@@ -1,0 +1,255 @@
+//! The command line of `basalt`.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use anyhow::{Result, bail};
+use clap::error::{ContextKind, ContextValue};
+use clap::{CommandFactory as _, Parser, Subcommand};
+
+use crate::ctl::{self, CtlArgs};
+use crate::security::SecurityArgs;
+
+/// A distributed, transactional key-value store that speaks TiKV's protocol
+#[derive(Parser)]
+#[command(name = "basalt", version)]
+pub struct Cli {
+    /// The role to run.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// The roles of the binary.
+#[derive(Subcommand)]
+pub enum Command {
+    /// Run a local cluster: PD and nodes, each in its own process.
+    Dev(DevArgs),
+    /// Run a storage node.
+    Serve(ServeArgs),
+    /// Run a member of the placement driver (PD).
+    Pd(PdArgs),
+    /// Inspect and administer a running cluster, or check the Raft logs of a stopped node.
+    Ctl(CtlArgs),
+    /// Benchmark a cluster and this machine.
+    Perf(PerfArgs),
+}
+
+/// The arguments of `basalt dev`.
+#[derive(clap::Args)]
+pub struct DevArgs {
+    /// Number of nodes.
+    #[arg(long, default_value_t = 1)]
+    pub nodes: usize,
+    /// Number of PD members: 1, 3 or 5. They listen on consecutive ports, starting at --pd-port.
+    #[arg(long, default_value_t = 1)]
+    pub pds: u16,
+    /// Cores per node; 0 uses every CPU available to this process.
+    #[arg(long, default_value_t = 0)]
+    pub cores: usize,
+    /// Port of the first PD member; 0 picks free ports.
+    #[arg(long, default_value_t = 2379)]
+    pub pd_port: u16,
+    /// Data directory of the whole cluster.
+    #[arg(long, default_value = "basalt-data")]
+    pub data_dir: PathBuf,
+    /// I/O backend of the nodes: auto, uring, uring-basic, glommio or epoll.
+    #[arg(long, default_value = "auto")]
+    pub io: String,
+    /// Allow a filesystem without O_DIRECT, such as tmpfs. For tests.
+    #[arg(long)]
+    pub allow_buffered: bool,
+    /// Configuration file of the nodes (TOML, with TiKV's key names). PD uses the same certificates.
+    #[arg(long)]
+    pub config: Option<PathBuf>,
+    /// Inject a Raft log fault into the nodes, to verify that a test detects it.
+    #[arg(long, default_value = "none", hide = true)]
+    pub plant: String,
+    /// Exit when the parent process exits.
+    #[arg(long, hide = true)]
+    pub die_with_parent: bool,
+}
+
+/// The arguments of `basalt serve`.
+#[derive(clap::Args)]
+pub struct ServeArgs {
+    /// Comma-separated PD addresses (host:port). Required unless --join is given.
+    #[arg(long, value_delimiter = ',', required_unless_present = "join", env = "BASALT_PD")]
+    pub pd: Vec<String>,
+    /// Like --pd, but never bootstrap a new cluster: fail if PD has none.
+    #[arg(long, value_delimiter = ',', value_name = "PD")]
+    pub join: Vec<String>,
+    /// Data directory of this node.
+    #[arg(long, env = "BASALT_DATA_DIR")]
+    pub data_dir: PathBuf,
+    /// Listen address for clients and other nodes; port 0 picks a free port.
+    #[arg(long, default_value = "127.0.0.1:20160")]
+    pub addr: SocketAddr,
+    /// Address advertised to clients and other nodes. Defaults to the listen address.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub advertise_addr: String,
+    /// Listen address of the HTTP status server; port 0 picks a free port.
+    #[arg(long, default_value = "127.0.0.1:20180")]
+    pub status_addr: SocketAddr,
+    /// Number of cores; 0 uses every available CPU within the cgroup's quota, at most one per 192 MiB of memory budget.
+    #[arg(long, default_value_t = 0)]
+    pub cores: usize,
+    /// I/O backend: auto, uring, uring-basic, glommio or epoll. auto selects the best one that the kernel allows.
+    #[arg(long, default_value = "auto")]
+    pub io: executor::IoChoice,
+    /// Do not pin cores to CPUs. By default they are pinned if they use half to all of the allowed CPUs and no CPU
+    /// quota applies.
+    #[arg(long)]
+    pub no_pin: bool,
+    /// Microseconds that an idle core spins before it sleeps. Spinning lowers latency and uses more CPU.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(..=u64::from(u32::MAX)))]
+    pub idle_spin_us: u64,
+    /// Allow a filesystem without O_DIRECT, such as tmpfs; writes then go through the page cache. For tests.
+    #[arg(long)]
+    pub allow_buffered: bool,
+    /// Inject a Raft log fault, to verify that a test detects it: no-sync, late-sync, hang, fail or slow.
+    #[arg(long, default_value = "none", hide = true)]
+    pub plant: executor::LogFault,
+    /// Exit when the parent process exits.
+    #[arg(long, hide = true)]
+    pub die_with_parent: bool,
+    /// Configuration file (TOML, with TiKV's key names).
+    #[arg(long)]
+    pub config: Option<PathBuf>,
+}
+
+/// The arguments of `basalt pd`.
+#[derive(clap::Args)]
+pub struct PdArgs {
+    /// Listen address for both gRPC and HTTP; port 0 picks a free port.
+    #[arg(long, default_value = "127.0.0.1:2379")]
+    pub addr: SocketAddr,
+    /// URL advertised to clients. Defaults to this member's URL in --initial-cluster, or else the listen address.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub advertise_url: String,
+    /// All 1, 3 or 5 members of a new PD cluster, including this one, as comma-separated name=http://host:port.
+    /// Defaults to this member alone. An existing data directory keeps its members, but URLs given here override the
+    /// stored ones.
+    #[arg(long, value_delimiter = ',', value_parser = parse_member)]
+    pub initial_cluster: Vec<(String, String)>,
+    /// Comma-separated URLs of members of a running PD cluster, which this member joins if its data directory is empty.
+    #[arg(long, value_delimiter = ',', conflicts_with = "initial_cluster")]
+    pub join: Vec<String>,
+    /// Data directory of this member.
+    #[arg(long, env = "BASALT_DATA_DIR")]
+    pub data_dir: PathBuf,
+    /// Name of this member.
+    #[arg(long, default_value = "pd")]
+    pub name: String,
+    /// The TLS flags.
+    #[command(flatten)]
+    pub security: SecurityArgs,
+    /// I/O backend: auto, uring, uring-basic, glommio or epoll.
+    #[arg(long, default_value = "auto")]
+    pub io: executor::IoChoice,
+    /// Allow a filesystem without O_DIRECT, such as tmpfs. For tests.
+    #[arg(long)]
+    pub allow_buffered: bool,
+    /// Exit when the parent process exits.
+    #[arg(long, hide = true)]
+    pub die_with_parent: bool,
+}
+
+/// The arguments of `basalt perf`.
+#[derive(clap::Args)]
+pub struct PerfArgs {
+    /// The TLS flags.
+    #[command(flatten)]
+    pub security: SecurityArgs,
+    /// The benchmark to run.
+    #[command(flatten)]
+    pub perf: perf::PerfArgs,
+}
+
+fn parse_member(text: &str) -> Result<(String, String)> {
+    match text.split_once('=') {
+        Some((name, url)) if !name.is_empty() && !url.is_empty() => Ok((name.to_owned(), url.to_owned())),
+        _ => bail!("expected name=http://host:port"),
+    }
+}
+
+impl Cli {
+    /// Parses the process's arguments. Exits with code 0 after `--help` or `--version`, and with 2 after a usage error.
+    ///
+    /// # Errors
+    /// A pd-ctl command of `basalt ctl` is malformed. That has exit code 1, like a command that PD rejects.
+    pub fn parse_or_exit() -> Result<Cli> {
+        let arguments: Vec<OsString> = std::env::args_os().collect();
+        Cli::try_parse_from(&arguments).or_else(|error| match pd_command_error(&arguments, &error) {
+            Some(error) => parse_with_later_separator(&arguments).ok_or(error),
+            None => error.exit(),
+        })
+    }
+}
+
+/// clap matches no subcommand after `--`. Accepts `ctl config -- set KEY -1` by moving the `--` to the right.
+fn parse_with_later_separator(arguments: &[OsString]) -> Option<Cli> {
+    let mut arguments = arguments.to_vec();
+    let separator = arguments.iter().position(|argument| argument == "--")?;
+    (separator + 1..arguments.len()).find_map(|next| {
+        arguments.swap(next - 1, next);
+        Cli::try_parse_from(&arguments).ok()
+    })
+}
+
+/// If `error` concerns a subcommand or positional argument of a pd-ctl command, returns it with that command's usage.
+fn pd_command_error(arguments: &[OsString], error: &clap::Error) -> Option<anyhow::Error> {
+    let is_flag = matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(arg)) if arg.starts_with('-'));
+    if is_flag || !error.use_stderr() {
+        return None;
+    }
+    let matches = Cli::command().ignore_errors(true).try_get_matches_from(arguments).ok()?;
+    let usage = ctl::pd_command_usage(matches.subcommand_matches("ctl")?.subcommand_name()?)?;
+    let text = error.to_string();
+    let reason = text.trim_start_matches("error: ").split("\n\n").next()?;
+    Some(anyhow::anyhow!("{}\n\nUsage:\n{usage}", reason.trim_end()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn arguments(line: &str) -> Vec<OsString> {
+        ["basalt"].into_iter().chain(line.split_whitespace()).map(OsString::from).collect()
+    }
+
+    #[test]
+    fn a_separator_may_precede_the_subcommands_of_a_pd_command() {
+        for line in ["ctl config -- set key -1", "ctl store -- list", "ctl operator -- add scatter-region 2"] {
+            assert!(parse_with_later_separator(&arguments(line)).is_some(), "{line}");
+        }
+        assert!(parse_with_later_separator(&arguments("ctl config -- set key")).is_none());
+    }
+
+    #[test]
+    fn the_command_tree_is_consistent() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn only_malformed_pd_commands_bypass_the_exit_code_of_clap() {
+        let reported = |line: &str| {
+            let error = Cli::try_parse_from(arguments(line)).err().expect(line);
+            pd_command_error(&arguments(line), &error).map(|error| error.to_string())
+        };
+        for (line, usage) in [
+            ("ctl operator add fly 1", "operator add transfer-leader REGION STORE\n"),
+            ("ctl operator add", "operator add transfer-region REGION STORE...\n"),
+            ("ctl --pd store config set max-replicas", "config set KEY VALUE"),
+            ("ctl store nonsense", "store ID label KEY=VALUE..."),
+            ("ctl store help", "store delete ID [force]"),
+            ("ctl member delete id x", "member delete id ID"),
+        ] {
+            let message = reported(line).expect(line);
+            assert!(message.contains(usage), "{line}: {message}");
+        }
+        for line in ["serve", "ctl", "ctl get", "ctl nonsense", "ctl store --nonsense", "ctl store --help"] {
+            assert_eq!(reported(line), None, "{line}");
+        }
+    }
+}
