@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use comfy_table::{Table, presets};
 use serde_json::Value;
 
 /// How an answer is shown.
@@ -104,22 +105,29 @@ fn fields(out: &mut String, path: &str, value: &Value) {
     }
 }
 
-/// Columns as wide as what is in them.
-fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let head: Vec<String> = head.iter().map(|name| (*name).to_string()).collect();
-    let rows: Vec<Vec<String>> = std::iter::once(head).chain(rows).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
-    rows.iter().fold(String::new(), |out, row| {
-        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        out + cells.join("  ").trim_end() + "\n"
-    })
+/// Renders a table without borders, with two spaces between columns.
+pub(super) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_header(header).add_rows(rows);
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    table.trim_fmt() + "\n"
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_table_keeps_its_header_when_empty_and_never_wraps_a_row() {
+        assert_eq!(table(&["id", "state"], std::iter::empty()), "id  state\n");
+        // The longest key, encoded and escaped.
+        let key = "\\xff".repeat(9225);
+        let text = table(&["start", "end"], [vec![key.clone(), key.clone()]].into_iter());
+        assert_eq!(text.lines().skip(1).collect::<Vec<_>>(), [format!("{key}  {key}")]);
+    }
 
     #[test]
     fn tables_lists_and_fields_are_lines() {
