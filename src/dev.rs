@@ -6,8 +6,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use basalt::cli::DevArgs;
-use basalt::config::{Config, Error, MEMORY_LIMIT_VARIABLE, Machine};
+use basalt::config::{Config, MEMORY_LIMIT_VARIABLE, Machine};
 
 /// How long a child may take until it is ready. A large log to replay takes seconds.
 const START_LIMIT: Duration = Duration::from_secs(120);
@@ -28,17 +29,16 @@ impl Running {
     }
 }
 
-pub(crate) fn run(args: DevArgs) -> Result<(), Error> {
+pub(crate) fn run(args: DevArgs) -> Result<()> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
     let config = Config::load(args.config.as_deref())?;
     if args.pd_port.checked_add(args.pds.saturating_sub(1)).is_none() {
-        return Err(
-            format!("--pd-port {} leaves no ports for --pds {}; use a lower one", args.pd_port, args.pds).into()
-        );
+        bail!("--pd-port {} leaves too few ports for --pds {}; use a lower port", args.pd_port, args.pds);
     }
-    std::fs::create_dir_all(&args.data_dir).map_err(|error| format!("{}: {error}", args.data_dir.display()))?;
+    std::fs::create_dir_all(&args.data_dir)
+        .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::run_one(executor::IoChoice::Epoll, move || async move {
         let mut children = Vec::new();
         let result = match start(&args, &config, &mut children).await {
@@ -54,13 +54,13 @@ pub(crate) fn run(args: DevArgs) -> Result<(), Error> {
     })
 }
 
-async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Running>) -> Result<serde_json::Value, Error> {
+async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Running>) -> Result<serde_json::Value> {
     let binary = std::env::current_exe()?;
     let data_dir = std::path::absolute(&args.data_dir)?;
     let pds = start_pds(args, config, &binary, &data_dir, children).await?;
     let address = |pd: &serde_json::Value| pd["address"].as_str().map(str::to_owned);
     let addresses: Option<Vec<String>> = pds.iter().map(address).collect();
-    let pd_address = addresses.ok_or("pd did not say its address")?.join(",");
+    let pd_address = addresses.context("the ready line of PD has no address")?.join(",");
     let mut nodes = Vec::new();
     for number in 1..=args.nodes {
         let mut command = node_command(args, &binary, &data_dir, number, &pd_address);
@@ -87,7 +87,7 @@ async fn start_pds(
     binary: &Path,
     data_dir: &Path,
     children: &mut Vec<Running>,
-) -> Result<Vec<serde_json::Value>, Error> {
+) -> Result<Vec<serde_json::Value>> {
     let mut ports = vec![args.pd_port];
     while ports.len() < usize::from(args.pds) {
         ports.push(if args.pd_port == 0 { 0 } else { args.pd_port + ports.len() as u16 });
@@ -148,9 +148,13 @@ fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, p
 }
 
 /// Starts a child and waits for its line `{"ready":…}`.
-async fn launch(name: String, mut command: Command, children: &mut Vec<Running>) -> Result<serde_json::Value, Error> {
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-    let stdout = child.stdout.take().ok_or("a child without standard output")?;
+async fn launch(name: String, mut command: Command, children: &mut Vec<Running>) -> Result<serde_json::Value> {
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .with_context(|| format!("failed to start {name}"))?;
+    let stdout = child.stdout.take().context("the child process has no standard output")?;
     children.push(Running { name: name.clone(), child, is_spare: false });
     let read = executor::blocking(executor::Class::Background, move || {
         let mut line = String::new();
@@ -159,15 +163,15 @@ async fn launch(name: String, mut command: Command, children: &mut Vec<Running>)
     });
     let line = executor::timeout(START_LIMIT, read)
         .await
-        .map_err(|_| format!("{name} was not ready within {} s", START_LIMIT.as_secs()))??;
+        .map_err(|_| anyhow!("{name} was not ready within {} s", START_LIMIT.as_secs()))??;
     let value: serde_json::Value =
-        serde_json::from_str(&line).map_err(|_| format!("{name} did not start; its log above says why"))?;
-    value.get("ready").cloned().ok_or_else(|| format!("{name} said {line}").into())
+        serde_json::from_str(&line).map_err(|_| anyhow!("{name} failed to start; see its log above"))?;
+    value.get("ready").cloned().with_context(|| format!("{name} printed an unexpected first line: {line}"))
 }
 
 /// Returns when a signal asks to stop, or with an error when a child ends by itself: of several nodes or
 /// members of the placement driver, the last one.
-async fn watch(children: &mut Vec<Running>) -> Result<(), Error> {
+async fn watch(children: &mut Vec<Running>) -> Result<()> {
     use futures_util::FutureExt as _;
     loop {
         futures_util::select_biased! {
@@ -184,7 +188,7 @@ async fn watch(children: &mut Vec<Running>) -> Result<(), Error> {
             let is_peer = |other: &&Running| other.is_spare && other.is_member() == ended.is_member();
             let others = children.iter().filter(is_peer).count();
             if !ended.is_spare || others == 0 {
-                return Err(format!("{} ended: {status}", ended.name).into());
+                bail!("{} exited: {status}", ended.name);
             }
             eprintln!("{} ended: {status}; others that are left to go on: {others}", ended.name);
         }

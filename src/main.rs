@@ -7,8 +7,8 @@ mod serve;
 
 use std::process::ExitCode;
 
+use anyhow::{Result, anyhow};
 use basalt::cli::{Cli, Command};
-use basalt::config::Error;
 use basalt::ctl;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
@@ -20,13 +20,13 @@ fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("basalt: {error}");
+            eprintln!("basalt: {}", basalt::error_chain(&error));
             ExitCode::FAILURE
         }
     }
 }
 
-fn run() -> Result<(), Error> {
+fn run() -> Result<()> {
     let cli = Cli::parse_or_exit()?;
     // Dropping the guard flushes the queued log lines, before `main` prints an error.
     let _log_guard = init_logs(&cli.command);
@@ -35,7 +35,7 @@ fn run() -> Result<(), Error> {
         Command::Serve(args) => serve::run(args),
         Command::Pd(args) => pd::run(args),
         Command::Ctl(args) => ctl::run(args),
-        Command::Perf(args) => perf::run(args.perf, args.security.config()).map_err(Into::into),
+        Command::Perf(args) => perf::run(args.perf, args.security.config()).map_err(|error| anyhow!(error)),
     }
 }
 

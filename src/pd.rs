@@ -1,16 +1,17 @@
 //! `basalt pd`: the placement driver.
 
+use anyhow::{Context as _, Result};
+use basalt::cli::PdArgs;
+use basalt::config::Config;
 use futures_util::FutureExt as _;
 
-use basalt::cli::PdArgs;
-use basalt::config::{Config, Error};
-
-pub(crate) fn run(args: PdArgs) -> Result<(), Error> {
+pub(crate) fn run(args: PdArgs) -> Result<()> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
     let tls = args.security.or(Config::security_from_environment()?).load()?;
-    std::fs::create_dir_all(&args.data_dir).map_err(|error| format!("{}: {error}", args.data_dir.display()))?;
+    std::fs::create_dir_all(&args.data_dir)
+        .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::LogFile::allow_buffered(args.allow_buffered);
     // Clients are many, and each is a file.
     executor::open_files_max();

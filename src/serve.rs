@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result, anyhow};
 use basalt::cli::ServeArgs;
-use basalt::config::{Config, Error, FAULT_LABEL, Machine, NodeLine, Sizing};
+use basalt::config::{Config, FAULT_LABEL, Machine, NodeLine, Sizing};
 use basalt::engine::RocksSource;
 use server::{DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
-pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
+pub(crate) fn run(args: ServeArgs) -> Result<()> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
@@ -18,7 +19,8 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
     for warning in &sizing.warnings {
         tracing::warn!("{warning}");
     }
-    std::fs::create_dir_all(&args.data_dir).map_err(|error| format!("{}: {error}", args.data_dir.display()))?;
+    std::fs::create_dir_all(&args.data_dir)
+        .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::LogFile::allow_buffered(args.allow_buffered);
     args.plant.plant();
     let io = executor::preflight(args.io, Some(&args.data_dir))?;
@@ -69,7 +71,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), Error> {
         },
     )?;
     match node.failure() {
-        Some(why) => Err(why.into()),
+        Some(reason) => Err(anyhow!(reason)),
         None => Ok(()),
     }
 }

@@ -28,9 +28,6 @@ pub const FAULT_LABEL: &str = "injected-fault";
 /// The environment variable for `memory-usage-limit`, the only key without a section.
 pub const MEMORY_LIMIT_VARIABLE: &str = "BASALT_MEMORY_USAGE_LIMIT";
 
-/// Any error on its way to standard error.
-pub type Error = Box<dyn std::error::Error + Send + Sync>;
-
 impl Config {
     /// Returns the encoding of raw keys and values.
     pub fn api(&self) -> ApiMode {

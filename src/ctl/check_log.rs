@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result};
 use proto::metapb;
 use server::NodeIdent;
 
 use super::cluster::Cluster;
-use crate::config::{Config, Error};
+use crate::config::Config;
 use crate::engine::RocksSource;
 
 #[derive(clap::Args)]
@@ -31,10 +32,7 @@ pub(super) struct DamageArgs {
 ///
 /// # Errors
 /// The folder cannot be read, or nobody says which regions have other replicas.
-pub(super) async fn damage(
-    args: DamageArgs,
-    connect: impl AsyncFnOnce() -> Result<Cluster, Error>,
-) -> Result<(), Error> {
+pub(super) async fn damage(args: DamageArgs, connect: impl AsyncFnOnce() -> Result<Cluster>) -> Result<()> {
     let config = Config::load(args.config.as_deref())?;
     // The node that runs here is the one to insist on O_DIRECT.
     executor::LogFile::allow_buffered(true);
@@ -45,7 +43,7 @@ pub(super) async fn damage(
         (true, true) => Some(Vec::new()),
         (true, false) => {
             let known = known_regions(&args.data_dir, &config, connect).await;
-            Some(known.map_err(|error| format!("which regions have other replicas? {error}. If none has: --alone"))?)
+            Some(known.context("failed to ask PD which regions have other replicas (if none does, pass --alone)")?)
         }
     };
     let reports = server::check_node_logs(&args.data_dir, source, &sizing.log, known.as_deref()).await?;
@@ -67,8 +65,8 @@ pub(super) async fn damage(
 async fn known_regions(
     data_dir: &Path,
     config: &Config,
-    connect: impl AsyncFnOnce() -> Result<Cluster, Error>,
-) -> Result<Vec<metapb::Region>, Error> {
+    connect: impl AsyncFnOnce() -> Result<Cluster>,
+) -> Result<Vec<metapb::Region>> {
     let cluster = connect().await?;
     if let Some(ident) = NodeIdent::load(data_dir).await? {
         ident.check(cluster.cluster_id, config.api())?;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use net::HttpResponse;
 use proto::{kvrpcpb, metapb, pdpb, rpc, tikvpb};
 use serde_json::Value;
 
 use super::pd_api::PdRequest;
-use crate::config::Error;
 
 /// Attempts before a region error or a lost connection is reported.
 const ATTEMPTS: u32 = 10;
@@ -40,15 +40,15 @@ pub(super) fn printable(bytes: &[u8]) -> String {
 
 impl Cluster {
     /// Finds the member that leads, through the first of `addresses` that answers.
-    pub(super) async fn connect(addresses: &[String], tls: Option<net::Tls>) -> Result<Cluster, Error> {
+    pub(super) async fn connect(addresses: &[String], tls: Option<net::Tls>) -> Result<Cluster> {
         let channels = net::ChannelConfig { tls, ..Default::default() };
-        let mut last: Error = "no address of a placement driver".into();
+        let mut last = anyhow!("no PD address was given; set --pd");
         for address in addresses {
             let first = pdpb::PdClient::new(net::Channel::new(address.clone(), channels.clone()));
             let members = match first.get_members(call(), &pdpb::GetMembersRequest::default()).await {
                 Ok(members) => members,
                 Err(status) => {
-                    last = status.into();
+                    last = anyhow!(status).context(format!("failed to connect to PD at {address}"));
                     continue;
                 }
             };
@@ -71,7 +71,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The placement driver's own words, if it refuses.
-    pub(super) async fn http(&self, request: &PdRequest) -> Result<Value, Error> {
+    pub(super) async fn http(&self, request: &PdRequest) -> Result<Value> {
         let body = request.body.as_ref().map(Value::to_string).unwrap_or_default();
         let path = format!("/pd/api/v1{}", request.path);
         let asked = (request.method, path.as_str());
@@ -82,17 +82,18 @@ impl Cluster {
             return Ok(value);
         }
         let words = value.as_str().map_or_else(|| value.to_string(), str::to_string);
-        Err(if words.is_empty() { format!("the placement driver answers {status}").into() } else { words.into() })
+        ensure!(!words.is_empty(), "PD responded with HTTP status {status}");
+        bail!(words)
     }
 
-    async fn locate(&self, key: &[u8]) -> Result<Located, Error> {
+    async fn locate(&self, key: &[u8]) -> Result<Located> {
         let request =
             pdpb::GetRegionRequest { header: self.header(), region_key: key.to_vec().into(), ..Default::default() };
         let answer = self.pd.get_region(call(), &request).await?;
-        let region = answer.region.ok_or("the placement driver knows no region for this key yet")?;
-        let leader = answer.leader.ok_or("the region has no leader yet")?;
+        let region = answer.region.context("PD has no region for this key yet")?;
+        let leader = answer.leader.context("the region has no leader yet")?;
         let request = pdpb::GetStoreRequest { header: self.header(), store_id: leader.store_id };
-        let store = self.pd.get_store(call(), &request).await?.store.ok_or("the leader's store is unknown")?;
+        let store = self.pd.get_store(call(), &request).await?.store.context("PD does not know the leader's store")?;
         let context = kvrpcpb::Context {
             region_id: region.id,
             region_epoch: region.region_epoch,
@@ -104,11 +105,11 @@ impl Cluster {
     }
 
     /// Calls `attempt` with the place of `key` until it answers something else than a region error.
-    pub(super) async fn retry<T, F>(&self, key: &[u8], attempt: impl Fn(Located) -> F) -> Result<T, Error>
+    pub(super) async fn retry<T, F>(&self, key: &[u8], attempt: impl Fn(Located) -> F) -> Result<T>
     where
         F: Future<Output = Result<Result<T, proto::errorpb::Error>, rpc::Status>>,
     {
-        let mut last: Error = "no attempt".into();
+        let mut last = anyhow!("the request was not attempted");
         for number in 0..ATTEMPTS {
             if number > 0 {
                 executor::sleep(Duration::from_millis(20 << number.min(5))).await;
@@ -117,7 +118,7 @@ impl Cluster {
                 Err(error) => last = error,
                 Ok(place) => match attempt(place).await {
                     Ok(Ok(answer)) => return Ok(answer),
-                    Ok(Err(region_error)) => last = region_error.message.into(),
+                    Ok(Err(region_error)) => last = anyhow!(region_error.message),
                     Err(status) => last = status.into(),
                 },
             }

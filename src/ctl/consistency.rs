@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use proto::{metapb, pdpb};
 use serde_json::Value;
 
 use super::cluster::{Cluster, call};
-use crate::config::Error;
+use crate::error_chain;
 
 /// For one question to a status port.
 const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -35,7 +36,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If replicas differ, or some region could not be compared.
-    pub(super) async fn consistency(&self, region: Option<u64>) -> Result<(), Error> {
+    pub(super) async fn consistency(&self, region: Option<u64>) -> Result<()> {
         let request = pdpb::GetAllStoresRequest { header: self.header(), ..Default::default() };
         let stores = self.pd.get_all_stores(call(), &request).await?.stores;
         let (mut same, mut different, mut unknown) = (0, 0, 0);
@@ -61,10 +62,10 @@ impl Cluster {
             }
         }
         match (different, unknown) {
-            (0, 0) if same == 0 => Err("there is no such region".into()),
+            (0, 0) if same == 0 => bail!("region not found"),
             (0, 0) => Ok(()),
-            (0, unknown) => Err(format!("{unknown} regions could not be compared").into()),
-            (different, _) => Err(format!("replicas of {different} regions differ").into()),
+            (0, unknown) => bail!("failed to compare {unknown} regions"),
+            (different, _) => bail!("the replicas of {different} regions differ"),
         }
     }
 
@@ -79,7 +80,7 @@ impl Cluster {
             };
             let (index, hashes) = match found {
                 Ok(found) => found,
-                Err(why) => return Verdict::Unknown(why.to_string()),
+                Err(why) => return Verdict::Unknown(error_chain(&why)),
             };
             let first = &hashes[0].1;
             let number = |name: &str| first[name].as_u64().unwrap_or(0);
@@ -89,19 +90,19 @@ impl Cluster {
             match self.safe_point().await {
                 Ok(safe_point) if safe_point <= number("safe_point") => return Verdict::Different(hashes),
                 Ok(_) => {}
-                Err(why) => return Verdict::Unknown(why.to_string()),
+                Err(why) => return Verdict::Unknown(error_chain(&why)),
             }
         }
         Verdict::Unknown("the safe point of garbage collection rises again and again".into())
     }
 
-    async fn safe_point(&self) -> Result<u64, Error> {
+    async fn safe_point(&self) -> Result<u64> {
         let request = pdpb::GetGcSafePointRequest { header: self.header() };
         Ok(self.pd.get_gc_safe_point(call(), &request).await?.safe_point)
     }
 
     /// The region that has the keys of `gone`, if that is there no more.
-    async fn heir(&self, gone: &metapb::Region) -> Result<Option<metapb::Region>, Error> {
+    async fn heir(&self, gone: &metapb::Region) -> Result<Option<metapb::Region>> {
         let request = pdpb::GetRegionByIdRequest { header: self.header(), region_id: gone.id, ..Default::default() };
         if self.pd.get_region_by_id(call(), &request).await?.region.is_some() {
             return Ok(None);
@@ -112,7 +113,7 @@ impl Cluster {
     }
 
     /// Every region, as the placement driver knows it.
-    pub(super) async fn all_regions(&self) -> Result<Vec<pdpb::Region>, Error> {
+    pub(super) async fn all_regions(&self) -> Result<Vec<pdpb::Region>> {
         let mut regions: Vec<pdpb::Region> = Vec::new();
         let mut start_key = bytes::Bytes::new();
         loop {
@@ -144,13 +145,8 @@ fn describe(verdict: &Verdict) -> String {
 }
 
 /// Has the region's leader, whoever that is, order the hashes; answers with the index at which they are made.
-async fn order(
-    addresses: &[(u64, String)],
-    region: u64,
-    safe_point: u64,
-    tls: Option<&net::Tls>,
-) -> Result<u64, Error> {
-    let mut last: Error = "the region has no peers".into();
+async fn order(addresses: &[(u64, String)], region: u64, safe_point: u64, tls: Option<&net::Tls>) -> Result<u64> {
+    let mut last = anyhow!("the region has no peers");
     for round in 0..ROUNDS {
         if round > 0 {
             // Leaders move.
@@ -158,7 +154,7 @@ async fn order(
         }
         for (_, address) in addresses {
             match get(address, &format!("/consistency?region={region}&safe_point={safe_point}"), tls).await {
-                Ok(answer) => return answer["index"].as_u64().ok_or_else(|| "an answer without an index".into()),
+                Ok(answer) => return answer["index"].as_u64().context("the leader's response has no index"),
                 Err(why) => last = why,
             }
         }
@@ -172,12 +168,12 @@ async fn hashes(
     region: &metapb::Region,
     safe_point: u64,
     tls: Option<&net::Tls>,
-) -> Result<(u64, Vec<(u64, Value)>), Error> {
+) -> Result<(u64, Vec<(u64, Value)>)> {
     let limit = executor::now() + HASH_LIMIT;
     let mut addresses = Vec::new();
     for peer in &region.peers {
         let store = stores.iter().find(|store| store.id == peer.store_id);
-        let store = store.ok_or_else(|| format!("store {} is unknown", peer.store_id))?;
+        let store = store.with_context(|| format!("PD does not know store {}", peer.store_id))?;
         addresses.push((store.id, store.status_address.clone()));
     }
     'again: loop {
@@ -191,7 +187,7 @@ async fn hashes(
                     break;
                 }
                 if executor::now() > limit {
-                    return Err(format!("store {store} does not say what it found at entry {index}").into());
+                    bail!("timed out waiting for the hash of store {store} at entry {index}");
                 }
                 executor::sleep(Duration::from_millis(50)).await;
                 // It went to another shard, or came to be by a snapshot.
@@ -206,11 +202,11 @@ async fn hashes(
 }
 
 /// A document of a status port.
-async fn get(address: &str, path: &str, tls: Option<&net::Tls>) -> Result<Value, Error> {
+async fn get(address: &str, path: &str, tls: Option<&net::Tls>) -> Result<Value> {
     let answer = net::fetch(address, tls, ("GET", path), b"", CALL_LIMIT).await?;
     let net::HttpResponse { status, body, .. } = answer;
     if status != 200 {
-        return Err(format!("{address}: {}", String::from_utf8_lossy(&body).trim()).into());
+        bail!("{address}: {}", String::from_utf8_lossy(&body).trim());
     }
     Ok(serde_json::from_slice(&body)?)
 }

@@ -1,13 +1,13 @@
 //! Stores and regions, through the protocol of any client.
 
+use anyhow::Result;
 use proto::{metapb, pdpb};
 
 use super::cluster::{Cluster, call, printable};
 use super::output::table;
-use crate::config::Error;
 
 impl Cluster {
-    pub(super) async fn stores(&self) -> Result<(), Error> {
+    pub(super) async fn stores(&self) -> Result<()> {
         let request = pdpb::GetAllStoresRequest { header: self.header(), ..Default::default() };
         let answer = self.pd.get_all_stores(call(), &request).await?;
         let rows = answer.stores.into_iter().map(|store| {
@@ -18,7 +18,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) async fn regions(&self, limit: i32) -> Result<(), Error> {
+    pub(super) async fn regions(&self, limit: i32) -> Result<()> {
         let request = pdpb::ScanRegionsRequest { header: self.header(), limit, ..Default::default() };
         let answer = self.pd.scan_regions(call(), &request).await?;
         let rows = answer.regions.into_iter().map(|region| {

@@ -9,9 +9,9 @@ mod output;
 mod pd_api;
 mod raw_kv;
 
+use anyhow::Result;
 use clap::Subcommand;
 
-use crate::config::Error;
 use crate::security::SecurityArgs;
 use cluster::Cluster;
 use pd_api::PdCommand;
@@ -99,7 +99,7 @@ struct ConsistencyArgs {
 ///
 /// # Errors
 /// What was asked for is not understood, was refused, or nobody answers.
-pub fn run(args: CtlArgs) -> Result<(), Error> {
+pub fn run(args: CtlArgs) -> Result<()> {
     executor::run_one(executor::IoChoice::Epoll, move || async move {
         let connect = async || Cluster::connect(&args.pd, args.security.config().load()?).await;
         match args.command {

@@ -1,13 +1,13 @@
 //! Raw keys, through the protocol of any client.
 
+use anyhow::{Result, bail};
 use base::codec::{decode_memcomparable, memcomparable};
 use proto::kvrpcpb;
 
 use super::cluster::{Cluster, call, printable};
-use crate::config::Error;
 
 impl Cluster {
-    pub(super) async fn get(&self, key: &[u8]) -> Result<(), Error> {
+    pub(super) async fn get(&self, key: &[u8]) -> Result<()> {
         let answer = self
             .retry(key, |place| async move {
                 let request = kvrpcpb::RawGetRequest {
@@ -21,13 +21,13 @@ impl Cluster {
             .await?;
         refuse(answer.error)?;
         if answer.not_found {
-            return Err("not found".into());
+            bail!("not found");
         }
         println!("{}", printable(&answer.value));
         Ok(())
     }
 
-    pub(super) async fn put(&self, key: &[u8], value: Vec<u8>) -> Result<(), Error> {
+    pub(super) async fn put(&self, key: &[u8], value: Vec<u8>) -> Result<()> {
         let value = bytes::Bytes::from(value);
         let answer = self
             .retry(key, |place| {
@@ -47,7 +47,7 @@ impl Cluster {
         refuse(answer.error)
     }
 
-    pub(super) async fn delete(&self, key: &[u8]) -> Result<(), Error> {
+    pub(super) async fn delete(&self, key: &[u8]) -> Result<()> {
         let answer = self
             .retry(key, |place| async move {
                 let request = kvrpcpb::RawDeleteRequest {
@@ -62,7 +62,7 @@ impl Cluster {
         refuse(answer.error)
     }
 
-    pub(super) async fn scan(&self, mut start: Vec<u8>, end: &[u8], limit: u32) -> Result<(), Error> {
+    pub(super) async fn scan(&self, mut start: Vec<u8>, end: &[u8], limit: u32) -> Result<()> {
         let mut left = limit;
         while left > 0 {
             let from = start.clone();
@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     /// Whether the region of `key` begins with a plain key, which only raw API V1 clients write, or has one as a bound.
-    async fn has_plain_keys(&self, key: &[u8]) -> Result<bool, Error> {
+    async fn has_plain_keys(&self, key: &[u8]) -> Result<bool> {
         self.retry(key, |place| async move {
             let request = kvrpcpb::RawScanRequest {
                 context: Some(place.context),
@@ -114,7 +114,7 @@ impl Cluster {
     }
 
     /// An encoded bound suits every client, but does not sort among plain keys where `key` does.
-    pub(super) async fn split(&self, key: &[u8], raw: bool) -> Result<(), Error> {
+    pub(super) async fn split(&self, key: &[u8], raw: bool) -> Result<()> {
         let is_raw_kv = raw || self.has_plain_keys(key).await?;
         let bound = if is_raw_kv { key.to_vec() } else { memcomparable(key) };
         let regions = self
@@ -136,6 +136,6 @@ impl Cluster {
     }
 }
 
-fn refuse(error: String) -> Result<(), Error> {
-    if error.is_empty() { Ok(()) } else { Err(error.into()) }
+fn refuse(error: String) -> Result<()> {
+    if error.is_empty() { Ok(()) } else { bail!(error) }
 }
