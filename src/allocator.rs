@@ -1,4 +1,4 @@
-//! The program's allocator.
+//! The global allocator.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use executor::Class;
 use mimalloc::MiMalloc;
 
-/// Requests are many small allocations, and glibc's own takes a third of a read's CPU (docs/performance.md).
+/// Requests make many small allocations, and glibc's allocator would take a third of a read's CPU time.
 #[global_allocator]
 static ALLOCATOR: executor::Counting<Allocator> = executor::Counting(Allocator);
 
-/// mimalloc without its slower aligned entry points, where the alignment is one that every block has.
+/// mimalloc, bypassing its slower aligned allocation when every block already has the requested alignment.
 struct Allocator;
 
 const BLOCK_ALIGNMENT: usize = align_of::<usize>();
@@ -18,9 +18,11 @@ const BLOCK_ALIGNMENT: usize = align_of::<usize>();
 // SAFETY: every block of mimalloc is aligned to a word, and may be resized and freed however it was allocated.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let is_plain = layout.align() <= BLOCK_ALIGNMENT;
+        let is_word_aligned = layout.align() <= BLOCK_ALIGNMENT;
         // SAFETY: the caller's contract is passed on.
-        unsafe { if is_plain { libmimalloc_sys::mi_malloc(layout.size()).cast() } else { MiMalloc.alloc(layout) } }
+        unsafe {
+            if is_word_aligned { libmimalloc_sys::mi_malloc(layout.size()).cast() } else { MiMalloc.alloc(layout) }
+        }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
@@ -39,16 +41,16 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-const PURGE_EVERY: Duration = Duration::from_secs(5);
+const PURGE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Gives the kernel back what has been free for a second, again and again.
+/// Periodically returns memory that has been free for a second to the kernel.
 ///
-/// mimalloc has no thread for that: it does so in passing, when whole pages of its own are freed. A node that falls idle may free none
-/// for a long time, and would keep what its start or its last load has needed: 150 MiB instead of 40 with four empty shards.
+/// mimalloc has no background thread and purges only when it frees a whole page. An idle node may free none for a long
+/// time and would keep its peak memory: 150 MiB instead of 40 MiB with four empty shards.
 pub(crate) async fn purge() {
     loop {
-        executor::sleep(PURGE_EVERY).await;
-        // SAFETY: any thread may call it at any time; it touches no memory that is in use.
+        executor::sleep(PURGE_INTERVAL).await;
+        // SAFETY: `mi_collect` may be called from any thread at any time, and touches no memory that is in use.
         executor::blocking(Class::Background, || unsafe { libmimalloc_sys::mi_collect(false) }).await;
     }
 }

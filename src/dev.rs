@@ -1,5 +1,5 @@
-//! `basalt dev`: a whole cluster on this machine. It starts `basalt pd` and `basalt serve` as processes of their own and
-//! ends them when it ends, however it ends.
+//! `basalt dev`: runs a local cluster. It starts `basalt pd` and `basalt serve` as child processes, which exit when it
+//! exits, even if it is killed.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -10,21 +10,20 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use basalt::cli::DevArgs;
 use basalt::config::{Config, MEMORY_LIMIT_VARIABLE, Machine};
 
-/// How long a child may take until it is ready. A large log to replay takes seconds.
-const START_LIMIT: Duration = Duration::from_secs(120);
-/// How long a child may take to stop before it is killed.
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+/// Time for a child to become ready. Replaying a large Raft log takes seconds.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for a child to stop before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Running {
+struct Process {
     name: String,
     child: Child,
-    /// One of several nodes: the cluster goes on without it.
-    is_spare: bool,
+    /// Whether the child is one of several nodes or PD members, so that the cluster survives its exit.
+    is_redundant: bool,
 }
 
-impl Running {
-    /// A member of the placement driver, not a node.
-    fn is_member(&self) -> bool {
+impl Process {
+    fn is_pd(&self) -> bool {
         self.name.starts_with("pd")
     }
 }
@@ -45,7 +44,7 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
             Ok(ready) => {
                 println!("{ready}");
                 print_hints(&ready, &config);
-                watch(&mut children).await
+                supervise(&mut children).await
             }
             Err(error) => Err(error),
         };
@@ -54,7 +53,7 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
     })
 }
 
-async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Running>) -> Result<serde_json::Value> {
+async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> Result<serde_json::Value> {
     let binary = std::env::current_exe()?;
     let data_dir = std::path::absolute(&args.data_dir)?;
     let pds = start_pds(args, config, &binary, &data_dir, children).await?;
@@ -71,7 +70,7 @@ async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Running>) -> 
         }
         nodes.push(launch(format!("node {number}"), command, children).await?);
         if let Some(node) = children.last_mut() {
-            node.is_spare = args.nodes > 1;
+            node.is_redundant = args.nodes > 1;
         }
     }
     let first = &pds[0];
@@ -80,13 +79,13 @@ async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Running>) -> 
     }))
 }
 
-/// Starts the members of the placement driver.
+/// Starts the PD members and returns their ready lines.
 async fn start_pds(
     args: &DevArgs,
     config: &Config,
     binary: &Path,
     data_dir: &Path,
-    children: &mut Vec<Running>,
+    children: &mut Vec<Process>,
 ) -> Result<Vec<serde_json::Value>> {
     let mut ports = vec![args.pd_port];
     while ports.len() < usize::from(args.pds) {
@@ -94,23 +93,23 @@ async fn start_pds(
     }
     if ports.len() > 1 && args.pd_port == 0 {
         // The members must know each other's ports before they start.
-        let mut held = Vec::new();
+        let mut listeners = Vec::new();
         for port in &mut ports {
             let listener = executor::net::TcpListener::bind(([127, 0, 0, 1], 0).into()).await?;
             *port = listener.local_addr()?.port();
-            held.push(listener);
+            listeners.push(listener);
         }
     }
-    let folder = |at: usize| if at == 0 { "pd".to_owned() } else { format!("pd-{}", at + 1) };
-    let members = ports.iter().enumerate().map(|(at, port)| format!("{}=127.0.0.1:{port}", folder(at)));
+    let member_name = |index: usize| if index == 0 { "pd".to_owned() } else { format!("pd-{}", index + 1) };
+    let members = ports.iter().enumerate().map(|(index, port)| format!("{}=127.0.0.1:{port}", member_name(index)));
     let cluster = members.collect::<Vec<_>>().join(",");
     let mut pds = Vec::new();
-    for (at, port) in ports.iter().enumerate() {
+    for (index, port) in ports.iter().enumerate() {
         let mut command = Command::new(binary);
         command
-            .args(["pd", "--die-with-parent", "--addr", &format!("127.0.0.1:{port}"), "--name", &folder(at)])
+            .args(["pd", "--die-with-parent", "--addr", &format!("127.0.0.1:{port}"), "--name", &member_name(index)])
             .arg("--data-dir")
-            .arg(data_dir.join(folder(at)));
+            .arg(data_dir.join(member_name(index)));
         if ports.len() > 1 {
             command.args(["--initial-cluster", &cluster]);
         }
@@ -118,9 +117,9 @@ async fn start_pds(
             command.arg("--allow-buffered");
         }
         command.args(config.tls().flags());
-        pds.push(launch(folder(at), command, children).await?);
+        pds.push(launch(member_name(index), command, children).await?);
         if let Some(member) = children.last_mut() {
-            member.is_spare = ports.len() > 1;
+            member.is_redundant = ports.len() > 1;
         }
     }
     Ok(pds)
@@ -141,71 +140,70 @@ fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, p
         command.arg("--allow-buffered");
     }
     if args.nodes > 1 {
-        // Pinned nodes of one machine would share their first CPUs.
+        // Pinned nodes on one machine would all choose the same CPUs.
         command.arg("--no-pin");
     }
     command
 }
 
-/// Starts a child and waits for its line `{"ready":…}`.
-async fn launch(name: String, mut command: Command, children: &mut Vec<Running>) -> Result<serde_json::Value> {
+/// Starts a child, waits for its `{"ready":…}` line and returns the inner object.
+async fn launch(name: String, mut command: Command, children: &mut Vec<Process>) -> Result<serde_json::Value> {
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
         .with_context(|| format!("failed to start {name}"))?;
     let stdout = child.stdout.take().context("the child process has no standard output")?;
-    children.push(Running { name: name.clone(), child, is_spare: false });
+    children.push(Process { name: name.clone(), child, is_redundant: false });
     let read = executor::blocking(executor::Class::Background, move || {
         let mut line = String::new();
         let read = BufReader::new(stdout).read_line(&mut line);
         read.map(|_| line)
     });
-    let line = executor::timeout(START_LIMIT, read)
+    let line = executor::timeout(START_TIMEOUT, read)
         .await
-        .map_err(|_| anyhow!("{name} was not ready within {} s", START_LIMIT.as_secs()))??;
+        .map_err(|_| anyhow!("{name} was not ready within {} s", START_TIMEOUT.as_secs()))??;
     let value: serde_json::Value =
         serde_json::from_str(&line).map_err(|_| anyhow!("{name} failed to start; see its log above"))?;
     value.get("ready").cloned().with_context(|| format!("{name} printed an unexpected first line: {line}"))
 }
 
-/// Returns when a signal asks to stop, or with an error when a child ends by itself: of several nodes or
-/// members of the placement driver, the last one.
-async fn watch(children: &mut Vec<Running>) -> Result<()> {
+/// Waits for a shutdown signal. Returns an error if the last node or the last PD member exits.
+async fn supervise(children: &mut Vec<Process>) -> Result<()> {
     use futures_util::FutureExt as _;
     loop {
         futures_util::select_biased! {
             () = executor::shutdown_signal().fuse() => return Ok(()),
             () = executor::sleep(Duration::from_millis(100)).fuse() => {}
         }
-        let mut at = 0;
-        while let Some(running) = children.get_mut(at) {
-            let Some(status) = running.child.try_wait()? else {
-                at += 1;
+        let mut index = 0;
+        while let Some(process) = children.get_mut(index) {
+            let Some(status) = process.child.try_wait()? else {
+                index += 1;
                 continue;
             };
-            let ended = children.remove(at);
-            let is_peer = |other: &&Running| other.is_spare && other.is_member() == ended.is_member();
-            let others = children.iter().filter(is_peer).count();
-            if !ended.is_spare || others == 0 {
-                bail!("{} exited: {status}", ended.name);
+            let exited = children.remove(index);
+            let has_same_role = |other: &&Process| other.is_redundant && other.is_pd() == exited.is_pd();
+            let remaining = children.iter().filter(has_same_role).count();
+            if !exited.is_redundant || remaining == 0 {
+                bail!("{} exited: {status}", exited.name);
             }
-            eprintln!("{} ended: {status}; others that are left to go on: {others}", ended.name);
+            eprintln!("{} exited: {status}; continuing with the remaining {remaining}", exited.name);
         }
     }
 }
 
-/// Nodes first, then the placement driver: a node tells it goodbye.
-async fn stop(children: &mut [Running]) {
-    for running in children.iter_mut().rev() {
-        executor::terminate(running.child.id());
+/// Stops the nodes before PD, because a stopping node still sends requests to PD.
+async fn stop(children: &mut [Process]) {
+    for process in children.iter_mut().rev() {
+        executor::terminate(process.child.id());
         let mut waited = Duration::ZERO;
-        while matches!(running.child.try_wait(), Ok(None)) {
-            if waited >= STOP_LIMIT {
-                tracing::warn!(name = running.name, "did not stop; killed");
-                // It may have ended in this moment.
-                drop(running.child.kill());
-                drop(running.child.wait());
+        while matches!(process.child.try_wait(), Ok(None)) {
+            if waited >= STOP_TIMEOUT {
+                tracing::warn!(name = process.name, "killing a child process that did not stop in time");
+                // The child may have just exited.
+                drop(process.child.kill());
+                drop(process.child.wait());
                 break;
             }
             executor::sleep(Duration::from_millis(10)).await;

@@ -1,4 +1,4 @@
-//! The engine of a node's shards: RocksDB, as the configuration wants it.
+//! Opens the RocksDB instances of a node's shards with the configured options.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use shard::ApiMode;
 
 use crate::config::{Config, Sizing, SstCompression};
 
-/// Opens RocksDB for each shard; the block cache is the node's.
+/// Opens one RocksDB per shard. All of them share one block cache.
 pub struct RocksSource {
     cache: BlockCache,
     options: RocksOptions,
@@ -29,7 +29,7 @@ impl EngineSource for RocksSource {
 }
 
 impl RocksSource {
-    /// For a node of this configuration.
+    /// Creates the block cache and derives RocksDB's options from the configuration.
     pub fn new(config: &Config, sizing: &Sizing) -> RocksSource {
         let unix_seconds = Arc::new(AtomicU64::new(0));
         let format = match config.api() {
@@ -37,7 +37,7 @@ impl RocksSource {
             ApiMode::V1Ttl => RawFormat::V1Ttl,
             ApiMode::V2 => RawFormat::V2,
         };
-        let usual = RocksOptions::default();
+        let defaults = RocksOptions::default();
         let ttl = Some(TtlFilter::new(format, unix_seconds.clone())).filter(TtlFilter::is_needed);
         RocksSource {
             cache: BlockCache::new(sizing.block_cache_bytes as usize),
@@ -49,7 +49,7 @@ impl RocksSource {
                     SstCompression::Zstd => Compression::Zstd,
                 },
                 enable_compaction_filter: config.gc_compaction_filter,
-                memtable_bytes_max: usual.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
+                memtable_bytes_max: defaults.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
                 background_jobs: sizing.background_jobs as i32,
             },
             unix_seconds,

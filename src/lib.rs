@@ -1,5 +1,5 @@
-//! What the program's roles share, and `ctl`. The roles themselves are modules of the binary: a node and a placement driver take
-//! minutes to compile, and the unit tests here do without them.
+//! The command line, the node configuration and `basalt ctl`. The server roles are modules of the binary, so that the
+//! unit tests of this library compile without them.
 
 pub mod cli;
 pub mod config;

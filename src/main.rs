@@ -1,4 +1,4 @@
-//! `basalt`: the one binary. It reads the command line, wires the crates together and handles signals.
+//! The `basalt` binary. Parses the command line, sets up logging and runs the selected role.
 
 mod allocator;
 mod dev;
@@ -13,7 +13,7 @@ use basalt::ctl;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
-/// Lines of PD's log that may wait to be written. More are dropped.
+/// Capacity of PD's log queue. Further lines are dropped while it is full.
 const LOG_LINES_MAX: usize = 16_384;
 
 fn main() -> ExitCode {
@@ -39,10 +39,10 @@ fn run() -> Result<()> {
     }
 }
 
-/// Logs go to standard error: `BASALT_LOG` says which (default `info`), `BASALT_LOG_FORMAT=json` how.
+/// Logs to standard error. `BASALT_LOG` sets the filter (default `info`), and `BASALT_LOG_FORMAT=json` selects JSON.
 ///
-/// PD's are written by a thread of their own, which lives as long as the returned guard: a member must be able to hand its
-/// leadership over while the disk under its log hangs.
+/// PD logs through a dedicated thread, which lives as long as the returned guard. A PD member must be able to transfer
+/// its leadership while the disk under standard error hangs.
 fn init_logs(command: &Command) -> Option<WorkerGuard> {
     let (writer, guard) = if matches!(command, Command::Pd(_)) {
         let queue = NonBlockingBuilder::default().buffered_lines_limit(LOG_LINES_MAX).thread_name("log");
@@ -53,7 +53,7 @@ fn init_logs(command: &Command) -> Option<WorkerGuard> {
     };
     let filter = tracing_subscriber::EnvFilter::try_from_env("BASALT_LOG")
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
-    // A log that nobody reads any more is no reason to stop: the subscriber would say so on standard error, and panic.
+    // Ignore write errors, such as a closed pipe: the subscriber would report them on standard error and panic.
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).log_internal_errors(false);
     if std::env::var("BASALT_LOG_FORMAT").is_ok_and(|format| format == "json") {
         builder.json().init();

@@ -1,4 +1,4 @@
-//! `basalt pd`: the placement driver.
+//! `basalt pd`: runs a PD member.
 
 use anyhow::{Context as _, Result};
 use basalt::cli::PdArgs;
@@ -13,7 +13,7 @@ pub(crate) fn run(args: PdArgs) -> Result<()> {
     std::fs::create_dir_all(&args.data_dir)
         .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::LogFile::allow_buffered(args.allow_buffered);
-    // Clients are many, and each is a file.
+    // Raise the open file limit: each client connection takes a descriptor.
     executor::open_files_max();
     let io = executor::preflight(args.io, Some(&args.data_dir))?;
     let config = pd::PdConfig {

@@ -1,27 +1,27 @@
-//! Where the certificates are, for the roles that have no configuration file. The names are those of PD and `pd-ctl`;
-//! nodes have the keys `security.*` of TiKV.
+//! TLS flags for the roles without a configuration file. The names are those of PD and `pd-ctl`. Nodes use TiKV's
+//! `security.*` keys instead.
 
 use std::path::PathBuf;
 
-/// The flags. All or none of the three files. The ids keep apart from arguments of subcommands, such as `key`.
+/// The TLS flags. Set all three files or none. Explicit IDs avoid clashes with subcommand arguments such as `key`.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct SecurityArgs {
-    /// Certificates of the authorities that are trusted (PEM). With it all connections are mutual TLS.
+    /// Trusted CA certificates (PEM). With --cert and --key, all connections use mutual TLS.
     #[arg(id = "security-cacert", long = "cacert", value_name = "FILE", global = true, env = "BASALT_CACERT")]
     cacert: Option<PathBuf>,
-    /// Our certificate, then the intermediate ones (PEM).
+    /// This process's certificate, followed by any intermediate certificates (PEM).
     #[arg(id = "security-cert", long = "cert", value_name = "FILE", global = true, env = "BASALT_CERT")]
     cert: Option<PathBuf>,
-    /// The private key of our certificate (PEM).
+    /// Private key of the certificate (PEM).
     #[arg(id = "security-key", long = "key", value_name = "FILE", global = true, env = "BASALT_KEY")]
     key: Option<PathBuf>,
-    /// Names, separated by commas, that clients' certificates may have; without it all of the authority are let in.
+    /// Comma-separated names that client certificates may have. By default every certificate of the CA is accepted.
     #[arg(long, global = true, value_delimiter = ',', env = "BASALT_CERT_ALLOWED_CN")]
     cert_allowed_cn: Vec<String>,
 }
 
 impl SecurityArgs {
-    /// The flags, with the value of `fallback` for each that is not given.
+    /// Returns the TLS settings, with the value from `fallback` for each flag that is not set.
     pub fn or(self, fallback: net::TlsConfig) -> net::TlsConfig {
         let has_names = !self.cert_allowed_cn.is_empty();
         net::TlsConfig {
@@ -32,7 +32,7 @@ impl SecurityArgs {
         }
     }
 
-    /// The flags in the words of `net`.
+    /// Returns the TLS settings.
     pub fn config(self) -> net::TlsConfig {
         self.or(net::TlsConfig::default())
     }
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_is_told_what_its_parent_knows() {
+    fn tls_settings_round_trip_through_flags() {
         let config = net::TlsConfig {
             ca_path: "/ca.pem".into(),
             cert_path: "/cert.pem".into(),

@@ -1,10 +1,10 @@
-//! `basalt serve`: one node.
+//! `basalt serve`: runs a storage node.
 
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use basalt::cli::ServeArgs;
-use basalt::config::{Config, FAULT_LABEL, Machine, NodeLine, Sizing};
+use basalt::config::{Config, FAULT_LABEL, Machine, ReadyLine, Sizing};
 use basalt::engine::RocksSource;
 use server::{DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
@@ -15,7 +15,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
     let config = Config::load(args.config.as_deref())?;
     let machine = Machine::detect();
     let sizing = Sizing::new(&config, &machine, args.cores, NodeIdent::stored_shards(&args.data_dir))?;
-    tracing::info!(?machine, budget = ?sizing.budget, "limits of the process");
+    tracing::info!(?machine, budget = ?sizing.budget, "detected resource limits");
     for warning in &sizing.warnings {
         tracing::warn!("{warning}");
     }
@@ -77,7 +77,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
 }
 
 fn print_ready(ready: NodeReady) {
-    let line = NodeLine {
+    let line = ReadyLine {
         store_id: ready.store_id,
         address: ready.address,
         status: ready.status,

@@ -1,29 +1,29 @@
-//! What the process may use of its machine, and how many cores fit into that.
+//! The CPU, memory and file limits of the process, and the number of cores that fit within them.
 
 use anyhow::{Result, bail};
 
-/// Most cores of a node. Each is a shard, and a data directory keeps its shards for ever.
+/// Maximum number of cores. Each core adds a shard, and a data directory never drops a shard.
 const CORES_MAX: usize = 1024;
-/// Memory budget that each core has at least, unless `--cores` asks for more of them.
+/// Minimum memory budget per core, unless `--cores` sets the number of cores.
 const CORE_BYTES: u64 = 192 << 20;
-/// Memory that a core takes when it is idle.
+/// Memory that an idle core uses.
 pub(super) const IDLE_CORE_BYTES: u64 = 8 << 20;
 
-/// The limits of a process.
+/// The resource limits of a process.
 #[derive(Clone, Copy, Debug)]
 pub struct Machine {
-    /// CPUs of its affinity mask.
+    /// Number of CPUs in the affinity mask.
     pub allowed_cpus: usize,
-    /// CPUs that it can keep busy: fewer than the allowed ones under a cgroup's quota.
+    /// Number of CPUs that the process can keep busy. A cgroup quota can make it less than `allowed_cpus`.
     pub usable_cpus: usize,
     /// The machine's memory, or the cgroup's limit.
     pub memory_bytes: u64,
-    /// Files that it may have open.
+    /// Maximum number of open files.
     pub open_files: u64,
 }
 
 impl Machine {
-    /// The limits of this process. Raises its soft limit of open files to the hard one.
+    /// Reads the limits of this process. Raises the soft limit of open files to the hard limit.
     pub fn detect() -> Machine {
         Machine {
             allowed_cpus: executor::allowed_cpus(),
@@ -33,26 +33,26 @@ impl Machine {
         }
     }
 
-    /// The budget without `memory-usage-limit`: three quarters of the memory, as in TiKV. The rest is for the page cache.
+    /// Returns the default memory budget: 75% of the memory, as in TiKV. The rest is left to the page cache.
     pub fn default_budget_bytes(&self) -> u64 {
         (self.memory_bytes / 4 * 3) >> 20 << 20
     }
 
-    /// Whether `cores` cores may be pinned. Under a quota the CPUs are shared with other processes. So they probably are if the node
-    /// takes less than half of them, and all such nodes would choose the same ones.
+    /// Returns whether `cores` cores may be pinned. The CPUs are shared with other processes under a quota, and
+    /// probably also if the node uses less than half of them. Several such nodes would all pin to the same CPUs.
     pub fn has_exclusive_cpus(&self, cores: usize) -> bool {
         self.usable_cpus == self.allowed_cpus && cores >= self.allowed_cpus.div_ceil(2)
     }
 
-    /// The number of cores for `--cores wanted`.
+    /// Returns the number of cores for the value of `--cores`, where 0 means automatic.
     pub(super) fn cores(&self, wanted: usize, budget_bytes: u64) -> Result<usize> {
         if wanted == 0 {
             return Ok(self.usable_cpus.min((budget_bytes / CORE_BYTES) as usize).clamp(1, CORES_MAX));
         }
-        let most = CORES_MAX.min((self.memory_bytes / IDLE_CORE_BYTES) as usize);
-        if wanted > most {
+        let max = CORES_MAX.min((self.memory_bytes / IDLE_CORE_BYTES) as usize);
+        if wanted > max {
             bail!(
-                "--cores is {wanted}, but at most {most} can run here; this process has {} CPUs and {}MiB of memory",
+                "--cores is {wanted}, but the maximum is {max}; this process has {} CPUs and {}MiB of memory",
                 self.usable_cpus,
                 self.memory_bytes >> 20
             );

@@ -64,22 +64,22 @@ impl Config {
     }
 }
 
-/// The line that a starting process prints when it is ready.
+/// The JSON object that a node prints when it is ready.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct NodeLine {
-    /// Store id.
+pub struct ReadyLine {
+    /// Store ID.
     pub store_id: u64,
-    /// Where clients connect.
+    /// Address for clients.
     pub address: String,
-    /// The status page.
+    /// URL of the status server.
     pub status: String,
-    /// Process id.
+    /// Process ID.
     pub pid: u32,
-    /// Cores.
+    /// Number of cores.
     pub cores: usize,
-    /// The I/O backend and why.
+    /// The I/O backend and the reason for choosing it.
     pub io: String,
-    /// The fault that `--plant` injects.
+    /// The injected Raft log fault, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub injected_fault: Option<String>,
 }

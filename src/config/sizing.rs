@@ -1,8 +1,8 @@
-//! Fits a configuration to its machine: one memory budget from which all caches and queues are derived, and the open files.
+//! Fits a configuration to the machine: sizes all caches and queues from one memory budget, and divides the open files.
 //!
-//! The reserve, the caches and explicit settings come off the budget first. The rest is divided among the write path of the
-//! shards (up to three fifths) and the traffic of the cores. Where it is too little for their defaults, all limits of a group shrink
-//! in proportion.
+//! The reserve, the caches and explicit settings are subtracted from the budget first. The rest is divided between the
+//! shards' write path (up to 60%) and the cores' network traffic. If a group's defaults do not fit, all its limits
+//! shrink in proportion.
 
 use anyhow::{Result, bail};
 use raftlog::{ENTRY_BYTES_MAX, LogConfig};
@@ -14,19 +14,19 @@ use super::values::format_size;
 use super::{Config, GrpcCompression, LogSyncMode, Machine};
 
 const MIB: u64 = 1 << 20;
-/// The program, its threads and its connections. An eighth of the budget is added for compactions, snapshots, open SSTs and the
-/// allocator's free blocks.
+/// Memory for code, threads and connections. The reserve adds an eighth of the budget for compactions, snapshots, open
+/// SSTs and the allocator's free blocks.
 const PROGRAM_BYTES: u64 = 32 * MIB;
 /// Smallest `memory-usage-limit`.
 const BUDGET_BYTES_MIN: u64 = 128 * MIB;
 /// Memtables take up to twice the bytes of the Raft log that they cover, if the values are small.
 const MEMTABLE_FACTOR: u64 = 2;
-/// Copies of a Raft entry on its way through a leader: request, entry, log block, write buffer, two messages, batch, memtable.
+/// Copies of a Raft entry on a leader: request, entry, log block, write buffer, two messages, batch, memtable.
 const ENTRY_COPIES: u64 = 8;
 /// Open files of the process, and of each shard besides its log segments and SSTs.
 const PROCESS_FILES: u64 = 32;
 const SHARD_FILES: u64 = 16;
-/// With fewer files for SSTs a node cannot hold 256 GiB, and the start warns.
+/// With fewer descriptors for SSTs a node cannot hold 256 GiB, so it logs a warning at start-up.
 const SST_FILES_MIN: u64 = 8192;
 const SST_BYTES: u64 = 32 * MIB;
 
@@ -47,7 +47,7 @@ pub struct Sizing {
     pub log: LogConfig,
     /// Settings of the gRPC server, without certificates.
     pub server: net::ServerConfig,
-    /// What does not fit, for the log.
+    /// Warnings to log about settings that do not fit the machine.
     pub warnings: Vec<String>,
 }
 
@@ -61,26 +61,26 @@ impl Scale {
     /// Leaves each core 18 MiB for its traffic.
     const TRAFFIC_MIN: Scale = Scale(8);
 
-    /// The factor by which `wanted` fits into `available`. At least `least`, so that a node with too little memory still serves.
-    fn fitting(wanted: u64, available: u64, least: Scale) -> Scale {
-        Scale((available * 1024 / wanted).clamp(least.0, 1024))
+    /// Returns the factor that fits `wanted` into `available`, at least `min` so that a small node still serves.
+    fn fitting(wanted: u64, available: u64, min: Scale) -> Scale {
+        Scale((available * 1024 / wanted).clamp(min.0, 1024))
     }
 
-    /// In whole MiB, at least one.
-    fn of(self, bytes: u64) -> u64 {
+    /// Scales `bytes`, rounding down to whole MiB but to at least 1 MiB.
+    fn apply(self, bytes: u64) -> u64 {
         (bytes * self.0 / 1024 / MIB).max(1) * MIB
     }
 
-    fn of_size(self, bytes: usize) -> usize {
-        self.of(bytes as u64) as usize
+    fn apply_usize(self, bytes: usize) -> usize {
+        self.apply(bytes as u64) as usize
     }
 }
 
 impl Sizing {
-    /// For `--cores wanted_cores` and a data directory with `stored_shards`, which may be more than there are cores.
+    /// Sizes a node. `wanted_cores` is the value of `--cores`. `stored_shards` may exceed the number of cores.
     ///
     /// # Errors
-    /// If the node cannot run within the machine's limits. The text names the keys and the figures.
+    /// The node cannot run within the machine's limits. The message names the keys and the figures.
     pub fn new(config: &Config, machine: &Machine, wanted_cores: usize, stored_shards: usize) -> Result<Sizing> {
         let mut warnings = Vec::new();
         let total_bytes = budget_bytes(config, machine, &mut warnings)?;
@@ -120,22 +120,22 @@ impl Sizing {
 
     fn size_caches(&mut self, config: &Config, machine: &Machine, shards: u64) {
         let total = self.budget.total_bytes;
-        let mut size = |key: &str, set: Option<u64>, usual: u64| match set {
+        let mut size = |key: &str, configured: Option<u64>, default: u64| match configured {
             Some(bytes) if bytes > machine.memory_bytes => {
                 self.warnings.push(format!(
                     "{key} is {}, but this process may use only {}MiB of memory; {} is used instead",
                     format_size(bytes),
                     machine.memory_bytes / MIB,
-                    format_size(usual)
+                    format_size(default)
                 ));
-                usual
+                default
             }
-            other => other.unwrap_or(usual),
+            other => other.unwrap_or(default),
         };
         let blocks = size("storage.block-cache.capacity", config.block_cache, total * 2 / 5 / MIB * MIB);
         let rows = size("basalt.row-cache", config.row_cache, blocks / 8);
-        let usual_locks = (self.shard.pessimistic.node_bytes_max as u64).min(total / 32 / MIB * MIB);
-        let locks = size("pessimistic-txn.in-memory-instance-size-limit", config.node_lock_memory, usual_locks);
+        let default_locks = (self.shard.pessimistic.node_bytes_max as u64).min(total / 32 / MIB * MIB);
+        let locks = size("pessimistic-txn.in-memory-instance-size-limit", config.node_lock_memory, default_locks);
         self.block_cache_bytes = blocks;
         self.shard.row_cache_bytes = rows / shards;
         self.shard.pessimistic.node_bytes_max = locks as usize;
@@ -148,17 +148,17 @@ impl Sizing {
         let unapplied = |shard: &ShardConfig| shard.raft.uncommitted_bytes_max + shard.raft.applying_bytes_max as u64;
         let queues = (shard.inbox_max_bytes + shard.entry_cache_bytes) as u64 + unapplied(shard);
         let scale = Scale::fitting(MEMTABLE_FACTOR * shard.replay_cap_bytes + queues, available, Scale::WRITE_PATH_MIN);
-        let derived_cap = scale.of(shard.replay_cap_bytes).max(4 * config.log_segment_size.unwrap_or(0));
+        let derived_cap = scale.apply(shard.replay_cap_bytes).max(4 * config.log_segment_size.unwrap_or(0));
         let cap = config.replay_cap.unwrap_or(derived_cap);
         self.log.replay_cap_bytes = cap;
         self.log.segment_bytes = config.log_segment_size.unwrap_or(self.log.segment_bytes.min(cap / 4 / MIB * MIB));
         (shard.replay_cap_bytes, shard.flush_at_bytes) = (cap, cap / 2);
-        shard.replay_batch_bytes = scale.of_size(shard.replay_batch_bytes);
-        shard.inbox_max_bytes = scale.of_size(shard.inbox_max_bytes);
-        shard.entry_cache_bytes = scale.of_size(shard.entry_cache_bytes);
-        shard.raft.uncommitted_bytes_max = scale.of(shard.raft.uncommitted_bytes_max);
-        shard.raft.applying_bytes_max = scale.of_size(shard.raft.applying_bytes_max);
-        shard.raft.apply_bytes_max = scale.of(shard.raft.apply_bytes_max);
+        shard.replay_batch_bytes = scale.apply_usize(shard.replay_batch_bytes);
+        shard.inbox_max_bytes = scale.apply_usize(shard.inbox_max_bytes);
+        shard.entry_cache_bytes = scale.apply_usize(shard.entry_cache_bytes);
+        shard.raft.uncommitted_bytes_max = scale.apply(shard.raft.uncommitted_bytes_max);
+        shard.raft.applying_bytes_max = scale.apply_usize(shard.raft.applying_bytes_max);
+        shard.raft.apply_bytes_max = scale.apply(shard.raft.apply_bytes_max);
         self.budget.parts.extend([
             ("memtables", shards * MEMTABLE_FACTOR * cap),
             ("inboxes", shards * shard.inbox_max_bytes as u64),
@@ -181,18 +181,18 @@ impl Sizing {
         };
         let wanted = parts(shard, server).iter().map(|(_, bytes)| bytes).sum();
         let scale = Scale::fitting(wanted, available, Scale::TRAFFIC_MIN);
-        shard.raft_queue_bytes = scale.of_size(shard.raft_queue_bytes);
-        shard.request_bytes = scale.of(shard.request_bytes);
-        shard.response_bytes = scale.of(shard.response_bytes);
-        server.core_inbound_bytes = scale.of(server.core_inbound_bytes);
-        server.core_outbound_bytes = scale.of(server.core_outbound_bytes);
-        server.core_window_bytes = scale.of(server.core_window_bytes);
-        // One connection must not take what all of a core have, nor one stream the window of its connection.
+        shard.raft_queue_bytes = scale.apply_usize(shard.raft_queue_bytes);
+        shard.request_bytes = scale.apply(shard.request_bytes);
+        shard.response_bytes = scale.apply(shard.response_bytes);
+        server.core_inbound_bytes = scale.apply(server.core_inbound_bytes);
+        server.core_outbound_bytes = scale.apply(server.core_outbound_bytes);
+        server.core_window_bytes = scale.apply(server.core_window_bytes);
+        // One connection must not use a core's whole quota, nor one stream its connection's whole window.
         server.connection_inbound_bytes = server.connection_inbound_bytes.min(server.core_inbound_bytes / 2);
         server.connection_outbound_bytes = server.connection_outbound_bytes.min(server.core_outbound_bytes / 2);
         server.connection_window_bytes = server.connection_window_bytes.min((server.core_window_bytes / 16) as u32);
         server.stream_window_bytes = server.stream_window_bytes.min(server.connection_window_bytes / 2);
-        // One message may exceed the limits above. A Raft message has an entry and up to a batch of others.
+        // A single message may exceed the limits above: a Raft message holds one full entry and a batch of others.
         let message_bytes = (self.budget.total_bytes / 4).max(shard.entry_max_bytes + 4 * MIB);
         server.message_bytes_max = server.message_bytes_max.min(message_bytes as usize);
         self.budget.parts.extend(parts(shard, server).map(|(part, bytes)| (part, cores * bytes)));
@@ -212,7 +212,7 @@ impl Sizing {
         }
         if config.raft_entry_max_size > entry {
             self.warnings.push(format!(
-                "raftstore.raft-entry-max-size is {}, but the most is {}; larger writes are refused with RaftEntryTooLarge",
+                "raftstore.raft-entry-max-size is {}, but the maximum is {}; larger writes are rejected with RaftEntryTooLarge",
                 format_size(config.raft_entry_max_size),
                 format_size(entry)
             ));
@@ -228,10 +228,10 @@ impl Sizing {
         }
     }
 
-    /// Connections get at most half of the open files: a node cannot go on without a file that its log or engine asks for.
+    /// Gives connections at most half of the open files, because a node stops if its log or engine cannot open a file.
     fn divide_files(&mut self, machine: &Machine, shards: u64) -> Result<()> {
         let (limit, log) = (machine.open_files, &self.log);
-        // No log grows beyond the memory: the memtables have the same data.
+        // A log cannot outgrow the memory, because the memtables hold the same data.
         let segments = 2 * log.replay_cap_bytes.min(machine.memory_bytes) / log.segment_bytes;
         let needed = PROCESS_FILES + shards * (SHARD_FILES + segments);
         if needed > limit {
@@ -278,7 +278,7 @@ fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) 
     }
 }
 
-/// The settings of one of `shards` shards, with the default memory limits.
+/// Returns the settings of one of `shards` shards, with the default memory limits.
 fn shard_config(config: &Config, shards: u64) -> ShardConfig {
     ShardConfig {
         region_max_bytes: config.region_max_size,

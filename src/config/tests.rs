@@ -1,4 +1,4 @@
-//! Tests of keys, checks and sizing.
+//! Tests of loading, validation and sizing.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -30,8 +30,8 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
 }
 
 #[test]
-fn tikvs_names_set_what_they_mean() {
-    let (config, unused) = load(
+fn tikv_keys_set_their_fields() {
+    let (config, ignored) = load(
         "[storage]\napi-version = 2\n[coprocessor]\nregion-max-keys = 100\nregion-split-keys = 50\n\
          region-max-size = \"2MiB\"\nregion-split-size = 1048576\n[raftstore]\nregion-split-check-diff = \"4KiB\"",
     )
@@ -40,12 +40,12 @@ fn tikvs_names_set_what_they_mean() {
     assert_eq!((config.region_max_keys, config.region_split_keys), (100, 50));
     assert_eq!((config.region_max_size, config.region_split_size), (2 << 20, 1 << 20));
     assert_eq!(sized(&config).shard.split_check_diff_bytes, 4096);
-    assert!(unused.is_empty());
+    assert!(ignored.is_empty());
 }
 
 #[test]
-fn certificates_have_tikvs_keys() {
-    let (config, unused) = load(
+fn tls_uses_tikv_keys() {
+    let (config, ignored) = load(
         "[security]\nca-path = \"/ca.pem\"\ncert-path = \"/cert.pem\"\nkey-path = \"/key.pem\"\n\
          cert-allowed-cn = [\"tidb\", \"pd\"]\nredact-info-log = false",
     )
@@ -56,38 +56,39 @@ fn certificates_have_tikvs_keys() {
         ["/ca.pem", "/cert.pem", "/key.pem"]
     );
     assert_eq!(security.cert_allowed_cn, ["tidb", "pd"]);
-    assert!(unused.is_empty());
+    assert!(ignored.is_empty());
     let (config, _) = load_with("", &[("BASALT_SECURITY__CERT_ALLOWED_CN", "tidb, pd")]).expect("valid");
     assert_eq!(config.tls().cert_allowed_cn, ["tidb", "pd"]);
     assert!(load("[security]\ncert-allowed-cn = 5").is_err());
 }
 
 #[test]
-fn other_keys_of_tikv_are_accepted_and_unknown_ones_are_not() {
-    let (_, unused) = load("[readpool.unified]\nmax-thread-count = 8\n[rocksdb]\nmax-open-files = 5").expect("valid");
-    assert_eq!(unused, ["readpool.unified.max-thread-count", "rocksdb.max-open-files"]);
+fn other_tikv_keys_are_ignored_and_unknown_keys_are_rejected() {
+    let (_, ignored) = load("[readpool.unified]\nmax-thread-count = 8\n[rocksdb]\nmax-open-files = 5").expect("valid");
+    assert_eq!(ignored, ["readpool.unified.max-thread-count", "rocksdb.max-open-files"]);
     assert!(load("[nonsense]\nkey = 1").is_err());
 }
 
 #[test]
-fn pessimistic_locks_have_tikvs_keys_and_limits() {
-    let keys = |text: &str| load(text).map(|(config, unused)| (sized(&config).shard.pessimistic, unused)).expect(text);
-    let usual =
+fn pessimistic_locks_use_tikv_keys_and_defaults() {
+    let keys =
+        |text: &str| load(text).map(|(config, ignored)| (sized(&config).shard.pessimistic, ignored)).expect(text);
+    let defaults =
         PessimisticConfig { pipelined: true, in_memory: true, region_bytes_max: 512 << 10, node_bytes_max: 100 << 20 };
-    assert_eq!(keys(""), (usual, Vec::new()));
+    assert_eq!(keys(""), (defaults, Vec::new()));
     let text =
         "[pessimistic-txn]\nin-memory = false\nin-memory-peer-size-limit = \"1MiB\"\nwake-up-delay-duration = \"20ms\"";
-    let changed = PessimisticConfig { in_memory: false, region_bytes_max: 1 << 20, ..usual };
+    let changed = PessimisticConfig { in_memory: false, region_bytes_max: 1 << 20, ..defaults };
     assert_eq!(keys(text), (changed, vec!["pessimistic-txn.wake-up-delay-duration".to_owned()]));
 }
 
 #[test]
-fn pd_keys_are_honoured_or_reported_as_unused() {
+fn pd_keys_are_applied_or_reported_as_ignored() {
     let text = "[pd]\nupdate-interval = '2s'\nenable-forwarding = true\nendpoints = ['pd:2379']\n\
                 retry-interval = '300ms'\nretry-log-every = 10\nretry-max-count = -1";
-    let (config, unused) = load(text).expect("valid");
+    let (config, ignored) = load(text).expect("valid");
     assert_eq!(config.pd(), PdOptions { update_interval: Duration::from_secs(2), enable_forwarding: true });
-    assert_eq!(unused, ["pd.endpoints", "pd.retry-interval", "pd.retry-log-every", "pd.retry-max-count"]);
+    assert_eq!(ignored, ["pd.endpoints", "pd.retry-interval", "pd.retry-log-every", "pd.retry-max-count"]);
 }
 
 #[test]
@@ -97,7 +98,7 @@ fn block_size_and_compression_can_be_set() {
 }
 
 #[test]
-fn snapshots_have_a_bandwidth_or_no_bound() {
+fn snapshot_bandwidth_can_be_limited_or_unlimited() {
     let rate = |text: &str| load(text).expect(text).0.snapshots().bytes_per_second;
     assert_eq!(rate(""), 100 << 20);
     assert_eq!(rate("[server]\nsnap-io-max-bytes-per-sec = \"1MiB\""), 1 << 20);
@@ -105,7 +106,7 @@ fn snapshots_have_a_bandwidth_or_no_bound() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_values_are_rejected() {
     for text in [
         "[storage]\napi-version = 3",
         "[coprocessor]\nregion-split-keys = 0",
@@ -171,7 +172,7 @@ const MIB: u64 = 1 << 20;
 const LARGE: Machine = Machine { allowed_cpus: 16, usable_cpus: 16, memory_bytes: 256 << 30, open_files: 1 << 20 };
 
 fn sized(config: &Config) -> Sizing {
-    Sizing::new(config, &LARGE, 0, 0).expect("it fits")
+    Sizing::new(config, &LARGE, 0, 0).expect("fits the machine")
 }
 
 fn size_for(text: &str, machine: Machine, cores: usize) -> Result<Sizing> {
@@ -179,8 +180,8 @@ fn size_for(text: &str, machine: Machine, cores: usize) -> Result<Sizing> {
 }
 
 #[test]
-fn security_keys_are_honoured_or_refused_with_a_suggestion() {
-    for (text, said) in [
+fn unsupported_and_misspelt_security_keys_are_rejected() {
+    for (text, expected) in [
         ("security.encryption.data-encryption-method = 'aes256-ctr'", "encryption at rest is not supported"),
         ("security.encryption.master-key.type = 'kms'", "encryption at rest is not supported"),
         ("security.encryption.previous-master-key.path = '/key'", "encryption at rest is not supported"),
@@ -191,7 +192,7 @@ fn security_keys_are_honoured_or_refused_with_a_suggestion() {
         ("security.redact-info-log = true", "does not redact"),
         ("security.redact-info-log = 'marker'", "does not redact"),
     ] {
-        assert_rejected(load(text), said);
+        assert_rejected(load(text), expected);
     }
     let plain = "[security.encryption]\ndata-encryption-method = 'plaintext'\ndata-key-rotation-period = '7d'\n\
                  master-key = { type = 'plaintext' }";
@@ -199,7 +200,7 @@ fn security_keys_are_honoured_or_refused_with_a_suggestion() {
 }
 
 #[test]
-fn values_out_of_range_are_refused_by_name() {
+fn values_out_of_range_are_rejected_by_name() {
     for (key, value) in [
         ("raftstore.raft-entry-max-size", "0"),
         ("raftstore.pd-heartbeat-tick-interval", "'0s'"),
@@ -227,7 +228,7 @@ fn values_out_of_range_are_refused_by_name() {
 
 #[test]
 fn a_large_machine_keeps_the_defaults_of_a_shard() {
-    let (sizing, usual) = (sized(&Config::default()), ShardConfig::default());
+    let (sizing, defaults) = (sized(&Config::default()), ShardConfig::default());
     let limits = |shard: &ShardConfig| {
         (
             shard.replay_cap_bytes,
@@ -237,7 +238,7 @@ fn a_large_machine_keeps_the_defaults_of_a_shard() {
             shard.raft_queue_bytes,
         )
     };
-    assert_eq!(limits(&sizing.shard), limits(&usual));
+    assert_eq!(limits(&sizing.shard), limits(&defaults));
     assert_eq!((sizing.log.segment_bytes, sizing.server.core_inbound_bytes), (16 * MIB, 512 * MIB));
     assert_eq!((sizing.cores, sizing.background_jobs, sizing.block_cache_bytes >> 30), (16, 16, 76));
     assert_eq!(sizing.shard.maintenance.soft_pending_bytes, 12 << 30);
@@ -249,7 +250,7 @@ fn the_parts_fit_into_the_budget_on_any_machine() {
     for memory_mib in [256, 300, 512, 1000, 4096, 20_000, 1 << 20] {
         for cpus in [1, 2, 7, 96] {
             let machine = Machine { allowed_cpus: cpus, usable_cpus: cpus, memory_bytes: memory_mib * MIB, ..LARGE };
-            let Sizing { budget, log, .. } = size_for("", machine, 0).expect("it starts");
+            let Sizing { budget, log, .. } = size_for("", machine, 0).expect("fits the machine");
             let sum: u64 = budget.parts.iter().map(|(_, bytes)| bytes).sum();
             assert!(sum <= budget.total_bytes && budget.total_bytes < machine.memory_bytes, "{machine:?}: {budget:?}");
             assert!(log.segment_bytes >= MIB && log.replay_cap_bytes >= 4 * log.segment_bytes, "{log:?}");
@@ -260,19 +261,19 @@ fn the_parts_fit_into_the_budget_on_any_machine() {
 #[test]
 fn stored_shards_share_the_budget_of_fewer_cores() {
     let (config, _) = load("memory-usage-limit = '2GiB'").expect("valid");
-    let cap = |shards| Sizing::new(&config, &LARGE, 1, shards).expect("it fits").shard.replay_cap_bytes;
+    let cap = |shards| Sizing::new(&config, &LARGE, 1, shards).expect("fits the machine").shard.replay_cap_bytes;
     assert!(cap(8) <= cap(1) / 8);
 }
 
 #[test]
 fn settings_that_do_not_fit_are_reported_with_figures() {
-    for (text, said) in [
+    for (text, expected) in [
         ("memory-usage-limit = '1GiB'\nstorage.block-cache.capacity = '2GiB'", "block-cache 2048MiB"),
         ("memory-usage-limit = '1TiB'", "196608MiB is used instead"),
-        ("raftstore.raft-entry-max-size = '3GiB'", "the most is 128MiB"),
+        ("raftstore.raft-entry-max-size = '3GiB'", "the maximum is 128MiB"),
     ] {
         let warnings = size_for(text, LARGE, 1).expect(text).warnings;
-        assert!(warnings.iter().any(|warning| warning.contains(said)), "{text}: {warnings:?}");
+        assert!(warnings.iter().any(|warning| warning.contains(expected)), "{text}: {warnings:?}");
     }
     let few_files = Machine { open_files: 256, ..LARGE };
     assert_rejected(size_for("", few_files, 0), "need 800 open files, but the limit is 256");

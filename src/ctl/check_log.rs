@@ -1,4 +1,4 @@
-//! Damaged raft logs in the folder of a node that does not run.
+//! Checks the Raft logs of a stopped node for corruption.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use crate::engine::RocksSource;
 
 #[derive(clap::Args)]
 pub(super) struct DamageArgs {
-    /// The node's folder.
+    /// Data directory of the node.
     #[arg(long, env = "BASALT_DATA_DIR")]
     data_dir: PathBuf,
-    /// Let regions without another replica serve again, without the writes that were lost.
+    /// Accept the lost writes, so that regions without another replica serve again from the next start.
     #[arg(long)]
     accept: bool,
-    /// No other node has replicas: accept without asking the placement driver for them.
+    /// Declare that no other node has replicas, instead of asking PD.
     #[arg(long, requires = "accept")]
     alone: bool,
     /// The node's configuration file.
@@ -27,30 +27,30 @@ pub(super) struct DamageArgs {
     config: Option<PathBuf>,
 }
 
-/// Prints what is damaged, and with `accept` lets it serve again. Which regions have other replicas may be among what is lost: the
-/// placement driver of the node's cluster knows, and must answer.
+/// Prints the corruption in each shard, and optionally accepts the data loss. Accepting asks PD which regions have
+/// other replicas, because the lost entries may include conf changes.
 ///
 /// # Errors
-/// The folder cannot be read, or nobody says which regions have other replicas.
+/// The data directory cannot be read, or PD is needed and unreachable.
 pub(super) async fn damage(args: DamageArgs, connect: impl AsyncFnOnce() -> Result<Cluster>) -> Result<()> {
     let config = Config::load(args.config.as_deref())?;
-    // The node that runs here is the one to insist on O_DIRECT.
+    // O_DIRECT matters only to a running node, which checks for it itself.
     executor::LogFile::allow_buffered(true);
     let sizing = crate::config::Sizing::new(&config, &crate::config::Machine::detect(), 1, 0)?;
     let source = Arc::new(RocksSource::new(&config, &sizing));
-    let known = match (args.accept, args.alone) {
+    let regions = match (args.accept, args.alone) {
         (false, _) => None,
         (true, true) => Some(Vec::new()),
         (true, false) => {
-            let known = known_regions(&args.data_dir, &config, connect).await;
-            Some(known.context("failed to ask PD which regions have other replicas (if none does, pass --alone)")?)
+            let regions = regions_from_pd(&args.data_dir, &config, connect).await;
+            Some(regions.context("failed to ask PD which regions have other replicas (if none does, pass --alone)")?)
         }
     };
-    let reports = server::check_node_logs(&args.data_dir, source, &sizing.log, known.as_deref()).await?;
+    let reports = server::check_node_logs(&args.data_dir, source, &sizing.log, regions.as_deref()).await?;
     for (shard, report) in reports {
         let state = if report.is_intact() { "whole" } else { "damaged" };
         println!("shard {shard}: {state}");
-        report.evidence.iter().for_each(|what| println!("  {what}"));
+        report.evidence.iter().for_each(|evidence| println!("  {evidence}"));
         for region in report.regions {
             let state = if region.is_accepted { "serves from the next start on" } else { "closed" };
             println!(
@@ -62,7 +62,7 @@ pub(super) async fn damage(args: DamageArgs, connect: impl AsyncFnOnce() -> Resu
     Ok(())
 }
 
-async fn known_regions(
+async fn regions_from_pd(
     data_dir: &Path,
     config: &Config,
     connect: impl AsyncFnOnce() -> Result<Cluster>,

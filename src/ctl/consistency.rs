@@ -1,4 +1,5 @@
-//! `basalt ctl consistency`: have all replicas of a region hash their data at the same entry, and compare.
+//! `basalt ctl consistency`: has all replicas of a region hash their data at the same Raft entry, and compares the
+//! hashes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,58 +8,57 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use proto::{metapb, pdpb};
 use serde_json::Value;
 
-use super::cluster::{Cluster, call};
+use super::cluster::{Cluster, rpc_context};
 use crate::error_chain;
 
-/// For one question to a status port.
-const CALL_LIMIT: Duration = Duration::from_secs(10);
-/// For the hashes of one region: a node reads some hundred MiB within it.
-const HASH_LIMIT: Duration = Duration::from_secs(120);
-/// Regions that are asked for at a time.
-const REGIONS_PER_CALL: i32 = 1000;
-/// Times that all peers are asked whether they lead.
-const ROUNDS: u32 = 20;
+/// Timeout of one request to a status server.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the hashes of one region. A node can read several hundred MiB in this time.
+const HASH_TIMEOUT: Duration = Duration::from_secs(120);
+const REGIONS_PER_SCAN: i32 = 1000;
+/// Attempts to find a region's leader, and to compare the region under a stable GC safe point.
+const ATTEMPTS: u32 = 20;
 
-/// What came of one region.
-enum Verdict {
+/// The result of comparing one region.
+enum Outcome {
     Same {
         index: u64,
         keys: u64,
         bytes: u64,
     },
     Different(Vec<(u64, Value)>),
-    /// Perhaps its leader moved, or a node is down.
+    /// The comparison failed, for example because the leader changed or a node is down.
     Unknown(String),
 }
 
 impl Cluster {
-    /// Compares one region, or all, and prints each.
+    /// Compares one region, or all regions if `region` is `None`, and prints each result.
     ///
     /// # Errors
-    /// If replicas differ, or some region could not be compared.
+    /// Replicas differ, or a region could not be compared.
     pub(super) async fn consistency(&self, region: Option<u64>) -> Result<()> {
         let request = pdpb::GetAllStoresRequest { header: self.header(), ..Default::default() };
-        let stores = self.pd.get_all_stores(call(), &request).await?.stores;
+        let stores = self.pd.get_all_stores(rpc_context(), &request).await?.stores;
         let (mut same, mut different, mut unknown) = (0, 0, 0);
-        let is_asked = |meta: &metapb::Region| region.is_none_or(|region| region == meta.id);
+        let is_selected = |meta: &metapb::Region| region.is_none_or(|region| region == meta.id);
         let found = self.all_regions().await?.into_iter().filter_map(|found| found.region);
-        let mut left: VecDeque<metapb::Region> = found.filter(is_asked).collect();
-        while let Some(meta) = left.pop_front() {
-            let verdict = self.compare(&stores, &meta).await;
-            if let Verdict::Unknown(_) = verdict
-                && let Some(heir) = self.heir(&meta).await?
+        let mut pending: VecDeque<metapb::Region> = found.filter(is_selected).collect();
+        while let Some(meta) = pending.pop_front() {
+            let outcome = self.compare(&stores, &meta).await;
+            if let Outcome::Unknown(_) = outcome
+                && let Some(merge_target) = self.merge_target(&meta).await?
             {
-                println!("region {}: has merged into region {}", meta.id, heir.id);
-                if left.iter().all(|next| next.id != heir.id) {
-                    left.push_back(heir);
+                println!("region {}: has merged into region {}", meta.id, merge_target.id);
+                if pending.iter().all(|next| next.id != merge_target.id) {
+                    pending.push_back(merge_target);
                 }
                 continue;
             }
-            println!("region {}: {}", meta.id, describe(&verdict));
-            match verdict {
-                Verdict::Same { .. } => same += 1,
-                Verdict::Different(_) => different += 1,
-                Verdict::Unknown(_) => unknown += 1,
+            println!("region {}: {}", meta.id, describe(&outcome));
+            match outcome {
+                Outcome::Same { .. } => same += 1,
+                Outcome::Different(_) => different += 1,
+                Outcome::Unknown(_) => unknown += 1,
             }
         }
         match (different, unknown) {
@@ -69,50 +69,53 @@ impl Cluster {
         }
     }
 
-    /// Compares one region. Replicas collect garbage each by itself, so they hash what a collection at the placement driver's
-    /// safe point leaves. If that has risen meanwhile, a replica may have collected more, and a difference says nothing.
-    async fn compare(&self, stores: &[metapb::Store], region: &metapb::Region) -> Verdict {
+    /// Compares one region. Each replica runs GC independently, so each hashes only the data that survives GC at PD's
+    /// safe point. If the safe point advances meanwhile, a replica may have removed more, so a difference is retried.
+    async fn compare(&self, stores: &[metapb::Store], region: &metapb::Region) -> Outcome {
         let tls = self.channels.tls.as_ref();
-        for _ in 0..ROUNDS {
+        for _ in 0..ATTEMPTS {
             let found = match self.safe_point().await {
                 Ok(safe_point) => hashes(stores, region, safe_point, tls).await,
-                Err(why) => Err(why),
+                Err(error) => Err(error),
             };
             let (index, hashes) = match found {
                 Ok(found) => found,
-                Err(why) => return Verdict::Unknown(error_chain(&why)),
+                Err(error) => return Outcome::Unknown(error_chain(&error)),
             };
             let first = &hashes[0].1;
             let number = |name: &str| first[name].as_u64().unwrap_or(0);
             if hashes.iter().all(|(_, hash)| hash == first) {
-                return Verdict::Same { index, keys: number("keys"), bytes: number("bytes") };
+                return Outcome::Same { index, keys: number("keys"), bytes: number("bytes") };
             }
             match self.safe_point().await {
-                Ok(safe_point) if safe_point <= number("safe_point") => return Verdict::Different(hashes),
+                Ok(safe_point) if safe_point <= number("safe_point") => return Outcome::Different(hashes),
                 Ok(_) => {}
-                Err(why) => return Verdict::Unknown(error_chain(&why)),
+                Err(error) => return Outcome::Unknown(error_chain(&error)),
             }
         }
-        Verdict::Unknown("the safe point of garbage collection rises again and again".into())
+        Outcome::Unknown("the GC safe point advanced during every attempt".into())
     }
 
     async fn safe_point(&self) -> Result<u64> {
         let request = pdpb::GetGcSafePointRequest { header: self.header() };
-        Ok(self.pd.get_gc_safe_point(call(), &request).await?.safe_point)
+        Ok(self.pd.get_gc_safe_point(rpc_context(), &request).await?.safe_point)
     }
 
-    /// The region that has the keys of `gone`, if that is there no more.
-    async fn heir(&self, gone: &metapb::Region) -> Result<Option<metapb::Region>> {
-        let request = pdpb::GetRegionByIdRequest { header: self.header(), region_id: gone.id, ..Default::default() };
-        if self.pd.get_region_by_id(call(), &request).await?.region.is_some() {
+    /// Returns the region that covers the start key of `source`, if `source` has been merged away.
+    async fn merge_target(&self, source: &metapb::Region) -> Result<Option<metapb::Region>> {
+        let request = pdpb::GetRegionByIdRequest { header: self.header(), region_id: source.id, ..Default::default() };
+        if self.pd.get_region_by_id(rpc_context(), &request).await?.region.is_some() {
             return Ok(None);
         }
-        let request =
-            pdpb::GetRegionRequest { header: self.header(), region_key: gone.start_key.clone(), ..Default::default() };
-        Ok(self.pd.get_region(call(), &request).await?.region)
+        let request = pdpb::GetRegionRequest {
+            header: self.header(),
+            region_key: source.start_key.clone(),
+            ..Default::default()
+        };
+        Ok(self.pd.get_region(rpc_context(), &request).await?.region)
     }
 
-    /// Every region, as the placement driver knows it.
+    /// Returns all regions that PD knows.
     pub(super) async fn all_regions(&self) -> Result<Vec<pdpb::Region>> {
         let mut regions: Vec<pdpb::Region> = Vec::new();
         let mut start_key = bytes::Bytes::new();
@@ -120,10 +123,10 @@ impl Cluster {
             let request = pdpb::ScanRegionsRequest {
                 header: self.header(),
                 start_key,
-                limit: REGIONS_PER_CALL,
+                limit: REGIONS_PER_SCAN,
                 ..Default::default()
             };
-            regions.extend(self.pd.scan_regions(call(), &request).await?.regions);
+            regions.extend(self.pd.scan_regions(rpc_context(), &request).await?.regions);
             let end = regions.last().and_then(|last| last.region.as_ref()).map(|region| region.end_key.clone());
             match end {
                 Some(end) if !end.is_empty() && end > request.start_key => start_key = end,
@@ -133,51 +136,51 @@ impl Cluster {
     }
 }
 
-fn describe(verdict: &Verdict) -> String {
-    match verdict {
-        Verdict::Same { index, keys, bytes } => format!("the same at entry {index}: {keys} keys, {bytes} bytes"),
-        Verdict::Different(hashes) => {
+fn describe(outcome: &Outcome) -> String {
+    match outcome {
+        Outcome::Same { index, keys, bytes } => format!("the same at entry {index}: {keys} keys, {bytes} bytes"),
+        Outcome::Different(hashes) => {
             let each = hashes.iter().map(|(store, hash)| format!("store {store}: {hash}"));
             format!("DIFFERENT: {}", each.collect::<Vec<_>>().join(", "))
         }
-        Verdict::Unknown(why) => format!("not compared: {why}"),
+        Outcome::Unknown(error) => format!("not compared: {error}"),
     }
 }
 
-/// Has the region's leader, whoever that is, order the hashes; answers with the index at which they are made.
-async fn order(addresses: &[(u64, String)], region: u64, safe_point: u64, tls: Option<&net::Tls>) -> Result<u64> {
-    let mut last = anyhow!("the region has no peers");
-    for round in 0..ROUNDS {
-        if round > 0 {
-            // Leaders move.
+/// Tries each peer until the leader starts a consistency check. Returns the index at which the replicas hash.
+async fn start_check(addresses: &[(u64, String)], region: u64, safe_point: u64, tls: Option<&net::Tls>) -> Result<u64> {
+    let mut last_error = anyhow!("the region has no peers");
+    for attempt in 0..ATTEMPTS {
+        if attempt > 0 {
+            // The leader may be changing.
             executor::sleep(Duration::from_millis(250)).await;
         }
         for (_, address) in addresses {
             match get(address, &format!("/consistency?region={region}&safe_point={safe_point}"), tls).await {
-                Ok(answer) => return answer["index"].as_u64().context("the leader's response has no index"),
-                Err(why) => last = why,
+                Ok(response) => return response["index"].as_u64().context("the leader's response has no index"),
+                Err(error) => last_error = error,
             }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-/// What each replica found at the entry of that index, with its store.
+/// Starts a consistency check. Returns its index and each replica's store ID and hash.
 async fn hashes(
     stores: &[metapb::Store],
     region: &metapb::Region,
     safe_point: u64,
     tls: Option<&net::Tls>,
 ) -> Result<(u64, Vec<(u64, Value)>)> {
-    let limit = executor::now() + HASH_LIMIT;
+    let deadline = executor::now() + HASH_TIMEOUT;
     let mut addresses = Vec::new();
     for peer in &region.peers {
         let store = stores.iter().find(|store| store.id == peer.store_id);
         let store = store.with_context(|| format!("PD does not know store {}", peer.store_id))?;
         addresses.push((store.id, store.status_address.clone()));
     }
-    'again: loop {
-        let index = order(&addresses, region.id, safe_point, tls).await?;
+    'restart: loop {
+        let index = start_check(&addresses, region.id, safe_point, tls).await?;
         let mut found = Vec::new();
         for (store, address) in &addresses {
             loop {
@@ -186,14 +189,14 @@ async fn hashes(
                     found.push((*store, peer["hashed"].clone()));
                     break;
                 }
-                if executor::now() > limit {
+                if executor::now() > deadline {
                     bail!("timed out waiting for the hash of store {store} at entry {index}");
                 }
                 executor::sleep(Duration::from_millis(50)).await;
-                // It went to another shard, or came to be by a snapshot.
+                // The peer passed the index without hashing: it migrated to another shard or applied a snapshot.
                 let is_past = peer["applied_index"].as_u64() >= Some(index);
                 if is_past && peer["hashing"].as_u64() != Some(index) {
-                    continue 'again;
+                    continue 'restart;
                 }
             }
         }
@@ -201,10 +204,10 @@ async fn hashes(
     }
 }
 
-/// A document of a status port.
+/// Fetches a JSON document from a node's status server.
 async fn get(address: &str, path: &str, tls: Option<&net::Tls>) -> Result<Value> {
-    let answer = net::fetch(address, tls, ("GET", path), b"", CALL_LIMIT).await?;
-    let net::HttpResponse { status, body, .. } = answer;
+    let response = net::fetch(address, tls, ("GET", path), b"", HTTP_TIMEOUT).await?;
+    let net::HttpResponse { status, body, .. } = response;
     if status != 200 {
         bail!("{address}: {}", String::from_utf8_lossy(&body).trim());
     }

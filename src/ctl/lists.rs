@@ -1,16 +1,16 @@
-//! Stores and regions, through the protocol of any client.
+//! `ctl stores` and `ctl regions`, which use PD's gRPC API as a client does.
 
 use anyhow::Result;
 use proto::{metapb, pdpb};
 
-use super::cluster::{Cluster, call, printable};
+use super::cluster::{Cluster, printable, rpc_context};
 use super::output::table;
 
 impl Cluster {
     pub(super) async fn stores(&self) -> Result<()> {
         let request = pdpb::GetAllStoresRequest { header: self.header(), ..Default::default() };
-        let answer = self.pd.get_all_stores(call(), &request).await?;
-        let rows = answer.stores.into_iter().map(|store| {
+        let response = self.pd.get_all_stores(rpc_context(), &request).await?;
+        let rows = response.stores.into_iter().map(|store| {
             let state = metapb::StoreState::try_from(store.state).map_or("unknown", |state| state.as_str_name());
             vec![store.id.to_string(), store.address, store.status_address, store.version, state.into()]
         });
@@ -20,8 +20,8 @@ impl Cluster {
 
     pub(super) async fn regions(&self, limit: i32) -> Result<()> {
         let request = pdpb::ScanRegionsRequest { header: self.header(), limit, ..Default::default() };
-        let answer = self.pd.scan_regions(call(), &request).await?;
-        let rows = answer.regions.into_iter().map(|region| {
+        let response = self.pd.scan_regions(rpc_context(), &request).await?;
+        let rows = response.regions.into_iter().map(|region| {
             let leader = region.leader.unwrap_or_default();
             let meta = region.region.unwrap_or_default();
             let epoch = meta.region_epoch.unwrap_or_default();

@@ -1,5 +1,5 @@
-//! `basalt ctl`: looks into a running cluster through the same protocol as any client, asks its placement driver for
-//! what operators do, in the words of `pd-ctl`, and looks into the folder of a node that does not run.
+//! `basalt ctl`: accesses a running cluster as a client, administers PD with the commands of `pd-ctl`, and checks the
+//! Raft logs of a stopped node.
 
 mod check_log;
 mod cluster;
@@ -20,7 +20,7 @@ pub(crate) use pd_api::pd_command_usage;
 /// The arguments of `basalt ctl`.
 #[derive(clap::Args)]
 pub struct CtlArgs {
-    /// Addresses of the placement driver, separated by commas.
+    /// Comma-separated PD addresses.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379", env = "BASALT_PD")]
     pd: Vec<String>,
     #[command(flatten)]
@@ -31,11 +31,11 @@ pub struct CtlArgs {
 
 #[derive(Subcommand)]
 enum CtlCommand {
-    /// List the stores as clients see them.
+    /// List the stores with their addresses, version and state.
     Stores,
     /// List the regions in key order.
     Regions {
-        /// At most so many.
+        /// Maximum number of regions.
         #[arg(long, default_value_t = 1000)]
         limit: i32,
     },
@@ -51,54 +51,54 @@ enum CtlCommand {
         /// The value, as text.
         value: String,
     },
-    /// Remove a raw key.
+    /// Delete a raw key.
     Delete {
         /// The key, as text.
         key: String,
     },
-    /// Print raw pairs in key order.
+    /// Print raw key-value pairs in key order.
     Scan {
-        /// First key, as text.
-        #[arg(default_value = "")]
+        /// Start key (inclusive), as text. Defaults to the first key.
+        #[arg(default_value = "", hide_default_value = true)]
         start: String,
-        /// Last key, exclusive; empty is the end.
-        #[arg(default_value = "")]
+        /// End key (exclusive), as text. Defaults to no end.
+        #[arg(default_value = "", hide_default_value = true)]
         end: String,
-        /// At most so many.
+        /// Maximum number of pairs.
         #[arg(long, default_value_t = 100)]
         limit: u32,
     },
-    /// Split a region at this key. The bound is the encoded key, unless the region has only raw API V1 data.
+    /// Split a region at a key. The boundary is the encoded key, unless the region has only raw API V1 data.
     Split {
         /// The key, as text.
         key: String,
-        /// Do not encode the key in an empty region either. For API V1 clusters with only raw clients.
+        /// Use the unencoded key even in an empty region. For API V1 clusters with only raw clients.
         #[arg(long)]
         raw: bool,
     },
     #[command(flatten)]
     Pd(PdCommand),
-    /// Have all replicas of a region hash their data at the same entry, and compare. Ends with an error if they differ.
+    /// Compare the replicas of a region by hashing their data at the same Raft entry. Fails if they differ.
     Consistency(ConsistencyArgs),
-    /// Look for damaged raft logs in the folder of a node that does not run.
+    /// Check the Raft logs of a stopped node for corruption.
     Damage(check_log::DamageArgs),
 }
 
 #[derive(clap::Args)]
 #[group(required = true, multiple = false)]
 struct ConsistencyArgs {
-    /// This one.
+    /// ID of the region to check.
     #[arg(long)]
     region: Option<u64>,
-    /// All regions, one after the other.
+    /// Check all regions, one at a time.
     #[arg(long)]
     all: bool,
 }
 
-/// Does what it was asked to, and prints what it found.
+/// Runs a `ctl` command and prints its result.
 ///
 /// # Errors
-/// What was asked for is not understood, was refused, or nobody answers.
+/// The command is invalid, the cluster rejects it, or the cluster is unreachable.
 pub fn run(args: CtlArgs) -> Result<()> {
     executor::run_one(executor::IoChoice::Epoll, move || async move {
         let connect = async || Cluster::connect(&args.pd, args.security.config().load()?).await;
@@ -118,7 +118,7 @@ pub fn run(args: CtlArgs) -> Result<()> {
             CtlCommand::Scan { start, end, limit } => {
                 connect().await?.scan(start.into_bytes(), end.as_bytes(), limit).await
             }
-            // Without a number it is all of them.
+            // `region` is `None` with `--all`.
             CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region).await,
             CtlCommand::Split { key, raw } => connect().await?.split(key.as_bytes(), raw).await,
         }

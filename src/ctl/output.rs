@@ -1,18 +1,18 @@
-//! Answers of the placement driver as people read them. Pure.
+//! Renders PD's JSON responses as text.
 
 use std::fmt::Write as _;
 
 use comfy_table::{Table, presets};
 use serde_json::Value;
 
-/// How an answer is shown.
+/// The output format of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
-    /// A sentence.
+    /// A single message.
     Message,
-    /// A list, an item a line.
+    /// A list, one item per line.
     Lines,
-    /// An object of objects, a value a line.
+    /// Nested objects, one value per line.
     Fields,
     /// `/stores`.
     Stores,
@@ -22,37 +22,38 @@ pub(super) enum Format {
     Members,
 }
 
-/// The answer as text; it ends with a new line unless it is empty.
-pub(super) fn render(format: Format, answer: &Value) -> String {
+/// Renders a response. The text ends with a newline unless it is empty.
+pub(super) fn render(format: Format, response: &Value) -> String {
     match format {
-        Format::Message => plain(answer) + "\n",
-        Format::Lines => items(answer).fold(String::new(), |out, item| out + &plain(item) + "\n"),
+        Format::Message => display(response) + "\n",
+        Format::Lines => items(response).fold(String::new(), |out, item| out + &display(item) + "\n"),
         Format::Fields => {
             let mut out = String::new();
-            fields(&mut out, "", answer);
+            fields(&mut out, "", response);
             out
         }
-        Format::Stores => table(STORES, items(&answer["stores"]).map(store_row)),
+        Format::Stores => table(STORES, items(&response["stores"]).map(store_row)),
         Format::Limits => {
-            let limits = answer.as_object().into_iter().flatten();
+            let limits = response.as_object().into_iter().flatten();
             table(
                 &["store", "add-peer", "remove-peer"],
-                limits
-                    .map(|(store, limit)| vec![store.clone(), plain(&limit["add-peer"]), plain(&limit["remove-peer"])]),
+                limits.map(|(store, limit)| {
+                    vec![store.clone(), display(&limit["add-peer"]), display(&limit["remove-peer"])]
+                }),
             )
         }
         Format::Members => {
-            let leader = &answer["leader"]["member_id"];
+            let leader = &response["leader"]["member_id"];
             table(
                 &["member", "id", "addresses", "role"],
-                items(&answer["members"]).map(|member| {
-                    let urls: Vec<String> = items(&member["client_urls"]).map(plain).collect();
+                items(&response["members"]).map(|member| {
+                    let urls: Vec<String> = items(&member["client_urls"]).map(display).collect();
                     let role = match &member["is_learner"] {
                         Value::Bool(true) => "learns",
                         _ if &member["member_id"] == leader => "leads",
                         _ => "follows",
                     };
-                    vec![plain(&member["name"]), plain(&member["member_id"]), urls.join(","), role.to_string()]
+                    vec![display(&member["name"]), display(&member["member_id"]), urls.join(","), role.to_string()]
                 }),
             )
         }
@@ -63,17 +64,18 @@ const STORES: &[&str] = &["id", "address", "state", "leaders", "regions", "capac
 
 fn store_row(item: &Value) -> Vec<String> {
     let (store, status) = (&item["store"], &item["status"]);
-    let labels: Vec<String> =
-        items(&store["labels"]).map(|label| format!("{}={}", plain(&label["key"]), plain(&label["value"]))).collect();
+    let labels: Vec<String> = items(&store["labels"])
+        .map(|label| format!("{}={}", display(&label["key"]), display(&label["value"])))
+        .collect();
     vec![
-        plain(&store["id"]),
-        plain(&store["address"]),
-        plain(&store["state_name"]),
-        plain(&status["leader_count"]),
-        plain(&status["region_count"]),
-        plain(&status["capacity"]),
-        plain(&status["available"]),
-        format!("{}/{}", plain(&status["leader_weight"]), plain(&status["region_weight"])),
+        display(&store["id"]),
+        display(&store["address"]),
+        display(&store["state_name"]),
+        display(&status["leader_count"]),
+        display(&status["region_count"]),
+        display(&status["capacity"]),
+        display(&status["available"]),
+        format!("{}/{}", display(&status["leader_weight"]), display(&status["region_weight"])),
         labels.join(","),
     ]
 }
@@ -82,8 +84,8 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Text without quotes, nothing for null, all else as JSON.
-fn plain(value: &Value) -> String {
+/// Formats a string without quotes, null as an empty string, and any other value as JSON.
+fn display(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
@@ -91,7 +93,7 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// A line `path  value` for each value that is no object.
+/// Appends a `path  value` line for each leaf value.
 fn fields(out: &mut String, path: &str, value: &Value) {
     match value {
         Value::Object(inner) if !inner.is_empty() => {
@@ -101,7 +103,7 @@ fn fields(out: &mut String, path: &str, value: &Value) {
             }
         }
         // Writing to a string cannot fail.
-        value => drop(writeln!(out, "{path:<44} {}", plain(value))),
+        value => drop(writeln!(out, "{path:<44} {}", display(value))),
     }
 }
 
@@ -130,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_lists_and_fields_are_lines() {
+    fn each_format_renders_lines() {
         let stores = json!({ "count": 1, "stores": [{
             "store": { "id": 12, "address": "10.0.0.1:20160", "state_name": "Up",
                        "labels": [{ "key": "zone", "value": "a" }] },

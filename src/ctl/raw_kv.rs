@@ -1,90 +1,90 @@
-//! Raw keys, through the protocol of any client.
+//! The raw KV commands and `ctl split`.
 
 use anyhow::{Result, bail};
 use base::codec::{decode_memcomparable, memcomparable};
 use proto::kvrpcpb;
 
-use super::cluster::{Cluster, call, printable};
+use super::cluster::{Cluster, printable, rpc_context};
 
 impl Cluster {
     pub(super) async fn get(&self, key: &[u8]) -> Result<()> {
-        let answer = self
-            .retry(key, |place| async move {
+        let response = self
+            .retry(key, |location| async move {
                 let request = kvrpcpb::RawGetRequest {
-                    context: Some(place.context),
+                    context: Some(location.context),
                     key: key.to_vec().into(),
                     ..Default::default()
                 };
-                let answer = place.client.raw_get(call(), &request).await?;
-                Ok(answer.region_error.clone().map_or(Ok(answer), Err))
+                let response = location.client.raw_get(rpc_context(), &request).await?;
+                Ok(response.region_error.clone().map_or(Ok(response), Err))
             })
             .await?;
-        refuse(answer.error)?;
-        if answer.not_found {
+        check_error(response.error)?;
+        if response.not_found {
             bail!("not found");
         }
-        println!("{}", printable(&answer.value));
+        println!("{}", printable(&response.value));
         Ok(())
     }
 
     pub(super) async fn put(&self, key: &[u8], value: Vec<u8>) -> Result<()> {
         let value = bytes::Bytes::from(value);
-        let answer = self
-            .retry(key, |place| {
+        let response = self
+            .retry(key, |location| {
                 let value = value.clone();
                 async move {
                     let request = kvrpcpb::RawPutRequest {
-                        context: Some(place.context),
+                        context: Some(location.context),
                         key: key.to_vec().into(),
                         value,
                         ..Default::default()
                     };
-                    let answer = place.client.raw_put(call(), &request).await?;
-                    Ok(answer.region_error.clone().map_or(Ok(answer), Err))
+                    let response = location.client.raw_put(rpc_context(), &request).await?;
+                    Ok(response.region_error.clone().map_or(Ok(response), Err))
                 }
             })
             .await?;
-        refuse(answer.error)
+        check_error(response.error)
     }
 
     pub(super) async fn delete(&self, key: &[u8]) -> Result<()> {
-        let answer = self
-            .retry(key, |place| async move {
+        let response = self
+            .retry(key, |location| async move {
                 let request = kvrpcpb::RawDeleteRequest {
-                    context: Some(place.context),
+                    context: Some(location.context),
                     key: key.to_vec().into(),
                     ..Default::default()
                 };
-                let answer = place.client.raw_delete(call(), &request).await?;
-                Ok(answer.region_error.clone().map_or(Ok(answer), Err))
+                let response = location.client.raw_delete(rpc_context(), &request).await?;
+                Ok(response.region_error.clone().map_or(Ok(response), Err))
             })
             .await?;
-        refuse(answer.error)
+        check_error(response.error)
     }
 
     pub(super) async fn scan(&self, mut start: Vec<u8>, end: &[u8], limit: u32) -> Result<()> {
-        let mut left = limit;
-        while left > 0 {
+        let mut remaining = limit;
+        while remaining > 0 {
             let from = start.clone();
             let (pairs, region_end) = self
-                .retry(&start, |place| {
+                .retry(&start, |location| {
                     let from = from.clone();
                     async move {
                         let request = kvrpcpb::RawScanRequest {
-                            context: Some(place.context),
+                            context: Some(location.context),
                             start_key: from.into(),
                             end_key: end.to_vec().into(),
-                            limit: left,
+                            limit: remaining,
                             ..Default::default()
                         };
-                        let answer = place.client.raw_scan(call(), &request).await?;
-                        Ok(answer.region_error.clone().map_or(Ok((answer.kvs, place.region.end_key)), Err))
+                        let response = location.client.raw_scan(rpc_context(), &request).await?;
+                        Ok(response.region_error.clone().map_or(Ok((response.kvs, location.region.end_key)), Err))
                     }
                 })
                 .await?;
             for pair in pairs {
                 println!("{}\t{}", printable(&pair.key), printable(&pair.value));
-                left = left.saturating_sub(1);
+                remaining = remaining.saturating_sub(1);
             }
             if region_end.is_empty() || (!end.is_empty() && &region_end[..] >= end) {
                 break;
@@ -94,39 +94,41 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether the region of `key` begins with a plain key, which only raw API V1 clients write, or has one as a bound.
-    async fn has_plain_keys(&self, key: &[u8]) -> Result<bool> {
-        self.retry(key, |place| async move {
+    /// Returns whether the first key or a boundary of the region of `key` is unencoded. Only raw API V1 has such keys.
+    async fn has_unencoded_keys(&self, key: &[u8]) -> Result<bool> {
+        self.retry(key, |location| async move {
             let request = kvrpcpb::RawScanRequest {
-                context: Some(place.context),
-                start_key: place.region.start_key.clone(),
+                context: Some(location.context),
+                start_key: location.region.start_key.clone(),
                 limit: 1,
                 key_only: true,
                 ..Default::default()
             };
-            let answer = place.client.raw_scan(call(), &request).await?;
-            // API V2 refuses this scan with a pair that has no key.
-            let keys = answer.kvs.iter().map(|pair| &pair.key).chain([&place.region.start_key, &place.region.end_key]);
-            let is_plain = keys.filter(|key| !key.is_empty()).any(|key| decode_memcomparable(key).is_err());
-            Ok(answer.region_error.map_or(Ok(is_plain), Err))
+            let response = location.client.raw_scan(rpc_context(), &request).await?;
+            // API V2 rejects this scan with a pair that has an empty key.
+            let keys =
+                response.kvs.iter().map(|pair| &pair.key).chain([&location.region.start_key, &location.region.end_key]);
+            let is_unencoded = keys.filter(|key| !key.is_empty()).any(|key| decode_memcomparable(key).is_err());
+            Ok(response.region_error.map_or(Ok(is_unencoded), Err))
         })
         .await
     }
 
-    /// An encoded bound suits every client, but does not sort among plain keys where `key` does.
+    /// Splits at `key`. Every client accepts an encoded boundary, but among unencoded keys it sorts differently from
+    /// `key`.
     pub(super) async fn split(&self, key: &[u8], raw: bool) -> Result<()> {
-        let is_raw_kv = raw || self.has_plain_keys(key).await?;
-        let bound = if is_raw_kv { key.to_vec() } else { memcomparable(key) };
+        let is_raw_kv = raw || self.has_unencoded_keys(key).await?;
+        let boundary = if is_raw_kv { key.to_vec() } else { memcomparable(key) };
         let regions = self
-            .retry(&bound, |place| async move {
+            .retry(&boundary, |location| async move {
                 let request = kvrpcpb::SplitRegionRequest {
-                    context: Some(place.context),
+                    context: Some(location.context),
                     split_keys: vec![key.to_vec().into()],
                     is_raw_kv,
                     ..Default::default()
                 };
-                let answer = place.client.split_region(call(), &request).await?;
-                Ok(answer.region_error.map_or(Ok(answer.regions), Err))
+                let response = location.client.split_region(rpc_context(), &request).await?;
+                Ok(response.region_error.map_or(Ok(response.regions), Err))
             })
             .await?;
         for region in regions {
@@ -136,6 +138,6 @@ impl Cluster {
     }
 }
 
-fn refuse(error: String) -> Result<()> {
+fn check_error(error: String) -> Result<()> {
     if error.is_empty() { Ok(()) } else { bail!(error) }
 }
