@@ -130,7 +130,7 @@ fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, p
     command
         .args(["serve", "--die-with-parent", "--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"])
         .args(["--idle-spin-us", "0", "--pd", pd, "--io", &args.io, "--cores", &args.cores.to_string()])
-        .args(["--plant", &args.plant])
+        .args(["--inject-fault", &args.inject_fault])
         .arg("--data-dir")
         .arg(data_dir.join(format!("node-{number}")));
     if let Some(config) = &args.config {

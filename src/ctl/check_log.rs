@@ -12,16 +12,16 @@ use crate::config::Config;
 use crate::engine::RocksSource;
 
 #[derive(clap::Args)]
-pub(super) struct DamageArgs {
+pub(super) struct CheckLogArgs {
     /// Data directory of the node.
     #[arg(long, env = "BASALT_DATA_DIR")]
     data_dir: PathBuf,
     /// Accept the lost writes, so that regions without another replica serve again from the next start.
-    #[arg(long)]
-    accept: bool,
+    #[arg(long, alias = "accept")]
+    accept_data_loss: bool,
     /// Declare that no other node has replicas, instead of asking PD.
-    #[arg(long, requires = "accept")]
-    alone: bool,
+    #[arg(long, alias = "alone", requires = "accept_data_loss")]
+    no_other_replicas: bool,
     /// The node's configuration file.
     #[arg(long)]
     config: Option<PathBuf>,
@@ -32,18 +32,20 @@ pub(super) struct DamageArgs {
 ///
 /// # Errors
 /// The data directory cannot be read, or PD is needed and unreachable.
-pub(super) async fn damage(args: DamageArgs, connect: impl AsyncFnOnce() -> Result<Cluster>) -> Result<()> {
+pub(super) async fn run(args: CheckLogArgs, connect: impl AsyncFnOnce() -> Result<Cluster>) -> Result<()> {
     let config = Config::load(args.config.as_deref())?;
     // O_DIRECT matters only to a running node, which checks for it itself.
     executor::LogFile::allow_buffered(true);
     let sizing = crate::config::Sizing::new(&config, &crate::config::Machine::detect(), 1, 0)?;
     let source = Arc::new(RocksSource::new(&config, &sizing));
-    let regions = match (args.accept, args.alone) {
+    let regions = match (args.accept_data_loss, args.no_other_replicas) {
         (false, _) => None,
         (true, true) => Some(Vec::new()),
         (true, false) => {
             let regions = regions_from_pd(&args.data_dir, &config, connect).await;
-            Some(regions.context("failed to ask PD which regions have other replicas (if none does, pass --alone)")?)
+            Some(regions.context(
+                "failed to ask PD which regions have other replicas (if none does, pass --no-other-replicas)",
+            )?)
         }
     };
     let reports = server::check_node_logs(&args.data_dir, source, &sizing.log, regions.as_deref()).await?;

@@ -81,7 +81,8 @@ enum CtlCommand {
     /// Compare the replicas of a region by hashing their data at the same Raft entry. Fails if they differ.
     Consistency(ConsistencyArgs),
     /// Check the Raft logs of a stopped node for corruption.
-    Damage(check_log::DamageArgs),
+    #[command(alias = "damage")]
+    CheckLog(check_log::CheckLogArgs),
 }
 
 #[derive(clap::Args)]
@@ -109,7 +110,7 @@ pub fn run(args: CtlArgs) -> Result<()> {
                 print!("{}", output::render(request.format, &response));
                 Ok(())
             }
-            CtlCommand::Damage(args) => check_log::damage(args, connect).await,
+            CtlCommand::CheckLog(args) => check_log::run(args, connect).await,
             CtlCommand::Stores => connect().await?.stores().await,
             CtlCommand::Regions { limit } => connect().await?.regions(limit).await,
             CtlCommand::Get { key } => connect().await?.get(key.as_bytes()).await,
