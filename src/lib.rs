@@ -5,6 +5,8 @@ pub mod cli;
 pub mod config;
 pub mod ctl;
 pub mod engine;
+#[cfg(test)]
+mod reference;
 pub mod security;
 
 /// Formats an error and its causes on one line. Omits a cause that an outer message already quotes.

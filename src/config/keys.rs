@@ -16,11 +16,17 @@ use super::values::{
 };
 
 /// A configuration key.
-pub(super) struct Key {
+pub(crate) struct Key {
     /// The dotted name.
-    pub(super) name: &'static str,
+    pub(crate) name: &'static str,
     /// Whether `/config` includes the key.
-    pub(super) is_reported: bool,
+    pub(crate) is_reported: bool,
+    /// The name of the value's serde module.
+    #[cfg(test)]
+    pub(crate) format: &'static str,
+    /// The description in the reference. If the default is `None`, it ends with "Default:" and the derived value.
+    #[cfg(test)]
+    pub(crate) doc: &'static str,
 }
 
 /// Defines [`Config`], its defaults and [`KEYS`]. `#[key]` takes the dotted name, the serde module for the value, and
@@ -44,9 +50,13 @@ macro_rules! keys {
             }
         }
 
-        pub(super) const KEYS: &[Key] = &[$(Key {
+        pub(crate) const KEYS: &[Key] = &[$(Key {
             name: $name,
             is_reported: stringify!($($unreported)?).is_empty(),
+            #[cfg(test)]
+            format: $format,
+            #[cfg(test)]
+            doc: concat!($($doc),+),
         },)+];
     };
 }

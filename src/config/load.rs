@@ -13,7 +13,7 @@ use super::keys::KEYS;
 use super::{Config, MEMORY_LIMIT_VARIABLE, security};
 
 /// Sections of TiKV's configuration. An unknown key in one of them is ignored with a warning.
-pub(super) const TIKV_SECTIONS: [&str; 25] = [
+pub(crate) const TIKV_SECTIONS: [&str; 25] = [
     "backup",
     "backup-stream",
     "causal-ts",
@@ -75,19 +75,19 @@ impl Config {
 
 /// Layers of values, by dotted key. A later value overrides an earlier one.
 #[derive(Default)]
-pub(super) struct Loader {
+pub(crate) struct Loader {
     layers: Figment,
     /// TiKV keys that were set but have no effect.
-    pub(super) ignored: Vec<String>,
+    pub(crate) ignored: Vec<String>,
 }
 
 impl Loader {
-    pub(super) fn merge_toml(&mut self, text: &str) -> Result<()> {
+    pub(crate) fn merge_toml(&mut self, text: &str) -> Result<()> {
         self.merge_table("", &text.parse()?)
     }
 
     /// Merges the variables whose key passes `filter`. An unknown key is an error even in a TiKV section.
-    pub(super) fn merge_environment(
+    pub(crate) fn merge_environment(
         &mut self,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
         filter: impl Fn(&str) -> bool,
@@ -103,7 +103,7 @@ impl Loader {
     }
 
     /// Returns the merged and validated configuration.
-    pub(super) fn finish(&self) -> Result<Config> {
+    pub(crate) fn finish(&self) -> Result<Config> {
         let config = extract(&self.layers)?;
         config.validate()?;
         Ok(config)

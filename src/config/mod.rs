@@ -4,15 +4,15 @@
 //! node starts from a TiKV file. Any other key is an error, and no key under `security` is ignored.
 
 mod effective;
-mod keys;
-mod load;
+pub(crate) mod keys;
+pub(crate) mod load;
 mod machine;
 mod security;
 mod sizing;
 #[cfg(test)]
 mod tests;
 mod validate;
-mod values;
+pub(crate) mod values;
 
 use pd_client::PdOptions;
 use serde::{Deserialize, Serialize};

@@ -48,7 +48,7 @@ pub enum LogSyncMode {
 }
 
 /// Parses a size such as `256MiB` or `1.5GB`. All units are binary, as in TiKV.
-pub(super) fn parse_size(text: &str) -> Result<u64> {
+pub(crate) fn parse_size(text: &str) -> Result<u64> {
     match parse_size::Config::new().with_binary().parse_size(normalize_spaces(text)) {
         Ok(bytes) => Ok(bytes),
         Err(parse_size::Error::PosOverflow) => bail!("`{text}` is too large"),
@@ -57,7 +57,7 @@ pub(super) fn parse_size(text: &str) -> Result<u64> {
 }
 
 /// Parses a duration such as `500ms`, `1h30m` or `7d`, and rounds it up to whole milliseconds.
-pub(super) fn parse_duration(text: &str) -> Result<Duration> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
     let (parser, input) = (SpanParser::new(), normalize_spaces(text));
     // Only a `Span` accepts days, but its range is smaller than a `Duration`'s.
     let with_days = |_| parser.parse_span(&input)?.to_duration(SpanRelativeTo::days_are_24_hours())?.try_into();

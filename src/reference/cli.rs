@@ -1,0 +1,89 @@
+//! Generates `cli.md` from clap's command tree.
+
+use clap::{Arg, Command, CommandFactory as _};
+
+use super::{assert_current, row, table_header};
+use crate::cli::Cli;
+
+const INTRODUCTION: &str = "# Command line
+
+`basalt` is one binary with a subcommand for each role. `basalt COMMAND --help` prints the same descriptions as this
+page. A flag overrides its environment variable. Node settings are in the [configuration reference](configuration.md).
+
+| Exit code | Meaning |
+|---|---|
+| 0 | Success. |
+| 1 | The command failed, or a `store`, `operator`, `scheduler`, `config` or `member` command of `basalt ctl` is malformed. The reason is on standard error. |
+| 2 | Any other usage error, such as an unknown flag. |
+
+Logs go to standard error. `dev`, `serve` and `pd` print one JSON line, `{\"ready\":…}`, on standard output when they
+accept requests, and stop on SIGTERM or SIGINT.
+
+| Environment variable | Meaning |
+|---|---|
+| `BASALT_LOG` | Log filter in the syntax of `tracing`'s `EnvFilter`, such as `debug` or `info,shard=debug`. Defaults to `info`. |
+| `BASALT_LOG_FORMAT` | `json` for one JSON object per line. Defaults to plain text. |
+";
+
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|child| !child.is_hide_set() && child.get_name() != "help")
+}
+
+/// Formats help text as a Markdown sentence. clap strips the final full stop of a doc comment.
+fn sentence(help: Option<&clap::builder::StyledStr>) -> String {
+    help.map(|help| format!("{}.", help.to_string().trim_end_matches('.'))).unwrap_or_default()
+}
+
+fn argument_row(command: &Command, arg: &Arg) -> String {
+    let mut description = sentence(arg.get_long_help().or(arg.get_help()));
+    let mut default = String::new();
+    if arg.get_action().takes_values() {
+        let choices: Vec<_> = arg.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
+        if !choices.is_empty() && !arg.is_hide_possible_values_set() {
+            description += &format!(" One of {}.", choices.join(", "));
+        }
+        let values = arg.get_default_values().iter().filter(|value| !value.is_empty());
+        default = values.map(|value| format!("`{}`", value.display())).collect::<Vec<_>>().join(", ");
+    }
+    if arg.is_global_set() && command.has_subcommands() {
+        description += " Applies to all subcommands.";
+    }
+    if let Some(variable) = arg.get_env() {
+        description += &format!(" Environment: `{}`.", variable.display());
+    }
+    row(&[&format!("`{arg}`"), if arg.is_required_set() { "required" } else { &default }, &description])
+}
+
+/// Appends the sections of `command` and its subcommands. A global flag appears only where it is declared.
+fn describe(page: &mut String, command: &Command, parent: &Command, path: &str) {
+    let level = "#".repeat(path.split(' ').count().min(4));
+    let about = sentence(command.get_long_about().or(command.get_about()));
+    let usage = command.clone().render_usage().to_string().replace("\n       ", "\n");
+    *page += &format!("\n{level} {path}\n\n{about}\n\n```text\n{}\n```\n", usage.trim_start_matches("Usage: "));
+    let is_inherited =
+        |arg: &Arg| arg.is_global_set() && parent.get_arguments().any(|own| own.get_id() == arg.get_id());
+    let is_listed = |arg: &&Arg| !arg.is_hide_set() && arg.get_id() != "help" && !is_inherited(arg);
+    let arguments: Vec<&Arg> = command.get_arguments().filter(is_listed).collect();
+    if arguments.iter().any(|arg| arg.get_help().is_some()) {
+        *page += &table_header(&["Argument", "Default", "Description"]);
+        page.extend(arguments.into_iter().map(|arg| argument_row(command, arg)));
+    }
+    for child in visible_subcommands(command) {
+        describe(page, child, command, &format!("{path} {}", child.get_name()));
+    }
+}
+
+#[test]
+fn the_cli_page_is_current() {
+    let mut root = Cli::command();
+    root.build();
+    let mut page = INTRODUCTION.to_owned() + &table_header(&["Command", "Purpose"]);
+    for command in visible_subcommands(&root) {
+        let name = command.get_name();
+        page += &row(&[&format!("[`basalt {name}`](#basalt-{name})"), &sentence(command.get_about())]);
+    }
+    for command in visible_subcommands(&root) {
+        describe(&mut page, command, &root, &format!("basalt {}", command.get_name()));
+    }
+    assert_current("cli.md", &page);
+}
