@@ -4,7 +4,7 @@ use std::future::{Future, poll_fn};
 
 use crate::backend::sim;
 use crate::runtime::context;
-use crate::sync::remote::WakePlace;
+use crate::sync::remote_wake::WakePlace;
 use crate::system::signal;
 use crate::types::IoKind;
 

@@ -12,7 +12,7 @@ use super::lane::Lane;
 use super::queues::Job;
 use super::workers::Pool;
 use crate::sync::oneshot::oneshot;
-use crate::sync::remote::WakePlace;
+use crate::sync::remote_wake::WakePlace;
 use crate::types::CoreMetrics;
 use crate::types::future::reschedule;
 use crate::types::metrics::{add, less};

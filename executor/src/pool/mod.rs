@@ -4,13 +4,13 @@
 //! and lanes get workers by their shares, so neither a busy core nor a busy class starves another. Scans and background
 //! work may each occupy half of the workers, and together never all of them. No lock is shared by all cores.
 //!
-//! Cache misses have a lane of their own, which a worker serves in batches (`reads`).
+//! Cache misses have a lane of their own, which a worker serves in batches (`read_batch`).
 
 mod client;
 mod lane;
 pub(crate) mod log_thread;
 mod queues;
-mod reads;
+mod read_batch;
 mod workers;
 
 pub(crate) use client::PoolClient;

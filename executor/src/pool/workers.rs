@@ -10,7 +10,7 @@ use std::thread::{JoinHandle, Thread};
 
 use super::lane::{Lane, Strides};
 use super::queues::{Claim, Queues};
-use super::reads::ReadBatches;
+use super::read_batch::ReadBatches;
 use crate::system::affinity::CpuSet;
 use crate::system::clock::monotonic_nanos;
 use crate::system::panic::FATAL;

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use crossbeam_queue::ArrayQueue;
 use futures_util::task::AtomicWaker;
 
-use super::remote::WakePlace;
+use super::remote_wake::WakePlace;
 
 /// A channel of at most `capacity` messages (at least 1) with many senders and one receiver.
 ///

@@ -3,4 +3,4 @@
 pub(crate) mod mailbox;
 pub(crate) mod notify;
 pub(crate) mod oneshot;
-pub(crate) mod remote;
+pub(crate) mod remote_wake;

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 
 use futures_util::task::AtomicWaker;
 
-use super::remote::WakePlace;
+use super::remote_wake::WakePlace;
 
 struct Shared<T> {
     value: Mutex<Option<T>>,

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::sync::remote::with_dispatcher;
+use crate::sync::remote_wake::with_dispatcher;
 use crate::types::future::reschedule;
 use crate::types::{Class, CoreMetrics};
 

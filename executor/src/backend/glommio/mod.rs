@@ -11,8 +11,8 @@
 //! - what its task handles do on drop does not matter: they are dropped right after the start, when that is a no-op.
 
 pub(crate) mod net;
-mod rounds;
 mod timer;
+mod turn;
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -22,11 +22,11 @@ use std::time::Duration;
 
 use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
 
-use crate::sync::remote::with_dispatcher;
+use crate::sync::remote_wake::with_dispatcher;
 use crate::system::probe::memlock_limit;
 use crate::types::{Class, CoreMetrics};
-use rounds::Rounds;
 pub(crate) use timer::{Looked, Timer, timer};
+use turn::Rounds;
 
 thread_local! {
     static QUEUES: RefCell<Option<Queues>> = const { RefCell::new(None) };

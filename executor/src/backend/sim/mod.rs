@@ -21,7 +21,6 @@
 //! Not modelled: parallel cores (polls of all cores share one virtual time line, so their cost adds up), bandwidth,
 //! the number of helper threads, and duplicated or reordered packets (streams are reliable, as TCP's are).
 
-mod answer;
 mod clock;
 mod config;
 mod context;
@@ -30,6 +29,7 @@ mod driver;
 mod net;
 mod node;
 mod process;
+mod promise;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -99,7 +99,7 @@ pub(crate) fn blocking<T: 'static>(class: Class, work: impl FnOnce() -> T + 'sta
     let core = context::current();
     let world = core.world.clone();
     world.note(world::Note::Blocking, class as u64);
-    let (promise, answer) = answer::promise();
+    let (promise, answer) = promise::promise();
     let drawn = world.config.helper.draw(&mut world.chance.helper.borrow_mut());
     let run = drawn.saturating_add(core.node.slow_helpers.get());
     let back = world.config.wake.draw(&mut world.chance.helper.borrow_mut());

@@ -1,7 +1,7 @@
 //! Tasks: a slab of futures, and the queue of those that were woken.
 
-use super::answer::{self, Answer};
 use super::context::{self, Core};
+use super::promise::{self, Answer};
 use super::world::Note;
 use crate::types::Class;
 use crate::types::future::Kept;
@@ -210,7 +210,7 @@ where
     T: 'static,
     F: Future<Output = T> + 'static,
 {
-    let (promise, answer) = answer::promise();
+    let (promise, answer) = promise::promise();
     let work = Box::pin(Kept::new(future, move |output| promise.keep(output)));
     SimTask { id: launch(core, class, std::any::type_name::<F>(), work), core: core.clone(), answer }
 }

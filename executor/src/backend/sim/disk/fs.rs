@@ -5,9 +5,9 @@
 
 use super::file::File;
 use super::{Disk, Entry, begin, clean, is_root, sync_error};
-use crate::backend::sim::answer::promise;
 use crate::backend::sim::context;
 use crate::backend::sim::node::Node;
+use crate::backend::sim::promise::promise;
 use crate::backend::sim::world::{Note, World};
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};

@@ -2,9 +2,9 @@
 
 use super::file::{File, PAGE};
 use super::{FileRef, begin, clean, start_sync, sync_error};
-use crate::backend::sim::answer::{Answer, promise};
 use crate::backend::sim::context::{self, Core};
 use crate::backend::sim::node::Node;
+use crate::backend::sim::promise::{Answer, promise};
 use crate::backend::sim::world::{Note, World};
 use crate::types::metrics::add;
 use crate::types::{AlignedBuf, LogSync};

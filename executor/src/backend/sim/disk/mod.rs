@@ -12,11 +12,11 @@ mod log_file;
 pub use handle::{DiskCounters, SimDisk};
 pub(crate) use log_file::SimLogFile;
 
-use super::answer::{Promise, promise};
 use super::config::nanos;
 use super::context;
 use super::node::Node;
 use super::process::Ending;
+use super::promise::{Promise, promise};
 use super::timer::Event;
 use super::world::{Note, World};
 use base::Prng;

@@ -4,7 +4,7 @@
 
 use super::conn::Conn;
 use super::{EndKey, Net};
-use crate::backend::sim::answer::set_waker;
+use crate::backend::sim::promise::set_waker;
 use crate::backend::sim::timer::Event;
 use crate::backend::sim::world::{Note, World};
 use std::io::{self, ErrorKind, IoSlice};
