@@ -1,6 +1,6 @@
-//! What the executor's parts cost on this machine: `cargo run --release -p executor --example costs`.
+//! Microbenchmarks of the executor: `cargo run --release -p executor --example costs`.
 //!
-//! Each line is the mean of many rounds, on both runtimes, with two cores that are pinned if there are two CPUs.
+//! Each line is the mean of many rounds, on io_uring and epoll, with two cores that are pinned if there are two CPUs.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -33,10 +33,10 @@ fn main() {
             Box::pin(async move {
                 if core.0 == 0 {
                     println!("{} idle_spin={spin}us", executor::io_kind());
-                    alone().await;
-                    first(&senders, receiver).await;
+                    single_core().await;
+                    run_sender(&senders, receiver).await;
                 } else {
-                    second(&senders, receiver).await;
+                    run_receiver(&senders, receiver).await;
                 }
             })
         });
@@ -46,41 +46,41 @@ fn main() {
     }
 }
 
-fn line(what: &str, began: base::Instant, rounds: u64) {
-    println!("  {what:<44}{:>10} ns", now().since(began).as_nanos() as u64 / rounds);
+fn report(name: &str, start: base::Instant, rounds: u64) {
+    println!("  {name:<44}{:>10} ns", now().since(start).as_nanos() as u64 / rounds);
 }
 
-async fn alone() {
-    let began = now();
+async fn single_core() {
+    let start = now();
     for _ in 0..ROUNDS {
         spawn_local(Class::Foreground, async {}).await;
     }
-    line("spawn a task and await it", began, ROUNDS);
+    report("spawn a task and await it", start, ROUNDS);
 
     let task = spawn_local(Class::Foreground, async {
         for _ in 0..10 * ROUNDS {
             yield_now().await;
         }
     });
-    let began = now();
+    let start = now();
     task.await;
-    line("yield", began, 10 * ROUNDS);
+    report("yield", start, 10 * ROUNDS);
 
     let (sender, mut receiver) = mailbox(1024);
-    let began = now();
+    let start = now();
     for _ in 0..ROUNDS {
         for number in 0..100u64 {
             let _ = sender.try_send(number);
         }
         while receiver.try_recv().is_some() {}
     }
-    line("mailbox: send and receive, awake", began, 100 * ROUNDS);
+    report("mailbox: send and receive on one core", start, 100 * ROUNDS);
 
-    let began = now();
+    let start = now();
     for _ in 0..ROUNDS / 4 {
         blocking(Class::Foreground, || ()).await;
     }
-    line("blocking: nothing, there and back", began, ROUNDS / 4);
+    report("blocking: empty job, round trip", start, ROUNDS / 4);
 
     let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).await.expect("bind");
     let address = listener.local_addr().expect("address");
@@ -94,45 +94,45 @@ async fn alone() {
     let mut stream = TcpStream::connect(address).await.expect("connect");
     stream.set_nodelay(true).expect("nodelay");
     let mut bytes = [0; 64];
-    let began = now();
+    let start = now();
     for _ in 0..ROUNDS {
         stream.write_all(&bytes).await.expect("write");
         stream.read_exact(&mut bytes).await.expect("read");
     }
-    line("TCP: 64 bytes to a task of this core and back", began, ROUNDS);
+    report("TCP: 64-byte round trip on one core", start, ROUNDS);
     drop(stream);
     echo.await;
 
-    let path = std::env::current_dir().expect("folder").join(format!("costs-{}.log", std::process::id()));
+    let path = std::env::current_dir().expect("current directory").join(format!("costs-{}.log", std::process::id()));
     for sync in [LogSync::Fdatasync, LogSync::Dsync] {
         let file = LogFile::create(&path, 16 << 20, sync).await.expect("create");
         let mut bytes = AlignedBuf::zeroed(4096);
-        let began = now();
+        let start = now();
         for round in 0..500 {
             bytes = file.write_durable(round * 4096, bytes).await.expect("write");
         }
-        line(&format!("log: 4 KiB, durable, {sync:?}"), began, 500);
+        report(&format!("log: 4 KiB, durable, {sync:?}"), start, 500);
         executor::fs::remove_file(&path).await.expect("remove");
     }
 }
 
-/// Sends a number and waits for it to come back, then floods.
-async fn first(senders: &[MailSender<u64>], mut receiver: MailReceiver<u64>) {
-    let began = now();
+/// Measures round trips to the other core, then one-way throughput.
+async fn run_sender(senders: &[MailSender<u64>], mut receiver: MailReceiver<u64>) {
+    let start = now();
     for number in 0..ROUNDS {
         senders[1].send(number).await.expect("open");
         receiver.recv().await;
     }
-    line("mailbox: to a sleeping core and back", began, ROUNDS);
-    let began = now();
+    report("mailbox: round trip to a sleeping core", start, ROUNDS);
+    let start = now();
     for number in 0..50 * ROUNDS {
         senders[1].send(number).await.expect("open");
     }
     receiver.recv().await;
-    line("mailbox: one-way flood to another core", began, 50 * ROUNDS);
+    report("mailbox: one-way stream to another core", start, 50 * ROUNDS);
 }
 
-async fn second(senders: &[MailSender<u64>], mut receiver: MailReceiver<u64>) {
+async fn run_receiver(senders: &[MailSender<u64>], mut receiver: MailReceiver<u64>) {
     for _ in 0..ROUNDS {
         let number = receiver.recv().await.expect("open");
         senders[0].send(number).await.expect("open");

@@ -1,7 +1,7 @@
-//! Cores, tasks, clock, sockets, files, mailboxes and the blocking pool: the one crate that names a runtime.
+//! Cores, tasks, clocks, sockets, files, mailboxes and the blocking pool. No other crate depends on an async runtime.
 //!
-//! Upper crates call plain functions and types. The thread knows which backend serves them, and no type of a runtime
-//! leaks out. A folder imports only those below it, except that `runtime::run` starts the facade:
+//! Other crates call plain functions and never see a runtime's types. Thread-local state selects the backend. Each
+//! module imports only those listed below it, except that `runtime::run` starts the facade:
 //!
 //! ```text
 //!   facade/    task, time, net, fs, logfile, blocking: the only code that chooses among backends
@@ -16,7 +16,7 @@
 //!   types/     configuration, counters, buffers
 //! ```
 //!
-//! It never decides what a task does, repeats a failed operation, or hides a failed sync.
+//! The executor never retries a failed operation or hides a failed sync.
 
 mod backend;
 mod facade;
@@ -50,7 +50,7 @@ pub use types::{
     LogSync, UnknownIo,
 };
 
-/// The I/O traits that [`net::TcpStream`] implements: tokio's, as h2 wants them.
+/// The I/O traits that [`net::TcpStream`] implements. They are tokio's, because h2 requires them.
 pub mod io {
     pub use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 }

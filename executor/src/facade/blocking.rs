@@ -1,14 +1,14 @@
-//! Work that blocks, run on the pool's threads.
+//! Runs blocking work on the blocking pool.
 
 use crate::backend::sim;
 use crate::pool::Lane;
 use crate::runtime::context;
 use crate::types::{Class, IoKind};
 
-/// Runs `work` on a helper thread and waits for its result.
+/// Runs `work` on a pool thread and waits for its result.
 ///
-/// The work begins when this is first polled and runs to its end, even if the future is dropped. A panic in it ends
-/// the process. In the simulator it runs on the simulated core's own thread.
+/// The work is submitted on the first poll and runs to completion even if the future is dropped. A panic in it aborts
+/// the process. In the simulator it runs on the simulator's thread.
 pub async fn blocking<T: Send + 'static>(class: Class, work: impl FnOnce() -> T + Send + 'static) -> T {
     if context::backend() == IoKind::Sim {
         return sim::blocking(class, work).await;

@@ -1,4 +1,4 @@
-//! Facts about the core that runs the calling task.
+//! Accessors for the core that runs the calling task.
 
 use std::rc::Rc;
 
@@ -8,7 +8,7 @@ use crate::backend::sim;
 use crate::runtime::context::{backend, current};
 use crate::types::{CoreMetrics, IoKind};
 
-/// The core that the running task lives on.
+/// Returns the ID of the current core.
 #[track_caller]
 pub fn core() -> CoreId {
     match backend() {
@@ -17,7 +17,7 @@ pub fn core() -> CoreId {
     }
 }
 
-/// How many cores the node of the running task has.
+/// Returns the number of cores of the current node.
 #[track_caller]
 pub fn cores() -> usize {
     match backend() {
@@ -26,13 +26,13 @@ pub fn cores() -> usize {
     }
 }
 
-/// What the running task's core does its I/O with.
+/// Returns the I/O backend of the current core.
 #[track_caller]
 pub fn io_kind() -> IoKind {
     backend()
 }
 
-/// The counters of the running task's core.
+/// Returns the counters of the current core.
 #[track_caller]
 pub fn metrics() -> Rc<CoreMetrics> {
     match backend() {
@@ -41,13 +41,13 @@ pub fn metrics() -> Rc<CoreMetrics> {
     }
 }
 
-/// Draws from the core's own random numbers, seeded by [`CoresConfig::seed`](crate::CoresConfig::seed). Not for secrets.
+/// Calls `f` with the core's PRNG, seeded by [`CoresConfig::seed`](crate::CoresConfig::seed). Not for secrets.
 ///
-/// `draw` must not call `with_rng` itself.
+/// `f` must not call `with_rng`.
 #[track_caller]
-pub fn with_rng<T>(draw: impl FnOnce(&mut Prng) -> T) -> T {
+pub fn with_rng<T>(f: impl FnOnce(&mut Prng) -> T) -> T {
     match backend() {
-        IoKind::Sim => sim::with_rng(draw),
-        _ => draw(&mut current().rng.borrow_mut()),
+        IoKind::Sim => sim::with_rng(f),
+        _ => f(&mut current().rng.borrow_mut()),
     }
 }

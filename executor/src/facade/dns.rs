@@ -1,7 +1,8 @@
-//! Name look-ups.
+//! DNS resolution.
 //!
-//! `getaddrinfo` cannot be cancelled and may take many seconds, so it never runs in the blocking pool, which serves reads. Each name
-//! has at most one look-up at a time, on a thread of its own, and its last addresses are used while that one is slow or fails.
+//! `getaddrinfo` cannot be cancelled and may take many seconds, so it stays off the blocking pool, which serves reads.
+//! Each name has at most one lookup at a time, on its own thread. If the lookup is slow or fails, the last addresses
+//! are used.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,15 +13,15 @@ use std::time::Duration;
 use super::time::timeout;
 use crate::sync::mailbox::{MailSender, mailbox};
 
-/// How long a caller waits for new addresses if there are old ones. A healthy resolver answers sooner.
+/// How long a caller waits for fresh addresses if cached ones exist. A healthy resolver responds sooner.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
 
 type Addresses = io::Result<Vec<IpAddr>>;
 
-/// The addresses of `host`.
+/// Resolves `host` to its IP addresses.
 ///
 /// # Errors
-/// The resolver's error, unless an earlier look-up of this name succeeded.
+/// Returns the resolver's error, unless an earlier lookup of this name succeeded.
 pub async fn lookup_host(host: &str) -> io::Result<Vec<IpAddr>> {
     static RESOLVER: LazyLock<Arc<Resolver>> =
         LazyLock::new(|| Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.map(|address| address.ip()).collect())));
@@ -35,7 +36,7 @@ struct Resolver {
 #[derive(Default)]
 struct Name {
     last: Option<Vec<IpAddr>>,
-    /// The callers that wait for the running look-up; `None` if none runs.
+    /// The callers that wait for the running lookup; `None` if no lookup is running.
     waiters: Option<Vec<MailSender<Addresses>>>,
 }
 
@@ -54,11 +55,11 @@ impl Resolver {
             Some(last) => {
                 Ok(timeout(REFRESH_WAIT, result.recv()).await.ok().flatten().and_then(Result::ok).unwrap_or(last))
             }
-            None => result.recv().await.unwrap_or_else(|| Err(io::Error::other("the look-up ended without a result"))),
+            None => result.recv().await.unwrap_or_else(|| Err(io::Error::other("the lookup ended without a result"))),
         }
     }
 
-    /// Adds `waiter` to the look-up of `host`, which is started if none runs. Returns the last addresses.
+    /// Adds `waiter` to the lookup of `host`, and starts one if none is running. Returns the cached addresses.
     fn join(self: &Arc<Self>, host: &str, waiter: MailSender<Addresses>) -> io::Result<Option<Vec<IpAddr>>> {
         let mut names = self.names();
         let name = names.entry(host.to_owned()).or_default();
@@ -97,24 +98,24 @@ mod tests {
     use crate::{IoChoice, run_one, sleep};
 
     #[test]
-    fn a_name_has_one_look_up_at_a_time_and_keeps_its_last_address() {
+    fn a_name_has_one_lookup_at_a_time_and_keeps_its_last_address() {
         let (old, new) = (vec![IpAddr::from([127, 0, 0, 1])], vec![IpAddr::from([127, 0, 0, 2])]);
-        let (answer, answers) = mpsc::channel::<Addresses>();
-        let (answers, queries) = (Mutex::new(answers), Arc::new(AtomicUsize::new(0)));
+        let (reply, replies) = mpsc::channel::<Addresses>();
+        let (replies, queries) = (Mutex::new(replies), Arc::new(AtomicUsize::new(0)));
         let counted = Arc::clone(&queries);
         let resolver = Resolver::new(move |_| {
             counted.fetch_add(1, Ordering::Relaxed);
-            answers.lock().expect("no panic").recv().unwrap_or_else(|_| Err(io::Error::other("no resolver")))
+            replies.lock().expect("no panic").recv().unwrap_or_else(|_| Err(io::Error::other("no resolver")))
         });
         run_one(IoChoice::Epoll, move || async move {
-            answer.send(Err(io::Error::other("unknown name"))).expect("sent");
+            reply.send(Err(io::Error::other("unknown name"))).expect("sent");
             assert!(resolver.lookup("store").await.is_err());
-            answer.send(Ok(old.clone())).expect("sent");
+            reply.send(Ok(old.clone())).expect("sent");
             assert_eq!(resolver.lookup("store").await.expect("found"), old);
             for _ in 0..5 {
                 assert_eq!(resolver.lookup("store").await.expect("the last address"), old);
             }
-            answer.send(Ok(new.clone())).expect("sent");
+            reply.send(Ok(new.clone())).expect("sent");
             for _ in 0..6000 {
                 if resolver.names()["store"].waiters.is_none() {
                     break;
@@ -122,7 +123,7 @@ mod tests {
                 sleep(Duration::from_millis(10)).await;
             }
             assert_eq!(queries.load(Ordering::Relaxed), 3);
-            drop(answer);
+            drop(reply);
             assert_eq!(resolver.lookup("store").await.expect("the last address"), new);
         });
     }

@@ -1,4 +1,4 @@
-//! Files and folders, by the helpers. For what is read or written now and then; logs have [`LogFile`](crate::LogFile).
+//! Occasional file and directory operations, run on the blocking pool. Logs use [`LogFile`](crate::LogFile).
 
 use std::ffi::CString;
 use std::fs::{File, OpenOptions};
@@ -13,7 +13,7 @@ use crate::runtime::context;
 use crate::system::filesystem::sync_parent;
 use crate::types::{Class, IoKind};
 
-/// Runs `work` on the path at a helper, or the simulator's counterpart.
+/// Runs `work` with the path on the blocking pool, or its counterpart in the simulator.
 macro_rules! on_disk {
     ($path:expr, $sim:expr, $work:expr) => {{
         let path: PathBuf = $path.as_ref().to_owned();
@@ -24,27 +24,27 @@ macro_rules! on_disk {
     }};
 }
 
-/// Creates a folder and the folders above it; they are durable when this returns. No error if it exists.
+/// Durably creates a directory and its missing parents. Succeeds if the directory exists.
 ///
 /// # Errors
-/// What the kernel says.
+/// Returns the OS error.
 pub async fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     on_disk!(path, sim::fs::create_dir_all, create_and_sync)
 }
 
-/// All bytes of a file.
+/// Reads a whole file.
 ///
 /// # Errors
-/// What the kernel says.
+/// Returns the OS error.
 pub async fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     on_disk!(path, sim::fs::read, |path: &Path| std::fs::read(path))
 }
 
-/// Replaces a file's content, all or nothing: a temporary file beside it is written, synced and renamed over it, and
-/// the folder synced. After a crash the file has either its old bytes or the new ones.
+/// Replaces a file's contents atomically: writes and syncs a temporary file, renames it over `path`, and syncs the
+/// directory. After a crash the file has either the old or the new contents.
 ///
 /// # Errors
-/// What the kernel says; the file is as it was then, or has the new bytes but not durably.
+/// Returns the OS error. The file is then unchanged, or has the new contents but not durably.
 pub async fn write_atomic(path: impl AsRef<Path>, bytes: &[u8]) -> io::Result<()> {
     let path = path.as_ref().to_owned();
     if context::backend() == IoKind::Sim {
@@ -54,11 +54,11 @@ pub async fn write_atomic(path: impl AsRef<Path>, bytes: &[u8]) -> io::Result<()
     blocking(Class::Background, move || replace(&path, &bytes)).await
 }
 
-/// Makes a file that takes `len_bytes` of the disk; what is in it means nothing. It is durable when this returns.
+/// Durably creates a file that reserves `len_bytes` of disk space. Its contents are unspecified.
 ///
 /// # Errors
-/// `AlreadyExists` if there is such a file, whatever its length; `StorageFull`; `Unsupported` if the filesystem cannot
-/// allocate; and what the kernel says. No file is left then.
+/// Returns `AlreadyExists` if the file exists, whatever its length, `StorageFull`, `Unsupported` if the filesystem
+/// cannot preallocate, or another OS error. A failed allocation leaves no file behind.
 pub async fn allocate(path: impl AsRef<Path>, len_bytes: u64) -> io::Result<()> {
     let path = path.as_ref().to_owned();
     if context::backend() == IoKind::Sim {
@@ -67,28 +67,28 @@ pub async fn allocate(path: impl AsRef<Path>, len_bytes: u64) -> io::Result<()> 
     blocking(Class::Background, move || allocate_file(&path, len_bytes)).await
 }
 
-/// Removes a file, durably.
+/// Durably removes a file.
 ///
 /// # Errors
-/// What the kernel says.
+/// Returns the OS error.
 pub async fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     on_disk!(path, sim::fs::remove_file, |path: &Path| { std::fs::remove_file(path).and_then(|()| sync_parent(path)) })
 }
 
-/// Removes a folder with all in it, durably.
+/// Durably removes a directory and its contents.
 ///
 /// # Errors
-/// What the kernel says.
+/// Returns the OS error.
 pub async fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     on_disk!(path, sim::fs::remove_dir_all, |path: &Path| {
         std::fs::remove_dir_all(path).and_then(|()| sync_parent(path))
     })
 }
 
-/// The names in a folder, sorted. Names that are no UTF-8 are shown with replacement characters.
+/// Returns the sorted names in a directory. Invalid UTF-8 is converted lossily.
 ///
 /// # Errors
-/// What the kernel says.
+/// Returns the OS error.
 pub async fn read_dir(path: impl AsRef<Path>) -> io::Result<Vec<String>> {
     on_disk!(path, sim::fs::read_dir, |path: &Path| {
         let names = std::fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
@@ -98,18 +98,18 @@ pub async fn read_dir(path: impl AsRef<Path>) -> io::Result<Vec<String>> {
     })
 }
 
-/// Whether there is a file or folder of this name.
+/// Returns whether a file or directory exists at `path`.
 ///
 /// # Errors
-/// What the kernel says when it cannot tell.
+/// Returns the OS error if existence cannot be determined.
 pub async fn exists(path: impl AsRef<Path>) -> io::Result<bool> {
     on_disk!(path, sim::fs::exists, |path: &Path| path.try_exists())
 }
 
-/// Locks a folder against other processes, by `flock` on a file `LOCK` in it. The lock ends with the process.
+/// Locks a directory with `flock` on its `LOCK` file. The lock is released when it is dropped or the process exits.
 ///
 /// # Errors
-/// `WouldBlock` if another process, or another lock of this one, has it; and what the kernel says.
+/// Returns `WouldBlock` if this or another process holds the lock, or another OS error.
 pub async fn lock_dir(path: impl AsRef<Path>) -> io::Result<DirLock> {
     let path = path.as_ref().to_owned();
     if context::backend() == IoKind::Sim {
@@ -118,34 +118,35 @@ pub async fn lock_dir(path: impl AsRef<Path>) -> io::Result<DirLock> {
     Ok(DirLock(Lock::Real(blocking(Class::Background, move || lock(&path)).await?)))
 }
 
-/// Bytes of the filesystem that holds `path`: (capacity, available to this process).
+/// Returns the capacity of the filesystem that holds `path` and the space available to this process, in bytes.
 ///
 /// # Errors
-/// What the kernel says.
+/// Returns the OS error.
 pub async fn disk_space(path: impl AsRef<Path>) -> io::Result<(u64, u64)> {
     on_disk!(path, sim::fs::disk_space, space)
 }
 
-/// [`disk_space`] of a real disk, for work that is at a helper already.
+/// The blocking form of [`disk_space`], for code on a pool thread. Always queries the real filesystem.
 ///
 /// # Errors
-/// What the kernel says.
+/// Returns the OS error.
+//RENAME space disk_space_blocking
 pub fn space(path: &Path) -> io::Result<(u64, u64)> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: all-zero is a valid value of this plain struct.
     let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: `path` ends with a zero byte and `stat` is a valid place for the result.
+    // SAFETY: `path` is NUL-terminated and `stat` is valid for writes.
     if unsafe { libc::statvfs(path.as_ptr(), &raw mut stat) } != 0 {
         return Err(io::Error::last_os_error());
     }
     Ok((stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize))
 }
 
-/// The lock of a folder, until it is dropped.
+/// Holds the lock on a directory until it is dropped.
 #[derive(Debug)]
-pub struct DirLock(#[expect(dead_code, reason = "held for its drop alone")] Lock);
+pub struct DirLock(#[expect(dead_code, reason = "held only to be dropped")] Lock);
 
-#[expect(dead_code, reason = "held for its drop alone")]
+#[expect(dead_code, reason = "held only to be dropped")]
 enum Lock {
     Real(File),
     Sim(sim::fs::SimDirLock),
@@ -161,8 +162,8 @@ fn create_and_sync(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    if let Some(above) = path.parent().filter(|above| !above.as_os_str().is_empty()) {
-        create_and_sync(above)?;
+    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        create_and_sync(parent)?;
     }
     match std::fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
@@ -199,8 +200,8 @@ fn allocate_file(path: &Path, len_bytes: u64) -> io::Result<()> {
     allocated
 }
 
-fn lock(folder: &Path) -> io::Result<File> {
-    let file = OpenOptions::new().write(true).create(true).truncate(false).open(folder.join("LOCK"))?;
+fn lock(dir: &Path) -> io::Result<File> {
+    let file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join("LOCK"))?;
     // SAFETY: the descriptor is open during the call.
     match unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } {
         0 => Ok(file),

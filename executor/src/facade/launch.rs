@@ -11,7 +11,7 @@ use crate::system::ring_setup::RingMode;
 use crate::types::IoKind;
 use crate::types::future::reschedule;
 
-/// What a backend needs to know besides its [`Core`].
+/// The settings that a backend needs besides its [`Core`].
 pub(crate) struct Launch {
     pub(crate) mode: RingMode,
     /// The CPU that the thread is pinned to.
@@ -19,7 +19,7 @@ pub(crate) struct Launch {
     pub(crate) idle_spin: Duration,
 }
 
-/// Sets the core's backend up and reports the result to `ready`. If that returns true, runs `main` to its end.
+/// Sets up the core's backend and passes the result to `ready`. If `ready` returns true, runs `main` to completion.
 pub(crate) fn run<T: 'static>(
     core: &Core,
     Launch { mode, cpu, idle_spin }: Launch,
@@ -40,16 +40,17 @@ pub(crate) fn run<T: 'static>(
     }
 }
 
-/// Lets the core's tasks run. For the future that was given to [`run`].
+/// Lets the core's tasks run. Only for the future that was passed to [`run`].
+//RENAME give_way yield_to_tasks
 pub(crate) async fn give_way() {
     match context::backend() {
-        // glommio stays with a task queue for as long as it has a runnable task, so a self-wake would starve the others.
+        // glommio stays on a task queue while it has a runnable task, so a self-wake would starve the other queues.
         IoKind::Glommio => glommio::Looked::default().await,
         _ => reschedule().await,
     }
 }
 
-/// Logs what only this kind of backend cares about.
+/// Logs backend-specific resource limits.
 pub(crate) fn log_limits(kind: IoKind, cores: usize) {
     if kind == IoKind::Glommio {
         tracing::info!(locked_memory_suffices = glommio::locked_memory_suffices(cores), "glommio's registered buffers");

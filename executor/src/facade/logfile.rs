@@ -1,4 +1,4 @@
-//! Files for logs: preallocated, zero-filled, written around the page cache in units of [`ALIGNMENT`].
+//! Log files: preallocated, zero-filled, and written with `O_DIRECT` in units of [`ALIGNMENT`].
 
 use std::future::Future;
 use std::io;
@@ -19,10 +19,10 @@ use crate::types::log::Work;
 use crate::types::metrics::{add, less};
 use crate::types::{ALIGNMENT, AlignedBuf, Class, CoreMetrics, Haste, IoKind, LogFault, LogSync};
 
-/// A file for a log, of fixed length. Operations own their buffers and run to their end though their future is dropped.
+/// A fixed-length log file. Operations own their buffers and run to completion even if their future is dropped.
 ///
-/// A failed write or sync says nothing about what is on the disk. Never retry a failed sync: the kernel may have
-/// forgotten what it could not write.
+/// After a failed write or sync, the contents on disk are unknown. Never retry a failed sync: the kernel may have
+/// discarded the pages that it could not write.
 #[derive(Debug)]
 pub struct LogFile(Kind);
 
@@ -47,61 +47,60 @@ struct RealFile {
     sync: LogSync,
 }
 
-/// What carries a real file's operations out.
+/// The backend that performs a real file's operations.
 enum Driver {
     Ring(uring::File),
     LogThread(Arc<DirectFile>),
 }
 
 impl LogFile {
-    /// Whether this process may write logs through the page cache where the filesystem refuses `O_DIRECT`, as tmpfs
-    /// does. Off by default. Such files are as durable, but slower, and each is noted in the log.
+    /// Allows log files to use the page cache if the filesystem lacks `O_DIRECT`, as tmpfs does. Off by default.
+    /// Buffered files are equally durable but slower, and opening one logs a warning.
     pub fn allow_buffered(allowed: bool) {
         BUFFERED_ALLOWED.store(allowed, Ordering::Relaxed);
     }
 
-    /// Creates a file of `len_bytes` zeros, which must be a multiple of [`ALIGNMENT`]. When this
-    /// returns, the file, its length and its name are durable. A crash on the way may leave a shorter file.
+    /// Creates a file of `len_bytes` zeros, which must be a multiple of [`ALIGNMENT`]. On return the file, its length
+    /// and its name are durable. A crash before then may leave a shorter file.
     ///
     /// # Errors
-    /// `AlreadyExists` if there is such a file; `InvalidInput` for a bad length; `Unsupported` if the filesystem has no
-    /// `O_DIRECT`; and what the kernel says.
+    /// Returns `AlreadyExists` if the file exists, `InvalidInput` for a bad length, `Unsupported` if the filesystem has
+    /// no `O_DIRECT`, or another OS error.
     pub async fn create(path: impl AsRef<Path>, len_bytes: u64, sync: LogSync) -> io::Result<LogFile> {
         LogFile::create_with(path, len_bytes, sync, Haste::Now).await
     }
 
-    /// As [`create`](LogFile::create), for whoever says how soon the file is needed.
+    /// Like [`create`](LogFile::create), but fills the file at the given rate.
     ///
     /// # Errors
-    /// The same.
+    /// See [`create`](LogFile::create).
     pub async fn create_with(
         path: impl AsRef<Path>,
         len_bytes: u64,
         sync: LogSync,
-        haste: Haste,
+        rate: Haste,
     ) -> io::Result<LogFile> {
         let path = path.as_ref().to_owned();
         if len_bytes == 0 || !is_aligned(len_bytes) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("{len_bytes} is not a length of a log file"),
+                format!("invalid log file length {len_bytes}; expected a non-zero multiple of {ALIGNMENT}"),
             ));
         }
         if context::backend() == IoKind::Sim {
             return Ok(LogFile(Kind::Sim(sim::SimLogFile::create(&path, len_bytes, sync).await?)));
         }
         let created = blocking(Class::Raft, move || {
-            Ok::<_, io::Error>((DirectFile::create(&path, len_bytes, sync, haste)?, path))
+            Ok::<_, io::Error>((DirectFile::create(&path, len_bytes, sync, rate)?, path))
         });
         let (file, path) = created.await?;
         Ok(LogFile::real(file, path, len_bytes, sync))
     }
 
-    /// Opens an existing file. Its usable length is its size, rounded down to a multiple of
-    /// [`ALIGNMENT`].
+    /// Opens an existing file. Its usable length is its size, rounded down to a multiple of [`ALIGNMENT`].
     ///
     /// # Errors
-    /// `NotFound`; `Unsupported` if the filesystem has no `O_DIRECT`; and what the kernel says.
+    /// Returns `NotFound`, `Unsupported` if the filesystem has no `O_DIRECT`, or another OS error.
     pub async fn open(path: impl AsRef<Path>, sync: LogSync) -> io::Result<LogFile> {
         let path = path.as_ref().to_owned();
         if context::backend() == IoKind::Sim {
@@ -123,7 +122,7 @@ impl LogFile {
         LogFile(Kind::Real(RealFile { driver, path, len, sync }))
     }
 
-    /// The length in bytes, a multiple of [`ALIGNMENT`].
+    /// Returns the length in bytes, a multiple of [`ALIGNMENT`].
     pub fn len_bytes(&self) -> u64 {
         match &self.0 {
             Kind::Real(file) => file.len,
@@ -131,20 +130,19 @@ impl LogFile {
         }
     }
 
-    /// Writes the buffer at `offset` and gives it back. Begins with this call, before the future is polled, though
-    /// behind this file's earlier operations. In the simulator, operations that were not awaited one after the other
-    /// may happen in any order.
+    /// Writes the buffer at `offset` and returns it. The write is queued at once, without a poll, behind this file's
+    /// earlier operations. In the simulator, concurrent operations may complete in any order.
     ///
     /// # Errors
-    /// `InvalidInput` if the range is not aligned or reaches beyond the file; and what the kernel says.
+    /// Returns `InvalidInput` if the range is unaligned or extends past the file, or the OS error.
     pub fn write_at(&self, offset: u64, bytes: AlignedBuf) -> LogOp<AlignedBuf> {
         self.write(offset, bytes, false)
     }
 
-    /// [`LogFile::write_at`] and then, in the same operation, what makes it durable.
+    /// Like [`LogFile::write_at`], but the same operation also makes the write durable.
     ///
     /// # Errors
-    /// As [`LogFile::write_at`]; after a failed sync the node must stop.
+    /// See [`LogFile::write_at`]. After a failed sync the node must stop.
     pub fn write_durable(&self, offset: u64, bytes: AlignedBuf) -> LogOp<AlignedBuf> {
         self.write(offset, bytes, true)
     }
@@ -174,10 +172,10 @@ impl LogFile {
         }
     }
 
-    /// Makes all writes durable that completed before this call. Nothing to do with [`LogSync::Dsync`].
+    /// Makes all writes durable that completed before this call. A no-op with [`LogSync::Dsync`].
     ///
     /// # Errors
-    /// What the kernel says. The node must stop then.
+    /// Returns the OS error, after which the node must stop.
     pub fn sync(&self) -> LogOp<()> {
         match &self.0 {
             Kind::Real(file) if file.sync == LogSync::Dsync => LogOp::done(()),
@@ -192,7 +190,7 @@ impl LogFile {
     /// Reads `len` bytes, rounded up to a multiple of [`ALIGNMENT`], at `offset`.
     ///
     /// # Errors
-    /// `InvalidInput` if the range is not aligned or reaches beyond the file; and what the kernel says.
+    /// Returns `InvalidInput` if the range is unaligned or extends past the file, or the OS error.
     pub fn read_at(&self, offset: u64, len: usize) -> LogOp<AlignedBuf> {
         match &self.0 {
             Kind::Real(file) => {
@@ -213,16 +211,17 @@ impl RealFile {
         if is_aligned(offset) && end.is_some_and(|end| end <= self.len) {
             return Ok(());
         }
-        let range = format!("{len} bytes at {offset} of {} of {} bytes", self.path.display(), self.len);
-        Err(io::Error::new(io::ErrorKind::InvalidInput, range))
+        let path = self.path.display();
+        let message = format!("invalid range of {len} bytes at offset {offset} in {path} ({} bytes)", self.len);
+        Err(io::Error::new(io::ErrorKind::InvalidInput, message))
     }
 
-    fn start<T: 'static>(&self, work: Work, finish: fn(AlignedBuf) -> io::Result<T>) -> LogOp<T> {
+    fn start<T: 'static>(&self, op: Work, finish: fn(AlignedBuf) -> io::Result<T>) -> LogOp<T> {
         let core = context::current();
         let pending = match &self.driver {
-            Driver::Ring(file) => Pending::Ring(file.start(work)),
+            Driver::Ring(file) => Pending::Ring(file.start(op)),
             Driver::LogThread(file) => match log_thread(&core) {
-                Ok(thread) => Pending::LogThread(thread.submit(Arc::clone(file), work)),
+                Ok(thread) => Pending::LogThread(thread.submit(Arc::clone(file), op)),
                 Err(error) => return LogOp::failed(error),
             },
         };
@@ -240,7 +239,7 @@ fn log_thread(core: &context::Core) -> io::Result<&LogThread> {
 }
 
 /// A running operation on a [`LogFile`]. Dropping it does not stop the operation.
-#[must_use = "only the result tells that the operation succeeded"]
+#[must_use = "the operation may fail, so its result must be checked"]
 pub struct LogOp<T>(State<T>);
 
 enum State<T> {
@@ -273,7 +272,7 @@ impl<T> Future for Running<T> {
         let finish = self.finish;
         let polled = match &mut self.pending {
             Pending::Ring(op) => Pin::new(op).poll(cx),
-            Pending::LogThread(filled) => Pin::new(filled).poll(cx),
+            Pending::LogThread(receiver) => Pin::new(receiver).poll(cx),
         };
         polled.map(|result| result.and_then(finish))
     }

@@ -1,4 +1,4 @@
-//! TCP. The streams implement tokio's I/O traits, which h2 wants.
+//! TCP sockets. Streams implement tokio's I/O traits, which h2 requires.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,8 @@ use crate::runtime::context;
 use crate::system::socket::bound_listener;
 use crate::types::IoKind;
 
-/// How long, and how often, a bind waits for a port that is in use.
+/// Retry interval and limit of a bind to a port that is in use.
+//RENAME BIND_PAUSE BIND_RETRY_INTERVAL
 const BIND_PAUSE: Duration = Duration::from_millis(10);
 const BIND_TRIES: u32 = 50;
 
@@ -39,11 +40,10 @@ impl std::fmt::Debug for Listener {
 }
 
 impl TcpListener {
-    /// Listens at `address`; port 0 takes a free one. A port that was in use a moment ago can be taken again
-    /// (`SO_REUSEADDR`), one that is in use cannot.
+    /// Listens on `address` with `SO_REUSEADDR`. Port 0 picks a free port.
     ///
     /// # Errors
-    /// What the kernel says: the address is in use, or not of this machine.
+    /// Returns the OS error, for example if the address is in use or not local.
     pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
         Ok(TcpListener(match context::backend() {
             IoKind::Uring => Listener::Uring(uring::Listener::new(bind(address).await?)),
@@ -53,10 +53,10 @@ impl TcpListener {
         }))
     }
 
-    /// The address it listens at, with the port that was taken.
+    /// Returns the bound address, including the assigned port.
     ///
     /// # Errors
-    /// What the kernel says.
+    /// Returns the OS error.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
             Listener::Uring(listener) => listener.local_addr(),
@@ -66,11 +66,10 @@ impl TcpListener {
         }
     }
 
-    /// The next connection and its peer. Called by one task at a time; cancel-safe: no connection is lost.
+    /// Accepts a connection and returns it with its peer's address. Only one task may call this at a time. Cancel-safe.
     ///
     /// # Errors
-    /// What the kernel says. Most errors concern one connection or a passing lack of descriptors: go on accepting,
-    /// after a short sleep.
+    /// Returns the OS error. Most errors are transient or concern one connection, so sleep briefly and accept again.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         Ok(match &self.0 {
             Listener::Uring(listener) => {
@@ -114,7 +113,7 @@ impl TcpStream {
     /// Connects to `address`.
     ///
     /// # Errors
-    /// What the kernel says; without an answer it takes minutes, so put a [`timeout`](crate::timeout) around it.
+    /// Returns the OS error. Without a response that takes minutes, so use a [`timeout`](crate::timeout).
     pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
         Ok(TcpStream(match context::backend() {
             IoKind::Uring => Stream::Uring(uring::connect(address).await?),
@@ -124,10 +123,10 @@ impl TcpStream {
         }))
     }
 
-    /// Whether small segments are sent at once (`TCP_NODELAY`).
+    /// Sets `TCP_NODELAY`.
     ///
     /// # Errors
-    /// What the kernel says.
+    /// Returns the OS error.
     pub fn set_nodelay(&self, on: bool) -> io::Result<()> {
         match &self.0 {
             Stream::Uring(stream) => SockRef::from(stream).set_tcp_nodelay(on),
@@ -137,25 +136,25 @@ impl TcpStream {
         }
     }
 
-    /// How long sent bytes may wait for the other machine to acknowledge them before the connection is broken
-    /// (`TCP_USER_TIMEOUT`, RFC 5482). By default the kernel repeats them for a quarter of an hour, after ever longer pauses.
+    /// Sets `TCP_USER_TIMEOUT` (RFC 5482): how long sent data may stay unacknowledged before the connection fails. By
+    /// default the kernel retransmits for about 15 minutes, with exponential backoff.
     ///
     /// # Errors
-    /// What the kernel says.
+    /// Returns the OS error.
     pub fn set_user_timeout(&self, limit: Duration) -> io::Result<()> {
         match &self.0 {
             Stream::Uring(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(limit)),
             Stream::Glommio(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(limit)),
             Stream::Epoll(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(limit)),
-            // Its links deliver what they held back as soon as they are whole.
+            // Simulated links deliver held segments as soon as a partition heals.
             Stream::Sim(_) => Ok(()),
         }
     }
 
-    /// The other end's address.
+    /// Returns the remote address.
     ///
     /// # Errors
-    /// What the kernel says: there is none once the peer has reset the connection.
+    /// Returns the OS error, for example after the peer has reset the connection.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
             Stream::Uring(stream) => SockRef::from(stream).peer_addr().map(inet),
@@ -165,10 +164,10 @@ impl TcpStream {
         }
     }
 
-    /// This end's address.
+    /// Returns the local address.
     ///
     /// # Errors
-    /// What the kernel says.
+    /// Returns the OS error.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
             Stream::Uring(stream) => SockRef::from(stream).local_addr().map(inet),
@@ -178,10 +177,10 @@ impl TcpStream {
         }
     }
 
-    /// Takes the connection off its core, so that another core can serve it. Only before its first read or write.
+    /// Detaches the connection from its core, so that another core can serve it. Only valid before any read or write.
     ///
     /// # Errors
-    /// What the kernel says (no descriptor free); the connection is closed then.
+    /// Returns the OS error, such as a lack of descriptors, and closes the connection.
     pub fn into_handoff(self) -> io::Result<StreamHandoff> {
         Ok(StreamHandoff(match self.0 {
             Stream::Uring(stream) => Handoff::Socket(stream.into_fd()?),
@@ -191,10 +190,10 @@ impl TcpStream {
         }))
     }
 
-    /// Puts a connection on this core.
+    /// Attaches a detached connection to the current core.
     ///
     /// # Errors
-    /// What the kernel says.
+    /// Returns the OS error.
     pub fn from_handoff(handoff: StreamHandoff) -> io::Result<TcpStream> {
         Ok(TcpStream(match handoff.0 {
             Handoff::Socket(socket) => match context::backend() {
@@ -208,7 +207,7 @@ impl TcpStream {
     }
 }
 
-/// A connection between two cores. Dropping it closes the connection.
+/// A connection in transit between two cores. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct StreamHandoff(Handoff);
 
@@ -284,8 +283,8 @@ impl AsyncWrite for TcpStream {
     }
 }
 
-/// Binds a listening socket. The kernel closes the sockets on a ring a moment after their process has ended, so a port in
-/// use is tried again for half a second.
+/// Binds a listening socket. The kernel closes a ring's sockets shortly after their process has exited, so a port that
+/// is in use is retried for half a second.
 async fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     for _ in 0..BIND_TRIES {
         match bound_listener(address) {

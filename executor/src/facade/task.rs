@@ -1,11 +1,11 @@
-//! Tasks: the same life on every runtime.
+//! Tasks, with the same lifecycle on every backend.
 //!
-//! The runtimes' own join handles are dropped at once. A task's result, its cancellation and its place in the core's
-//! register are ours, so that all backends agree on them: dropping a [`Task`] lets it run on, cancelling drops its
-//! future at its next turn, and a core that ends drops all tasks that are left while its I/O still works.
+//! The runtimes' join handles are not used. This module implements results, cancellation and registration, so that all
+//! backends agree: dropping a [`Task`] detaches it, cancelling drops its future at its next poll, and a stopping core
+//! drops its remaining tasks while its I/O still works.
 //!
-//! A runtime is given one type of future, with the task's own behind a pointer: of what runs a task there is one piece of
-//! machine code for each backend, instead of one for each task of the program.
+//! Runtimes see a single future type that boxes the task's own. Their task code is therefore compiled once per backend,
+//! not once per spawn site.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -23,9 +23,9 @@ use crate::types::future::{Kept, reschedule};
 use crate::types::metrics::{add, less};
 use crate::types::{Class, IoKind, LocalFuture};
 
-/// Starts a task on the running task's core. It first runs after the caller has yielded.
+/// Spawns a task on the current core. It first runs after the caller yields.
 ///
-/// Dropping the [`Task`] lets it run on. A task ends at the latest when the core's `main` returns.
+/// Dropping the [`Task`] detaches it. A task is dropped at the latest when the core's `main` returns.
 #[track_caller]
 pub fn spawn_local<T: 'static>(class: Class, future: impl Future<Output = T> + 'static) -> Task<T> {
     match context::backend() {
@@ -34,7 +34,7 @@ pub fn spawn_local<T: 'static>(class: Class, future: impl Future<Output = T> + '
     }
 }
 
-/// A running task: a future of its result.
+/// A handle to a spawned task. Awaiting it returns the task's output.
 #[derive(Debug)]
 pub struct Task<T>(Handle<T>);
 
@@ -50,7 +50,7 @@ impl<T> std::fmt::Debug for Handle<T> {
 }
 
 impl<T: 'static> Task<T> {
-    /// Ends the task: its future is dropped at its next turn, not within this call. No effect on a task that is done.
+    /// Cancels the task. Its future is dropped when it is next scheduled, not in this call. A no-op on a finished task.
     pub fn cancel(self) {
         match self.0 {
             Handle::Core(shared) => shared.cancel(),
@@ -58,7 +58,7 @@ impl<T: 'static> Task<T> {
         }
     }
 
-    /// True once the result is there.
+    /// Returns whether the task has finished.
     pub fn is_done(&self) -> bool {
         match &self.0 {
             Handle::Core(shared) => shared.done.get(),
@@ -86,7 +86,6 @@ impl<T> Future for Task<T> {
 
 impl<T> Unpin for Task<T> {}
 
-/// What a task with a result of type `T` shares with its handle.
 type Shared<T> = TaskState<Cell<Option<T>>>;
 
 fn start<T: 'static>(core: &Rc<Core>, class: Class, future: impl Future<Output = T> + 'static) -> Rc<Shared<T>> {
@@ -97,11 +96,11 @@ fn start<T: 'static>(core: &Rc<Core>, class: Class, future: impl Future<Output =
     shared
 }
 
-fn launch(core: &Rc<Core>, class: Class, control: Rc<TaskState>, work: LocalFuture<()>) {
+fn launch(core: &Rc<Core>, class: Class, state: Rc<TaskState>, work: LocalFuture<()>) {
     add(&core.metrics.tasks, 1);
     add(&core.metrics.tasks_spawned_total, 1);
-    let place = core.tasks.add(Rc::clone(&control));
-    let runner = Runner { work: Some(work), control: Some(control), core: Rc::clone(core), class, place };
+    let key = core.tasks.add(Rc::clone(&state));
+    let runner = Runner { work: Some(work), control: Some(state), core: Rc::clone(core), class, place: key };
     match core.kind {
         IoKind::Uring => uring::spawn(class, Box::pin(runner)),
         IoKind::Glommio => glommio::spawn(class, runner),
@@ -110,24 +109,26 @@ fn launch(core: &Rc<Core>, class: Class, control: Rc<TaskState>, work: LocalFutu
     }
 }
 
-/// The future that the runtime polls: the task's own, measured, cancellable, and kept from unwinding the core.
+/// The future that the runtime polls. It times the task's polls, handles cancellation and catches panics.
 struct Runner {
     work: Option<LocalFuture<()>>,
-    /// Taken when the task ends.
+    /// Taken when the task finishes.
+    //RENAME control state
     control: Option<Rc<TaskState>>,
     core: Rc<Core>,
     class: Class,
+    //RENAME place key
     place: usize,
 }
 
 impl Runner {
     fn finish(&mut self) {
-        let Some(control) = self.control.take() else { return };
-        control.done.set(true);
-        control.waker.take();
+        let Some(state) = self.control.take() else { return };
+        state.done.set(true);
+        state.waker.take();
         self.core.tasks.remove(self.place);
         less(&self.core.metrics.tasks);
-        if let Some(waiter) = control.waiter.take() {
+        if let Some(waiter) = state.waiter.take() {
             waiter.wake();
         }
     }
@@ -138,15 +139,15 @@ impl Future for Runner {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        let (control, work) = (this.control.as_ref().expect("a task is not polled after its end"), &mut this.work);
+        let (state, work) = (this.control.as_ref().expect("task polled after completion"), &mut this.work);
         let stopwatch = Stopwatch::start();
         let polled = catch_unwind(AssertUnwindSafe(|| {
-            let polled = match control.cancelled.get() {
+            let polled = match state.cancelled.get() {
                 true => Poll::Ready(()),
-                false => work.as_mut().expect("a task is not polled after its end").as_mut().poll(cx),
+                false => work.as_mut().expect("task polled after completion").as_mut().poll(cx),
             };
             if polled.is_ready() {
-                // Within what is timed and guarded: its drop may take long, or panic, as its polls may.
+                // Drop the future while timed and guarded: its destructor may also be slow or panic.
                 *work = None;
             }
             polled
@@ -154,17 +155,17 @@ impl Future for Runner {
         watchdog::record(&this.core, this.class, stopwatch.nanos());
         match polled {
             Ok(Poll::Pending) => {
-                let waker = control.waker.take().unwrap_or_else(|| cx.waker().clone());
-                if control.cancelled.get() {
-                    // Cancelled by itself or by what it called: one more turn.
+                let waker = state.waker.take().unwrap_or_else(|| cx.waker().clone());
+                if state.cancelled.get() {
+                    // The task was cancelled during its own poll. Schedule it once more to drop it.
                     waker.wake_by_ref();
                 }
-                control.waker.set(Some(waker));
+                state.waker.set(Some(waker));
                 return Poll::Pending;
             }
             Ok(Poll::Ready(())) => {}
             Err(payload) => {
-                // In `run_cores` the process has ended already; here the core ends with the panic.
+                // Under `run_cores` the process has already aborted. Under `run_one` the core stops with the panic.
                 *work = None;
                 this.core.fail(payload);
             }
@@ -176,13 +177,13 @@ impl Future for Runner {
 
 impl Drop for Runner {
     fn drop(&mut self) {
-        // The future goes first: what it drops may look at the core's counters.
+        // Drop the future first, because its destructors may read the core's counters.
         self.work = None;
         self.finish();
     }
 }
 
-/// Lets the other runnable tasks of the core run first. With io_uring those of other classes get their share.
+/// Lets the core's other runnable tasks run first. On io_uring, other classes also get their share.
 pub async fn yield_now() {
     if context::backend() == IoKind::Sim {
         return sim::yield_now().await;

@@ -12,42 +12,41 @@ use crate::runtime::context;
 use crate::system::clock::{monotonic_nanos, read_clock};
 use crate::types::IoKind;
 
-/// Monotonic time: `CLOCK_MONOTONIC`, or the simulated node's clock. Works on every thread.
+/// Returns `CLOCK_MONOTONIC`, or the simulated node's monotonic clock. Works on any thread.
 pub fn now() -> Instant {
     if sim::active() { sim::now() } else { Instant(monotonic_nanos()) }
 }
 
-/// Wall-clock time: `CLOCK_REALTIME`, or the simulated node's. Works on every thread.
+/// Returns `CLOCK_REALTIME`, or the simulated node's wall clock. Works on any thread.
 pub fn unix_time() -> UnixTime {
     if sim::active() { sim::unix_time() } else { UnixTime(read_clock(libc::CLOCK_REALTIME)) }
 }
 
-/// Two clocks read together, for leases: while they run apart by no more than the drift allowance, neither was
-/// stopped, slewed or stepped. See [`Clocks::within`].
+/// A reading of two clocks, for leases. While they agree within the drift allowance, neither has been stopped, slewed
+/// or stepped. See [`Clocks::within`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clocks {
-    /// `CLOCK_BOOTTIME`: runs on while the machine sleeps.
+    /// `CLOCK_BOOTTIME`, which keeps running while the machine is suspended.
     pub boottime: Instant,
-    /// `CLOCK_MONOTONIC_RAW`: is not slewed by time synchronization.
+    /// `CLOCK_MONOTONIC_RAW`, which time synchronization does not slew.
     pub monotonic_raw: Instant,
 }
 
 impl Clocks {
-    /// How far the clocks may part: a twentieth of the time that is measured. Between the readings of the two a thread
-    /// may lose its CPU for a while; a machine that slept is apart by more.
+    /// The clocks may differ by the measured limit divided by this. That tolerates a preemption between the two
+    /// readings, but not a suspended machine.
+    //RENAME APART_MAX DRIFT_DIVISOR
     const APART_MAX: u32 = 20;
 
-    /// Whether less than `limit` has passed since `earlier`, by both clocks, and they agree about it. If in doubt, false:
-    /// whoever measures a lease then asks again.
-    ///
-    /// Cost: none beside that of [`clocks`].
+    /// Returns whether both clocks show less than `limit` since `earlier` and agree within the drift allowance. If they
+    /// disagree, the result is false, so that the caller renews its lease.
     pub fn within(self, limit: Duration, earlier: Clocks) -> bool {
-        let (slept, ran) = (self.boottime.since(earlier.boottime), self.monotonic_raw.since(earlier.monotonic_raw));
-        slept.max(ran) < limit && slept.abs_diff(ran) <= limit / Clocks::APART_MAX
+        let (boottime, raw) = (self.boottime.since(earlier.boottime), self.monotonic_raw.since(earlier.monotonic_raw));
+        boottime.max(raw) < limit && boottime.abs_diff(raw) <= limit / Clocks::APART_MAX
     }
 }
 
-/// Reads the clocks for leases. Cost: two calls into the vDSO, some 50 ns together.
+/// Reads the clocks for leases. Costs two vDSO calls, about 50 ns in total.
 pub fn clocks() -> Clocks {
     if sim::active() {
         return Clocks { boottime: sim::boottime(), monotonic_raw: sim::now() };
@@ -64,7 +63,7 @@ pub fn sleep(duration: Duration) -> Sleep {
     sleep_until(now() + duration)
 }
 
-/// Waits until `deadline`; returns at once, without a turn, if it has passed.
+/// Waits until `deadline`. Completes without yielding if it has passed.
 #[track_caller]
 pub fn sleep_until(deadline: Instant) -> Sleep {
     let timer = match context::backend() {
@@ -91,7 +90,7 @@ enum Timer {
 }
 
 impl Sleep {
-    /// When it fires.
+    /// Returns the time at which the timer fires.
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
@@ -117,7 +116,7 @@ impl Future for Sleep {
     }
 }
 
-/// Polls a runtime's timer, made at the first poll and made again should it fire before `deadline`.
+/// Polls a runtime's timer. Creates it on the first poll, and again if it fires before `deadline`.
 fn poll_timer<T: Future + Unpin>(
     deadline: Instant,
     timer: &mut Option<T>,
@@ -139,15 +138,15 @@ fn poll_timer<T: Future + Unpin>(
     }
 }
 
-/// The time ran out before the future was ready.
+/// The error of a [`timeout`] that expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("timed out")]
 pub struct Elapsed;
 
-/// Waits for `future`, at most for `duration`. The future is looked at first, so that one that is ready wins.
+/// Waits up to `duration` for `future`. The future is polled first, so a ready future wins over an expired timer.
 ///
 /// # Errors
-/// [`Elapsed`] if the time ran out; the future has been dropped then.
+/// Returns [`Elapsed`] and drops the future if the timeout expires.
 pub async fn timeout<T>(duration: Duration, future: impl Future<Output = T>) -> Result<T, Elapsed> {
     let mut future = std::pin::pin!(future);
     let mut limit = sleep(duration);

@@ -1,4 +1,4 @@
-//! A core's access to the pool.
+//! A core's handle to the blocking pool.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -21,11 +21,11 @@ pub(crate) struct PoolClient {
     pool: Arc<Pool>,
     core: usize,
     metrics: Rc<CoreMetrics>,
-    /// Whether a task is about to announce the queued reads.
+    /// Whether a task is about to schedule the queued reads.
     is_gathering_reads: Cell<bool>,
 }
 
-/// Runs a closure when dropped, so also when the task is cancelled.
+/// Runs a closure when dropped, including when the task is cancelled.
 struct OnDrop<F: FnMut()>(F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {
@@ -41,34 +41,35 @@ impl PoolClient {
 
     /// Runs `work` on a worker and waits for its result.
     pub(crate) async fn run<T: Send + 'static>(&self, lane: Lane, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let (fill, filled) = oneshot();
-        // In `run_cores` a panic ends the process before it unwinds; under `run_one` it comes back to the caller.
-        self.enqueue(lane, Box::new(move || fill.store(catch_unwind(AssertUnwindSafe(work))))).await;
+        let (sender, receiver) = oneshot();
+        // Under `run_cores` a panic aborts the process before it unwinds. Under `run_one` it propagates to the caller.
+        self.enqueue(lane, Box::new(move || sender.store(catch_unwind(AssertUnwindSafe(work))))).await;
         let class = lane.class().index();
         add(&self.metrics.blocking_total[class], 1);
         add(&self.metrics.blocking_queued[class], 1);
-        // If the caller goes away, the job still runs, unseen by the gauge.
+        // If the caller is cancelled, the job still runs, but the gauge no longer counts it.
         let _queued = OnDrop(|| less(&self.metrics.blocking_queued[class]));
         self.announce(lane).await;
-        filled.await.unwrap_or_else(|panic| resume_unwind(panic))
+        receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
     async fn enqueue(&self, lane: Lane, job: Job) {
         let sender = &self.pool.queues.queue(lane, self.core).sender;
         let Err(full) = sender.try_send(job) else { return };
-        // The job may enter the queue just before its caller goes away.
-        let _announce = OnDrop(|| self.pool.announce(lane, self.core));
-        let (mut place, mut send) = (WakePlace::default(), Box::pin(sender.send_async(full.into_inner())));
-        let sent = poll_fn(|cx| Pin::new(&mut send).poll(&mut Context::from_waker(&place.waker(cx)))).await;
+        // The job may enter the queue just before the caller is cancelled.
+        let _schedule = OnDrop(|| self.pool.announce(lane, self.core));
+        let (mut remote_waker, mut send) = (WakePlace::default(), Box::pin(sender.send_async(full.into_inner())));
+        let sent = poll_fn(|cx| Pin::new(&mut send).poll(&mut Context::from_waker(&remote_waker.waker(cx)))).await;
         assert!(sent.is_ok(), "the pool owns the receiver");
     }
 
+    //RENAME announce schedule
     async fn announce(&self, lane: Lane) {
         if lane != Lane::Reads {
             self.pool.announce(lane, self.core);
         } else if !self.is_gathering_reads.replace(true) {
             // The other runnable tasks add their reads first, so that one wake-up of a worker serves them all.
-            let _announce = OnDrop(|| {
+            let _schedule = OnDrop(|| {
                 self.is_gathering_reads.set(false);
                 self.pool.announce(lane, self.core);
             });

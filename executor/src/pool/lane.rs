@@ -2,7 +2,7 @@
 
 use crate::types::Class;
 
-/// A kind of blocking work with queues of its own.
+/// A kind of blocking work that has its own queues: one lane per class, and one for cache misses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
     /// Jobs of any length, each of which gets a worker.
@@ -28,7 +28,7 @@ impl Lane {
         }
     }
 
-    /// The class whose shares and metrics apply.
+    /// Returns the class whose shares and metrics apply.
     pub(super) fn class(self) -> Class {
         match self {
             Lane::Class(class) => class,
@@ -36,7 +36,7 @@ impl Lane {
         }
     }
 
-    /// Whether its jobs may hold a worker for long.
+    /// Returns whether the lane's jobs may occupy a worker for a long time.
     pub(super) fn is_long(self) -> bool {
         matches!(self.class(), Class::Scan | Class::Background)
     }
@@ -44,6 +44,7 @@ impl Lane {
 
 /// One worker's choice among lanes, by stride scheduling.
 #[derive(Default)]
+//RENAME Strides StrideScheduler
 pub(super) struct Strides {
     /// The virtual time of each lane: jobs served, divided by its shares.
     served: [u64; Lane::COUNT],
@@ -51,14 +52,14 @@ pub(super) struct Strides {
 }
 
 impl Strides {
-    /// The lanes, most deserving first.
+    /// Returns the lanes in ascending order of virtual time.
     pub(super) fn order(&self) -> [Lane; Lane::COUNT] {
         let mut lanes = Lane::ALL;
         lanes.sort_by_key(|lane| self.served[lane.index()]);
         lanes
     }
 
-    /// Charges one job to `lane`. A lane that was idle does not bring its unused share along.
+    /// Charges one job to `lane`. An idle lane does not accumulate credit.
     pub(super) fn charge(&mut self, lane: Lane) {
         let served = &mut self.served[lane.index()];
         self.now = self.now.max(*served);

@@ -1,6 +1,6 @@
 //! The thread that does one core's log I/O on the epoll and glommio backends.
 //!
-//! A log write must not wait behind other blocking work, so each core has its own thread, started with its first log file.
+//! A log write must not wait behind other blocking work, so each core starts its own thread at its first log operation.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -9,49 +9,52 @@ use std::sync::Arc;
 use crate::sync::oneshot::{Fill, Filled, oneshot};
 use crate::system::affinity::{self, CpuSet};
 use crate::system::direct_file::DirectFile;
-use crate::system::panic::FATAL;
+use crate::system::panic::ABORT_ON_PANIC;
 use crate::types::fault::Injected;
 use crate::types::log::Work;
 use crate::types::{AlignedBuf, LogFault};
 
-/// One operation, which owns all it needs.
+/// A queued operation, which owns its file and buffer.
+//RENAME Op Request
 struct Op {
     file: Arc<DirectFile>,
+    //RENAME work op
     work: Work,
+    //RENAME fill reply
     fill: Fill<io::Result<AlignedBuf>>,
 }
 
-/// One core's log thread. Dropping it lets the thread end after what it was given.
+/// One core's log thread. Dropping it waits for the queued operations and stops the thread.
 #[derive(Debug)]
 pub(crate) struct LogThread {
     /// Bounded by the callers, each of which waits for its operation; `CoreMetrics::log_queued` counts them.
+    //RENAME ops requests
     ops: Option<flume::Sender<Op>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl LogThread {
     pub(crate) fn start(name: &str, cpus: CpuSet) -> io::Result<LogThread> {
-        let (ops, queue) = flume::unbounded();
-        let fatal = FATAL.get();
+        let (requests, queue) = flume::unbounded();
+        let fatal = ABORT_ON_PANIC.get();
         let thread = std::thread::Builder::new().name(format!("{name}-log")).spawn(move || {
-            FATAL.set(fatal);
-            // Started from a pinned core; a thread that may not leave it works all the same.
+            ABORT_ON_PANIC.set(fatal);
+            // The thread inherits the pinned core's affinity. Both calls only affect latency, so errors are ignored.
             let _ = cpus.apply();
-            // So does one that has to wait for its CPU.
             let _ = affinity::ask_for_short_slices();
-            for Op { file, mut work, fill } in queue {
-                let result = perform(&file, &mut work);
-                fill.fill(result.map(|()| work.into_bytes()));
+            for Op { file, work: mut op, fill: reply } in queue {
+                let result = perform(&file, &mut op);
+                reply.fill(result.map(|()| op.into_bytes()));
             }
         })?;
-        Ok(LogThread { ops: Some(ops), thread: Some(thread) })
+        Ok(LogThread { ops: Some(requests), thread: Some(thread) })
     }
 
-    pub(crate) fn submit(&self, file: Arc<DirectFile>, work: Work) -> Filled<io::Result<AlignedBuf>> {
-        let (fill, filled) = oneshot();
-        let sent = self.ops.as_ref().expect("taken only when dropped").send(Op { file, work, fill });
+    pub(crate) fn submit(&self, file: Arc<DirectFile>, op: Work) -> Filled<io::Result<AlignedBuf>> {
+        let (reply, receiver) = oneshot();
+        let sent = self.ops.as_ref().expect("taken only when dropped").send(Op { file, work: op, fill: reply });
         assert!(sent.is_ok(), "the log thread lives as long as its core");
-        filled
+        receiver
     }
 }
 
@@ -64,11 +67,11 @@ impl Drop for LogThread {
     }
 }
 
-fn perform(file: &DirectFile, work: &mut Work) -> io::Result<()> {
-    if !work.is_read() {
+fn perform(file: &DirectFile, op: &mut Work) -> io::Result<()> {
+    if !op.is_read() {
         apply_injected_fault()?;
     }
-    match work {
+    match op {
         Work::Write { offset, bytes, sync } => {
             file.write_all_at(bytes.as_slice(), *offset)?;
             if *sync { file.sync_data() } else { Ok(()) }

@@ -1,10 +1,10 @@
-//! Threads for work that blocks, apart from the cores.
+//! The blocking pool: worker threads that run blocking jobs off the cores.
 //!
-//! Each core has its own bounded queue for each [`Lane`], and any worker serves any queue. Cores take turns within a lane
-//! and lanes get workers by their shares, so neither a busy core nor a busy class starves another. Scans and background
-//! work may each occupy half of the workers, and together never all of them. No lock is shared by all cores.
+//! Each core has a bounded queue per [`Lane`], and any worker serves any queue. Within a lane, cores are served
+//! round-robin, and lanes get workers in proportion to their shares, so no core or class starves another. Scans and
+//! background work may each occupy half of the workers, but together never all. No lock is shared by all cores.
 //!
-//! Cache misses have a lane of their own, which a worker serves in batches (`read_batch`).
+//! Cache misses have their own lane, which workers serve in batches (`read_batch`).
 
 mod client;
 mod lane;

@@ -1,4 +1,4 @@
-//! The queues of the pool, and the lists of those that have work.
+//! The pool's job queues, and each lane's ready list of non-empty queues.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::task::Waker;
@@ -7,23 +7,25 @@ use crossbeam_queue::ArrayQueue;
 
 use super::lane::{Lane, Strides};
 
-/// Jobs that one core may have waiting in one lane. Beyond it, callers wait.
+/// The number of jobs that one core may queue in one lane. Further callers wait.
 const QUEUE_MAX: usize = 1024;
 
-/// Does the work and stores its result. Returns the waker of the task that waits for it.
+/// Runs the work and stores its result. Returns the waker of the waiting task.
 pub(super) type Job = Box<dyn FnOnce() -> Option<Waker> + Send>;
 
 /// The jobs of one core in one lane.
 pub(super) struct Queue {
     pub(super) sender: flume::Sender<Job>,
     pub(super) receiver: flume::Receiver<Job>,
-    /// Whether the core is in its lane's list, or a worker has just taken it from there.
+    /// Whether the core is on its lane's ready list, or a worker has just popped it.
+    //RENAME is_listed is_ready
     is_listed: AtomicBool,
 }
 
 struct LaneQueues {
     cores: Vec<Queue>,
     /// Cores that have jobs, in the order in which they are served.
+    //RENAME listed ready
     listed: ArrayQueue<usize>,
     /// Workers in this lane; only counted for long lanes.
     running: AtomicUsize,
@@ -31,7 +33,7 @@ struct LaneQueues {
 
 pub(super) struct Queues {
     lanes: [LaneQueues; Lane::COUNT],
-    /// Workers in long lanes, and the limits for one such lane and for all.
+    /// The number of workers in long lanes, and the limits for one such lane and for all together.
     long_running: AtomicUsize,
     long_lane_max: usize,
     long_max: usize,
@@ -67,17 +69,18 @@ impl Queues {
         &self.lanes[lane.index()].cores[core]
     }
 
-    /// Puts a queue on its lane's list if it has jobs and is not there yet. Returns whether it has jobs.
+    /// Adds a non-empty queue to its lane's ready list, unless it is already on it. Returns whether the queue has jobs.
+    //RENAME list mark_ready
     pub(super) fn list(&self, lane: Lane, core: usize) -> bool {
         let queue = self.queue(lane, core);
         let has_jobs = !queue.receiver.is_empty();
         if has_jobs && !queue.is_listed.swap(true, Ordering::SeqCst) {
-            self.lanes[lane.index()].listed.push(core).expect("each core is listed at most once");
+            self.lanes[lane.index()].listed.push(core).expect("each core is on the ready list at most once");
         }
         has_jobs
     }
 
-    /// Takes the next queue that may be served off its list.
+    /// Pops the next ready queue that the lane limits allow.
     pub(super) fn claim(&self, strides: &mut Strides) -> Option<Claim> {
         let claim = strides.order().into_iter().find_map(|lane| self.claim_in(lane))?;
         strides.charge(claim.lane);
@@ -97,7 +100,7 @@ impl Queues {
         None
     }
 
-    /// Whether a worker that asked now would get a claim.
+    /// Returns whether [`Queues::claim`] would succeed.
     pub(super) fn has_claimable(&self) -> bool {
         Lane::ALL.into_iter().any(|lane| {
             let queues = &self.lanes[lane.index()];
@@ -134,7 +137,7 @@ impl Queues {
         }
     }
 
-    /// Takes one job of a claimed queue, and lists the queue again if it has more.
+    /// Takes one job from a claimed queue, and marks the queue ready again if it has more.
     pub(super) fn take_one(&self, Claim { lane, core }: Claim) -> Option<Job> {
         let job = self.queue(lane, core).receiver.try_recv().ok();
         self.list(lane, core);
@@ -149,7 +152,7 @@ mod tests {
 
     const WORKERS: usize = 4;
 
-    /// The queues, and one worker's view of them.
+    /// The queues and one worker's scheduler.
     struct Fixture(Queues, Strides);
 
     impl Fixture {
@@ -164,6 +167,7 @@ mod tests {
             }
         }
 
+        //RENAME begin start_job
         fn begin(&mut self) -> Option<Claim> {
             let claim = self.0.claim(&mut self.1)?;
             assert!(self.0.take_one(claim).is_some());
@@ -181,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn long_work_never_takes_all_helpers() {
+    fn long_jobs_never_occupy_all_workers() {
         let mut pool = Fixture::new(1);
         pool.submit(Class::Scan, 0, 10);
         pool.submit(Class::Background, 0, 10);
@@ -212,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn cores_of_a_class_are_served_in_turn() {
+    fn cores_of_a_class_are_served_round_robin() {
         let mut pool = Fixture::new(3);
         for (core, jobs) in [(0, 3), (1, 1), (2, 1)] {
             pool.submit(Class::Raft, core, jobs);

@@ -1,8 +1,8 @@
 //! Batching of one core's cache misses.
 //!
-//! A read from the page cache takes about as long as the two thread switches of handing it over. So one worker runs such
-//! reads one after another, and wakes the core once for all of them. Reads from a disk must overlap instead. The recent
-//! read time decides between the two: the queue gets one worker for each [`BATCH_NANOS`] of expected work.
+//! A read from the page cache takes about as long as the two context switches of the hand-off. One worker therefore
+//! runs such reads in sequence and wakes the core once for all of them. Reads from a disk must overlap instead. The
+//! recent read time decides between the two: the queue gets one worker for each [`BATCH_NANOS`] of expected work.
 //!
 //! An unexpectedly slow read delays the rest of its batch until it ends, or until the core submits its next read.
 
@@ -11,25 +11,27 @@ use std::task::Waker;
 
 use crossbeam_queue::SegQueue;
 
-/// The work that one worker does before it hands the results back.
+/// How long a worker runs reads before it wakes their tasks.
 const BATCH_NANOS: u64 = 500_000;
-/// The weight of the past in the average read time, against 1 for the newest read.
+/// The weight of the previous average read time, relative to 1 for the newest read.
+//RENAME HISTORY HISTORY_WEIGHT
 const HISTORY: u64 = 15;
 
 #[derive(Default)]
 pub(super) struct ReadBatches {
-    /// Workers in a batch of this core.
+    /// The number of workers that are running a batch for this core.
     workers: AtomicUsize,
     /// A moving average. Concurrent updates may lose a sample.
     read_nanos: AtomicU64,
-    /// When a read last began or ended.
+    /// When a batch last started or a read last finished.
+    //RENAME progress last_progress
     progress: AtomicU64,
-    /// Tasks whose results are ready. Any worker that ends a batch wakes them all.
+    /// Wakers of tasks whose results are ready. Any worker that finishes a batch wakes them all.
     finished: SegQueue<Waker>,
 }
 
 impl ReadBatches {
-    /// Whether `queued` reads need a worker beyond those that are in a batch.
+    /// Returns whether `queued` reads need another worker.
     pub(super) fn needs_worker(&self, queued: usize, now: u64) -> bool {
         let workers = self.workers.load(Ordering::SeqCst) as u64;
         let is_stalled = now.saturating_sub(self.progress.load(Ordering::Relaxed)) > BATCH_NANOS;
@@ -37,24 +39,27 @@ impl ReadBatches {
         queued > 0 && (workers == 0 || is_stalled || expected > workers * BATCH_NANOS)
     }
 
+    //RENAME begin start_batch
     pub(super) fn begin(&self, now: u64) {
         self.progress.store(now, Ordering::Relaxed);
         self.workers.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Records a finished read. Returns whether the batch that started at `batch_began` has time for another.
-    pub(super) fn finish(&self, waker: Option<Waker>, batch_began: u64, read_began: u64, now: u64) -> bool {
+    /// Records a finished read. Returns whether the batch that started at `batch_start` has time for another.
+    //RENAME finish finish_read
+    pub(super) fn finish(&self, waker: Option<Waker>, batch_start: u64, read_start: u64, now: u64) -> bool {
         if let Some(waker) = waker {
             self.finished.push(waker);
         }
         // Capped, so that one preemption of the worker does not look like a slow disk.
-        let sample = (now - read_began).min(BATCH_NANOS);
+        let sample = (now - read_start).min(BATCH_NANOS);
         let average = (self.read_nanos.load(Ordering::Relaxed) * HISTORY + sample) / (HISTORY + 1);
         self.read_nanos.store(average, Ordering::Relaxed);
         self.progress.store(now, Ordering::Relaxed);
-        now - batch_began + average < BATCH_NANOS
+        now - batch_start + average < BATCH_NANOS
     }
 
+    //RENAME end finish_batch
     pub(super) fn end(&self) {
         self.workers.fetch_sub(1, Ordering::SeqCst);
         while let Some(waker) = self.finished.pop() {
@@ -67,7 +72,7 @@ impl ReadBatches {
 mod tests {
     use super::*;
 
-    /// A worker in a batch, after many reads of `nanos` each; and the time.
+    /// Returns the state of a running batch after many reads of `nanos` each, and the current time.
     fn after_reads_of(nanos: u64) -> (ReadBatches, u64) {
         let reads = ReadBatches::default();
         reads.begin(0);

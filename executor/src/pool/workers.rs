@@ -1,7 +1,7 @@
 //! The pool's threads.
 //!
-//! No job is left waiting beside an idle worker: the thread that lists a queue wakes a worker, a worker that starts a job
-//! wakes another if more can be claimed, and a worker checks the lists once more after it has marked itself idle.
+//! No job waits while a worker is idle. The thread that marks a queue ready wakes a worker. A worker that starts a job
+//! wakes another if more can be claimed. A worker checks the ready lists again after it marks itself idle.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -13,7 +13,7 @@ use super::queues::{Claim, Queues};
 use super::read_batch::ReadBatches;
 use crate::system::affinity::CpuSet;
 use crate::system::clock::monotonic_nanos;
-use crate::system::panic::FATAL;
+use crate::system::panic::ABORT_ON_PANIC;
 
 /// The blocking pool of one process.
 pub(crate) struct Pool {
@@ -21,6 +21,7 @@ pub(crate) struct Pool {
     /// One per core.
     reads: Vec<ReadBatches>,
     workers: Vec<Worker>,
+    //RENAME is_ended is_stopping
     is_ended: AtomicBool,
 }
 
@@ -37,7 +38,8 @@ pub(crate) struct PoolThreads {
 }
 
 impl Pool {
-    /// Starts `count` workers (at least 1) for `cores` cores on `cpus`. If `fatal`, a panic in one ends the process.
+    /// Starts `count` workers (at least 1) for `cores` cores on `cpus`. If `fatal`, a worker's panic aborts the
+    /// process.
     pub(crate) fn start(count: usize, cores: usize, name: &str, cpus: &CpuSet, fatal: bool) -> io::Result<PoolThreads> {
         let count = count.max(1);
         let pool = Arc::new(Pool {
@@ -50,8 +52,8 @@ impl Pool {
         for number in 0..count {
             let (pool, cpus) = (Arc::clone(&pool), cpus.clone());
             started.threads.push(std::thread::Builder::new().name(format!("{name}-h{number}")).spawn(move || {
-                FATAL.set(fatal);
-                // A worker that may not leave the caller's CPUs works all the same.
+                ABORT_ON_PANIC.set(fatal);
+                // If this fails, the worker runs on the CPUs that it inherited.
                 let _ = cpus.apply();
                 pool.serve(&pool.workers[number]);
             })?);
@@ -59,7 +61,8 @@ impl Pool {
         Ok(started)
     }
 
-    /// Sees to it that the jobs in a queue get a worker.
+    /// Ensures that a worker will run the jobs in a queue.
+    //RENAME announce schedule
     pub(super) fn announce(&self, lane: Lane, core: usize) {
         fence(Ordering::SeqCst);
         let queued = || self.queues.queue(lane, core).receiver.len();
@@ -69,7 +72,7 @@ impl Pool {
         }
     }
 
-    /// Each core starts its search at other workers, so that it keeps meeting the same few, whose caches are warm.
+    /// Each core starts its search at a different worker, so that it mostly reuses a few workers with warm caches.
     fn wake_one(&self, core: usize) {
         fence(Ordering::SeqCst);
         let (before, after) = self.workers.split_at(core * self.workers.len() / self.reads.len());
@@ -83,12 +86,12 @@ impl Pool {
         worker.thread.get_or_init(std::thread::current);
         let mut strides = Strides::default();
         loop {
-            // Read before the lists, so that no job that was queued before the end is missed.
-            let is_ended = self.is_ended.load(Ordering::SeqCst);
+            // Load before checking the ready lists, so that no job queued before the shutdown is missed.
+            let is_stopping = self.is_ended.load(Ordering::SeqCst);
             match self.queues.claim(&mut strides) {
                 Some(Claim { lane: Lane::Reads, core }) => self.run_reads(core),
                 Some(claim) => self.run_job(claim),
-                None if is_ended => return,
+                None if is_stopping => return,
                 None => self.sleep(worker),
             }
         }
@@ -103,6 +106,7 @@ impl Pool {
         worker.is_idle.store(false, Ordering::SeqCst);
     }
 
+    //RENAME wake_for_the_rest wake_if_more_work
     fn wake_for_the_rest(&self, core: usize) {
         if self.queues.has_claimable() {
             self.wake_one(core);
@@ -120,24 +124,24 @@ impl Pool {
 
     fn run_reads(&self, core: usize) {
         let (reads, receiver) = (&self.reads[core], &self.queues.queue(Lane::Reads, core).receiver);
-        let began = monotonic_nanos();
-        reads.begin(began);
+        let batch_start = monotonic_nanos();
+        reads.begin(batch_start);
         self.wake_for_the_rest(core);
-        let (mut now, mut has_asked) = (began, false);
+        let (mut now, mut woke_another) = (batch_start, false);
         while let Ok(job) = receiver.try_recv() {
-            if !has_asked && reads.needs_worker(receiver.len(), now) && self.queues.list(Lane::Reads, core) {
-                // Once per batch: the next worker asks again if two do not suffice.
-                has_asked = true;
+            if !woke_another && reads.needs_worker(receiver.len(), now) && self.queues.list(Lane::Reads, core) {
+                // At most once per batch: the next worker wakes a third if two are not enough.
+                woke_another = true;
                 self.wake_one(core);
             }
             let waker = job();
-            let read_began = std::mem::replace(&mut now, monotonic_nanos());
-            if !reads.finish(waker, began, read_began, now) {
+            let read_start = std::mem::replace(&mut now, monotonic_nanos());
+            if !reads.finish(waker, batch_start, read_start, now) {
                 break;
             }
         }
         reads.end();
-        // The core may have counted on this worker. It claims the rest itself, or wakes another before it starts other work.
+        // The core may rely on this worker for the remaining reads. It claims them next, or wakes another worker first.
         fence(Ordering::SeqCst);
         self.queues.list(Lane::Reads, core);
     }

@@ -1,4 +1,4 @@
-//! What a core's thread knows of itself.
+//! The thread-local state of a core.
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -23,18 +23,20 @@ pub(crate) struct Core {
     pub(crate) metrics: Rc<CoreMetrics>,
     pub(crate) rng: RefCell<Prng>,
     pub(crate) pool: PoolClient,
+    //RENAME helper_cpus pool_cpus
     pub(crate) helper_cpus: CpuSet,
     /// Started with the first log operation; never on io_uring.
     pub(crate) log_thread: OnceCell<LogThread>,
     pub(crate) tasks: Registry,
-    /// What the first panicking task left, until the core's main loop ends with it.
+    /// The payload of a task's panic, held until the core's main loop takes it.
     pub(crate) panic: Cell<Option<Box<dyn Any + Send>>>,
-    /// Wakes the core's main loop, to look at `panic`.
+    /// Wakes the core's main loop to check `panic`.
+    //RENAME main main_waker
     pub(crate) main: Cell<Option<Waker>>,
 }
 
 impl Core {
-    /// Ends the core with a task's panic.
+    /// Stops the core with a task's panic.
     pub(crate) fn fail(&self, panic: Box<dyn Any + Send>) {
         self.panic.set(Some(panic));
         if let Some(main) = self.main.take() {
@@ -47,30 +49,30 @@ thread_local! {
     static CORE: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
 }
 
-/// Runs `look` on this thread's core; `None` if the thread is none (a helper, the simulator, a plain thread).
-pub(crate) fn try_with<T>(look: impl FnOnce(&Rc<Core>) -> T) -> Option<T> {
-    CORE.try_with(|core| core.borrow().as_ref().map(look)).ok().flatten()
+/// Calls `f` with this thread's core. Returns `None` on other threads, such as pool threads or the simulator's.
+pub(crate) fn try_with<T>(f: impl FnOnce(&Rc<Core>) -> T) -> Option<T> {
+    CORE.try_with(|core| core.borrow().as_ref().map(f)).ok().flatten()
 }
 
-/// This thread's core.
+/// Returns this thread's core. Panics if the thread is not a core.
 #[track_caller]
 pub(crate) fn current() -> Rc<Core> {
     match try_with(Rc::clone) {
         Some(core) => core,
-        None => panic!("called outside of a core: only tasks started by run_cores, run_one or the simulator may"),
+        None => panic!("called outside of a core; use run_cores, run_one or the simulator"),
     }
 }
 
 /// Makes `core` this thread's core until the guard drops.
 pub(crate) fn enter(core: Rc<Core>) -> Entered {
     CORE.with(|slot| {
-        let before = slot.borrow_mut().replace(core);
-        assert!(before.is_none(), "a thread runs one core at a time");
+        let previous = slot.borrow_mut().replace(core);
+        assert!(previous.is_none(), "a thread runs one core at a time");
     });
     Entered
 }
 
-/// See [`enter`].
+//RENAME Entered EnterGuard
 pub(crate) struct Entered;
 
 impl Drop for Entered {
@@ -80,12 +82,12 @@ impl Drop for Entered {
     }
 }
 
-/// The backend of the running task.
+/// Returns the backend of the running task.
 #[track_caller]
 pub(crate) fn backend() -> IoKind {
     match try_with(|core| core.kind) {
         Some(kind) => kind,
         None if sim::active() => IoKind::Sim,
-        None => panic!("called outside of a core: only tasks started by run_cores, run_one or the simulator may"),
+        None => panic!("called outside of a core; use run_cores, run_one or the simulator"),
     }
 }

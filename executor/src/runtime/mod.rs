@@ -1,4 +1,4 @@
-//! The life of cores. The facade uses `context`, `registry` and `watchdog`; `run` uses the facade.
+//! Core start-up, shutdown and state. The facade uses `context`, `registry` and `watchdog`; `run` uses the facade.
 
 pub(crate) mod context;
 pub(crate) mod registry;

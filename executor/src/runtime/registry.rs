@@ -7,14 +7,14 @@ use std::task::Waker;
 
 use slab::Slab;
 
-/// What a task shares with its handle. `Output` is the place of its result.
+/// State shared between a task and its handle. `Output` is the cell for the result.
 #[derive(Default)]
 pub(crate) struct TaskState<Output: ?Sized = dyn Any> {
     pub(crate) cancelled: Cell<bool>,
     pub(crate) done: Cell<bool>,
     /// The task that waits for the result.
     pub(crate) waiter: Cell<Option<Waker>>,
-    /// The task's own waker, from its first poll on; taken when it ends.
+    /// The task's own waker, set at its first poll and taken when it finishes.
     pub(crate) waker: Cell<Option<Waker>>,
     pub(crate) output: Output,
 }
@@ -41,7 +41,7 @@ impl Registry {
         self.0.borrow_mut().remove(key);
     }
 
-    /// Cancels all tasks that live now; returns how many.
+    /// Cancels all live tasks and returns their number.
     pub(crate) fn cancel_all(&self) -> usize {
         let live: Vec<Rc<TaskState>> = self.0.borrow().iter().map(|(_, task)| Rc::clone(task)).collect();
         live.iter().for_each(|task| task.cancel());

@@ -1,4 +1,4 @@
-//! Starting cores and waiting for their end.
+//! Starts the cores and waits for them to finish.
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -20,30 +20,30 @@ use crate::facade::launch::{self, Launch, give_way};
 use crate::facade::task::spawn_local;
 use crate::facade::time;
 use crate::pool::{Pool, PoolClient, PoolThreads};
-use crate::system::panic::{FATAL, abort_on_panic};
+use crate::system::panic::{ABORT_ON_PANIC, abort_on_panic};
 use crate::system::probe::{self, PreflightError, Selected};
 use crate::system::ring_setup::RingMode;
 use crate::system::{affinity, clock};
 use crate::types::{Class, CoreMetrics, CoresConfig, IoChoice, IoKind, LocalFuture};
 
-/// Why the cores did not start. None of them has run anything then.
+/// A failure to start the cores. No core has run any task.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A configuration without cores, or with more than have numbers.
+    /// The number of cores is 0 or exceeds the range of [`CoreId`].
     #[error("cannot start {0} cores")]
     Count(usize),
-    /// This machine does not allow what was asked for.
+    /// A start-up check failed.
     #[error(transparent)]
     Preflight(#[from] PreflightError),
-    /// A thread did not start.
+    /// A thread failed to spawn.
     #[error("cannot start a thread")]
     Thread(#[source] io::Error),
-    /// A core's runtime did not start.
+    /// A core's backend failed to start.
     #[error("core {core} cannot start")]
     Core {
-        /// Which one.
+        /// The core that failed.
         core: CoreId,
-        /// What the runtime says.
+        /// The backend's error.
         #[source]
         source: io::Error,
     },
@@ -51,11 +51,11 @@ pub enum StartError {
 
 /// Starts the cores, runs `main` on each, and returns when every core's `main` has returned.
 ///
-/// When a core's `main` returns, what tasks it has left are dropped. A panic on a core, or in work that it gave to a
-/// helper, is printed and ends the process: a shard that stops half-way must not look alive.
+/// When a core's `main` returns, its remaining tasks are dropped. A panic on a core or in its blocking jobs is printed
+/// and aborts the process, because a shard that stopped midway must not appear alive.
 ///
 /// # Errors
-/// [`StartError`] if not all cores can start; `main` has not run on any of them then.
+/// Returns [`StartError`] if any core fails to start. In that case `main` has not run on any core.
 pub fn run_cores(
     config: CoresConfig,
     main: impl Fn(CoreId) -> LocalFuture<()> + Send + Sync + 'static,
@@ -70,24 +70,24 @@ pub fn run_cores(
     tracing::info!(
         cores = config.cores,
         pinned = !node.plan.cores.is_empty(),
-        helpers = config.helpers.unwrap_or_else(|| default_helpers(config.cores)),
+        pool_threads = config.helpers.unwrap_or_else(|| default_helpers(config.cores)),
         io = %io.kind,
         reason = io.reason,
-        "cores start"
+        "starting cores"
     );
     launch::log_limits(io.kind, config.cores);
     let mut threads = Vec::new();
     let (report, reports) = channel();
     let mut started = Ok(());
-    let mut gates = Vec::new();
+    let mut start_senders = Vec::new();
     for number in 0..config.cores {
-        let (gate, go) = channel();
-        let seat = node.seat(&config, &io, number, report.clone(), go);
+        let (start_sender, start_signal) = channel();
+        let core_thread = node.seat(&config, &io, number, report.clone(), start_signal);
         let main = Arc::clone(&main);
-        let id = seat.id;
+        let id = core_thread.id;
         let thread = std::thread::Builder::new().name(format!("{}-{number}", config.name)).spawn(move || {
-            FATAL.set(true);
-            seat.run(Box::new(move || main(id)));
+            ABORT_ON_PANIC.set(true);
+            core_thread.run(Box::new(move || main(id)));
         });
         match thread {
             Ok(thread) => threads.push(thread),
@@ -96,13 +96,13 @@ pub fn run_cores(
                 break;
             }
         }
-        gates.push(gate);
+        start_senders.push(start_sender);
     }
     drop(report);
     started = started.and_then(|()| all_ready(&reports, config.cores));
-    for gate in gates {
-        // A core that failed to start does not listen any more.
-        let _ = gate.send(started.is_ok());
+    for start_sender in start_senders {
+        // A core that failed to start has dropped its receiver.
+        let _ = start_sender.send(started.is_ok());
     }
     for thread in threads {
         if let Err(panic) = thread.join() {
@@ -112,26 +112,25 @@ pub fn run_cores(
     started
 }
 
-/// Runs one future on one unpinned core with two helpers, on a thread of its own, and returns its result: for tests and
-/// small tools.
+/// Runs a future on one unpinned core with two pool threads, and returns its output. For tests and small tools.
 ///
 /// # Panics
-/// If the core cannot start, or with the panic of the future, of any task of the core, or of its blocking work.
+/// Panics if the core fails to start. Propagates a panic of the future, of any other task or of a blocking job.
 pub fn run_one<T, F>(io: IoChoice, main: impl FnOnce() -> F + Send + 'static) -> T
 where
     T: Send + 'static,
     F: Future<Output = T> + 'static,
 {
-    let (give, result) = channel();
+    let (sender, result) = channel();
     let main = move || -> LocalFuture<()> {
         let work = main();
-        // Whoever waits for it is below.
-        Box::pin(async move { drop(give.send(work.await)) })
+        Box::pin(async move { drop(sender.send(work.await)) })
     };
     run_alone(io, Box::new(main));
-    result.try_recv().expect("`main` has ended")
+    result.try_recv().expect("`main` has returned")
 }
 
+//RENAME run_alone run_single_core
 fn run_alone(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Send>) {
     let config = CoresConfig {
         io,
@@ -144,10 +143,10 @@ fn run_alone(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Send>) {
     let io = probe::select(config.io).unwrap_or_else(|error| panic!("{error}"));
     let node = Node::start(&config, false).unwrap_or_else(|error| panic!("{error:?}"));
     let (report, reports) = channel();
-    let (gate, go) = channel();
-    let seat = node.seat(&config, &io, 0, report, go);
-    gate.send(true).expect("the core listens");
-    let thread = std::thread::spawn(move || seat.run(main));
+    let (start_sender, start_signal) = channel();
+    let core_thread = node.seat(&config, &io, 0, report, start_signal);
+    start_sender.send(true).expect("the core holds the receiver");
+    let thread = std::thread::spawn(move || core_thread.run(main));
     all_ready(&reports, 1).unwrap_or_else(|error| panic!("{error:?}"));
     match thread.join() {
         Ok(Some(())) => {}
@@ -156,24 +155,26 @@ fn run_alone(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Send>) {
     }
 }
 
+//RENAME all_ready wait_until_ready
 fn all_ready(reports: &Receiver<(CoreId, io::Result<()>)>, cores: usize) -> Result<(), StartError> {
     for _ in 0..cores {
         match reports.recv() {
             Ok((_, Ok(()))) => {}
             Ok((core, Err(source))) => return Err(StartError::Core { core, source }),
             Err(_) => {
-                return Err(StartError::Thread(io::Error::other("a core ended before it started")));
+                return Err(StartError::Thread(io::Error::other("a core thread exited during start-up")));
             }
         }
     }
     Ok(())
 }
 
+//RENAME default_helpers default_pool_threads
 fn default_helpers(cores: usize) -> usize {
     (2 * cores).max(8)
 }
 
-/// What the cores of one process share.
+/// Resources shared by the cores of one process.
 struct Node {
     plan: affinity::Plan,
     pool: PoolThreads,
@@ -190,15 +191,16 @@ impl Node {
         Ok(Node { plan, pool, seed })
     }
 
+    //RENAME seat core_thread
     fn seat(
         &self,
         config: &CoresConfig,
         io: &Selected,
         number: usize,
         report: Sender<(CoreId, io::Result<()>)>,
-        go: Receiver<bool>,
+        start_signal: Receiver<bool>,
     ) -> Seat {
-        let id = CoreId(u16::try_from(number).expect("counted in run_cores"));
+        let id = CoreId(u16::try_from(number).expect("checked in run_cores"));
         Seat {
             id,
             kind: io.kind,
@@ -211,12 +213,13 @@ impl Node {
             rng: Prng::new(base::hash::mix64(self.seed ^ base::hash::mix64(number as u64 + 1))),
             pool: self.pool.pool(),
             report,
-            go,
+            go: start_signal,
         }
     }
 }
 
-/// What one core's thread gets.
+/// The arguments of one core's thread.
+//RENAME Seat CoreThread
 struct Seat {
     id: CoreId,
     kind: IoKind,
@@ -224,16 +227,18 @@ struct Seat {
     cores: usize,
     name: String,
     cpu: Option<usize>,
+    //RENAME helper_cpus pool_cpus
     helper_cpus: affinity::CpuSet,
     idle_spin: Duration,
     rng: Prng,
     pool: Arc<Pool>,
     report: Sender<(CoreId, io::Result<()>)>,
+    //RENAME go start_signal
     go: Receiver<bool>,
 }
 
 impl Seat {
-    /// Runs the core on this thread until its `main` ends. `None` if it did not start, or was told not to.
+    /// Runs the core on this thread until `main` returns. Returns `None` if this core or another failed to start.
     fn run(self, main: Main) -> Option<()> {
         if let Some(cpu) = self.cpu
             && let Err(error) = affinity::pin(cpu)
@@ -256,29 +261,30 @@ impl Seat {
             main: Cell::new(None),
         });
         let _entered = context::enter(Rc::clone(&core));
-        let (report, go, id) = (self.report, self.go, self.id);
+        let (report, start_signal, id) = (self.report, self.go, self.id);
         let ready = move |result: io::Result<()>| {
-            let made = result.is_ok();
-            report.send((id, result)).is_ok() && made && go.recv().unwrap_or(false)
+            let is_ok = result.is_ok();
+            report.send((id, result)).is_ok() && is_ok && start_signal.recv().unwrap_or(false)
         };
         let launch = Launch { mode: self.mode, cpu: self.cpu, idle_spin: self.idle_spin };
-        let ended = launch::run(&core, launch, ready, live(Rc::clone(&core), main));
-        ended.map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
+        let outcome = launch::run(&core, launch, ready, live(Rc::clone(&core), main));
+        outcome.map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 }
 
-/// What a core is there for.
 type Main = Box<dyn FnOnce() -> LocalFuture<()>>;
+//RENAME Ended Outcome
 type Ended = Result<(), Box<dyn Any + Send>>;
 
-/// The life of a core: `main`, and the end of the tasks that are left.
+/// Runs `main`, then cancels the remaining tasks.
+//RENAME live run_and_shut_down
 async fn live(core: Rc<Core>, main: Main) -> Ended {
     let result = run_main(&core, main).await;
     end_tasks(&core).await;
     core.panic.take().map_or(result, Err)
 }
 
-/// Runs `main` as a task like any other, until it ends or any task panics.
+/// Runs `main` as an ordinary task, until it returns or any task panics.
 async fn run_main(core: &Rc<Core>, main: Main) -> Ended {
     let main = catch_unwind(AssertUnwindSafe(main))?;
     let mut main = spawn_local(Class::Foreground, main);
@@ -292,13 +298,18 @@ async fn run_main(core: &Rc<Core>, main: Main) -> Ended {
     .await
 }
 
-/// Drops all tasks while the runtime still works. Tasks may start others while they are dropped, but not for ever.
+/// Drops all tasks while the runtime still runs. Destructors may spawn more tasks, so this repeats for up to `LIMIT`.
+//RENAME end_tasks cancel_tasks
 async fn end_tasks(core: &Rc<Core>) {
     const LIMIT: Duration = Duration::from_secs(1);
-    let began = time::now();
+    let start = time::now();
     while core.tasks.cancel_all() > 0 {
-        if time::now().since(began) > LIMIT {
-            tracing::warn!(core = core.core.0, tasks = core.metrics.tasks.get(), "tasks outlive their core");
+        if time::now().since(start) > LIMIT {
+            tracing::warn!(
+                core = core.core.0,
+                tasks = core.metrics.tasks.get(),
+                "timed out cancelling the tasks of a stopping core"
+            );
             return;
         }
         give_way().await;
@@ -307,7 +318,7 @@ async fn end_tasks(core: &Rc<Core>) {
 
 fn entropy() -> u64 {
     let mut bytes = [0u8; 8];
-    // SAFETY: `bytes` is a valid place of the given length.
+    // SAFETY: `bytes` is valid for writes of the given length.
     let filled = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
     if filled == 8 { u64::from_ne_bytes(bytes) } else { clock::monotonic_nanos() ^ u64::from(std::process::id()) }
 }

@@ -1,4 +1,4 @@
-//! Counts the time of every poll, and reports tasks that hold their core for too long.
+//! Records the duration of every poll, and reports tasks that block their core.
 
 use std::time::Duration;
 
@@ -6,25 +6,26 @@ use super::context::Core;
 use crate::types::Class;
 use crate::types::metrics::add;
 
-/// A poll that holds the core longer than this is counted and logged as a stall.
+/// A poll that takes longer than this is counted and logged as a stall.
+//RENAME STALL STALL_THRESHOLD
 pub const STALL: Duration = Duration::from_millis(10);
 
 const STALL_NANOS: u64 = STALL.as_nanos() as u64;
 
-/// Counts a poll that took `nanos`.
 pub(crate) fn record(core: &Core, class: Class, nanos: u64) {
-    let (at, metrics) = (class.index(), &core.metrics);
-    add(&metrics.polls_total[at], 1);
-    add(&metrics.busy_nanos_total[at], nanos);
+    let (index, metrics) = (class.index(), &core.metrics);
+    add(&metrics.polls_total[index], 1);
+    add(&metrics.busy_nanos_total[index], nanos);
     if nanos > STALL_NANOS {
         stalled(core, class, nanos);
     }
 }
 
 #[cold]
+//RENAME stalled record_stall
 fn stalled(core: &Core, class: Class, nanos: u64) {
-    let (at, metrics) = (class.index(), &core.metrics);
-    add(&metrics.stalls_total[at], 1);
-    metrics.stall_nanos_max[at].set(metrics.stall_nanos_max[at].get().max(nanos));
-    tracing::warn!(core = core.core.0, class = class.name(), held_ms = nanos / 1_000_000, "a task held its core");
+    let (index, metrics) = (class.index(), &core.metrics);
+    add(&metrics.stalls_total[index], 1);
+    metrics.stall_nanos_max[index].set(metrics.stall_nanos_max[index].get().max(nanos));
+    tracing::warn!(core = core.core.0, class = class.name(), held_ms = nanos / 1_000_000, "a task blocked its core");
 }

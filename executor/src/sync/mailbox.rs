@@ -1,7 +1,7 @@
-//! The bounded channel from one core to another, and between cores and threads.
+//! A bounded multi-producer, single-consumer channel between cores and threads.
 //!
-//! A send to a receiver that is awake is a push onto a lock-free queue and one fence: no lock, no system call. Only
-//! when the receiver sleeps, the sender that finds it so wakes it, once.
+//! Sending to a receiver that is awake costs a push onto a lock-free queue and one fence, without a lock or system
+//! call. If the receiver is asleep, exactly one sender wakes it.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -14,9 +14,9 @@ use futures_util::task::AtomicWaker;
 
 use super::remote_wake::WakePlace;
 
-/// A channel of at most `capacity` messages (at least 1) with many senders and one receiver.
+/// Creates a channel that holds up to `capacity` messages (at least 1), with many senders and one receiver.
 ///
-/// The memory for `capacity` messages is taken at once.
+/// The memory for `capacity` messages is allocated up front.
 pub fn mailbox<T: Send + 'static>(capacity: usize) -> (MailSender<T>, MailReceiver<T>) {
     let shared = Arc::new(Shared {
         queue: ArrayQueue::new(capacity.max(1)),
@@ -33,22 +33,23 @@ pub fn mailbox<T: Send + 'static>(capacity: usize) -> (MailSender<T>, MailReceiv
 
 struct Shared<T> {
     queue: ArrayQueue<T>,
-    /// Set by the receiver before it sleeps; whoever clears it wakes.
+    /// Set by the receiver before it sleeps. The sender that clears it wakes the receiver.
     asleep: AtomicBool,
     receiver: AtomicWaker,
-    /// The receiver is gone, or the last sender is.
+    /// Set when the receiver or the last sender is dropped.
     closed: AtomicBool,
     senders: AtomicUsize,
-    /// Length of `waiters`, so that the receiver need not lock to find nobody.
+    /// The length of `waiters`, so that the receiver can skip the lock when it is empty.
     waiting: AtomicUsize,
-    /// Senders that wait for room, in the order in which they began to; bounded by the tasks that send.
+    /// Senders that wait for capacity, in FIFO order. Bounded by the number of sending tasks.
     waiters: Mutex<VecDeque<(u64, Waker)>>,
+    //RENAME tickets next_waiter_id
     tickets: AtomicU64,
 }
 
 impl<T> Shared<T> {
     fn wake_receiver(&self) {
-        // The message is visible before `asleep` is read; the receiver sets `asleep` before it looks again.
+        // Publish the message before reading `asleep`. The receiver sets `asleep` before it checks the queue again.
         fence(Ordering::SeqCst);
         if self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::AcqRel) {
             self.receiver.wake();
@@ -62,14 +63,14 @@ impl<T> Shared<T> {
         self.queue.push(message)?;
         self.wake_receiver();
         if self.closed.load(Ordering::Relaxed) {
-            // The receiver went away in between and may have looked before the message was there. (Not the senders:
-            // one of them is pushing.) What waits for an answer to the message must hear that there will be none.
+            // The receiver was dropped during the push and may have drained the queue before the message arrived. Drop
+            // the message, so that a task that awaits its response sees the failure.
             self.drain();
         }
         Ok(())
     }
 
-    /// Drops what nobody will receive.
+    /// Drops all queued messages.
     fn drain(&self) {
         while self.queue.pop().is_some() {}
     }
@@ -80,6 +81,7 @@ impl<T> Shared<T> {
         Some(message)
     }
 
+    //RENAME made_room notify_capacity
     fn made_room(&self) {
         fence(Ordering::SeqCst);
         if self.waiting.load(Ordering::Relaxed) > 0 {
@@ -117,15 +119,16 @@ impl<T> Shared<T> {
     }
 }
 
-/// The message that found no room, or no receiver (see [`MailSender::is_closed`]).
+/// A message that was rejected because the mailbox is full or closed (see [`MailboxSender::is_closed`]).
 #[derive(Debug, PartialEq, Eq)]
 pub struct Full<T>(pub T);
 
-/// The message that will never be received, as the receiver is gone.
+/// A message that was rejected because the receiver has been dropped.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Closed<T>(pub T);
 
 /// The sending end of a [`mailbox`]. Clones send to the same receiver.
+//RENAME MailSender MailboxSender
 pub struct MailSender<T> {
     shared: Arc<Shared<T>>,
 }
@@ -147,7 +150,7 @@ impl<T> Drop for MailSender<T> {
 
 impl<T> std::fmt::Debug for MailSender<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "MailSender({} of {})", self.len(), self.capacity())
+        write!(f, "MailboxSender({} of {})", self.len(), self.capacity())
     }
 }
 
@@ -155,21 +158,21 @@ impl<T: Send + 'static> MailSender<T> {
     /// Sends without waiting, from any thread.
     ///
     /// # Errors
-    /// [`Full`] gives the message back if there is no room, or if the receiver is gone.
+    /// Returns the message in [`Full`] if the mailbox is full or the receiver has been dropped.
     pub fn try_send(&self, message: T) -> Result<(), Full<T>> {
         self.shared.push(message).map_err(Full)
     }
 
-    /// Sends as soon as there is room. Those who wait are served in turn, though a `try_send` may overtake them.
+    /// Sends as soon as there is capacity. Waiting senders are served in FIFO order, but `try_send` may overtake them.
     ///
     /// # Errors
-    /// [`Closed`] gives the message back if the receiver is gone.
+    /// Returns the message in [`Closed`] if the receiver has been dropped.
     pub async fn send(&self, message: T) -> Result<(), Closed<T>> {
-        let mut wait = Room { shared: &self.shared, ticket: None, place: WakePlace::default() };
+        let mut waiter = Room { shared: &self.shared, ticket: None, place: WakePlace::default() };
         let mut message = Some(message);
         poll_fn(|cx| {
             let unsent = message.take().expect("polled only until it is ready");
-            match wait.poll_push(cx, unsent) {
+            match waiter.poll_push(cx, unsent) {
                 Ok(result) => Poll::Ready(result),
                 Err(unsent) => {
                     message = Some(unsent);
@@ -182,46 +185,50 @@ impl<T: Send + 'static> MailSender<T> {
 }
 
 impl<T> MailSender<T> {
-    /// True once the receiver is gone: nothing will be received any more.
+    /// Returns whether the receiver has been dropped.
     pub fn is_closed(&self) -> bool {
         self.shared.closed.load(Ordering::Acquire)
     }
 
-    /// Messages that wait for the receiver, for gauges.
+    /// Returns the number of queued messages.
     pub fn len(&self) -> usize {
         self.shared.queue.len()
     }
 
-    /// True if nothing waits for the receiver.
+    /// Returns whether no message is queued.
     pub fn is_empty(&self) -> bool {
         self.shared.queue.is_empty()
     }
 
-    /// The most messages that may wait.
+    /// Returns the maximum number of queued messages.
     pub fn capacity(&self) -> usize {
         self.shared.queue.capacity()
     }
 }
 
-/// A sender in wait for room.
+/// A sender that waits for capacity.
+//RENAME Room SendWaiter
 struct Room<'a, T> {
     shared: &'a Shared<T>,
+    //RENAME ticket id
     ticket: Option<u64>,
+    //RENAME place remote_waker
     place: WakePlace,
 }
 
 impl<T> Room<'_, T> {
-    /// `Err` gives the message back and means: registered, poll again when woken.
+    /// Returns the message in `Err` if the mailbox is full. The sender is then registered and retries when woken.
     fn poll_push(&mut self, cx: &Context<'_>, message: T) -> Result<Result<(), Closed<T>>, T> {
         let message = match self.attempt(message) {
             Ok(done) => return Ok(done),
             Err(message) => message,
         };
         self.queue_up(cx);
-        // Room may have come between the attempt and the queueing.
+        // A slot may have become free between the first attempt and the registration.
         self.attempt(message)
     }
 
+    //RENAME attempt try_push
     fn attempt(&mut self, message: T) -> Result<Result<(), Closed<T>>, T> {
         match self.shared.push(message) {
             Ok(()) => {
@@ -233,26 +240,28 @@ impl<T> Room<'_, T> {
         }
     }
 
+    //RENAME queue_up register
     fn queue_up(&mut self, cx: &Context<'_>) {
         let waker = self.place.waker(cx);
-        let ticket = *self.ticket.get_or_insert_with(|| self.shared.tickets.fetch_add(1, Ordering::Relaxed));
+        let id = *self.ticket.get_or_insert_with(|| self.shared.tickets.fetch_add(1, Ordering::Relaxed));
         let mut waiters = self.shared.waiters();
-        match waiters.iter_mut().find(|(at, _)| *at == ticket) {
+        match waiters.iter_mut().find(|(other, _)| *other == id) {
             Some((_, old)) => *old = waker,
-            None => waiters.push_back((ticket, waker)),
+            None => waiters.push_back((id, waker)),
         }
         self.shared.waiting.store(waiters.len(), Ordering::SeqCst);
         fence(Ordering::SeqCst);
     }
 
-    /// Leaves the line after a send. True if it was still in it, so that it has used up nobody's wake.
+    /// Removes the sender from the wait queue. Returns false if it was already dequeued, and so has consumed a wake-up.
+    //RENAME leave deregister
     fn leave(&mut self) -> bool {
-        let Some(ticket) = self.ticket.take() else {
+        let Some(id) = self.ticket.take() else {
             return true;
         };
         let mut waiters = self.shared.waiters();
         let before = waiters.len();
-        waiters.retain(|(at, _)| *at != ticket);
+        waiters.retain(|(other, _)| *other != id);
         self.shared.waiting.store(waiters.len(), Ordering::SeqCst);
         waiters.len() != before
     }
@@ -260,7 +269,7 @@ impl<T> Room<'_, T> {
 
 impl<T> Drop for Room<'_, T> {
     fn drop(&mut self) {
-        // Dropped in wait, after it was woken: the room it was woken for is the next one's.
+        // The send was cancelled after its wake-up. Pass the wake-up on to the next waiting sender.
         if self.ticket.is_some() && !self.leave() && !self.shared.queue.is_full() {
             self.shared.wake_one_sender();
         }
@@ -268,8 +277,10 @@ impl<T> Drop for Room<'_, T> {
 }
 
 /// The receiving end of a [`mailbox`]. It may move to another core, and is used by one task at a time.
+//RENAME MailReceiver MailboxReceiver
 pub struct MailReceiver<T> {
     shared: Arc<Shared<T>>,
+    //RENAME place remote_waker
     place: WakePlace,
 }
 
@@ -277,7 +288,7 @@ impl<T> Drop for MailReceiver<T> {
     fn drop(&mut self) {
         self.shared.close();
         drop(self.shared.receiver.take());
-        // A sender that has not seen the close by now sees it after its push, and drops the message itself.
+        // A sender that has not yet seen `closed` sees it after its push, and drops the message itself.
         fence(Ordering::SeqCst);
         self.shared.drain();
     }
@@ -285,25 +296,24 @@ impl<T> Drop for MailReceiver<T> {
 
 impl<T> std::fmt::Debug for MailReceiver<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "MailReceiver({} of {})", self.shared.queue.len(), self.shared.queue.capacity())
+        write!(f, "MailboxReceiver({} of {})", self.shared.queue.len(), self.shared.queue.capacity())
     }
 }
 
 impl<T: Send + 'static> MailReceiver<T> {
-    /// The next message; `None` when all senders are gone and nothing is left. Cancel-safe: a dropped `recv` has taken
-    /// nothing.
+    /// Receives the next message, or `None` once the mailbox is empty and all senders are dropped. Cancel-safe.
     pub async fn recv(&mut self) -> Option<T> {
-        let awake = Awake { receiver: self };
-        poll_fn(|cx| awake.receiver.poll_recv(cx)).await
+        let guard = Awake { receiver: self };
+        poll_fn(|cx| guard.receiver.poll_recv(cx)).await
     }
 
-    /// The next message if there is one.
+    /// Returns the next message without waiting, if there is one.
     pub fn try_recv(&mut self) -> Option<T> {
         self.shared.pop()
     }
 
-    /// Waits for a message, then adds up to `limit` of those that are there to `into`. Returns how many; 0 means that
-    /// all senders are gone. Cancel-safe.
+    /// Waits for a message, then appends up to `limit` queued messages to `into`. Returns their number, which is 0 once
+    /// all senders are dropped. Cancel-safe.
     pub async fn recv_many(&mut self, into: &mut Vec<T>, limit: usize) -> usize {
         let Some(first) = self.recv().await else {
             return 0;
@@ -312,7 +322,7 @@ impl<T: Send + 'static> MailReceiver<T> {
         1 + self.try_recv_many(into, limit.saturating_sub(1))
     }
 
-    /// Adds up to `limit` of the messages that are there to `into` without waiting; returns how many.
+    /// Appends up to `limit` queued messages to `into` without waiting, and returns their number.
     pub fn try_recv_many(&mut self, into: &mut Vec<T>, limit: usize) -> usize {
         let mut taken = 0;
         while taken < limit
@@ -324,8 +334,7 @@ impl<T: Send + 'static> MailReceiver<T> {
         taken
     }
 
-    /// [`MailReceiver::recv`] for hand-written futures. A task that got `Pending` is woken at most until it polls
-    /// something else of this receiver.
+    /// Polls for the next message, like [`MailboxReceiver::recv`]. Only the waker of the latest poll is woken.
     pub fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
         if let Some(message) = self.shared.pop() {
             return Poll::Ready(Some(message));
@@ -334,7 +343,7 @@ impl<T: Send + 'static> MailReceiver<T> {
         self.shared.receiver.register(&waker);
         self.shared.asleep.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
-        // A sender that saw us awake has pushed before this look.
+        // A sender that saw `asleep` unset has pushed its message before this second check.
         let closed = self.shared.closed.load(Ordering::SeqCst);
         match self.shared.pop() {
             None if !closed => Poll::Pending,
@@ -345,25 +354,27 @@ impl<T: Send + 'static> MailReceiver<T> {
         }
     }
 
-    /// Messages that wait, for gauges.
+    /// Returns the number of queued messages.
     pub fn len(&self) -> usize {
         self.shared.queue.len()
     }
 
-    /// True if no message waits.
+    /// Returns whether no message is queued.
     pub fn is_empty(&self) -> bool {
         self.shared.queue.is_empty()
     }
 }
 
 impl<T> MailReceiver<T> {
+    //RENAME awake mark_awake
     fn awake(&mut self) {
         self.shared.asleep.store(false, Ordering::Relaxed);
         self.place.clear();
     }
 }
 
-/// Takes the receiver's waker back when a `recv` is dropped.
+/// Deregisters the receiver's waker when a `recv` future is dropped.
+//RENAME Awake RecvGuard
 struct Awake<'a, T> {
     receiver: &'a mut MailReceiver<T>,
 }

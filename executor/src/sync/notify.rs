@@ -1,31 +1,34 @@
-//! A wake-up call between tasks of one core.
+//! Notifications between tasks of one core.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-/// Lets tasks of one core wait for a call from other tasks of the same core.
+/// Lets tasks wait for a notification from other tasks of the same core.
 ///
-/// A call wakes all who wait. If nobody does, it is kept, once, for the next who asks; so is a call that reached only
-/// a waiter that was dropped before it looked.
+/// A notification wakes all waiters. If there are none, one permit is stored for the next waiter. A permit is also
+/// stored if a notified waiter is dropped before it is polled and no other task waits.
 #[derive(Debug, Default)]
 pub struct Notify {
+    //RENAME kept has_permit
     kept: Cell<bool>,
-    /// Counts calls, so that a waiter knows that one came since it began.
+    /// Counts notifications, so that a waiter can detect one that came after it registered.
+    //RENAME calls generation
     calls: Cell<u64>,
+    //RENAME tickets next_waiter_id
     tickets: Cell<u64>,
-    /// Who waits; bounded by the tasks of the core.
+    /// Bounded by the number of tasks on the core.
     waiters: RefCell<Vec<(u64, Waker)>>,
 }
 
 impl Notify {
-    /// Nobody waits, no call is kept.
+    /// Creates a `Notify` without a permit.
     pub fn new() -> Notify {
         Notify::default()
     }
 
-    /// Calls: wakes all who wait, or keeps one call for the next.
+    /// Wakes all waiters, or stores a permit if there are none.
     pub fn notify(&self) {
         self.calls.set(self.calls.get().wrapping_add(1));
         let waiters = std::mem::take(&mut *self.waiters.borrow_mut());
@@ -35,7 +38,7 @@ impl Notify {
         }
     }
 
-    /// Waits for a call, or takes the kept one. Cancel-safe.
+    /// Waits for a notification, or consumes the stored permit. Cancel-safe.
     pub fn notified(&self) -> Notified<'_> {
         Notified { notify: self, waiting: None }
     }
@@ -49,9 +52,12 @@ pub struct Notified<'a> {
 }
 
 #[derive(Clone, Copy, Debug)]
+//RENAME Waiting Registration
 struct Waiting {
+    //RENAME ticket id
     ticket: u64,
-    /// [`Notify::calls`] when the wait began.
+    /// [`Notify::generation`] at the time of registration.
+    //RENAME calls generation
     calls: u64,
 }
 
@@ -63,9 +69,9 @@ impl Future for Notified<'_> {
         let waiting = match self.waiting {
             None if notify.kept.take() => return Poll::Ready(()),
             None => {
-                let ticket = notify.tickets.get();
-                notify.tickets.set(ticket + 1);
-                *self.waiting.insert(Waiting { ticket, calls: notify.calls.get() })
+                let id = notify.tickets.get();
+                notify.tickets.set(id + 1);
+                *self.waiting.insert(Waiting { ticket: id, calls: notify.calls.get() })
             }
             Some(waiting) if waiting.calls != notify.calls.get() => {
                 self.waiting = None;
@@ -74,7 +80,7 @@ impl Future for Notified<'_> {
             Some(waiting) => waiting,
         };
         let mut waiters = notify.waiters.borrow_mut();
-        match waiters.iter_mut().find(|(ticket, _)| *ticket == waiting.ticket) {
+        match waiters.iter_mut().find(|(id, _)| *id == waiting.ticket) {
             Some((_, waker)) => waker.clone_from(cx.waker()),
             None => waiters.push((waiting.ticket, cx.waker().clone())),
         }
@@ -86,7 +92,7 @@ impl Drop for Notified<'_> {
     fn drop(&mut self) {
         let Some(waiting) = self.waiting else { return };
         if waiting.calls == self.notify.calls.get() {
-            self.notify.waiters.borrow_mut().retain(|(ticket, _)| *ticket != waiting.ticket);
+            self.notify.waiters.borrow_mut().retain(|(id, _)| *id != waiting.ticket);
         } else if self.notify.waiters.borrow().is_empty() {
             self.notify.kept.set(true);
         }

@@ -1,4 +1,4 @@
-//! One value from another thread to one future.
+//! A channel that sends one value from any thread to one future.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,35 +14,37 @@ struct Shared<T> {
     waker: AtomicWaker,
 }
 
-/// A place for one value that a thread fills and a future takes.
 pub(crate) fn oneshot<T: Send>() -> (Fill<T>, Filled<T>) {
     let shared = Arc::new(Shared { value: Mutex::new(None), waker: AtomicWaker::new() });
     (Fill { shared: Arc::clone(&shared) }, Filled { shared, place: WakePlace::default() })
 }
 
-/// The side that gives the value.
+//RENAME Fill OneshotSender
 pub(crate) struct Fill<T> {
     shared: Arc<Shared<T>>,
 }
 
 impl<T> Fill<T> {
-    /// Gives the value; it is dropped here if nobody waits any more.
+    /// Sends the value, or drops it if the receiver is gone.
+    //RENAME fill send
     pub(crate) fn fill(self, value: T) {
         if let Some(waker) = self.store(value) {
             waker.wake();
         }
     }
 
-    /// [`Fill::fill`] without the wake-up, which the caller owes to the returned waker.
+    /// Like [`OneshotSender::send`], but returns the waker, which the caller must wake.
     pub(crate) fn store(self, value: T) -> Option<Waker> {
         *self.shared.value.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
         self.shared.waker.take()
     }
 }
 
-/// The future that takes the value. It waits for ever if the other side is dropped without one.
+/// Resolves to the value. Never resolves if the sender is dropped without sending.
+//RENAME Filled OneshotReceiver
 pub(crate) struct Filled<T> {
     shared: Arc<Shared<T>>,
+    //RENAME place remote_waker
     place: WakePlace,
 }
 

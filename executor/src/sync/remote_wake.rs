@@ -1,11 +1,11 @@
-//! Wakes from other threads, on glommio and epoll. The wakers of the io_uring backend and of the simulator may go to any
-//! thread, so there a [`WakePlace`] passes them through.
+//! Cross-thread wake-ups on glommio and epoll. The wakers of the io_uring backend and the simulator are safe on any
+//! thread, so [`RemoteWaker`] passes them through.
 //!
-//! A waker of a core's runtime never leaves its thread: glommio 0.9 counts a task's references from foreign threads
-//! in two steps (drop to zero, then queue the task once more), and a task that ends in between is freed under the
-//! foreign thread's feet. So what other threads hold is a [`Slot`]: it owns nothing of the runtime, and waking it puts
-//! it on a lock-free list of its core. One task per core, the dispatcher, takes the whole list and wakes the tasks
-//! locally. Only the push onto an empty list wakes the dispatcher, so a burst of wakes costs one.
+//! A runtime's waker must not leave its thread. glommio 0.9 releases a task reference from a foreign thread in two
+//! steps (decrement to zero, then queue the task again), and a task that finishes in between is freed while in use.
+//! Other threads therefore hold a [`Slot`], which owns no runtime state. Waking a slot pushes it onto its core's
+//! lock-free list. One task per core, the dispatcher, drains the list and wakes the tasks locally. Only a push onto an
+//! empty list wakes the dispatcher, so a burst of wake-ups costs one.
 
 use std::cell::{RefCell, UnsafeCell};
 use std::future::{Future, poll_fn};
@@ -27,44 +27,44 @@ fn with_current<T>(read: impl FnOnce(&Arc<RemoteQueue>) -> T) -> Option<T> {
     CURRENT.try_with(|queue| queue.borrow().as_ref().map(read)).ok().flatten()
 }
 
-/// Runs `main` beside this thread's dispatcher. `spawn` starts the dispatcher's task, and `give_way` lets that task run.
+/// Runs `main` alongside this thread's dispatcher. `spawn` starts the dispatcher task, and `yield_now` lets it run.
 pub(crate) async fn with_dispatcher<T>(
     metrics: Rc<CoreMetrics>,
     spawn: impl FnOnce(LocalFuture<()>),
-    give_way: impl AsyncFn(),
+    yield_now: impl AsyncFn(),
     main: impl Future<Output = T>,
 ) -> T {
     let queue = Arc::new(RemoteQueue::default());
     CURRENT.set(Some(Arc::clone(&queue)));
     let running = Rc::new(());
-    let (served, token) = (Arc::clone(&queue), Rc::clone(&running));
+    let (dispatched, token) = (Arc::clone(&queue), Rc::clone(&running));
     spawn(Box::pin(async move {
-        poll_fn(|cx| served.poll_dispatch(cx, &metrics)).await;
+        poll_fn(|cx| dispatched.poll_dispatch(cx, &metrics)).await;
         drop(token);
     }));
     while !queue.is_open() {
-        give_way().await;
+        yield_now().await;
     }
     let output = main.await;
     queue.close();
     while Rc::strong_count(&running) > 1 {
-        give_way().await;
+        yield_now().await;
     }
     output
 }
 
-/// What one core's dispatcher drains.
+/// The list of woken slots that a core's dispatcher drains.
 #[derive(Debug, Default)]
 struct RemoteQueue {
     /// Newest first; each entry is an `Arc<Slot>` turned into a pointer.
     head: AtomicPtr<Slot>,
-    /// The dispatcher's own waker: the one waker of the runtime that other threads call. It is taken away, on the
-    /// core's thread, before the runtime ends.
+    /// The dispatcher's waker, the only runtime waker that other threads call. The core's thread removes it before the
+    /// runtime shuts down.
     dispatcher: Mutex<Option<Waker>>,
     closed: AtomicBool,
 }
 
-/// One waiting place: a waker of the core's runtime that only the core's thread touches.
+/// Holds one runtime waker, which only the owning core's thread accesses.
 #[derive(Debug)]
 struct Slot {
     owner: Arc<RemoteQueue>,
@@ -73,25 +73,26 @@ struct Slot {
     waker: UnsafeCell<Option<Waker>>,
 }
 
-// SAFETY: `waker` is read and written on the owner's thread only (`is_here` is checked before each access); all else
-// is atomic. A `Waker` itself is Send and Sync.
+// SAFETY: only the owner's thread accesses `waker`, which `is_on_owner_thread` checks before each access. All other
+// fields are atomic, and `Waker` is `Send` and `Sync`.
 unsafe impl Sync for Slot {}
 // SAFETY: as above.
 unsafe impl Send for Slot {}
 
 impl Slot {
-    /// Sets or takes the runtime's waker. Only on the owner's thread.
+    /// Replaces the runtime waker. Must be called on the owner's thread.
     fn swap(&self, waker: Option<Waker>) -> Option<Waker> {
         debug_assert!(self.is_here());
-        // SAFETY: only the owner's thread comes here, and no reference into the cell outlives this line.
+        // SAFETY: only the owner's thread calls this, and no reference into the cell outlives the statement.
         unsafe { std::mem::replace(&mut *self.waker.get(), waker) }
     }
 
+    //RENAME is_here is_on_owner_thread
     fn is_here(&self) -> bool {
         with_current(|queue| Arc::ptr_eq(queue, &self.owner)).unwrap_or(false)
     }
 
-    /// Forgets the waker, so that the slot holds nothing of the runtime any more.
+    /// Releases the runtime waker. From another thread, this queues the slot for the dispatcher.
     fn clear(self: &Arc<Slot>) {
         if self.is_here() {
             drop(self.swap(None));
@@ -103,7 +104,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        // A task that outlived its core has left its waker here. To drop that elsewhere is what slots are there to avoid.
+        // A task that outlived its core left its waker in the slot. Leak it rather than drop it on a foreign thread.
         if let Some(waker) = self.waker.get_mut().take()
             && !self.is_here()
         {
@@ -150,7 +151,7 @@ impl RemoteQueue {
         }
         fence(Ordering::SeqCst);
         if self.closed.load(Ordering::Relaxed) {
-            // Closed in between: nobody takes the list any more, and its slots own the queue that owns the list.
+            // The queue was closed during the push. Drain it to break the reference cycle between queue and slots.
             drop(self.take_all());
         }
     }
@@ -159,26 +160,26 @@ impl RemoteQueue {
         self.dispatcher.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The slots that were woken, oldest first.
+    /// Takes the woken slots, oldest first.
     fn take_all(&self) -> Vec<Arc<Slot>> {
-        let mut at = self.head.swap(ptr::null_mut(), Ordering::AcqRel);
+        let mut node = self.head.swap(ptr::null_mut(), Ordering::AcqRel);
         let mut slots = Vec::new();
-        while !at.is_null() {
-            // SAFETY: the pointer came from `Arc::into_raw` in `push`, and the swap made this list ours alone.
-            let slot = unsafe { Arc::from_raw(at) };
-            at = slot.next.load(Ordering::Relaxed);
+        while !node.is_null() {
+            // SAFETY: the pointer came from `Arc::into_raw` in `push`, and the swap gave this thread the whole list.
+            let slot = unsafe { Arc::from_raw(node) };
+            node = slot.next.load(Ordering::Relaxed);
             slots.push(slot);
         }
         slots.reverse();
         slots
     }
 
-    /// True once the dispatcher can be woken.
+    /// Returns whether the dispatcher has registered its waker.
     fn is_open(&self) -> bool {
         self.lock().is_some()
     }
 
-    /// One pass of the dispatcher; runs on the owner's thread. Ready once the queue is closed.
+    /// Runs one pass of the dispatcher on the owner's thread. Returns `Ready` once the queue is closed.
     fn poll_dispatch(&self, cx: &mut Context<'_>, metrics: &CoreMetrics) -> Poll<()> {
         if self.closed.load(Ordering::Acquire) {
             return Poll::Ready(());
@@ -198,8 +199,8 @@ impl RemoteQueue {
         let slots = self.take_all();
         let count = slots.len() as u64;
         for slot in slots {
-            // An exchange, not a store: whoever found the slot queued and left it to us has written what the task is
-            // to see, and the task must not look before the next such writer would queue the slot again.
+            // A swap, not a store: it acquires the writes of any thread that found the slot already queued. It also
+            // orders the task's next reads after the reset, so a later writer queues the slot again.
             slot.queued.swap(false, Ordering::AcqRel);
             if let Some(waker) = slot.swap(None) {
                 waker.wake();
@@ -208,7 +209,7 @@ impl RemoteQueue {
         count
     }
 
-    /// Ends the dispatcher. Only on the owner's thread, when no task of the core waits any more.
+    /// Stops the dispatcher. Must be called on the owner's thread, when no task of the core is waiting.
     fn close(&self) {
         self.closed.store(true, Ordering::Release);
         fence(Ordering::SeqCst);
@@ -226,19 +227,19 @@ impl Drop for RemoteQueue {
     }
 }
 
-/// The place of one future among those that other threads may wake. Keep it inside the future: dropping it takes the
-/// runtime's waker back.
+/// Lets other threads wake one future. Store it in the future: dropping it releases the runtime waker.
 #[derive(Debug, Default)]
+//RENAME WakePlace RemoteWaker
 pub(crate) struct WakePlace {
     slot: Option<Arc<Slot>>,
     armed: bool,
 }
 
 impl WakePlace {
-    /// A waker for the current task that may be woken, cloned and dropped on any thread.
+    /// Returns a waker for the current task that may be woken, cloned and dropped on any thread.
     pub(crate) fn waker(&mut self, cx: &Context<'_>) -> Waker {
         let Some(owner) = with_current(Arc::clone) else {
-            // An io_uring core, the simulator, or a plain thread: its wakers may go anywhere.
+            // On an io_uring core, in the simulator or on a plain thread, the waker is already safe on any thread.
             return cx.waker().clone();
         };
         if self.slot.as_ref().is_some_and(|slot| !Arc::ptr_eq(&slot.owner, &owner)) {
@@ -260,7 +261,7 @@ impl WakePlace {
         Waker::from(slot)
     }
 
-    /// Takes the runtime's waker back; the place can be used again.
+    /// Releases the runtime waker. The `RemoteWaker` can be used again.
     pub(crate) fn clear(&mut self) {
         if std::mem::take(&mut self.armed)
             && let Some(slot) = &self.slot
@@ -281,9 +282,9 @@ mod tests {
     use super::*;
     use crate::{IoChoice, preflight, run_one};
 
-    /// A slot owns its core's queue, and the queue the slots in it: one that got in at the last moment would keep both.
+    /// A slot owns its queue, and the queue owns its queued slots. A slot pushed during shutdown could leak both.
     #[test]
-    fn wakes_while_a_core_ends_leak_nothing() {
+    fn wakes_during_core_shutdown_leak_nothing() {
         for io in [IoChoice::Epoll, IoChoice::Glommio] {
             if preflight(io, None).is_err() {
                 continue;
@@ -292,8 +293,8 @@ mod tests {
                 let stop = Arc::new(AtomicBool::new(false));
                 let stopped = Arc::clone(&stop);
                 let (queue, threads) = run_one(io, move || async move {
-                    let mut place = WakePlace::default();
-                    let waker = poll_fn(|cx| Poll::Ready(place.waker(cx))).await;
+                    let mut remote_waker = WakePlace::default();
+                    let waker = poll_fn(|cx| Poll::Ready(remote_waker.waker(cx))).await;
                     let thread = || {
                         let (waker, stop) = (waker.clone(), Arc::clone(&stopped));
                         std::thread::spawn(move || {
@@ -308,7 +309,7 @@ mod tests {
                 });
                 stop.store(true, Ordering::Relaxed);
                 for thread in threads {
-                    thread.join().expect("only wakes");
+                    thread.join().expect("no panic");
                 }
                 assert_eq!(queue.strong_count(), 0);
             }

@@ -1,21 +1,19 @@
-//! Which CPUs this process may use, and which thread runs where.
+//! CPU affinity and scheduling priority of threads.
 
 use std::io;
 
-/// A set of CPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CpuSet(Vec<usize>);
 
 impl CpuSet {
-    /// The CPUs that the calling thread may run on: its affinity mask, which the kernel keeps inside the cpuset of
-    /// its control group.
+    /// Returns the calling thread's affinity mask, which the kernel keeps within the cgroup's cpuset.
     pub(crate) fn allowed() -> CpuSet {
         // SAFETY: all-zero is a valid, empty set.
         let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-        // SAFETY: `set` is a valid place of the given size for the result.
+        // SAFETY: `set` is valid for writes of the given size.
         let result = unsafe { libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut set) };
         if result != 0 {
-            // More CPUs than the set holds (1024): ask the crate that knows how to size it.
+            // The machine has more CPUs than `cpu_set_t` holds (1024). Fall back to `core_affinity`.
             let cores = core_affinity::get_core_ids().unwrap_or_default();
             return CpuSet(cores.into_iter().map(|core| core.id).collect());
         }
@@ -23,17 +21,16 @@ impl CpuSet {
         CpuSet((0..libc::CPU_SETSIZE as usize).filter(|cpu| unsafe { libc::CPU_ISSET(*cpu, &set) }).collect())
     }
 
-    /// The CPUs, ascending.
+    /// Returns the CPUs in ascending order.
     pub(crate) fn cpus(&self) -> &[usize] {
         &self.0
     }
 
-    /// The set without `others`.
     pub(crate) fn without(&self, others: &[usize]) -> CpuSet {
         CpuSet(self.0.iter().copied().filter(|cpu| !others.contains(cpu)).collect())
     }
 
-    /// The set in the kernel's form.
+    /// Converts the set to the kernel's representation.
     pub(crate) fn mask(&self) -> libc::cpu_set_t {
         // SAFETY: all-zero is a valid, empty set.
         let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
@@ -44,7 +41,7 @@ impl CpuSet {
         set
     }
 
-    /// Lets the calling thread run on exactly this set.
+    /// Sets the calling thread's affinity to this set.
     pub(crate) fn apply(&self) -> io::Result<()> {
         let set = self.mask();
         // SAFETY: `set` is initialized and of the given size.
@@ -60,71 +57,77 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     CpuSet(vec![cpu]).apply()
 }
 
-/// How much less of a busy CPU a thread behind the cores gets: about a third of what a core's own does (`nice(2)`).
+/// Added to the nice value of a low-priority thread, which then gets about a third of a core thread's CPU weight.
+//RENAME BEHIND NICE_INCREMENT
 const BEHIND: libc::c_int = 5;
 
-/// Runs `work` on a thread of its own, which gives way to the cores where they share a CPU. So do all threads that `work` starts:
-/// they inherit its priority, as they do its CPUs. Blocks until `work` ends: for helpers.
+/// Runs `work` on a new thread with a lower priority than the cores. Threads that `work` spawns inherit that priority
+/// and the CPU affinity. Blocks until `work` returns, so call it from the blocking pool.
 ///
-/// With equal shares a compaction or two took half of the only CPU from a core that needed more: reads at half load had a p99
-/// of 20 to 60 ms beside scans, and have 6 (2026-12).
+/// At equal priority, compactions take half of a CPU that they share with a busy core. Reads at half load beside scans
+/// then have a p99 latency of 20 to 60 ms instead of 6 ms.
 ///
 /// # Panics
-/// If `work` does.
+/// Panics if `work` panics.
+//RENAME behind_cores with_low_priority
 pub fn behind_cores<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let lowered = || {
-        // SAFETY: no memory is involved. On Linux it is about this thread alone.
+        // SAFETY: the call takes no pointer. On Linux it affects only this thread.
         unsafe { libc::nice(BEHIND) };
         work()
     };
-    let ended = std::thread::scope(|scope| scope.spawn(lowered).join());
-    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let result = std::thread::scope(|scope| scope.spawn(lowered).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Lets a core run that waits for the calling helper's CPU. For long work, every tenth of a millisecond or so: the kernel would
-/// leave it the CPU for milliseconds at a time, and half of it in all. Beside a core that is never idle the work goes on with what it
-/// does between two calls for each of the core's time slices.
+/// Yields the calling pool thread's CPU to a core that is waiting for it. Long jobs should call this about every 100
+/// µs; otherwise the kernel lets them run for milliseconds at a time and gives them half of the CPU. Beside a core that
+/// is never idle, the job advances by one such step per time slice of the core.
 ///
-/// Cost: a system call.
+/// Costs one system call.
+//RENAME give_way yield_cpu
 pub fn give_way() {
     std::thread::yield_now();
 }
 
-/// Tells the kernel that the calling thread works only for moments, so that it need not wait for the end of a busy core's time slice
-/// when it wakes. It gets no more of the CPU by that. Linux 6.12 and later (`sched_setattr(2)`); older ones ignore it.
+/// Requests a short time slice for the calling thread, so that on waking it can preempt a busy core. Its CPU share does
+/// not change. Needs Linux 6.12 (`sched_setattr(2)`); older kernels ignore the request.
+//RENAME ask_for_short_slices request_short_time_slice
 pub(crate) fn ask_for_short_slices() -> io::Result<()> {
-    /// The shortest that there is.
+    /// The kernel's minimum.
     const SLICE_NANOS: u64 = 100_000;
-    let done = |result| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
-    // SAFETY: all-zero is valid for a struct of numbers.
+    let check = |result| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
+    // SAFETY: all-zero is valid for a struct of integers.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
-    // SAFETY: `attributes` is a valid place of the given size for the result.
-    done(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) })?;
+    // SAFETY: `attributes` is valid for writes of the given size.
+    check(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) })?;
     attributes.sched_runtime = SLICE_NANOS;
-    // SAFETY: the kernel has filled `attributes`, their size included, and only reads them.
-    done(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
+    // SAFETY: the kernel has initialized `attributes`, including its size field, and only reads it.
+    check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
 }
 
-/// Where the threads of a process run.
+/// The assignment of a process's threads to CPUs.
 #[derive(Debug)]
+//RENAME Plan CpuPlan
 pub(crate) struct Plan {
     /// The CPU of each core; empty if the cores are not pinned.
     pub(crate) cores: Vec<usize>,
-    /// Where helpers and log threads run: on CPUs without a core if there are enough, else anywhere allowed. Enough is one for
-    /// every two cores, and at least two: these threads do all flushes, compactions and reads from disk.
+    /// The CPUs for pool and log threads, which do all flushes, compactions and disk reads. These are the CPUs without
+    /// a core if there are at least two, and one for every two cores. Otherwise they are all allowed CPUs.
+    //RENAME helpers pool
     pub(crate) helpers: CpuSet,
 }
 
 impl Plan {
-    /// Gives each of `cores` cores a CPU of `allowed`, if there are enough and `pin` asks for it.
+    /// Assigns each core a CPU from `allowed`, if `pin` is set and there are enough CPUs.
     pub(crate) fn new(allowed: &CpuSet, cores: usize, pin: bool) -> Plan {
         if !pin || cores > allowed.cpus().len() {
             return Plan { cores: Vec::new(), helpers: allowed.clone() };
         }
         let pinned = allowed.cpus()[..cores].to_vec();
         let spare = allowed.without(&pinned);
-        let helpers = if spare.cpus().len() < cores.div_ceil(2).max(2) { allowed.clone() } else { spare };
-        Plan { cores: pinned, helpers }
+        let pool = if spare.cpus().len() < cores.div_ceil(2).max(2) { allowed.clone() } else { spare };
+        Plan { cores: pinned, helpers: pool }
     }
 }
 
@@ -133,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cores_get_cpus_of_the_mask_and_helpers_the_rest() {
+    fn cores_get_the_first_cpus_and_the_pool_the_rest() {
         let plan = Plan::new(&CpuSet(vec![2, 5, 7, 8]), 2, true);
         assert_eq!(plan.cores, [2, 5]);
         assert_eq!(plan.helpers, CpuSet(vec![7, 8]));
@@ -148,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn without_spare_cpus_helpers_run_anywhere() {
+    fn pool_uses_all_cpus_if_none_is_spare() {
         let plan = Plan::new(&CpuSet(vec![2, 5]), 2, true);
         assert_eq!(plan.cores, [2, 5]);
         assert_eq!(plan.helpers, CpuSet(vec![2, 5]));
@@ -162,16 +165,16 @@ mod tests {
     }
 
     #[test]
-    fn threads_behind_the_cores_start_others_there() {
-        // SAFETY: no memory is involved.
+    fn spawned_threads_inherit_low_priority() {
+        // SAFETY: the call takes no pointer.
         let nice = || unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
         let own = nice();
-        let theirs = behind_cores(|| std::thread::spawn(nice).join().expect("no panic"));
-        assert_eq!((theirs, nice()), ((own + BEHIND).min(19), own));
+        let inherited = behind_cores(|| std::thread::spawn(nice).join().expect("no panic"));
+        assert_eq!((inherited, nice()), ((own + BEHIND).min(19), own));
     }
 
     #[test]
-    fn a_pinned_thread_runs_on_its_cpu_alone() {
+    fn pinning_affects_only_the_calling_thread() {
         let allowed = CpuSet::allowed();
         let cpu = *allowed.cpus().last().expect("a running thread has a CPU");
         let seen = std::thread::spawn(move || pin(cpu).map(|()| CpuSet::allowed())).join().expect("no panic");

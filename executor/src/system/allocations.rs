@@ -1,32 +1,33 @@
-//! Allocations, counted by the thread that makes them: their number for a request repeats where its time does not.
+//! Per-thread allocation counts. Unlike its latency, a request's allocation count is reproducible.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 
 thread_local! {
-    static MADE: Cell<u64> = const { Cell::new(0) };
+    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Allocations and reallocations that Rust code has made on this thread; those of C and C++ libraries are not among them. 0 in a
-/// program whose allocator is not [`Counting`].
+/// Returns the number of allocations and reallocations by Rust code on this thread, excluding C and C++ libraries.
+/// Returns 0 unless the global allocator is [`CountingAllocator`].
 pub fn allocations() -> u64 {
-    MADE.get()
+    ALLOCATIONS.get()
 }
 
-/// An allocator that counts for [`allocations`]. Cost: one addition to a word of the thread's own.
+/// An allocator wrapper that counts for [`allocations`], at the cost of one thread-local increment.
 #[derive(Debug)]
+//RENAME Counting CountingAllocator
 pub struct Counting<A>(pub A);
 
 #[inline]
 fn count() {
-    MADE.set(MADE.get().wrapping_add(1));
+    ALLOCATIONS.set(ALLOCATIONS.get().wrapping_add(1));
 }
 
-// SAFETY: each call is passed on as it is; the counter neither allocates nor has a destructor.
+// SAFETY: every call is forwarded unchanged. The counter neither allocates nor has a destructor.
 unsafe impl<A: GlobalAlloc> GlobalAlloc for Counting<A> {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
-        // SAFETY: the caller's promises are those that `A` asks for.
+        // SAFETY: the caller upholds the contract that `A` requires.
         unsafe { self.0.alloc(layout) }
     }
 
@@ -36,14 +37,14 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for Counting<A> {
         unsafe { self.0.alloc_zeroed(layout) }
     }
 
-    unsafe fn realloc(&self, place: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+    unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         count();
         // SAFETY: as above.
-        unsafe { self.0.realloc(place, layout, bytes) }
+        unsafe { self.0.realloc(ptr, layout, new_size) }
     }
 
-    unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
         // SAFETY: as above.
-        unsafe { self.0.dealloc(place, layout) }
+        unsafe { self.0.dealloc(ptr, layout) }
     }
 }

@@ -1,6 +1,7 @@
 //! CPU and memory limits of the process's control groups, v1 and v2.
 //!
-//! A limit may be set on the process's own group or on any ancestor, such as a systemd slice or a Kubernetes pod. The lowest counts.
+//! A limit may be set on the process's group or on any ancestor, such as a systemd slice or a Kubernetes pod. The
+//! lowest applies.
 
 use std::path::{Path, PathBuf};
 
@@ -13,20 +14,21 @@ pub(crate) struct Cgroups {
 }
 
 impl Cgroups {
-    /// Those of this process. Without `/proc` there are no limits.
+    /// Reads the cgroups of this process. Without `/proc`, no limits are found.
+    //RENAME own current
     pub(crate) fn own() -> Cgroups {
         let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
         Cgroups { memberships: read("/proc/self/cgroup"), mounts: read("/proc/self/mountinfo") }
     }
 
-    /// The memory limit in bytes. `memory.high` counts, because the kernel throttles a process above it.
+    /// Returns the memory limit in bytes. `memory.high` counts, because the kernel throttles a process above it.
     pub(crate) fn memory_bytes(&self) -> Option<u64> {
         let files = ["memory.max", "memory.high", "memory.limit_in_bytes"];
         let directories = self.directories("memory");
         directories.iter().flat_map(|dir| files.iter().filter_map(|file| number(dir, file, 0))).min()
     }
 
-    /// The CPU quota in whole CPUs, at least 1. It is rounded down: a core for a part of a CPU gets all threads throttled.
+    /// Returns the CPU quota in whole CPUs, at least 1. Rounds down, because exceeding the quota throttles all threads.
     pub(crate) fn cpus(&self) -> Option<usize> {
         let quota = |dir: &PathBuf| {
             let v2 = number(dir, "cpu.max", 0).zip(number(dir, "cpu.max", 1));
@@ -37,7 +39,8 @@ impl Cgroups {
         self.directories("cpu").iter().filter_map(quota).min()
     }
 
-    /// The directories of the process's group and of its visible ancestors, in each hierarchy that may have `controller`.
+    /// Returns the directories of the process's group and its visible ancestors, in each hierarchy that may have
+    /// `controller`.
     fn directories(&self, controller: &str) -> Vec<PathBuf> {
         let mut directories = Vec::new();
         for line in self.mounts.lines() {
@@ -58,7 +61,7 @@ impl Cgroups {
         directories
     }
 
-    /// The path of the process's group in the hierarchy of `controller`. That of v2 has the empty name.
+    /// Returns the path of the process's group in the hierarchy of `controller`. The empty name selects v2.
     fn group(&self, controller: &str) -> Option<&str> {
         self.memberships.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -67,16 +70,18 @@ impl Cgroups {
     }
 }
 
+//RENAME lists list_contains
 fn lists(list: &str, name: &str) -> bool {
     list.split(',').any(|item| item == name)
 }
 
-/// `mountinfo` writes spaces and backslashes in octal. The names of systemd's units often have backslashes.
+/// Decodes the octal escapes of spaces and backslashes in `mountinfo`. systemd unit names often contain backslashes.
 fn unescape(path: &str) -> String {
     path.replace("\\040", " ").replace("\\134", "\\")
 }
 
-/// The word at `index` of a file, if it is a number. "No limit" is `max` or `-1`.
+/// Parses the word at `index` of a file. Returns `None` for `max` and `-1`, which mean "no limit".
+//RENAME number read_number
 fn number(dir: &Path, file: &str, index: usize) -> Option<u64> {
     std::fs::read_to_string(dir.join(file)).ok()?.split_whitespace().nth(index)?.parse().ok()
 }
@@ -85,7 +90,7 @@ fn number(dir: &Path, file: &str, index: usize) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// CPUs and memory, with `files` in a temporary directory for which `@` stands in `mounts`.
+    /// Returns the CPU and memory limits. `files` are created in a temporary directory, which replaces `@` in `mounts`.
     fn limits(memberships: &str, mounts: &str, files: &[(&str, &str)]) -> (Option<usize>, Option<u64>) {
         let dir = tempfile::tempdir().expect("a directory");
         for (path, text) in files {
@@ -114,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_cpu_is_one_and_max_is_no_limit() {
+    fn fractional_quota_is_one_cpu_and_max_is_unlimited() {
         assert_eq!(limits("0::/\n", V2, &[("cpu.max", "50000 100000"), ("memory.max", "max")]), (Some(1), None));
         assert_eq!(limits("", "", &[]), (None, None));
     }

@@ -8,13 +8,13 @@ pub(crate) fn monotonic_nanos() -> u64 {
 
 pub(crate) fn read_clock(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a valid place for the result.
+    // SAFETY: `time` is valid for writes.
     let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
     assert_eq!(result, 0, "this clock exists on every Linux since 2.6.39");
     (time.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as u64)
 }
 
-/// Times short intervals on one thread. It reads the CPU's time-stamp counter where that is invariant: 16 ns per reading
+/// Times short intervals on one thread. It reads the CPU's time-stamp counter if that is invariant: 16 ns per reading
 /// against 44 ns for `clock_gettime` on a virtual machine.
 #[derive(Clone, Copy)]
 pub(crate) struct Stopwatch(u64);
@@ -32,7 +32,7 @@ impl Stopwatch {
 #[cfg(target_arch = "x86_64")]
 fn ticks() -> u64 {
     match scale() {
-        // SAFETY: the instruction exists on every x86-64 and has no effect but its result.
+        // SAFETY: the instruction exists on every x86-64 CPU and has no side effects.
         Some(_) => unsafe { std::arch::x86_64::_rdtsc() },
         None => monotonic_nanos(),
     }
@@ -50,13 +50,13 @@ fn to_nanos(ticks: u64) -> u64 {
     }
 }
 
-/// Nanoseconds per tick of the time-stamp counter, times 2^32; `None` if the counter cannot be used.
+/// Returns nanoseconds per tick of the time-stamp counter, times 2^32, or `None` if the counter is unusable.
 fn scale() -> Option<u64> {
     static SCALE: OnceLock<Option<u64>> = OnceLock::new();
     *SCALE.get_or_init(calibrate)
 }
 
-/// Reads the scale once, before the first task runs.
+/// Calibrates the time-stamp counter. Called before the first task runs.
 pub(crate) fn prepare() {
     scale();
 }
@@ -69,11 +69,11 @@ fn calibrate() -> Option<u64> {
         return None;
     }
     let read = || {
-        // SAFETY: the instruction exists on every x86-64 and has no effect but its result.
+        // SAFETY: the instruction exists on every x86-64 CPU and has no side effects.
         (monotonic_nanos(), unsafe { std::arch::x86_64::_rdtsc() })
     };
     let from = read();
-    // Two milliseconds: the two clocks are then matched to about one part in ten thousand.
+    // Two milliseconds give a precision of about one part in ten thousand.
     let to = loop {
         let to = read();
         if to.0 - from.0 >= 2_000_000 {

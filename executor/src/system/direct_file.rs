@@ -1,4 +1,4 @@
-//! Opens and preallocates log files. Every function here blocks.
+//! Opens and preallocates log files. All functions in this module block.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -12,11 +12,12 @@ use std::time::Duration;
 use super::filesystem;
 use crate::types::{ALIGNMENT, AlignedBuf, Haste, LogFault, LogSync};
 
-/// How long, and how often, [`DirectFile::open`] waits for the writes of another process.
+/// Retry interval and limit of [`DirectFile::open`] while another process holds the file's lock.
+//RENAME LOCK_PAUSE LOCK_RETRY_INTERVAL
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 const LOCK_TRIES: u32 = 6000;
 
-/// Whether log files may go through the page cache where the filesystem refuses `O_DIRECT`.
+/// Whether log files may use the page cache if the filesystem does not support `O_DIRECT`.
 pub(crate) static BUFFERED_ALLOWED: AtomicBool = AtomicBool::new(false);
 
 /// Device and inode of each [`DirectFile`] of this process.
@@ -28,8 +29,8 @@ fn open_files() -> MutexGuard<'static, Vec<(u64, u64)>> {
 
 /// An open log file, with a shared `flock` on it.
 ///
-/// A write on a ring can outlive its killed process, and would then overwrite what the next process has put there. The
-/// write holds the open file and with it the lock, so waiting for the lock also waits for such writes.
+/// An io_uring write can outlive its killed process and overwrite data of the next process. The write keeps the file
+/// open and therefore locked, so waiting for the lock also waits for such writes.
 #[derive(Debug)]
 pub(crate) struct DirectFile {
     file: File,
@@ -38,10 +39,10 @@ pub(crate) struct DirectFile {
 
 impl DirectFile {
     /// Creates a file of `len` zero bytes. The file, its length and its name are durable when this returns.
-    pub(crate) fn create(path: &Path, len: u64, sync: LogSync, haste: Haste) -> io::Result<DirectFile> {
+    pub(crate) fn create(path: &Path, len: u64, sync: LogSync, rate: Haste) -> io::Result<DirectFile> {
         // Filled without `O_DSYNC`: one sync at the end instead of one per chunk.
         let file = open_file(path, LogSync::Fdatasync, true)?;
-        fill(&file, len, haste)?;
+        fill(&file, len, rate)?;
         file.sync_all()?;
         filesystem::sync_parent(path)?;
         DirectFile::open(path, sync)
@@ -75,8 +76,8 @@ impl Deref for DirectFile {
 impl Drop for DirectFile {
     fn drop(&mut self) {
         let mut open = open_files();
-        let at = open.iter().position(|id| *id == self.id).expect("added when the file was opened");
-        open.swap_remove(at);
+        let index = open.iter().position(|id| *id == self.id).expect("added when the file was opened");
+        open.swap_remove(index);
     }
 }
 
@@ -89,40 +90,40 @@ fn wait_for_other_processes(file: &File, id: (u64, u64), path: &Path) -> io::Res
         }
     }
     let message = format!(
-        "{} is still in use by another process, or by a write of one that has ended; stop that process, or check \
-         whether the disk hangs",
+        "{} is still in use by another process, or by a pending write of one that has exited; stop that process, or \
+         check whether the disk hangs",
         path.display()
     );
     Err(io::Error::new(io::ErrorKind::WouldBlock, message))
 }
 
-/// Opens the descriptor ourselves: `O_DIRECT`, and `O_DSYNC` if asked for.
+/// Opens the file with `O_DIRECT`, and with `O_DSYNC` if `sync` requires it.
 fn open_file(path: &Path, sync: LogSync, create: bool) -> io::Result<File> {
-    let is_healthy = !LogFault::planted().skips_sync();
-    let dsync = if sync == LogSync::Dsync && is_healthy { libc::O_DSYNC } else { 0 };
+    let may_sync = !LogFault::planted().skips_sync();
+    let dsync = if sync == LogSync::Dsync && may_sync { libc::O_DSYNC } else { 0 };
     let open = |flags| OpenOptions::new().read(true).write(true).create_new(create).custom_flags(flags).open(path);
     match open(libc::O_DIRECT | dsync) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            let folder = path.parent().unwrap_or(Path::new("."));
-            let refused = filesystem::NoDirectIo::new(folder);
+            let dir = path.parent().unwrap_or(Path::new("."));
+            let unsupported = filesystem::NoDirectIo::new(dir);
             if create {
-                // Some kernels have created the file before they refuse the flag.
+                // Some kernels create the file before they reject the flag.
                 let _ = std::fs::remove_file(path);
             }
             if !BUFFERED_ALLOWED.load(Ordering::Relaxed) {
-                return Err(io::Error::new(io::ErrorKind::Unsupported, refused.to_string()));
+                return Err(io::Error::new(io::ErrorKind::Unsupported, unsupported.to_string()));
             }
-            tracing::warn!(path = %path.display(), filesystem = refused.filesystem, "log file goes through the page cache");
+            tracing::warn!(path = %path.display(), filesystem = unsupported.filesystem, "log file uses the page cache");
             open(dsync)
         }
         opened => opened,
     }
 }
 
-/// Allocates and writes zeros: later writes then change neither the file's length nor its extents.
-fn fill(file: &File, len: u64, haste: Haste) -> io::Result<()> {
+/// Preallocates the file and writes zeros, so that later writes change neither its length nor its extents.
+fn fill(file: &File, len: u64, rate: Haste) -> io::Result<()> {
     use std::os::fd::AsRawFd;
-    let (size, pause) = match haste {
+    let (size, pause) = match rate {
         Haste::Now => (1 << 20, None),
         Haste::Ahead => (64 << 10, Some(std::time::Duration::from_micros(100))),
     };
@@ -131,17 +132,17 @@ fn fill(file: &File, len: u64, haste: Haste) -> io::Result<()> {
     let result = unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, signed) };
     if result != 0 {
         let error = io::Error::last_os_error();
-        // Filesystems without preallocation get their blocks from the zeros alone.
+        // If the filesystem cannot preallocate, writing the zeros allocates the blocks.
         if error.raw_os_error() != Some(libc::EOPNOTSUPP) {
             return Err(error);
         }
     }
     let zeros = AlignedBuf::zeroed(size.min(len) as usize);
-    let mut at = 0;
-    while at < len {
-        let chunk = size.min(len - at) as usize;
-        file.write_all_at(&zeros.as_slice()[..chunk], at)?;
-        at += chunk as u64;
+    let mut offset = 0;
+    while offset < len {
+        let chunk = size.min(len - offset) as usize;
+        file.write_all_at(&zeros.as_slice()[..chunk], offset)?;
+        offset += chunk as u64;
         pause.into_iter().for_each(std::thread::sleep);
     }
     Ok(())

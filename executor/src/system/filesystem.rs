@@ -1,4 +1,4 @@
-//! What a folder's filesystem is called, and whether it can bypass the page cache.
+//! Filesystem type detection, the `O_DIRECT` probe and directory syncs.
 
 use std::ffi::CString;
 use std::fs::OpenOptions;
@@ -7,36 +7,36 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// A filesystem that refuses `O_DIRECT`.
+/// The error for a filesystem that does not support `O_DIRECT`.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the filesystem of {} ({filesystem}) has no O_DIRECT, which log files need: put the data on ext4 or xfs, or allow \
      buffered log files, which is meant for tests",
-    folder.display()
+    dir.display()
 )]
 pub(crate) struct NoDirectIo {
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     pub(crate) filesystem: String,
 }
 
 impl NoDirectIo {
-    pub(crate) fn new(folder: &Path) -> NoDirectIo {
-        NoDirectIo { folder: folder.to_owned(), filesystem: name(folder) }
+    pub(crate) fn new(dir: &Path) -> NoDirectIo {
+        NoDirectIo { dir: dir.to_owned(), filesystem: name(dir) }
     }
 }
 
-/// The filesystem's name, or its number if we know none.
-pub(crate) fn name(folder: &Path) -> String {
-    let Ok(path) = CString::new(folder.as_os_str().as_bytes()) else {
+/// Returns the name of the filesystem that holds `dir`, or its magic number if the type is unknown.
+pub(crate) fn name(dir: &Path) -> String {
+    let Ok(path) = CString::new(dir.as_os_str().as_bytes()) else {
         return "unknown".to_owned();
     };
     // SAFETY: all-zero is a valid value of this plain struct.
     let mut stat: libc::statfs = unsafe { std::mem::zeroed() };
-    // SAFETY: `path` ends with a zero byte and `stat` is a valid place for the result.
+    // SAFETY: `path` is NUL-terminated and `stat` is valid for writes.
     if unsafe { libc::statfs(path.as_ptr(), &raw mut stat) } != 0 {
         return "unknown".to_owned();
     }
-    // Numbers of include/uapi/linux/magic.h.
+    // Magic numbers from include/uapi/linux/magic.h.
     match stat.f_type as u64 & 0xFFFF_FFFF {
         0xEF53 => "ext4".to_owned(),
         0x5846_5342 => "xfs".to_owned(),
@@ -53,9 +53,9 @@ pub(crate) fn name(folder: &Path) -> String {
     }
 }
 
-/// Whether files of `folder` can be opened with `O_DIRECT`.
-pub(crate) fn has_direct_io(folder: &Path) -> io::Result<bool> {
-    let probe = folder.join(format!(".direct-io-probe-{}", std::process::id()));
+/// Returns whether files in `dir` can be opened with `O_DIRECT`.
+pub(crate) fn has_direct_io(dir: &Path) -> io::Result<bool> {
+    let probe = dir.join(format!(".direct-io-probe-{}", std::process::id()));
     let opened = OpenOptions::new().write(true).create(true).custom_flags(libc::O_DIRECT).open(&probe);
     let _ = std::fs::remove_file(&probe);
     match opened {
@@ -65,10 +65,10 @@ pub(crate) fn has_direct_io(folder: &Path) -> io::Result<bool> {
     }
 }
 
-/// Syncs the folder that holds `path`, so that the name is durable, or durably gone.
+/// Syncs the parent directory of `path`, which makes the creation or removal of `path` durable.
 pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => std::fs::File::open(folder)?.sync_all(),
+        Some(dir) if !dir.as_os_str().is_empty() => std::fs::File::open(dir)?.sync_all(),
         Some(_) => std::fs::File::open(".")?.sync_all(),
         None => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! Thin wrappers of the operating system. Nothing here knows of cores or tasks.
+//! Thin wrappers around the operating system, independent of cores and tasks.
 
 pub(crate) mod affinity;
 pub(crate) mod allocations;

@@ -1,22 +1,22 @@
-//! Makes a panic on a core, pool or log thread end the process.
+//! Aborts the process when a core, pool or log thread panics.
 
 use std::cell::Cell;
 use std::sync::Once;
 
 thread_local! {
-    /// Whether a panic of this thread ends the process.
-    pub(crate) static FATAL: Cell<bool> = const { Cell::new(false) };
+    /// Whether a panic on this thread aborts the process.
+    pub(crate) static ABORT_ON_PANIC: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Lets a panic of a core, helper or log thread end the process, after it has been printed and logged.
+/// Installs a panic hook that prints and logs the panic, and then aborts if the thread has [`ABORT_ON_PANIC`] set.
 pub(crate) fn abort_on_panic() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let before = std::panic::take_hook();
+        let previous = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            before(panic);
-            if FATAL.try_with(Cell::get).unwrap_or(false) {
-                tracing::error!(%panic, "a core panicked: the process ends");
+            previous(panic);
+            if ABORT_ON_PANIC.try_with(Cell::get).unwrap_or(false) {
+                tracing::error!(%panic, "a core panicked; aborting the process");
                 std::process::abort();
             }
         }));

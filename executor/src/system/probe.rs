@@ -1,4 +1,4 @@
-//! Looks, before anything starts, whether this machine allows what the cores need, and says how to allow it.
+//! Start-up checks for io_uring and `O_DIRECT`, with a remedy for each failure.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,10 +11,10 @@ use super::filesystem;
 use super::ring_setup::{self, RingMode};
 use crate::types::{Io, IoChoice, IoKind};
 
-/// Most kernels charge rings to the limit of locked memory, about 44 KiB per core. glommio refuses to start with less.
+/// Most kernels charge rings to `RLIMIT_MEMLOCK`, about 44 KiB per core. glommio refuses to start below this limit.
 const MEMLOCK_MIN: u64 = 512 << 10;
 
-/// The operations of [`RingMode::Basic`].
+/// The opcodes that [`RingMode::Basic`] uses.
 const BASIC_OPERATIONS: &[u8] = &[
     opcode::Accept::CODE,
     opcode::AsyncCancel::CODE,
@@ -27,60 +27,61 @@ const BASIC_OPERATIONS: &[u8] = &[
     opcode::Write::CODE,
 ];
 
-/// The operations that glommio 0.9 demands at start; it ends the process if one is missing.
+/// The opcodes that glommio 0.9 requires. It exits the process at start-up if one is missing.
 const GLOMMIO_OPERATIONS: &[u8] =
     &[0, 1, 2, 3, 4, 5, 6, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 26, 27];
 
-/// Why a process cannot start here, with what to do about it.
+/// A failed start-up check, with its remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
-    /// io_uring was asked for and does not work.
+    /// io_uring was requested but is unavailable.
     #[error(
         "io_uring cannot be used: {problem}. {remedy}. Or choose epoll (--io epoll), or let basalt choose (--io auto)"
     )]
     Uring {
-        /// What does not work.
+        /// The cause.
         problem: String,
-        /// How to make it work.
+        /// How to fix it.
         remedy: String,
     },
-    /// The data folder's filesystem cannot bypass the page cache.
+    /// The data directory's filesystem does not support `O_DIRECT`.
     #[error(
-        "the filesystem of {} ({filesystem}) has no O_DIRECT, which log files need: put the data folder on ext4 or xfs, \
+        "the filesystem of {} ({filesystem}) has no O_DIRECT, which log files need: put the data on ext4 or xfs, \
          or allow buffered log files, which is meant for tests",
-        folder.display()
+        dir.display()
     )]
     NoDirectIo {
-        /// The data folder.
-        folder: PathBuf,
+        /// The data directory.
+        dir: PathBuf,
         /// The name of its filesystem.
         filesystem: String,
     },
-    /// The data folder cannot be written to.
-    #[error("cannot create files in {}", folder.display())]
+    /// The data directory is not writable.
+    #[error("cannot create files in {}", dir.display())]
+    //RENAME Folder DataDir
     Folder {
-        /// The data folder.
-        folder: PathBuf,
-        /// What the kernel says.
+        /// The data directory.
+        dir: PathBuf,
+        /// The OS error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Finds out how the cores will do I/O, and whether log files can be written in `data_dir`, which must exist.
+/// Selects the I/O backend and checks that log files can be written in `data_dir`, which must exist.
 ///
-/// Costs a few system calls and no thread; leaves nothing behind.
+/// Makes a few system calls, starts no thread and leaves no file behind.
 ///
 /// # Errors
-/// [`PreflightError`] tells what is missing and how to allow it. With [`IoChoice::Auto`] a missing io_uring is no
-/// error: [`Io::reason`] tells it then.
+/// Returns the failed check and its remedy. With [`IoChoice::Auto`], unavailable io_uring is not an error;
+/// [`Io::reason`] reports it instead.
 pub fn preflight(choice: IoChoice, data_dir: Option<&Path>) -> Result<Io, PreflightError> {
     let Selected { kind, reason, .. } = select(choice)?;
     let direct_files = data_dir.map_or(Ok(true), check_folder)?;
     Ok(Io { kind, reason, direct_files })
 }
 
-/// The backend that serves an [`IoChoice`] on this machine.
+/// The backend selected for an [`IoChoice`] on this machine.
 pub(crate) struct Selected {
     pub(crate) kind: IoKind,
     /// Only meaningful with [`IoKind::Uring`].
@@ -92,7 +93,7 @@ pub(crate) struct Selected {
 pub(crate) fn select(choice: IoChoice) -> Result<Selected, PreflightError> {
     let selected = |kind, mode, reason: &str| Ok(Selected { kind, mode, reason: reason.to_owned() });
     let operations = match choice {
-        IoChoice::Epoll => return selected(IoKind::Epoll, RingMode::Basic, "epoll was asked for"),
+        IoChoice::Epoll => return selected(IoKind::Epoll, RingMode::Basic, "epoll was requested"),
         IoChoice::Glommio => GLOMMIO_OPERATIONS,
         IoChoice::Auto | IoChoice::Uring | IoChoice::UringBasic => BASIC_OPERATIONS,
     };
@@ -101,34 +102,36 @@ pub(crate) fn select(choice: IoChoice) -> Result<Selected, PreflightError> {
             selected(IoKind::Epoll, RingMode::Basic, &format!("io_uring cannot be used: {problem}. {remedy}"))
         }
         (Err(Missing { problem, remedy }), _) => Err(PreflightError::Uring { problem, remedy }),
-        (Ok(()), IoChoice::Glommio) => selected(IoKind::Glommio, RingMode::Basic, "glommio was asked for, and works"),
+        (Ok(()), IoChoice::Glommio) => selected(IoKind::Glommio, RingMode::Basic, "glommio was requested and works"),
         (Ok(()), IoChoice::UringBasic) => {
-            selected(IoKind::Uring, RingMode::Basic, "io_uring with basic operations was asked for, and works")
+            selected(IoKind::Uring, RingMode::Basic, "io_uring with basic operations was requested and works")
         }
         (Ok(()), _) => match ring_setup::check_full() {
             Ok(()) if choice == IoChoice::Auto => selected(IoKind::Uring, RingMode::Full, "io_uring works"),
-            Ok(()) => selected(IoKind::Uring, RingMode::Full, "io_uring was asked for, and works"),
-            Err(why) => {
+            Ok(()) => selected(IoKind::Uring, RingMode::Full, "io_uring was requested and works"),
+            Err(cause) => {
                 let reason =
-                    format!("io_uring works with basic operations only, since {why}. Linux 6.1 has all features");
+                    format!("io_uring works with basic operations only, since {cause}. Linux 6.1 has all features");
                 selected(IoKind::Uring, RingMode::Basic, &reason)
             }
         },
     }
 }
 
-fn check_folder(folder: &Path) -> Result<bool, PreflightError> {
-    match filesystem::has_direct_io(folder) {
+//RENAME check_folder check_data_dir
+fn check_folder(dir: &Path) -> Result<bool, PreflightError> {
+    match filesystem::has_direct_io(dir) {
         Ok(false) if !BUFFERED_ALLOWED.load(Ordering::Relaxed) => {
-            Err(PreflightError::NoDirectIo { folder: folder.to_owned(), filesystem: filesystem::name(folder) })
+            Err(PreflightError::NoDirectIo { dir: dir.to_owned(), filesystem: filesystem::name(dir) })
         }
         Ok(direct) => Ok(direct),
-        Err(source) => Err(PreflightError::Folder { folder: folder.to_owned(), source }),
+        Err(source) => Err(PreflightError::Folder { dir: dir.to_owned(), source }),
     }
 }
 
-/// What keeps io_uring from working.
+/// The reason why io_uring is unavailable.
 #[derive(Debug, PartialEq, Eq)]
+//RENAME Missing Unavailable
 struct Missing {
     problem: String,
     remedy: String,
@@ -151,7 +154,7 @@ fn check_uring(operations: &[u8]) -> Result<(), Missing> {
 
 pub(crate) fn memlock_limit() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` is a valid place for the result.
+    // SAFETY: `limit` is valid for writes.
     match unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &raw mut limit) } {
         0 => limit.rlim_cur,
         _ => 0,
@@ -163,7 +166,7 @@ fn check_memlock(limit: u64) -> Result<(), Missing> {
         return Ok(());
     }
     Err(Missing::new(
-        format!("the limit of locked memory is {} KiB, and 512 KiB are needed", limit >> 10),
+        format!("the locked memory limit is {} KiB, and 512 KiB are needed", limit >> 10),
         "Raise it: `ulimit -l 8192`, LimitMEMLOCK=8M in a systemd unit, or --ulimit memlock=8388608 for docker",
     ))
 }
@@ -174,7 +177,7 @@ pub(crate) fn explain_ring_error(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{problem}. {remedy}. Or choose epoll (--io epoll)"))
 }
 
-/// What a failed `io_uring_setup` means. `sysctl` is the value of kernel.io_uring_disabled, if the kernel has it.
+/// Explains a failure of `io_uring_setup`. `sysctl` is the value of `kernel.io_uring_disabled`, if the kernel has it.
 fn explain_setup(error: &io::Error, sysctl: Option<&str>) -> Missing {
     match (error.raw_os_error(), sysctl) {
         (Some(libc::ENOSYS), _) => Missing::new(
@@ -182,27 +185,27 @@ fn explain_setup(error: &io::Error, sysctl: Option<&str>) -> Missing {
             "Use Linux 5.8 or newer, built with CONFIG_IO_URING; some sandboxes hide it",
         ),
         (Some(libc::EPERM), Some("2")) => Missing::new(
-            "the sysctl kernel.io_uring_disabled is 2, which forbids it to everyone",
+            "the sysctl kernel.io_uring_disabled is 2, which disables it for all processes",
             "Allow it: `sysctl -w kernel.io_uring_disabled=0`",
         ),
         (Some(libc::EPERM), Some("1")) => Missing::new(
-            "the sysctl kernel.io_uring_disabled is 1, which forbids it to processes outside of the group of \
+            "the sysctl kernel.io_uring_disabled is 1, which disables it for processes outside the group in \
              kernel.io_uring_group",
             "Allow it: `sysctl -w kernel.io_uring_disabled=0`, or add the user to that group",
         ),
         (Some(libc::EPERM | libc::EACCES), _) => Missing::new(
-            "the kernel forbids it (EPERM), most likely by a seccomp filter, as Docker's default one does",
+            "the kernel forbids it (EPERM), most likely through a seccomp filter such as Docker's default one",
             "Allow io_uring_setup, io_uring_enter and io_uring_register in the filter (docker: --security-opt \
              seccomp=FILE, or seccomp=unconfined to try)",
         ),
         (Some(libc::ENOMEM), _) => Missing::new(
-            "the kernel has no memory for a ring (ENOMEM), most likely by the limit of locked memory",
+            "the kernel has no memory for a ring (ENOMEM), most likely because of the locked memory limit",
             "Raise it: `ulimit -l 8192` or more",
         ),
         (Some(libc::EMFILE | libc::ENFILE), _) => {
             Missing::new("no file descriptor is left", "Raise the limit: `ulimit -n 65536`")
         }
-        _ => Missing::new(format!("io_uring_setup failed: {error}"), "Look for a security module that forbids it"),
+        _ => Missing::new(format!("io_uring_setup failed: {error}"), "Check whether a security module blocks it"),
     }
 }
 
@@ -231,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_of_io_uring_has_its_remedy() {
+    fn each_io_uring_setup_error_has_a_remedy() {
         let by_sysctl = explained(libc::EPERM, Some("2"));
         assert!(by_sysctl.contains("kernel.io_uring_disabled is 2") && by_sysctl.contains("sysctl -w"), "{by_sysctl}");
         let by_group = explained(libc::EPERM, Some("1"));
@@ -253,15 +256,15 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_is_an_error() {
-        let error = preflight(IoChoice::Epoll, Some(Path::new("/nonexistent/folder"))).expect_err("no folder");
-        assert!(error.to_string().contains("/nonexistent/folder"));
+    fn a_missing_data_directory_is_an_error() {
+        let error = preflight(IoChoice::Epoll, Some(Path::new("/nonexistent/dir"))).expect_err("no directory");
+        assert!(error.to_string().contains("/nonexistent/dir"));
     }
 
     #[test]
     fn a_filesystem_without_direct_io_is_named() {
-        let refused = filesystem::NoDirectIo { folder: "/data".into(), filesystem: "tmpfs".to_owned() };
-        assert!(refused.to_string().contains("/data (tmpfs) has no O_DIRECT"));
+        let error = filesystem::NoDirectIo { dir: "/data".into(), filesystem: "tmpfs".to_owned() };
+        assert!(error.to_string().contains("/data (tmpfs) has no O_DIRECT"));
         let proc = filesystem::name(Path::new("/proc"));
         assert!(proc.contains("type 0x9fa0"), "{proc}");
     }

@@ -1,28 +1,28 @@
-//! What a process does to itself and to others that it started.
+//! Process control and resource limits.
 
 use std::io;
 
 use super::cgroup::Cgroups;
 
-/// Makes the kernel end this process (SIGTERM) when the one that started it ends, however that happens.
+/// Makes the kernel send SIGTERM to this process when its parent exits for any reason.
 ///
 /// # Errors
-/// What the kernel says; also if the other process has ended already.
+/// Returns the OS error, or an error if the parent has already exited.
 pub fn die_with_parent() -> io::Result<()> {
     // SAFETY: no pointer is involved.
     let parent = unsafe { libc::getppid() };
-    // SAFETY: the option takes a number.
+    // SAFETY: the option takes an integer argument.
     if unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM as libc::c_ulong, 0, 0, 0) } != 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: no pointer is involved.
     if unsafe { libc::getppid() } != parent || parent == 1 {
-        return Err(io::Error::other("the process that started this one has ended"));
+        return Err(io::Error::other("the parent process has already exited"));
     }
     Ok(())
 }
 
-/// Asks another process to stop. One that is gone needs no asking.
+/// Sends SIGTERM to another process. Does nothing if the process has already exited.
 pub fn terminate(pid: u32) {
     if let Ok(pid) = libc::pid_t::try_from(pid) {
         // SAFETY: no pointer is involved.
@@ -30,7 +30,7 @@ pub fn terminate(pid: u32) {
     }
 }
 
-/// Memory that this process may use: the machine's, or its cgroup's limit if that is less.
+/// Returns the memory available to this process: the machine's, or the cgroup's limit if that is lower.
 pub fn memory_bytes() -> u64 {
     // SAFETY: no pointer is involved.
     let (pages, page) = unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
@@ -38,17 +38,18 @@ pub fn memory_bytes() -> u64 {
     machine.min(Cgroups::own().memory_bytes().unwrap_or(u64::MAX))
 }
 
-/// The resident set size of this process; 0 without `/proc`.
+/// Returns the resident set size of this process, or 0 without `/proc`.
 pub fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
     kib.unwrap_or(0u64) << 10
 }
 
-/// Raises the number of files that this process may have open to what the system allows it, and returns that.
+/// Raises the soft limit on open files to the hard limit, and returns the limit in effect.
+//RENAME open_files_max raise_open_files_limit
 pub fn open_files_max() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` is a valid place for the result.
+    // SAFETY: `limit` is valid for writes.
     if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
         return 1024;
     }
@@ -60,12 +61,12 @@ pub fn open_files_max() -> u64 {
     }
 }
 
-/// CPUs that this process may use: its affinity mask, which a cgroup's cpuset limits. At least 1.
+/// Returns the number of CPUs in the affinity mask, which a cgroup's cpuset restricts. At least 1.
 pub fn allowed_cpus() -> usize {
     super::affinity::CpuSet::allowed().cpus().len().max(1)
 }
 
-/// CPUs that this process can keep busy: [`allowed_cpus`], or its cgroup's quota if that is less. At least 1.
+/// Returns [`allowed_cpus`], or the cgroup's CPU quota if that is lower. At least 1.
 pub fn usable_cpus() -> usize {
     allowed_cpus().min(Cgroups::own().cpus().unwrap_or(usize::MAX))
 }

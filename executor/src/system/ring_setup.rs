@@ -1,4 +1,4 @@
-//! Creates io_uring rings, and finds out which features the kernel allows.
+//! Creates io_uring rings and probes the kernel's features.
 
 use std::io;
 
@@ -20,7 +20,7 @@ pub(crate) fn create(mode: RingMode, submissions: u32, completions: u32) -> io::
     let mut builder = IoUring::builder();
     builder.setup_cqsize(completions);
     if mode == RingMode::Full {
-        // The kernel then finishes operations when the core asks for completions, instead of interrupting it.
+        // The kernel then runs completion work when the core polls for completions, instead of interrupting it.
         builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().setup_submit_all();
     }
     builder.build(submissions)
@@ -30,17 +30,18 @@ pub(crate) fn create(mode: RingMode, submissions: u32, completions: u32) -> io::
 pub(crate) fn check_full() -> Result<(), String> {
     // Declared first, so that it outlives the ring.
     let mut entries = AlignedBuf::zeroed(1);
-    let ring = create(RingMode::Full, 2, 4).map_err(|error| format!("deferred completions are refused: {error}"))?;
+    let ring =
+        create(RingMode::Full, 2, 4).map_err(|error| format!("deferred completions are unavailable: {error}"))?;
     // SAFETY: `entries` is page-aligned, holds more than one entry, and no receive is ever submitted.
     unsafe { ring.submitter().register_buf_ring_with_flags(entries.as_mut_ptr() as u64, 1, 0, 0) }
-        .map_err(|error| format!("provided buffer rings are refused: {error}"))?;
+        .map_err(|error| format!("provided buffer rings are unavailable: {error}"))?;
     match missing_operation(&ring, &[opcode::MsgRingData::CODE]) {
         Ok(None) => Ok(()),
         _ => Err("messages between rings are not supported".to_owned()),
     }
 }
 
-/// The first of `operations` that the kernel does not support.
+/// Returns the first of `operations` that the kernel does not support.
 pub(crate) fn missing_operation(ring: &IoUring, operations: &[u8]) -> io::Result<Option<u8>> {
     let mut probe = Probe::new();
     ring.submitter().register_probe(&mut probe)?;

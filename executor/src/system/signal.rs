@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::task::{Poll, Waker};
 
-/// Does what a signal does.
+/// Requests shutdown, as a signal would.
 pub(crate) fn request() {
     install().stop();
 }
@@ -14,12 +14,14 @@ pub(crate) fn request() {
 #[derive(Default)]
 pub(crate) struct Signals {
     stopped: AtomicBool,
+    //RENAME tickets next_waiter_id
     tickets: AtomicU64,
-    /// Bounded by the tasks that wait.
+    /// Bounded by the number of waiting tasks.
     waiters: Mutex<Vec<(u64, Waker)>>,
 }
 
-/// The descriptor that the handler writes to; -1 before there is one.
+/// The eventfd that the signal handler writes to; -1 until it exists.
+//RENAME PIPE EVENT_FD
 static PIPE: AtomicI32 = AtomicI32::new(-1);
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -29,7 +31,7 @@ pub(crate) fn install() -> &'static Signals {
     let signals = SIGNALS.get_or_init(Signals::default);
     STARTED.get_or_init(|| {
         if let Err(error) = start(signals) {
-            tracing::error!(%error, "cannot catch SIGTERM and SIGINT: they end the process at once");
+            tracing::error!(%error, "failed to install signal handlers; SIGTERM and SIGINT will kill the process");
         }
     });
     signals
@@ -37,17 +39,17 @@ pub(crate) fn install() -> &'static Signals {
 
 fn start(signals: &'static Signals) -> io::Result<()> {
     // SAFETY: no pointer is involved.
-    let counter = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
-    if counter < 0 {
+    let event_fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
+    if event_fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just made this descriptor, and nobody else knows it.
-    let counter = unsafe { OwnedFd::from_raw_fd(counter) };
-    PIPE.store(counter.as_raw_fd(), Ordering::SeqCst);
+    // SAFETY: the descriptor is new and has no other owner.
+    let event_fd = unsafe { OwnedFd::from_raw_fd(event_fd) };
+    PIPE.store(event_fd.as_raw_fd(), Ordering::SeqCst);
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut count = 0u64;
-        // SAFETY: an eventfd is read into eight bytes, which `count` is.
-        while unsafe { libc::read(counter.as_raw_fd(), (&raw mut count).cast(), 8) } == 8 {
+        // SAFETY: an eventfd read writes eight bytes, the size of `count`.
+        while unsafe { libc::read(event_fd.as_raw_fd(), (&raw mut count).cast(), 8) } == 8 {
             signals.stop();
         }
     })?;
@@ -56,7 +58,7 @@ fn start(signals: &'static Signals) -> io::Result<()> {
         let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
         action.sa_sigaction = on_signal as extern "C" fn(libc::c_int) as usize;
         action.sa_flags = libc::SA_RESTART;
-        // SAFETY: `action` is initialized, and the handler only does what a handler may.
+        // SAFETY: `action` is initialized, and the handler is async-signal-safe.
         if unsafe { libc::sigaction(signal, &raw const action, std::ptr::null_mut()) } != 0 {
             return Err(io::Error::last_os_error());
         }
@@ -64,19 +66,19 @@ fn start(signals: &'static Signals) -> io::Result<()> {
     Ok(())
 }
 
-/// Only atomics, `write` and `_exit` here, which a signal handler may call.
+/// Must stay async-signal-safe: it uses only atomics, `write` and `_exit`.
 extern "C" fn on_signal(signal: libc::c_int) {
     if signal == libc::SIGINT && INTERRUPTED.swap(true, Ordering::SeqCst) {
-        // SAFETY: ends the process; allowed in a handler.
+        // SAFETY: `_exit` is async-signal-safe.
         unsafe { libc::_exit(128 + signal) };
     }
     let one = 1u64;
-    // SAFETY: the location of this thread's error number is always valid.
-    let before = unsafe { *libc::__errno_location() };
-    // SAFETY: the descriptor is open for the rest of the process's life, and eight bytes are read from `one`.
+    // SAFETY: this thread's `errno` location is always valid.
+    let errno = unsafe { *libc::__errno_location() };
+    // SAFETY: the descriptor stays open until the process exits, and `one` provides the eight bytes.
     unsafe { libc::write(PIPE.load(Ordering::SeqCst), (&raw const one).cast(), 8) };
     // SAFETY: as above.
-    unsafe { *libc::__errno_location() = before };
+    unsafe { *libc::__errno_location() = errno };
 }
 
 impl Signals {
@@ -100,24 +102,25 @@ impl Signals {
 /// One task's registration.
 pub(crate) struct Waiter {
     signals: &'static Signals,
+    //RENAME ticket id
     ticket: u64,
 }
 
 impl Waiter {
-    /// Ready once a signal has arrived. Otherwise `waker` is woken, on another thread, when one does.
+    /// Returns `Ready` once a signal has arrived. Otherwise the signal thread wakes `waker` when one does.
     pub(crate) fn poll(&self, waker: Waker) -> Poll<()> {
         {
             let mut waiters = self.signals.lock();
-            waiters.retain(|(ticket, _)| *ticket != self.ticket);
+            waiters.retain(|(id, _)| *id != self.ticket);
             waiters.push((self.ticket, waker));
         }
-        // Read after the registration: a later signal wakes the task, and an earlier one is seen here.
+        // Load after registering: a later signal wakes the task, and this load sees an earlier one.
         if self.signals.stopped.load(Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.signals.lock().retain(|(ticket, _)| *ticket != self.ticket);
+        self.signals.lock().retain(|(id, _)| *id != self.ticket);
     }
 }

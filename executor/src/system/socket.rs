@@ -4,10 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 
-/// Connections that the kernel holds for an acceptor that is late.
+/// The number of pending connections that the kernel queues for `accept`.
 const BACKLOG: i32 = 1024;
 
-/// A listening socket that blocks.
+/// Binds a blocking listener.
 pub(crate) fn bound_listener(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     let listener = std::net::TcpListener::bind(address)?;
     // A second `listen` only changes the backlog.
@@ -18,7 +18,7 @@ pub(crate) fn bound_listener(address: SocketAddr) -> io::Result<std::net::TcpLis
     Ok(listener)
 }
 
-/// Sends what the socket takes without waiting.
+/// Sends as many bytes as the socket accepts without blocking.
 pub(crate) fn try_write_vectored(socket: RawFd, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
     const SLICES_MAX: usize = 1024;
     let slices = &slices[..slices.len().min(SLICES_MAX)];

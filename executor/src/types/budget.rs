@@ -4,17 +4,17 @@ use std::cell::Cell;
 
 use super::config::Class;
 
-/// The time of the classes with the most shares, and the least time of any class.
+/// Time budget of the classes with the most shares, and the minimum for any class.
 const TURN_NANOS: u64 = 500_000;
 const TURN_NANOS_MIN: u64 = 20_000;
 
-/// The same in polls, for tasks so short that their time hardly counts.
+/// The same budgets in polls, which bound tasks that are too short to use up their time.
 const TURN_POLLS: u64 = 1024;
 const TURN_POLLS_MIN: u64 = 16;
 
 const SHARES_MAX: u64 = Class::Foreground.shares() as u64;
 
-/// What each class has used in this turn.
+/// The time and polls that each class has used in the current turn.
 #[derive(Default)]
 pub(crate) struct Budget {
     nanos: [Cell<u64>; Class::COUNT],

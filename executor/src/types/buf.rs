@@ -1,4 +1,4 @@
-//! Memory that a disk can be written from without a copy.
+//! Aligned buffers for direct I/O.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ptr::NonNull;
@@ -6,7 +6,7 @@ use std::ptr::NonNull;
 /// The unit of [`AlignedBuf`] and of [`LogFile`](crate::LogFile): offsets, lengths and addresses are multiples of it.
 pub const ALIGNMENT: usize = 4096;
 
-/// Zeroed bytes at an address and of a length that are multiples of [`ALIGNMENT`], as `O_DIRECT` demands.
+/// A zero-initialized buffer whose address and length are multiples of [`ALIGNMENT`], as `O_DIRECT` requires.
 pub struct AlignedBuf {
     start: NonNull<u8>,
     len: usize,
@@ -18,7 +18,7 @@ unsafe impl Send for AlignedBuf {}
 unsafe impl Sync for AlignedBuf {}
 
 impl AlignedBuf {
-    /// Zeroed memory of `len` bytes, rounded up to a multiple of [`ALIGNMENT`]; at least one unit.
+    /// Allocates `len` zero bytes, rounded up to a non-zero multiple of [`ALIGNMENT`].
     pub fn zeroed(len: usize) -> AlignedBuf {
         let len = len.max(1).next_multiple_of(ALIGNMENT);
         let layout = layout(len);
@@ -28,33 +28,32 @@ impl AlignedBuf {
         AlignedBuf { start, len }
     }
 
-    /// A buffer without bytes, for answers that have none.
+    /// Returns an empty buffer, the result of operations that transfer no data.
     pub(crate) fn empty() -> AlignedBuf {
         AlignedBuf { start: NonNull::dangling(), len: 0 }
     }
 
-    /// The length in bytes, a multiple of [`ALIGNMENT`].
+    /// Returns the length in bytes, a multiple of [`ALIGNMENT`].
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Never true for a buffer that [`AlignedBuf::zeroed`] made: it holds at least one unit.
+    /// Returns whether the buffer is empty. A buffer from [`AlignedBuf::zeroed`] never is.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The bytes.
+    /// Returns the contents.
     pub fn as_slice(&self) -> &[u8] {
         // SAFETY: `start` points to `len` initialized bytes that this buffer owns.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 
-    /// The address of the bytes, for the kernel.
     pub(crate) fn as_mut_ptr(&mut self) -> *mut u8 {
         self.start.as_ptr()
     }
 
-    /// The bytes, to be changed.
+    /// Returns the contents for writing.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         // SAFETY: as in `as_slice`; `&mut self` makes the access exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.len) }

@@ -1,14 +1,14 @@
-//! What a process asks of the executor, and what it gets.
+//! Executor configuration, I/O backend selection and scheduling classes.
 
 use std::time::Duration;
 
-/// How the cores shall do I/O.
+/// The requested I/O backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IoChoice {
     /// io_uring where it works, else epoll, with the reason in [`Io::reason`].
     #[default]
     Auto,
-    /// io_uring with the best features that the kernel has, or an error that tells how to allow it.
+    /// io_uring with the best features that the kernel supports. Start-up fails if io_uring is unavailable.
     Uring,
     /// io_uring with only the operations of Linux 5.8.
     UringBasic,
@@ -45,19 +45,19 @@ impl std::fmt::Display for IoChoice {
     }
 }
 
-/// A word that names no [`IoChoice`].
+/// The error for a string that is not a valid [`IoChoice`].
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is none of auto, uring, uring-basic, glommio, epoll")]
+#[error("unknown I/O backend {0:?}; expected auto, uring, uring-basic, glommio or epoll")]
 pub struct UnknownIo(String);
 
-/// How the cores do I/O.
+/// The I/O backend in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoKind {
     /// One io_uring ring per core, for sockets, log files, timers and wake-ups.
     Uring,
     /// One glommio executor per core.
     Glommio,
-    /// epoll, by one tokio current-thread runtime per core.
+    /// One tokio current-thread runtime per core, on epoll.
     Epoll,
     /// The deterministic simulator.
     Sim,
@@ -74,18 +74,18 @@ impl std::fmt::Display for IoKind {
     }
 }
 
-/// The outcome of [`preflight`](crate::preflight): the kind of I/O and why it was taken.
+/// The result of [`preflight`](crate::preflight): the selected backend and the reason for the choice.
 #[derive(Clone, Debug)]
 pub struct Io {
-    /// What the cores run on.
+    /// The selected backend.
     pub kind: IoKind,
-    /// Why, in words for the log and the status page.
+    /// The reason for the choice, shown in the log and on the status page.
     pub reason: String,
-    /// Whether files of the data folder bypass the page cache (`O_DIRECT`); true if no folder was given.
+    /// Whether files in the data directory bypass the page cache (`O_DIRECT`). True if no directory was given.
     pub direct_files: bool,
 }
 
-/// What a task does. Each class has its own share of a core, its own queue at the helpers, and its own metrics.
+/// A task's scheduling class. Each class has its own CPU shares, blocking pool queue and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
     /// Point requests and connections.
@@ -94,22 +94,22 @@ pub enum Class {
     Raft,
     /// Long reads, in slices.
     Scan,
-    /// Everything that nobody waits for: flushes, statistics, purging.
+    /// Work that no request waits for: flushes, statistics, purging.
     Background,
 }
 
 impl Class {
-    /// How many classes there are.
+    /// The number of classes.
     pub const COUNT: usize = 4;
     /// Every class, in the order of [`Class::index`].
     pub const ALL: [Class; Class::COUNT] = [Class::Foreground, Class::Raft, Class::Scan, Class::Background];
 
-    /// The position of the class in tables, below [`Class::COUNT`].
+    /// Returns the index into per-class arrays, below [`Class::COUNT`].
     pub const fn index(self) -> usize {
         self as usize
     }
 
-    /// The class's name in logs and metrics.
+    /// Returns the name used in logs and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Class::Foreground => "foreground",
@@ -119,7 +119,7 @@ impl Class {
         }
     }
 
-    /// Shares of a core, and of the helpers, when classes compete.
+    /// Returns the class's weight when classes compete for a core or for pool threads.
     pub(crate) const fn shares(self) -> u32 {
         match self {
             Class::Foreground | Class::Raft => 1000,
@@ -129,22 +129,23 @@ impl Class {
     }
 }
 
-/// The cores of one process.
+/// Configuration of the cores of one process.
 #[derive(Clone, Debug)]
 pub struct CoresConfig {
-    /// How many cores to start; at least 1. More than there are CPUs is allowed: then none is pinned.
+    /// The number of cores, at least 1. If it exceeds the number of CPUs, no core is pinned.
     pub cores: usize,
-    /// How they do I/O.
+    /// The I/O backend.
     pub io: IoChoice,
-    /// Pin each core to a CPU of its own, inside the affinity mask of the process.
+    /// Whether to pin each core to its own CPU within the process's affinity mask.
     pub pin: bool,
-    /// Helper threads for blocking work; `None` means max(8, 2 × cores).
+    /// The number of blocking pool threads; `None` means max(8, 2 × cores).
+    //RENAME helpers pool_threads
     pub helpers: Option<usize>,
-    /// Prefix of the thread names; at most 9 bytes survive in the kernel's names.
+    /// Prefix of the thread names. At most 9 bytes of it fit into the kernel's thread names.
     pub name: String,
-    /// How long an idle core spins before it sleeps. Only pinned cores do so, and none on epoll.
+    /// How long an idle core spins before it sleeps. Applies only to pinned cores, and not to epoll.
     pub idle_spin: Duration,
-    /// Seed of every core's random numbers; 0 takes one from the operating system.
+    /// Seed of the cores' PRNGs. With 0, the operating system provides the seed.
     pub seed: u64,
 }
 

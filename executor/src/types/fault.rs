@@ -1,5 +1,4 @@
-//! Faults that are planted on purpose, to prove that a test would notice them. They are switches of the running process
-//! and not features of the build: what is tested is the binary that ships.
+//! Injected log I/O faults for tests. They are run-time switches, so that tests run the binary that ships.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,54 +6,59 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-/// Names the file during whose existence [`LogFault::Hang`], [`LogFault::Fail`] and [`LogFault::Slow`] happen.
+/// Names the trigger file. [`LogFault::Hang`], [`LogFault::Fail`] and [`LogFault::Slow`] act only while it exists.
+//RENAME SWITCH TRIGGER_FILE_ENV
 const SWITCH: &str = "BASALT_PLANT_WHILE";
-/// How often a log write that hangs looks whether it is to go on.
+/// How often a hung log write checks the trigger file.
+//RENAME LOOK_EVERY HANG_POLL_INTERVAL
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// What a process may do wrong on purpose.
+/// A fault that can be injected into the log I/O of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum LogFault {
-    /// Nothing.
+    /// No fault.
     #[default]
     None,
-    /// Log writes are called durable, and counted so, without any sync: power loss takes acknowledged writes.
+    /// Log writes are reported and counted as durable without a sync. A power failure loses acknowledged writes.
     NoSync,
-    /// Log writes are answered when they are written, and synced a moment later.
+    /// Log writes complete before their sync, which follows shortly after.
     LateSync,
-    /// Log writes and syncs hang while there is a file of the name that the variable `BASALT_PLANT_WHILE` holds.
+    /// Log writes and syncs hang while the trigger file exists. The variable `BASALT_PLANT_WHILE` holds its path.
     Hang,
-    /// They fail meanwhile.
+    /// Log writes and syncs fail while the trigger file exists.
     Fail,
-    /// Each takes as many milliseconds longer as that file says.
+    /// Log writes and syncs are delayed by the number of milliseconds in the trigger file.
     Slow,
 }
 
+//RENAME PLANTED ACTIVE_FAULT
 static PLANTED: AtomicU8 = AtomicU8::new(LogFault::None as u8);
 
+//RENAME switch trigger_file
 fn switch() -> Option<&'static PathBuf> {
     static FILE: OnceLock<Option<PathBuf>> = OnceLock::new();
     FILE.get_or_init(|| std::env::var_os(SWITCH).map(PathBuf::from)).as_ref()
 }
 
 impl LogFault {
-    /// Plants this fault in the process. Each log write looks at it, but a log file that was opened with `O_DSYNC` before
-    /// goes on to sync by itself. Not for the simulator, whose disk has its own faults.
+    /// Injects this fault into the process. Every log write checks it, but a file that is already open with `O_DSYNC`
+    /// still syncs its writes. Does not apply to the simulator, whose disk has its own faults.
+    //RENAME plant inject
     pub fn plant(self) {
         match self {
             LogFault::None => {}
             LogFault::NoSync | LogFault::LateSync => {
-                tracing::error!(fault = ?self, "a fault is planted: this process loses acknowledged writes on purpose");
+                tracing::error!(fault = ?self, "fault injected: this process may lose acknowledged writes");
             }
             LogFault::Hang | LogFault::Fail | LogFault::Slow => {
-                tracing::error!(fault = ?self, file = ?switch(), "a fault is planted: its log fails on purpose");
+                tracing::error!(fault = ?self, file = ?switch(), "fault injected: log writes may fail or stall");
             }
         }
         PLANTED.store(self as u8, Ordering::Relaxed);
     }
 
-    /// The name that `--plant` takes.
+    /// Returns the name that `--inject-fault` accepts.
     pub fn name(self) -> &'static str {
         match self {
             LogFault::None => "none",
@@ -66,11 +70,12 @@ impl LogFault {
         }
     }
 
-    /// The name of the fault that is injected into this process, if there is one.
+    /// Returns the name of the fault that is injected into this process, if any.
     pub fn injected() -> Option<&'static str> {
         Some(LogFault::planted()).filter(|fault| *fault != LogFault::None).map(LogFault::name)
     }
 
+    //RENAME planted active
     pub(crate) fn planted() -> LogFault {
         match PLANTED.load(Ordering::Relaxed) {
             fault if fault == LogFault::NoSync as u8 => LogFault::NoSync,
@@ -87,12 +92,12 @@ impl LogFault {
         matches!(self, LogFault::NoSync | LogFault::LateSync)
     }
 
-    /// What the injected fault does before a write or sync begins.
+    /// Returns the action that the injected fault requires before a write or sync starts.
     pub(crate) fn before_write() -> Injected {
         let is_on = || switch().is_some_and(|file| file.exists());
         match LogFault::planted() {
             LogFault::Hang if is_on() => Injected::Delay { duration: LOOK_EVERY, again: true },
-            LogFault::Fail if is_on() => Injected::Error(io::Error::other("a planted failure of the disk")),
+            LogFault::Fail if is_on() => Injected::Error(io::Error::other("injected disk failure")),
             LogFault::Slow => switch()
                 .and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok())
                 .map_or(Injected::Nothing, |ms| Injected::Delay { duration: Duration::from_millis(ms), again: false }),
@@ -102,12 +107,15 @@ impl LogFault {
 }
 
 /// See [`LogFault::before_write`].
+//RENAME Injected FaultAction
 pub(crate) enum Injected {
+    //RENAME Nothing Proceed
     Nothing,
     Error(io::Error),
-    /// Wait for `duration`; then ask again if `again` is set, or else go on.
+    /// Wait for `duration`, then check the fault again if `recheck` is set, or else proceed.
     Delay {
         duration: Duration,
+        //RENAME again recheck
         again: bool,
     },
 }
@@ -123,7 +131,7 @@ impl std::str::FromStr for LogFault {
             "hang" => Ok(LogFault::Hang),
             "fail" => Ok(LogFault::Fail),
             "slow" => Ok(LogFault::Slow),
-            other => Err(format!("`{other}` is none of the faults none, no-sync, late-sync, hang, fail and slow")),
+            other => Err(format!("unknown fault `{other}`; expected none, no-sync, late-sync, hang, fail or slow")),
         }
     }
 }

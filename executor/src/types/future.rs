@@ -20,15 +20,17 @@ pub(crate) async fn reschedule() {
     .await;
 }
 
-/// A future whose output is given to `keep`. An `async` block that did so would hold the future twice.
+/// Passes a future's output to a callback. An equivalent `async` block would store the future twice.
+//RENAME Kept OnOutput
 pub(crate) struct Kept<F, K> {
     future: F,
+    //RENAME keep callback
     keep: Option<K>,
 }
 
 impl<F, K> Kept<F, K> {
-    pub(crate) fn new(future: F, keep: K) -> Kept<F, K> {
-        Kept { future, keep: Some(keep) }
+    pub(crate) fn new(future: F, callback: K) -> Kept<F, K> {
+        Kept { future, keep: Some(callback) }
     }
 }
 
@@ -36,14 +38,15 @@ impl<F: Future, K: FnOnce(F::Output)> Future for Kept<F, K> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // SAFETY: `future` is pinned with what holds it: it is polled and dropped in place, never moved. `keep` is not pinned.
-        let (future, keep) = unsafe {
+        // SAFETY: `future` is structurally pinned: it is polled and dropped in place, never moved. `callback` is not
+        // pinned.
+        let (future, callback) = unsafe {
             let this = self.get_unchecked_mut();
             (Pin::new_unchecked(&mut this.future), &mut this.keep)
         };
         future.poll(cx).map(|output| {
-            if let Some(keep) = keep.take() {
-                keep(output);
+            if let Some(callback) = callback.take() {
+                callback(output);
             }
         })
     }

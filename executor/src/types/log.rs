@@ -2,7 +2,7 @@
 
 use super::buf::AlignedBuf;
 
-/// What makes a write durable.
+/// How a log write becomes durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogSync {
     /// [`LogFile::sync`](crate::LogFile::sync) after the write: an `fdatasync` issued after the write has completed.
@@ -12,17 +12,21 @@ pub enum LogSync {
     Dsync,
 }
 
-/// Who waits for a new file.
+/// How fast a new log file is filled with zeros.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Haste FillRate
 pub enum Haste {
-    /// A write.
+    /// At full speed, because a write is waiting for the file.
+    //RENAME Now Full
     Now,
-    /// Nobody yet. It is filled little by little, since the log's writes wait behind that in the disk's queue: with 16 MiB at once
-    /// their p99 was 5 ms meanwhile, so it is 0.7.
+    /// In small chunks with pauses, for a file that is created in advance. Log writes queue behind the fill at the
+    /// disk: their p99 latency is 0.7 ms this way, against 5 ms when 16 MiB are written at once.
+    //RENAME Ahead Throttled
     Ahead,
 }
 
-/// What to do with the file.
+/// An operation on a log file.
+//RENAME Work LogIo
 pub(crate) enum Work {
     /// Write the buffer, then `fdatasync` if `sync`.
     Write {
@@ -42,7 +46,7 @@ impl Work {
         matches!(self, Work::Read { .. })
     }
 
-    /// The number of bytes to read or write.
+    /// Returns the number of bytes to read or write.
     pub(crate) fn len(&self) -> usize {
         match self {
             Work::Write { bytes, .. } | Work::Read { bytes, .. } => bytes.len(),

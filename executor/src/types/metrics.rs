@@ -4,7 +4,8 @@ use std::cell::Cell;
 
 use super::config::Class;
 
-/// Counters of one core: plain cells, as no other core writes them. Tables are indexed by [`Class::index`].
+/// Counters of one core. They are plain cells, because no other core writes them. Arrays are indexed by
+/// [`Class::index`].
 #[derive(Debug, Default)]
 pub struct CoreMetrics {
     /// Tasks spawned and not yet finished.
@@ -15,17 +16,17 @@ pub struct CoreMetrics {
     pub polls_total: [Cell<u64>; Class::COUNT],
     /// Nanoseconds spent in polls, per class.
     pub busy_nanos_total: [Cell<u64>; Class::COUNT],
-    /// Polls that held the core longer than [`STALL`](crate::STALL), per class.
+    /// Polls that took longer than [`STALL_THRESHOLD`](crate::STALL_THRESHOLD), per class.
     pub stalls_total: [Cell<u64>; Class::COUNT],
     /// The longest of these stalls in nanoseconds, per class.
     pub stall_nanos_max: [Cell<u64>; Class::COUNT],
-    /// Wakes that came from other threads.
+    /// Wake-ups from other threads.
     pub remote_wakes_total: Cell<u64>,
-    /// Blocking jobs handed to helpers and not yet finished, per class.
+    /// Unfinished jobs in the blocking pool, per class.
     pub blocking_queued: [Cell<u64>; Class::COUNT],
-    /// Blocking jobs ever handed to helpers, per class.
+    /// Jobs ever submitted to the blocking pool, per class.
     pub blocking_total: [Cell<u64>; Class::COUNT],
-    /// Groups of cache misses that were handed to the blocking pool together.
+    /// Batches of cache misses submitted to the blocking pool.
     pub read_batches_total: Cell<u64>,
     /// Writes to log files.
     pub log_writes_total: Cell<u64>,
@@ -39,16 +40,15 @@ pub struct CoreMetrics {
     pub ring_enters_total: Cell<u64>,
     /// Batches of completions that did not fit into the completion queue. The kernel keeps the rest for the next batch.
     pub ring_overflows_total: Cell<u64>,
-    /// Receives that found no provided buffer free, and were started again.
+    /// Receives that found no free provided buffer and were resubmitted.
     pub ring_buffer_shortages_total: Cell<u64>,
 }
 
-/// Adds to a counter.
 pub(crate) fn add(counter: &Cell<u64>, by: u64) {
     counter.set(counter.get().wrapping_add(by));
 }
 
-/// Takes one off a gauge.
+//RENAME less decrement
 pub(crate) fn less(gauge: &Cell<u64>) {
     gauge.set(gauge.get().saturating_sub(1));
 }

@@ -1,4 +1,4 @@
-//! Work on helper threads.
+//! The blocking pool.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,46 +14,46 @@ use crate::support::{available, on_all, with_all};
 
 on_all! {
     work_runs_on_another_thread,
-    work_of_a_caller_that_left_still_runs,
-    more_work_than_helpers_and_queue_is_done,
-    callers_that_leave_the_line_keep_nobody_out,
+    a_job_runs_even_if_its_caller_is_cancelled,
+    more_jobs_than_the_queue_holds_all_complete,
+    cancelled_callers_do_not_block_waiting_ones,
     reads_submitted_together_are_one_batch,
-    more_reads_than_the_queue_holds_are_done,
-    reads_run_although_the_task_that_gathered_them_left,
-    a_hung_read_does_not_hold_later_ones,
+    more_reads_than_the_queue_holds_all_complete,
+    a_read_batch_runs_even_if_its_first_task_is_cancelled,
+    a_hung_read_does_not_block_later_ones,
 }
 
 with_all! {
-    a_panic_of_work_comes_back_to_the_caller,
-    helpers_are_not_pinned_to_the_cpu_of_a_core,
-    work_that_outlives_its_core_is_done,
+    a_job_panic_propagates_to_the_caller,
+    pool_threads_are_not_pinned_to_the_cpu_of_a_core,
+    a_job_that_outlives_its_core_completes,
 }
 
 async fn work_runs_on_another_thread() {
-    let here = std::thread::current().id();
-    let there = blocking(Class::Scan, || std::thread::current().id()).await;
-    assert_ne!(here, there);
+    let core_thread = std::thread::current().id();
+    let pool_thread = blocking(Class::Scan, || std::thread::current().id()).await;
+    assert_ne!(core_thread, pool_thread);
     assert_eq!(metrics().blocking_total[Class::Scan.index()].get(), 1);
     assert_eq!(metrics().blocking_queued[Class::Scan.index()].get(), 0);
 }
 
-async fn work_of_a_caller_that_left_still_runs() {
+async fn a_job_runs_even_if_its_caller_is_cancelled() {
     let done = Arc::new(AtomicBool::new(false));
-    let (go, gate) = std::sync::mpsc::channel();
-    let mark = Arc::clone(&done);
+    let (release, gate) = std::sync::mpsc::channel();
+    let flag = Arc::clone(&done);
     let work = blocking(Class::Background, move || {
         gate.recv().expect("sent below");
-        mark.store(true, Ordering::SeqCst);
+        flag.store(true, Ordering::SeqCst);
     });
     assert!(timeout(Duration::from_millis(1), work).await.is_err());
-    go.send(()).expect("the work waits");
+    release.send(()).expect("the work waits");
     while !done.load(Ordering::SeqCst) {
         sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(metrics().blocking_queued[Class::Background.index()].get(), 0);
 }
 
-async fn more_work_than_helpers_and_queue_is_done() {
+async fn more_jobs_than_the_queue_holds_all_complete() {
     let tasks: Vec<_> = (0..3000u64)
         .map(|number| executor::spawn_local(Class::Foreground, blocking(Class::Foreground, move || number)))
         .collect();
@@ -64,26 +64,26 @@ async fn more_work_than_helpers_and_queue_is_done() {
     assert_eq!(sum, (0..3000).sum());
 }
 
-/// Both helpers are held, the queue is full, and every second of those who gave work or wait for room goes away.
-async fn callers_that_leave_the_line_keep_nobody_out() {
+/// Both pool threads are blocked and the queue is full. Every second caller, queued or waiting, is then cancelled.
+async fn cancelled_callers_do_not_block_waiting_ones() {
     const QUEUE: usize = 1024;
     const WAITING: usize = 200;
     let (running, mut runs) = mailbox(2);
     let gates: Vec<_> = (0..2)
         .map(|_| {
-            let (running, (go, gate)) = (running.clone(), std::sync::mpsc::channel::<()>());
+            let (running, (release, gate)) = (running.clone(), std::sync::mpsc::channel::<()>());
             drop(spawn_local(
                 Class::Foreground,
                 blocking(Class::Foreground, move || {
-                    running.try_send(()).expect("room for both");
+                    running.try_send(()).expect("capacity for both");
                     gate.recv().expect("sent below");
                 }),
             ));
-            go
+            release
         })
         .collect();
     for _ in &gates {
-        runs.recv().await.expect("the helper holds the other end");
+        runs.recv().await.expect("the job holds the sender");
     }
     let done = Arc::new(AtomicUsize::new(0));
     let work = || {
@@ -104,21 +104,21 @@ async fn callers_that_leave_the_line_keep_nobody_out() {
     while metrics().polls_total[Class::Foreground.index()].get() < polls + WAITING as u64 {
         sleep(Duration::from_millis(1)).await;
     }
-    let (mut stay, alive) = (Vec::new(), metrics().tasks.get());
+    let (mut remaining, alive) = (Vec::new(), metrics().tasks.get());
     for (number, task) in tasks.into_iter().enumerate() {
-        if number % 2 == 1 { task.cancel() } else { stay.push(task) }
+        if number % 2 == 1 { task.cancel() } else { remaining.push(task) }
     }
-    // A cancelled task leaves the line when it is dropped, in its next turn.
+    // A cancelled task leaves the wait queue when it is dropped, at its next poll.
     while metrics().tasks.get() > alive - (QUEUE + WAITING) as u64 / 2 {
         sleep(Duration::from_millis(1)).await;
     }
     for gate in gates {
-        gate.send(()).expect("a helper waits");
+        gate.send(()).expect("a job waits");
     }
-    for task in stay {
+    for task in remaining {
         task.await;
     }
-    // What was in the queue is done though nobody waits; what waited for room went away with its caller.
+    // Queued jobs run even if their caller was cancelled. Jobs that waited for capacity were dropped with it.
     let expected = QUEUE + WAITING / 2;
     while done.load(Ordering::SeqCst) < expected {
         sleep(Duration::from_millis(1)).await;
@@ -126,42 +126,42 @@ async fn callers_that_leave_the_line_keep_nobody_out() {
     assert_eq!(done.load(Ordering::SeqCst), expected);
 }
 
-/// The result of the work, and the wake of who waited for it, come to a core that is gone.
-fn work_that_outlives_its_core_is_done(io: IoChoice) {
+/// The job's result and wake-up arrive at a core that has already stopped.
+fn a_job_that_outlives_its_core_completes(io: IoChoice) {
     if !available(io) {
         return;
     }
     for _ in 0..20 {
         let done = Arc::new(AtomicUsize::new(0));
-        let (mark, (running, runs)) = (Arc::clone(&done), std::sync::mpsc::channel());
-        let (go, gate) = std::sync::mpsc::channel::<()>();
+        let (counter, (running, runs)) = (Arc::clone(&done), std::sync::mpsc::channel());
+        let (release, gate) = std::sync::mpsc::channel::<()>();
         executor::run_one(io, move || async move {
             drop(spawn_local(
                 Class::Foreground,
                 blocking(Class::Raft, move || {
                     running.send(()).expect("received below");
-                    gate.recv().expect_err("the core has ended");
-                    mark.fetch_add(1, Ordering::SeqCst);
+                    gate.recv().expect_err("the core has stopped");
+                    counter.fetch_add(1, Ordering::SeqCst);
                 }),
             ));
             while runs.try_recv().is_err() {
                 yield_now().await;
             }
-            // `go` ends with this future, and lets the helper go on while the core's end is under way.
-            drop(go);
+            // Dropping `release` lets the job continue while the core shuts down.
+            drop(release);
         });
-        assert_eq!(done.load(Ordering::SeqCst), 1, "the helpers end after what they were given");
+        assert_eq!(done.load(Ordering::SeqCst), 1, "the pool finishes its jobs before it stops");
     }
 }
 
-fn a_panic_of_work_comes_back_to_the_caller(io: IoChoice) {
+fn a_job_panic_propagates_to_the_caller(io: IoChoice) {
     if !available(io) {
         return;
     }
-    let ended = catch_unwind(AssertUnwindSafe(|| {
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
         executor::run_one(io, || blocking(Class::Foreground, || panic!("on purpose")));
     }));
-    let panic = ended.expect_err("the panic comes through");
+    let panic = outcome.expect_err("the panic propagates");
     assert_eq!(panic.downcast_ref::<&str>(), Some(&"on purpose"));
 }
 
@@ -171,7 +171,7 @@ fn cpus_of_this_thread() -> String {
     line.split_whitespace().nth(1).expect("a list").to_owned()
 }
 
-fn helpers_are_not_pinned_to_the_cpu_of_a_core(io: IoChoice) {
+fn pool_threads_are_not_pinned_to_the_cpu_of_a_core(io: IoChoice) {
     if !available(io) {
         return;
     }
@@ -185,8 +185,8 @@ fn helpers_are_not_pinned_to_the_cpu_of_a_core(io: IoChoice) {
         Box::pin(async {
             let core = cpus_of_this_thread();
             assert!(!core.contains(['-', ',']), "the core has one CPU, not {core}");
-            let helper = blocking(Class::Background, cpus_of_this_thread).await;
-            assert_ne!(helper, core, "helpers use the CPUs that serve no core");
+            let pool = blocking(Class::Background, cpus_of_this_thread).await;
+            assert_ne!(pool, core, "pool threads are not confined to the core's CPU");
         })
     })
     .expect("the core starts");
@@ -208,11 +208,11 @@ async fn reads_submitted_together_are_one_batch() {
     assert_eq!(metrics().blocking_total[Class::Foreground.index()].get(), 20);
 }
 
-async fn more_reads_than_the_queue_holds_are_done() {
+async fn more_reads_than_the_queue_holds_all_complete() {
     assert_eq!(sum_of_reads(5000).await, 5000 * 4999 / 2);
 }
 
-async fn reads_run_although_the_task_that_gathered_them_left() {
+async fn a_read_batch_runs_even_if_its_first_task_is_cancelled() {
     let mut first = Box::pin(blocking_read(|| ()));
     let mut second = Box::pin(blocking_read(|| 7));
     assert!(futures_util::poll!(&mut first).is_pending());
@@ -221,9 +221,9 @@ async fn reads_run_although_the_task_that_gathered_them_left() {
     assert!(second_result == std::task::Poll::Ready(7) || second.await == 7);
 }
 
-async fn a_hung_read_does_not_hold_later_ones() {
+async fn a_hung_read_does_not_block_later_ones() {
     let (running, mut runs) = mailbox(1);
-    let (go, gate) = std::sync::mpsc::channel::<()>();
+    let (release, gate) = std::sync::mpsc::channel::<()>();
     let hung = spawn_local(
         Class::Foreground,
         blocking_read(move || {
@@ -231,9 +231,9 @@ async fn a_hung_read_does_not_hold_later_ones() {
             gate.recv().expect("sent below");
         }),
     );
-    runs.recv().await.expect("the read has begun");
+    runs.recv().await.expect("the read has started");
     sleep(Duration::from_millis(2)).await;
     assert_eq!(sum_of_reads(20).await, 190);
-    go.send(()).expect("the read waits");
+    release.send(()).expect("the read waits");
     hung.await;
 }

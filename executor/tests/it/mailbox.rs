@@ -15,20 +15,20 @@ use crate::support::{on_all, on_cores, with_all};
 
 on_all! {
     messages_keep_their_order,
-    a_full_mailbox_refuses_and_then_has_room,
-    senders_in_wait_are_served_in_turn,
-    a_sender_that_leaves_the_line_gives_its_room_on,
-    without_senders_the_rest_is_received_and_then_none,
-    without_a_receiver_nothing_is_sent,
-    several_are_received_at_once,
-    a_dropped_receive_takes_nothing,
+    a_full_mailbox_rejects_sends_until_a_receive,
+    waiting_senders_are_served_in_fifo_order,
+    a_cancelled_sender_passes_its_wake_up_on,
+    recv_drains_the_queue_after_all_senders_are_dropped,
+    sends_fail_after_the_receiver_is_dropped,
+    recv_many_respects_its_limit,
+    recv_is_cancel_safe,
     threads_wake_a_sleeping_receiver,
-    results_of_short_work_reach_short_tasks,
+    short_tasks_receive_the_results_of_short_jobs,
 }
 
 with_all! {
     four_cores_send_to_each_other,
-    a_question_to_a_core_that_leaves_is_never_left_open,
+    a_request_to_a_dropped_receiver_never_hangs,
 }
 
 async fn messages_keep_their_order() {
@@ -45,21 +45,21 @@ async fn messages_keep_their_order() {
     assert_eq!(receiver.recv().await, None);
 }
 
-async fn a_full_mailbox_refuses_and_then_has_room() {
+async fn a_full_mailbox_rejects_sends_until_a_receive() {
     let (sender, mut receiver) = mailbox(2);
     assert_eq!(sender.capacity(), 2);
-    sender.try_send(1).expect("room");
-    sender.try_send(2).expect("room");
+    sender.try_send(1).expect("not full");
+    sender.try_send(2).expect("not full");
     assert_eq!(sender.try_send(3), Err(Full(3)));
     assert!(!sender.is_closed());
     assert_eq!((sender.len(), receiver.len()), (2, 2));
     assert_eq!(receiver.try_recv(), Some(1));
-    sender.try_send(3).expect("room");
+    sender.try_send(3).expect("not full");
 }
 
-async fn senders_in_wait_are_served_in_turn() {
+async fn waiting_senders_are_served_in_fifo_order() {
     let (sender, mut receiver) = mailbox(1);
-    sender.try_send(0).expect("room");
+    sender.try_send(0).expect("not full");
     for number in 1..=4 {
         let sender = sender.clone();
         drop(spawn_local(Class::Foreground, async move { sender.send(number).await }));
@@ -73,9 +73,9 @@ async fn senders_in_wait_are_served_in_turn() {
     assert_eq!(receiver.recv().await, None);
 }
 
-async fn a_sender_that_leaves_the_line_gives_its_room_on() {
+async fn a_cancelled_sender_passes_its_wake_up_on() {
     let (sender, mut receiver) = mailbox(1);
-    sender.try_send(0).expect("room");
+    sender.try_send(0).expect("not full");
     let mut first = Box::pin(sender.send(1));
     assert!(poll_fn(|cx| Poll::Ready(first.as_mut().poll(cx))).await.is_pending());
     let second = {
@@ -84,18 +84,18 @@ async fn a_sender_that_leaves_the_line_gives_its_room_on() {
     };
     yield_now().await;
     yield_now().await;
-    assert_eq!(receiver.try_recv(), Some(0), "wakes the first in line");
+    assert_eq!(receiver.try_recv(), Some(0), "wakes the first waiter");
     drop(first);
-    second.await.expect("the room is the second's");
+    second.await.expect("the second waiter gets the free slot");
     assert_eq!(receiver.recv().await, Some(2));
 }
 
-async fn without_senders_the_rest_is_received_and_then_none() {
+async fn recv_drains_the_queue_after_all_senders_are_dropped() {
     let (sender, mut receiver) = mailbox(4);
     let clone = sender.clone();
-    sender.try_send(1).expect("room");
+    sender.try_send(1).expect("not full");
     drop(sender);
-    clone.try_send(2).expect("room");
+    clone.try_send(2).expect("not full");
     drop(clone);
     assert_eq!(receiver.recv().await, Some(1));
     assert_eq!(receiver.recv().await, Some(2));
@@ -103,19 +103,19 @@ async fn without_senders_the_rest_is_received_and_then_none() {
     assert_eq!(receiver.recv_many(&mut Vec::new(), 4).await, 0);
 
     let (sender, mut receiver) = mailbox::<()>(1);
-    let waits = spawn_local(Class::Foreground, async move { receiver.recv().await });
+    let waiter = spawn_local(Class::Foreground, async move { receiver.recv().await });
     yield_now().await;
     yield_now().await;
     drop(sender);
-    assert_eq!(waits.await, None, "a sleeping receiver is told");
+    assert_eq!(waiter.await, None, "a sleeping receiver is woken");
 }
 
-async fn without_a_receiver_nothing_is_sent() {
+async fn sends_fail_after_the_receiver_is_dropped() {
     let (sender, receiver) = mailbox(1);
     let held = Rc::new(());
     let message = Arc::new(());
-    sender.try_send(Arc::clone(&message)).expect("room");
-    let waits = {
+    sender.try_send(Arc::clone(&message)).expect("not full");
+    let waiter = {
         let (sender, message, held) = (sender.clone(), Arc::clone(&message), Rc::clone(&held));
         spawn_local(Class::Foreground, async move {
             let _held = held;
@@ -125,16 +125,16 @@ async fn without_a_receiver_nothing_is_sent() {
     yield_now().await;
     yield_now().await;
     drop(receiver);
-    assert_eq!(waits.await, Err(()));
+    assert_eq!(waiter.await, Err(()));
     assert!(sender.is_closed());
     assert!(sender.try_send(Arc::clone(&message)).is_err());
-    assert_eq!(Arc::strong_count(&message), 1, "what was not received is dropped");
+    assert_eq!(Arc::strong_count(&message), 1, "unreceived messages are dropped");
 }
 
-async fn several_are_received_at_once() {
+async fn recv_many_respects_its_limit() {
     let (sender, mut receiver) = mailbox(8);
     for number in 0..5 {
-        sender.try_send(number).expect("room");
+        sender.try_send(number).expect("not full");
     }
     let mut batch = Vec::new();
     assert_eq!(receiver.recv_many(&mut batch, 3).await, 3);
@@ -142,12 +142,12 @@ async fn several_are_received_at_once() {
     assert_eq!(batch, [0, 1, 2, 3, 4]);
 }
 
-async fn a_dropped_receive_takes_nothing() {
+async fn recv_is_cancel_safe() {
     let (sender, mut receiver) = mailbox(1);
     {
-        let mut waits = std::pin::pin!(receiver.recv());
-        assert!(poll_fn(|cx| Poll::Ready(waits.as_mut().poll(cx))).await.is_pending());
-        sender.try_send(1).expect("room");
+        let mut waiter = std::pin::pin!(receiver.recv());
+        assert!(poll_fn(|cx| Poll::Ready(waiter.as_mut().poll(cx))).await.is_pending());
+        sender.try_send(1).expect("not full");
     }
     assert_eq!(receiver.recv().await, Some(1));
 }
@@ -176,8 +176,8 @@ async fn threads_wake_a_sleeping_receiver() {
     assert_eq!((count, sum), (4 * EACH, (0..4 * EACH).sum()));
 }
 
-/// Each task ends right after a helper woke it, often while the helper still holds the waker.
-async fn results_of_short_work_reach_short_tasks() {
+/// Each task finishes right after a pool thread wakes it, often while that thread still holds the waker.
+async fn short_tasks_receive_the_results_of_short_jobs() {
     for _ in 0..50 {
         let tasks: Vec<_> = (0..40u64)
             .map(|number| {
@@ -193,11 +193,11 @@ async fn results_of_short_work_reach_short_tasks() {
 const CORES: usize = 4;
 const EACH: u64 = 5000;
 
-type Ends = Vec<Option<MailReceiver<u64>>>;
+type Receivers = Vec<Option<MailReceiver<u64>>>;
 
 /// Every core sends to every core through mailboxes that are nearly always full, and receives from all.
 fn four_cores_send_to_each_other(io: IoChoice) {
-    let (senders, receivers): (Vec<MailSender<u64>>, Ends) = (0..CORES)
+    let (senders, receivers): (Vec<MailSender<u64>>, Receivers) = (0..CORES)
         .map(|_| {
             let (sender, receiver) = mailbox(4);
             (sender, Some(receiver))
@@ -238,36 +238,37 @@ async fn exchange(senders: Vec<MailSender<u64>>, mut receiver: MailReceiver<u64>
     }
 }
 
-/// One core's questions: each carries the mailbox for its answer.
-type Questions = MailReceiver<MailSender<()>>;
+/// A mailbox of requests, each of which is the sender for its reply.
+type Requests = MailReceiver<MailSender<()>>;
 
-/// Core 1 asks, core 0 goes away without an answer, at any moment: also between the asker's look whether somebody is
-/// there and its send. The asker always hears of it, by the end of the mailbox that it waits at.
-fn a_question_to_a_core_that_leaves_is_never_left_open(io: IoChoice) {
+/// Core 1 sends requests, and core 0 drops its receiver at any moment, even between the sender's check for a closed
+/// mailbox and its push. The sender must always see its reply mailbox close.
+fn a_request_to_a_dropped_receiver_never_hangs(io: IoChoice) {
     const ROUNDS: usize = 3000;
-    let (give, take) = mailbox::<Questions>(1);
-    let (give, take) = (Mutex::new(Some(give)), Mutex::new(Some(take)));
+    let (handoff_sender, handoff_receiver) = mailbox::<Requests>(1);
+    let (handoff_sender, handoff_receiver) = (Mutex::new(Some(handoff_sender)), Mutex::new(Some(handoff_receiver)));
     on_cores(io, 2, move |core| {
         if core.0 == 0 {
-            let mut take = take.lock().expect("no panic").take().expect("each core starts once");
+            let mut handoff_receiver =
+                handoff_receiver.lock().expect("no panic").take().expect("each core starts once");
             return Box::pin(async move {
-                while let Some(mut questions) = take.recv().await {
-                    drop(questions.recv().await);
+                while let Some(mut requests) = handoff_receiver.recv().await {
+                    drop(requests.recv().await);
                 }
             });
         }
-        let give = give.lock().expect("no panic").take().expect("each core starts once");
+        let handoff_sender = handoff_sender.lock().expect("no panic").take().expect("each core starts once");
         Box::pin(async move {
             for _ in 0..ROUNDS {
-                let (sender, questions) = mailbox(4);
-                give.send(questions).await.expect("core 0 takes them all");
+                let (sender, requests) = mailbox(4);
+                handoff_sender.send(requests).await.expect("core 0 is receiving");
                 loop {
-                    let (answer, mut answers) = mailbox(1);
-                    if sender.send(answer).await.is_err() {
+                    let (reply, mut replies) = mailbox(1);
+                    if sender.send(reply).await.is_err() {
                         break;
                     }
-                    let answer = timeout(Duration::from_secs(60), answers.recv()).await;
-                    assert_eq!(answer, Ok(None), "the question is dropped, and its answer's mailbox with it");
+                    let reply = timeout(Duration::from_secs(60), replies.recv()).await;
+                    assert_eq!(reply, Ok(None), "dropping the request closes its reply mailbox");
                 }
             }
         })

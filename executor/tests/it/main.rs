@@ -1,4 +1,4 @@
-//! The same tests on every real backend. Where io_uring is forbidden, the tests that need it say so and pass.
+//! Runs the same tests on every real backend. Without io_uring, the tests that need it print "skipped" and pass.
 
 mod blocking;
 mod files;

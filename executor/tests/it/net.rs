@@ -12,14 +12,14 @@ use executor::{Class, IoChoice, LocalFuture, mailbox, spawn_local, timeout};
 use crate::support::{on_all, on_cores, with_all};
 
 on_all! {
-    bytes_come_back_from_an_echo,
-    much_data_passes_through_small_buffers,
-    the_end_of_one_side_is_seen_by_the_other,
+    echo_round_trips_succeed,
+    a_large_transfer_passes_through_small_buffers,
+    a_half_close_is_seen_as_eof,
     an_accept_that_was_dropped_loses_no_connection,
     a_port_in_use_is_refused,
-    nobody_at_the_port_is_an_error,
+    connecting_to_a_closed_port_fails,
     slices_are_written_in_order,
-    streams_dropped_in_wait_are_closed,
+    streams_dropped_during_a_read_are_closed,
     a_handoff_keeps_the_connection,
 }
 
@@ -32,9 +32,9 @@ fn loopback() -> SocketAddr {
 async fn pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind(loopback()).await.expect("bind");
     let address = listener.local_addr().expect("address");
-    let connects = spawn_local(Class::Foreground, TcpStream::connect(address));
+    let connecting = spawn_local(Class::Foreground, TcpStream::connect(address));
     let (accepted, peer) = listener.accept().await.expect("accept");
-    let connected = connects.await.expect("connect");
+    let connected = connecting.await.expect("connect");
     assert_eq!(connected.local_addr().expect("address"), peer);
     assert_eq!(connected.peer_addr().expect("address"), address);
     assert_eq!(accepted.peer_addr().expect("address"), peer);
@@ -53,7 +53,7 @@ async fn echo(mut stream: TcpStream) {
     }
 }
 
-pub(crate) async fn bytes_come_back_from_an_echo() {
+pub(crate) async fn echo_round_trips_succeed() {
     let (server, mut client) = pair().await;
     let server = spawn_local(Class::Foreground, echo(server));
     for round in 0..100u32 {
@@ -68,23 +68,23 @@ fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at % 251) as u8).collect()
 }
 
-async fn much_data_passes_through_small_buffers() {
+async fn a_large_transfer_passes_through_small_buffers() {
     const LEN: usize = 4 << 20;
     let (server, client) = pair().await;
     let server = spawn_local(Class::Foreground, echo(server));
-    let (mut reads, mut writes) = tokio::io::split(client);
+    let (mut read_half, mut write_half) = tokio::io::split(client);
     let writer = spawn_local(Class::Foreground, async move {
-        writes.write_all(&pattern(LEN)).await.expect("write");
-        writes.shutdown().await.expect("shutdown");
+        write_half.write_all(&pattern(LEN)).await.expect("write");
+        write_half.shutdown().await.expect("shutdown");
     });
-    let mut back = Vec::new();
-    reads.read_to_end(&mut back).await.expect("read");
-    assert!(back == pattern(LEN));
+    let mut received = Vec::new();
+    read_half.read_to_end(&mut received).await.expect("read");
+    assert!(received == pattern(LEN));
     writer.await;
     server.await;
 }
 
-async fn the_end_of_one_side_is_seen_by_the_other() {
+async fn a_half_close_is_seen_as_eof() {
     let (mut server, mut client) = pair().await;
     client.shutdown().await.expect("shutdown");
     assert_eq!(server.read(&mut [0; 8]).await.expect("read"), 0);
@@ -114,7 +114,7 @@ async fn a_port_in_use_is_refused() {
     drop(listener);
 }
 
-async fn nobody_at_the_port_is_an_error() {
+async fn connecting_to_a_closed_port_fails() {
     let listener = TcpListener::bind(loopback()).await.expect("bind");
     let address = listener.local_addr().expect("address");
     drop(listener);
@@ -149,13 +149,13 @@ async fn slices_are_written_in_order() {
     writer.await;
 }
 
-async fn streams_dropped_in_wait_are_closed() {
+async fn streams_dropped_during_a_read_are_closed() {
     for _ in 0..50 {
         let (mut server, mut client) = pair().await;
-        let waits = spawn_local(Class::Foreground, async move { server.read(&mut [0; 8]).await });
+        let reader = spawn_local(Class::Foreground, async move { server.read(&mut [0; 8]).await });
         executor::yield_now().await;
         executor::yield_now().await;
-        waits.cancel();
+        reader.cancel();
         assert_eq!(client.read(&mut [0; 8]).await.expect("read"), 0);
     }
 }
@@ -188,10 +188,10 @@ fn another_core_takes_over_a_connection(io: IoChoice) {
                     (0..CLIENTS).map(|number| std::thread::spawn(move || client(address, number))).collect();
                 for _ in 0..CLIENTS {
                     let (stream, _) = listener.accept().await.expect("accept");
-                    sender.send(stream.into_handoff().expect("handoff")).await.expect("core 1 listens");
+                    sender.send(stream.into_handoff().expect("handoff")).await.expect("core 1 is receiving");
                 }
                 executor::blocking(Class::Background, move || {
-                    clients.into_iter().for_each(|client| client.join().expect("the client is content"));
+                    clients.into_iter().for_each(|client| client.join().expect("the client succeeds"));
                 })
                 .await;
             }) as LocalFuture<()>

@@ -1,4 +1,4 @@
-//! What concerns a whole process: each test runs itself again as a child, which then plays the part named in `PART`.
+//! Process-wide behaviour. Each test re-executes this binary as a child, which runs the scenario named in `SCENARIO`.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
@@ -12,67 +12,67 @@ use executor::{
 
 use crate::support::{BACKENDS, available};
 
-const PART: &str = "EXECUTOR_TEST_PART";
+const SCENARIO: &str = "EXECUTOR_TEST_SCENARIO";
 
-/// How long cores rest while their processor time is measured.
-const REST: Duration = Duration::from_secs(2);
+/// How long the cores stay idle while their CPU time is measured.
+const IDLE_TIME: Duration = Duration::from_secs(2);
 
-fn child(part: &str) -> Command {
-    let mut command = Command::new(std::env::current_exe().expect("this test has a file"));
-    command.args(["--exact", "process::plays_its_part", "--nocapture"]).env(PART, part);
+fn child(scenario: &str) -> Command {
+    let mut command = Command::new(std::env::current_exe().expect("the test binary's path"));
+    command.args(["--exact", "process::child_main", "--nocapture"]).env(SCENARIO, scenario);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
-fn run(part: &str) -> (ExitStatus, String) {
-    let output = child(part).output().expect("the child runs");
+fn run(scenario: &str) -> (ExitStatus, String) {
+    let output = child(scenario).output().expect("the child runs");
     let text = [output.stdout, output.stderr].concat();
     (output.status, String::from_utf8_lossy(&text).into_owned())
 }
 
-/// The child's side of all tests here; nothing in the parent.
+/// The entry point of the child processes. Does nothing in the parent.
 #[test]
-fn plays_its_part() {
-    let Ok(part) = std::env::var(PART) else {
+fn child_main() {
+    let Ok(scenario) = std::env::var(SCENARIO) else {
         return;
     };
-    if let Some((part, io)) = part.split_once(" on ") {
-        let main = match part {
+    if let Some((scenario, io)) = scenario.split_once(" on ") {
+        let main = match scenario {
             "core panics" => panics,
             "task panics" => task_panics,
-            "helper panics" => helper_panics,
-            "waits for a signal" => waits,
-            "ends after a long turn" => ends_after_a_long_turn,
-            "rests" => rests,
-            _ => panic!("no part {part}"),
+            "job panics" => job_panics,
+            "waits for a signal" => waits_for_signal,
+            "exits after a long turn" => exits_after_a_long_turn,
+            "idles" => idles,
+            _ => panic!("unknown scenario {scenario}"),
         };
         return cores(io.parse().expect("a backend"), main);
     }
-    match part.as_str() {
-        "ignores signals" => cores(IoChoice::Epoll, ignores),
+    match scenario.as_str() {
+        "ignores signals" => cores(IoChoice::Epoll, ignores_signals),
         "has no io_uring" => {
             forbid(libc::SYS_io_uring_setup, None, libc::EPERM);
-            tell_preflight();
+            print_preflight();
         }
         "has no provided buffers" => {
             const REGISTER_PBUF_RING: u32 = 22;
             forbid(libc::SYS_io_uring_register, Some(REGISTER_PBUF_RING), libc::EINVAL);
-            let io = preflight(IoChoice::Auto, None).expect("auto finds a way");
+            let io = preflight(IoChoice::Auto, None).expect("auto selects a backend");
             println!("auto: {} because {}", io.kind, io.reason);
-            cores(IoChoice::Auto, || Box::pin(crate::net::bytes_come_back_from_an_echo()));
+            cores(IoChoice::Auto, || Box::pin(crate::net::echo_round_trips_succeed()));
         }
         "has little locked memory" => {
             limit_memlock();
-            tell_preflight();
+            print_preflight();
         }
-        _ => panic!("no part {part}"),
+        _ => panic!("unknown scenario {scenario}"),
     }
 }
 
 fn cores(io: IoChoice, main: fn() -> LocalFuture<()>) {
     let config = CoresConfig { cores: 2, io, ..CoresConfig::default() };
     run_cores(config, move |_| main()).expect("the cores start");
-    println!("in all {}", processor_time().as_micros());
+    println!("total CPU {}", cpu_time().as_micros());
 }
 
 fn panics() -> LocalFuture<()> {
@@ -91,12 +91,12 @@ fn task_panics() -> LocalFuture<()> {
     })
 }
 
-fn helper_panics() -> LocalFuture<()> {
+fn job_panics() -> LocalFuture<()> {
     Box::pin(executor::blocking(Class::Foreground, || panic!("on purpose")))
 }
 
 /// Three waiters on each core; each core's `main` returns when all are woken.
-fn waits() -> LocalFuture<()> {
+fn waits_for_signal() -> LocalFuture<()> {
     Box::pin(async {
         let waiters = [(); 3].map(|()| spawn_local(Class::Foreground, shutdown_signal()));
         drop(shutdown_signal());
@@ -108,8 +108,8 @@ fn waits() -> LocalFuture<()> {
     })
 }
 
-/// Returns while hundreds of tasks wait for the next turn, as this one has been used up.
-fn ends_after_a_long_turn() -> LocalFuture<()> {
+/// Returns with the turn's budget spent, while hundreds of tasks wait for the next turn.
+fn exits_after_a_long_turn() -> LocalFuture<()> {
     Box::pin(async {
         for _ in 0..500 {
             drop(spawn_local(Class::Background, async {
@@ -121,28 +121,28 @@ fn ends_after_a_long_turn() -> LocalFuture<()> {
         for _ in 0..5 {
             yield_now().await;
         }
-        let began = now();
-        while now().since(began) < Duration::from_millis(2) {
+        let start = now();
+        while now().since(start) < Duration::from_millis(2) {
             std::hint::spin_loop();
         }
     })
 }
 
-/// Sleeps, with a helper, a log thread and a sleeping mailbox beside it, as an idle node does.
-fn rests() -> LocalFuture<()> {
+/// Sleeps with a started pool and a waiting mailbox receiver, as an idle node does.
+fn idles() -> LocalFuture<()> {
     Box::pin(async {
         let (_sender, mut receiver) = mailbox::<()>(16);
         drop(spawn_local(Class::Raft, async move { receiver.recv().await }));
         blocking(Class::Background, || ()).await;
-        let before = processor_time();
-        sleep(REST).await;
+        let before = cpu_time();
+        sleep(IDLE_TIME).await;
         if executor::core().0 == 0 {
-            println!("at rest {}", (processor_time() - before).as_micros());
+            println!("idle CPU {}", (cpu_time() - before).as_micros());
         }
     })
 }
 
-fn ignores() -> LocalFuture<()> {
+fn ignores_signals() -> LocalFuture<()> {
     Box::pin(async {
         let signal = shutdown_signal();
         println!("ready");
@@ -152,12 +152,12 @@ fn ignores() -> LocalFuture<()> {
     })
 }
 
-fn tell_preflight() {
+fn print_preflight() {
     match preflight(IoChoice::Uring, None) {
         Ok(io) => println!("uring: {io:?}"),
         Err(error) => println!("uring: {error}"),
     }
-    let io = preflight(IoChoice::Auto, None).expect("auto finds a way");
+    let io = preflight(IoChoice::Auto, None).expect("auto selects a backend");
     println!("auto: {} because {}", io.kind, io.reason);
     assert_eq!(io.kind, IoKind::Epoll);
     let config = CoresConfig { cores: 1, ..CoresConfig::default() };
@@ -201,79 +201,78 @@ fn forbid(call: libc::c_long, second_argument: Option<u32>, errno: i32) {
     assert_eq!(result, 0);
 }
 
-fn a_panic_ends_the_process(part: &str) {
-    let (status, text) = run(part);
+fn assert_aborts(scenario: &str) {
+    let (status, text) = run(scenario);
     assert_eq!(status.signal(), Some(libc::SIGABRT), "{text}");
     assert!(text.contains("on purpose"), "{text}");
 }
 
 #[test]
-fn a_panic_on_any_core_ends_the_process() {
+fn a_panic_on_any_core_aborts_the_process() {
     for io in BACKENDS {
         if available(io) {
-            for who in ["core", "task", "helper"] {
-                a_panic_ends_the_process(&format!("{who} panics on {io}"));
+            for source in ["core", "task", "job"] {
+                assert_aborts(&format!("{source} panics on {io}"));
             }
         }
     }
 }
 
-/// Of all threads of this process so far.
-fn processor_time() -> Duration {
-    // SAFETY: all-zero is a valid value of plain numbers.
+/// Returns the CPU time of all threads of this process.
+fn cpu_time() -> Duration {
+    // SAFETY: all-zero is valid for a struct of integers.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: `usage` is a valid place for the result.
+    // SAFETY: `usage` is valid for writes.
     assert_eq!(unsafe { libc::getrusage(libc::RUSAGE_SELF, &raw mut usage) }, 0);
     let time =
         |time: libc::timeval| Duration::from_secs(time.tv_sec as u64) + Duration::from_micros(time.tv_usec as u64);
     time(usage.ru_utime) + time(usage.ru_stime)
 }
 
-/// The number in a line of the child's.
+/// Parses the number after `label` in the child's output.
 fn micros(text: &str, label: &str) -> u64 {
     let line = text.lines().find_map(|line| line.split_once(label)).expect("a line");
     line.1.trim().parse().expect("a number")
 }
 
-/// The processor time of an end is what it costs, however busy the machine is.
+/// Measures CPU time rather than wall time, so that the load on the machine does not matter.
 #[test]
-fn a_core_ends_at_once_though_its_turn_is_over() {
+fn a_core_stops_promptly_even_if_its_budget_is_spent() {
     for io in BACKENDS {
         if available(io) {
-            let (status, text) = run(&format!("ends after a long turn on {io}"));
+            let (status, text) = run(&format!("exits after a long turn on {io}"));
             assert!(status.success(), "{text}");
-            let used = micros(&text, "in all");
-            assert!(used < 500_000, "two cores took {used} us of processor time to start and end on {io}");
+            let used = micros(&text, "total CPU");
+            assert!(used < 500_000, "two cores took {used} us of CPU time to start and stop on {io}");
         }
     }
 }
 
-/// An idle core wakes ten times a second. The bound, a twentieth of one processor for two cores, leaves room for a machine that
-/// is slow at it.
+/// An idle core wakes at most ten times a second. The bound, 5% of one CPU for two cores, allows for slow wake-ups.
 #[test]
-fn a_resting_core_takes_no_processor() {
+fn an_idle_core_uses_almost_no_cpu() {
     for io in BACKENDS {
         if available(io) {
-            let (status, text) = run(&format!("rests on {io}"));
+            let (status, text) = run(&format!("idles on {io}"));
             assert!(status.success(), "{text}");
-            let used = micros(&text, "at rest");
-            assert!(used < REST.as_micros() as u64 / 20, "two resting cores took {used} us of {REST:?} on {io}");
+            let used = micros(&text, "idle CPU");
+            assert!(used < IDLE_TIME.as_micros() as u64 / 20, "two idle cores took {used} us of {IDLE_TIME:?} on {io}");
         }
     }
 }
 
 fn send(signal: libc::c_int, child: &std::process::Child) {
-    // SAFETY: no pointer is involved; the child has not been waited for, so the number is its own.
+    // SAFETY: the call takes no pointer. The child has not been reaped, so the PID is still its own.
     assert_eq!(unsafe { libc::kill(child.id() as libc::pid_t, signal) }, 0);
 }
 
-/// Reads lines of the child until `count` times "ready".
+/// Reads the child's output until "ready" has appeared `count` times.
 fn ready(output: &mut impl BufRead, count: usize) {
     let mut seen = 0;
     let mut line = String::new();
     while seen < count {
         line.clear();
-        assert_ne!(output.read_line(&mut line).expect("read"), 0, "the child ended early");
+        assert_ne!(output.read_line(&mut line).expect("read"), 0, "the child exited early");
         seen += usize::from(line.contains("ready"));
     }
 }
@@ -294,7 +293,7 @@ fn a_signal_wakes_every_waiter() {
 }
 
 #[test]
-fn a_second_interrupt_ends_the_process_at_once() {
+fn a_second_sigint_exits_immediately() {
     let mut child = child("ignores signals").stderr(Stdio::null()).spawn().expect("the child runs");
     let mut output = BufReader::new(child.stdout.take().expect("piped"));
     ready(&mut output, 2);
@@ -317,7 +316,7 @@ fn without_io_uring_auto_serves_on_epoll_and_says_why() {
 fn with_little_locked_memory_auto_serves_on_epoll_and_says_why() {
     let (status, text) = run("has little locked memory");
     assert!(status.success(), "{text}");
-    assert!(text.contains("the limit of locked memory is 64 KiB, and 512 KiB are needed"), "{text}");
+    assert!(text.contains("the locked memory limit is 64 KiB, and 512 KiB are needed"), "{text}");
     assert!(text.contains("ulimit -l") && text.contains("serves"), "{text}");
 }
 

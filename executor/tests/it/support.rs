@@ -1,10 +1,10 @@
-//! What the tests share.
+//! Shared test utilities.
 
 use std::future::Future;
 
 use executor::{CoresConfig, IoChoice, LocalFuture, preflight};
 
-/// False, with a line, where this machine does not allow this kind of I/O.
+/// Returns whether this machine supports the backend, and prints the reason if it does not.
 pub(crate) fn available(io: IoChoice) -> bool {
     match preflight(io, None) {
         Ok(_) => true,
@@ -15,14 +15,14 @@ pub(crate) fn available(io: IoChoice) -> bool {
     }
 }
 
-/// Runs a future on one core of this kind.
+/// Runs a future on one core with the given backend.
 pub(crate) fn on<F: Future<Output = ()> + 'static>(io: IoChoice, test: impl FnOnce() -> F + Send + 'static) {
     if available(io) {
         executor::run_one(io, test);
     }
 }
 
-/// Runs `main` on several cores of this kind. A panic ends the test process.
+/// Runs `main` on several cores with the given backend. A panic aborts the test process.
 pub(crate) fn on_cores(
     io: IoChoice,
     cores: usize,
@@ -37,7 +37,7 @@ pub(crate) fn on_cores(
 /// The real backends, as `--io` names them.
 pub(crate) const BACKENDS: [IoChoice; 4] = [IoChoice::Uring, IoChoice::UringBasic, IoChoice::Glommio, IoChoice::Epoll];
 
-/// Makes a test of each async function for each backend: `uring::name`, `epoll::name` and so on.
+/// Generates a test per async function and backend: `uring::name`, `epoll::name` and so on.
 macro_rules! on_all {
     (@ $module:ident, $io:ident, $($name:ident),*) => {
         mod $module {
@@ -53,7 +53,7 @@ macro_rules! on_all {
 }
 pub(crate) use on_all;
 
-/// The same for functions of an `IoChoice`.
+/// Like `on_all`, for functions that take an `IoChoice`.
 macro_rules! with_all {
     (@ $module:ident, $io:ident, $($name:ident),*) => {
         mod $module {

@@ -1,4 +1,4 @@
-//! The life of a task.
+//! The task lifecycle, `Notify` and the stall watchdog.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, poll_fn};
@@ -14,27 +14,27 @@ use executor::{Class, IoChoice, Notify, Task, metrics, now, spawn_local, yield_n
 use crate::support::{available, on_all, with_all};
 
 on_all! {
-    a_task_gives_its_result,
+    a_task_returns_its_result,
     a_dropped_handle_lets_the_task_run,
     a_cancelled_task_is_dropped_and_never_polled_again,
     a_task_may_cancel_itself,
     cancelling_a_finished_task_does_nothing,
-    tasks_take_turns,
+    yielding_tasks_alternate,
     handles_dropped_at_any_moment_leak_nothing,
-    a_call_is_kept_for_the_next_waiter,
-    a_call_reaches_all_waiters,
-    a_call_to_a_waiter_that_left_is_kept,
+    notify_stores_one_permit,
+    notify_wakes_all_waiters,
+    a_dropped_waiter_does_not_lose_the_notification,
     a_long_poll_is_a_stall_of_its_class,
     a_long_drop_is_a_stall_too,
     a_stall_is_logged_with_its_class_and_length,
-    random_numbers_differ_from_draw_to_draw,
+    successive_random_numbers_differ,
 }
 
 with_all! {
-    the_end_of_main_drops_what_is_left,
-    tasks_started_by_dropped_tasks_end_too,
-    a_panic_of_a_task_ends_the_core,
-    a_panic_of_a_drop_ends_the_core,
+    remaining_tasks_are_dropped_when_main_returns,
+    tasks_spawned_by_destructors_are_dropped_too,
+    a_task_panic_stops_the_core,
+    a_destructor_panic_stops_the_core,
 }
 
 /// Counts the live values of a test.
@@ -60,7 +60,7 @@ async fn until(mut condition: impl FnMut() -> bool) {
     }
 }
 
-async fn a_task_gives_its_result() {
+async fn a_task_returns_its_result() {
     for class in Class::ALL {
         let task = spawn_local(class, async move {
             yield_now().await;
@@ -72,10 +72,10 @@ async fn a_task_gives_its_result() {
 
 async fn a_dropped_handle_lets_the_task_run() {
     let ran = Rc::new(Cell::new(false));
-    let mark = Rc::clone(&ran);
+    let flag = Rc::clone(&ran);
     drop(spawn_local(Class::Scan, async move {
         yield_now().await;
-        mark.set(true);
+        flag.set(true);
     }));
     until(|| ran.get()).await;
 }
@@ -102,7 +102,7 @@ async fn a_cancelled_task_is_dropped_and_never_polled_again() {
     let guard = Alive::new(&alive);
     let never_polled = spawn_local(Class::Raft, async move {
         let _guard = guard;
-        unreachable!("cancelled before its first turn")
+        unreachable!("cancelled before its first poll")
     });
     never_polled.cancel();
     until(|| alive.get() == 0).await;
@@ -128,7 +128,7 @@ async fn cancelling_a_finished_task_does_nothing() {
     yield_now().await;
 }
 
-async fn tasks_take_turns() {
+async fn yielding_tasks_alternate() {
     let seen = Rc::new(RefCell::new(Vec::new()));
     let run = |name: char| {
         let seen = Rc::clone(&seen);
@@ -145,8 +145,8 @@ async fn tasks_take_turns() {
     assert_eq!(*seen.borrow(), ['a', 'b', 'a', 'b', 'a', 'b']);
 }
 
-/// Tasks that end before, while and after their handle is dropped, is awaited, is cancelled; woken by their own core
-/// and by helpers (glommio's issues 636 and 671).
+/// Drops, awaits and cancels handles before, while and after their tasks finish, with wake-ups from the same core and
+/// from pool threads. glommio 0.9 has reference-counting bugs in these cases.
 async fn handles_dropped_at_any_moment_leak_nothing() {
     let alive = Rc::new(Cell::new(0));
     let before = metrics().tasks.get();
@@ -178,18 +178,18 @@ async fn handles_dropped_at_any_moment_leak_nothing() {
     until(|| metrics().tasks.get() == before && alive.get() == 0).await;
 }
 
-async fn a_call_is_kept_for_the_next_waiter() {
+async fn notify_stores_one_permit() {
     let notify = Notify::new();
     notify.notify();
     notify.notify();
     notify.notified().await;
     let mut second = std::pin::pin!(notify.notified());
-    assert!(poll_once(second.as_mut()).await.is_pending(), "two calls are kept as one");
+    assert!(poll_once(second.as_mut()).await.is_pending(), "two notifications store one permit");
     notify.notify();
     second.await;
 }
 
-async fn a_call_reaches_all_waiters() {
+async fn notify_wakes_all_waiters() {
     let notify = Rc::new(Notify::new());
     let tasks = [(); 3].map(|()| {
         let notify = Rc::clone(&notify);
@@ -203,7 +203,7 @@ async fn a_call_reaches_all_waiters() {
     }
 }
 
-async fn a_call_to_a_waiter_that_left_is_kept() {
+async fn a_dropped_waiter_does_not_lose_the_notification() {
     let notify = Notify::new();
     {
         let mut waiter = std::pin::pin!(notify.notified());
@@ -223,16 +223,16 @@ async fn poll_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> Poll<F::Outp
     poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await
 }
 
-/// Holds the core until it is noticed.
-fn hold() {
-    let began = now();
-    while now().since(began) < executor::STALL + Duration::from_millis(1) {
+/// Blocks the core for longer than the stall threshold.
+fn block_core() {
+    let start = now();
+    while now().since(start) < executor::STALL + Duration::from_millis(1) {
         std::hint::spin_loop();
     }
 }
 
 async fn a_long_poll_is_a_stall_of_its_class() {
-    spawn_local(Class::Scan, async { hold() }).await;
+    spawn_local(Class::Scan, async { block_core() }).await;
     let metrics = metrics();
     assert!(metrics.stalls_total[Class::Scan.index()].get() >= 1);
     assert!(metrics.stall_nanos_max[Class::Scan.index()].get() >= executor::STALL.as_nanos() as u64);
@@ -240,16 +240,16 @@ async fn a_long_poll_is_a_stall_of_its_class() {
     assert_eq!(metrics.stalls_total[Class::Background.index()].get(), 0, "nothing ran in this class");
 }
 
-struct HoldsWhenDropped;
+struct BlocksOnDrop;
 
-impl Drop for HoldsWhenDropped {
+impl Drop for BlocksOnDrop {
     fn drop(&mut self) {
-        hold();
+        block_core();
     }
 }
 
 async fn a_long_drop_is_a_stall_too() {
-    let held = HoldsWhenDropped;
+    let held = BlocksOnDrop;
     let task = spawn_local(Class::Scan, async move {
         let _held = held;
         pending::<()>().await;
@@ -266,19 +266,19 @@ async fn a_stall_is_logged_with_its_class_and_length() {
     let log = Log::default();
     let guard = tracing::subscriber::set_default(log.clone());
     for class in [Class::Raft, Class::Background] {
-        spawn_local(class, async { hold() }).await;
+        spawn_local(class, async { block_core() }).await;
     }
     drop(guard);
     let lines = log.0.lock().expect("no panic").clone();
     for class in [Class::Raft, Class::Background] {
         let line = lines.iter().find(|line| line.contains(class.name())).expect("a line for each class");
-        assert!(line.contains("WARN") && line.contains("a task held its core") && line.contains("core=0"), "{line}");
+        assert!(line.contains("WARN") && line.contains("a task blocked its core") && line.contains("core=0"), "{line}");
         let held = line.split_once("held_ms=").expect("its length").1.split(' ').next().expect("a number");
         assert!(held.parse::<u64>().expect("a number") >= 10, "{line}");
     }
 }
 
-/// Keeps the events of one thread as lines.
+/// Collects one thread's log events as lines.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<String>>>);
 
@@ -312,7 +312,7 @@ impl tracing::Subscriber for Log {
     fn exit(&self, _: &tracing::span::Id) {}
 }
 
-async fn random_numbers_differ_from_draw_to_draw() {
+async fn successive_random_numbers_differ() {
     let draw = || executor::with_rng(|rng| rng.next_u64());
     assert_ne!(draw(), draw());
 }
@@ -325,7 +325,7 @@ impl Drop for Counted {
     }
 }
 
-fn the_end_of_main_drops_what_is_left(io: IoChoice) {
+fn remaining_tasks_are_dropped_when_main_returns(io: IoChoice) {
     if !available(io) {
         return;
     }
@@ -348,9 +348,9 @@ fn the_end_of_main_drops_what_is_left(io: IoChoice) {
     assert_eq!(dropped.load(Ordering::SeqCst), 8);
 }
 
-fn tasks_started_by_dropped_tasks_end_too(io: IoChoice) {
-    struct Starts(Arc<AtomicUsize>);
-    impl Drop for Starts {
+fn tasks_spawned_by_destructors_are_dropped_too(io: IoChoice) {
+    struct SpawnsOnDrop(Arc<AtomicUsize>);
+    impl Drop for SpawnsOnDrop {
         fn drop(&mut self) {
             let guard = Counted(Arc::clone(&self.0));
             drop(spawn_local(Class::Background, async move {
@@ -365,7 +365,7 @@ fn tasks_started_by_dropped_tasks_end_too(io: IoChoice) {
     let dropped = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&dropped);
     executor::run_one(io, move || async move {
-        let starts = Starts(count);
+        let starts = SpawnsOnDrop(count);
         drop(spawn_local(Class::Foreground, async move {
             let _starts = starts;
             pending::<()>().await;
@@ -375,21 +375,21 @@ fn tasks_started_by_dropped_tasks_end_too(io: IoChoice) {
     assert_eq!(dropped.load(Ordering::SeqCst), 1);
 }
 
-fn a_panic_of_a_task_ends_the_core(io: IoChoice) {
+fn a_task_panic_stops_the_core(io: IoChoice) {
     if !available(io) {
         return;
     }
-    let ended = catch_unwind(AssertUnwindSafe(|| {
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
         executor::run_one(io, || async {
             drop(spawn_local(Class::Raft, async { panic!("on purpose") }));
             pending::<()>().await;
         });
     }));
-    let panic = ended.expect_err("the panic comes through");
+    let panic = outcome.expect_err("the panic propagates");
     assert_eq!(panic.downcast_ref::<&str>(), Some(&"on purpose"));
 }
 
-fn a_panic_of_a_drop_ends_the_core(io: IoChoice) {
+fn a_destructor_panic_stops_the_core(io: IoChoice) {
     struct Panics;
     impl Drop for Panics {
         fn drop(&mut self) {
@@ -399,7 +399,7 @@ fn a_panic_of_a_drop_ends_the_core(io: IoChoice) {
     if !available(io) {
         return;
     }
-    let ended = catch_unwind(AssertUnwindSafe(|| {
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
         executor::run_one(io, || async {
             let panics = Panics;
             spawn_local(Class::Raft, async move {
@@ -410,6 +410,6 @@ fn a_panic_of_a_drop_ends_the_core(io: IoChoice) {
             pending::<()>().await;
         });
     }));
-    let panic = ended.expect_err("the panic comes through");
+    let panic = outcome.expect_err("the panic propagates");
     assert_eq!(panic.downcast_ref::<&str>(), Some(&"on purpose"));
 }

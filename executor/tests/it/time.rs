@@ -12,10 +12,10 @@ use crate::support::on_all;
 on_all! {
     timers_fire_in_order_and_never_early,
     a_deadline_that_has_passed_is_ready,
-    a_timeout_ends_what_is_not_ready,
-    what_is_ready_wins_over_its_timeout,
-    clocks_run_on,
-    timers_fire_beside_tasks_that_never_rest,
+    a_pending_future_times_out,
+    a_ready_future_wins_over_its_timeout,
+    clocks_advance,
+    timers_fire_on_a_core_that_is_never_idle,
 }
 
 async fn timers_fire_in_order_and_never_early() {
@@ -40,11 +40,11 @@ async fn a_deadline_that_has_passed_is_ready() {
     sleep(Duration::ZERO).await;
 }
 
-async fn a_timeout_ends_what_is_not_ready() {
+async fn a_pending_future_times_out() {
     assert_eq!(timeout(Duration::from_millis(2), pending::<()>()).await, Err(Elapsed));
 }
 
-async fn what_is_ready_wins_over_its_timeout() {
+async fn a_ready_future_wins_over_its_timeout() {
     assert_eq!(timeout(Duration::ZERO, async { 1 }).await, Ok(1));
     drop(sleep(Duration::from_secs(1)));
     let before = now();
@@ -52,7 +52,7 @@ async fn what_is_ready_wins_over_its_timeout() {
     assert!(now().since(before) >= Duration::from_millis(2));
 }
 
-async fn clocks_run_on() {
+async fn clocks_advance() {
     let (before, clocks_before) = (now(), clocks());
     sleep(Duration::from_millis(2)).await;
     let clocks_after = clocks();
@@ -62,8 +62,8 @@ async fn clocks_run_on() {
     assert!(unix_time().seconds() > 1_700_000_000);
 }
 
-/// A core with something to run at any time looks at its timers and sockets all the same.
-async fn timers_fire_beside_tasks_that_never_rest() {
+/// A core that always has runnable tasks still polls its timers and sockets.
+async fn timers_fire_on_a_core_that_is_never_idle() {
     for class in Class::ALL {
         drop(spawn_local(class, async {
             loop {
@@ -71,10 +71,10 @@ async fn timers_fire_beside_tasks_that_never_rest() {
             }
         }));
     }
-    let began = now();
+    let start = now();
     for _ in 0..20 {
         sleep(Duration::from_millis(1)).await;
     }
-    // Milliseconds; glommio's own limit of a turn, ten seconds, was what each took when turns did not end.
-    assert!(now().since(began) < Duration::from_secs(60), "20 timers took {:?}", now().since(began));
+    // This should take milliseconds. Without a turn limit, each timer waits for glommio's 10 s preemption timer.
+    assert!(now().since(start) < Duration::from_secs(60), "20 timers took {:?}", now().since(start));
 }

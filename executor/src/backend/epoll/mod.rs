@@ -1,7 +1,7 @@
 //! The epoll backend: one tokio current-thread runtime and one `LocalSet` per core.
 //!
-//! Classes share a core in turn here: tokio has one queue per core. Only scans wait until it has looked at its sockets. Files go
-//! through the helpers.
+//! tokio has one run queue per core, so class shares do not apply; new scans only wait for the next socket poll. File
+//! I/O runs on the blocking pool and the log thread.
 
 use std::future::Future;
 use std::io;
@@ -15,14 +15,13 @@ use crate::sync::remote_wake::with_dispatcher;
 use crate::types::future::reschedule;
 use crate::types::{Class, CoreMetrics};
 
-/// A timer of the runtime.
 pub(crate) type Timer = Pin<Box<tokio::time::Sleep>>;
 
 pub(crate) fn timer(duration: Duration) -> Timer {
     Box::pin(tokio::time::sleep(duration))
 }
 
-/// Makes the runtime of this thread, then runs `main` on it if `ready` says so.
+/// Builds this thread's runtime and passes the result to `ready`. If `ready` returns true, runs `main`.
 pub(crate) fn run<T>(
     metrics: Rc<CoreMetrics>,
     ready: impl FnOnce(io::Result<()>) -> bool,
@@ -45,7 +44,7 @@ pub(crate) fn run<T>(
 
 pub(crate) fn spawn(class: Class, future: impl Future<Output = ()> + 'static) {
     drop(match class {
-        // tokio polls some sixty tasks before it looks at its sockets: with slices of scans among them that takes milliseconds.
+        // tokio polls about 60 tasks between socket polls, which takes milliseconds if they include scan slices.
         Class::Scan => tokio::task::spawn_local(async move {
             tokio::task::yield_now().await;
             future.await;

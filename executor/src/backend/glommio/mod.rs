@@ -1,14 +1,13 @@
 //! The glommio backend: one glommio executor per core, one task queue per class.
 //!
-//! Workarounds for glommio 0.9, each where it is made:
-//! - its wakers stay on their thread (`remote`), since a task that ends while another thread drops a waker of it may be
-//!   freed too early;
-//! - its placement reads CPUs from /sys instead of the affinity mask, so threads pin themselves first (`affinity`), and
-//!   placement only repeats that;
-//! - its blocking pool and its file types are not used: files go through our helpers and our log thread;
-//! - its listener binds with `SO_REUSEPORT`, which would let a second process share the port, so ours is bound here;
-//! - when its preemption flag is up before a turn has begun, it sleeps though tasks are runnable (`rounds`);
-//! - what its task handles do on drop does not matter: they are dropped right after the start, when that is a no-op.
+//! Workarounds for glommio 0.9:
+//! - Its wakers stay on their thread (`remote_wake`). A task that finishes while another thread drops its waker may
+//!   otherwise be freed too early.
+//! - Its placement reads CPUs from /sys instead of the affinity mask, so threads pin themselves first (`affinity`).
+//! - Its blocking pool and file types are not used. File I/O runs on this crate's blocking pool and log thread.
+//! - Its listener binds with `SO_REUSEPORT`, which lets a second process share the port, so this crate binds it.
+//! - If its preemption flag is set before a turn starts, it sleeps although tasks are runnable (`turn`).
+//! - Its task handles are detached right after the spawn, so their drop behaviour does not matter.
 
 pub(crate) mod net;
 mod timer;
@@ -34,20 +33,22 @@ thread_local! {
 
 /// glommio's task queue of each class.
 ///
-/// What begins the turns must be in a queue of its own: glommio stays with a queue for as long as that has something to
-/// run, so in a queue with others those would have each turn to themselves, and the other classes none.
+/// The task that starts turns needs its own queue. glommio stays on a queue while it has runnable tasks, so a class
+/// that shared this queue would take every turn from the others.
 struct Queues {
     classes: [TaskQueueHandle; Class::COUNT],
+    //RENAME rounds limiter
     rounds: Rc<Rounds>,
 }
 
-/// Shares of the core's own tasks, which are few and short: they are never the ones that wait.
+/// Shares of the backend's internal tasks, which are few and short and must not wait.
+//RENAME OWN_SHARES INTERNAL_SHARES
 const OWN_SHARES: usize = 1000;
 
-/// Registered buffers per executor. We do no I/O through them, so this is small; glommio's default is 10 MiB.
+/// Registered buffers per executor. Basalt does no I/O through them, so this is far below the default of 10 MiB.
 const IO_MEMORY: usize = 1 << 20;
 
-/// Whether glommio can register its buffers on every core. It asks twice per core, and goes on without when it cannot.
+/// Returns whether glommio can register its buffers on every core. It does so twice per core, and tolerates failure.
 pub(crate) fn locked_memory_suffices(cores: usize) -> bool {
     let unlimited = {
         const CAP_IPC_LOCK: u32 = 14;
@@ -59,11 +60,10 @@ pub(crate) fn locked_memory_suffices(cores: usize) -> bool {
     unlimited || memlock_limit() >= (2 * IO_MEMORY * cores) as u64
 }
 
-/// glommio's own limit of a turn, out of reach: when it runs out before the first task of a turn has begun, glommio
-/// goes to sleep on runnable tasks. `rounds` limits turns instead.
+/// glommio's preemption timer, set high enough to never fire. If it fires before the first task of a turn starts,
+/// glommio sleeps although tasks are runnable. [`TurnLimiter`] limits turns instead.
 const PREEMPT: Duration = Duration::from_secs(10);
 
-/// How a core's executor is made.
 pub(crate) struct Settings {
     /// The CPU that the thread has been pinned to.
     pub(crate) cpu: Option<usize>,
@@ -71,7 +71,7 @@ pub(crate) struct Settings {
     pub(crate) metrics: Rc<CoreMetrics>,
 }
 
-/// Makes the executor of this thread, then runs `main` on it if `ready` says so.
+/// Builds this thread's executor and passes the result to `ready`. If `ready` returns true, runs `main`.
 pub(crate) fn run<T>(
     settings: &Settings,
     ready: impl FnOnce(io::Result<()>) -> bool,
@@ -81,13 +81,13 @@ pub(crate) fn run<T>(
         let builder = LocalExecutorBuilder::new(placement).io_memory(IO_MEMORY).preempt_timer(PREEMPT);
         if settings.idle_spin.is_zero() { builder } else { builder.spin_before_park(settings.idle_spin) }
     };
-    // glommio spins only when it does the pinning itself. If it does not find our CPU in /sys, it does without.
+    // glommio spins only if it pins the thread itself. If it cannot find the CPU in /sys, run without spinning.
     let pinned = settings.cpu.filter(|_| !settings.idle_spin.is_zero());
-    let made = match pinned.map(|cpu| builder(Placement::Fixed(cpu)).make()) {
+    let built = match pinned.map(|cpu| builder(Placement::Fixed(cpu)).make()) {
         Some(Ok(executor)) => Ok(executor),
         _ => builder(Placement::Unbound).make(),
     };
-    let executor = match made {
+    let executor = match built {
         Ok(executor) => executor,
         Err(error) => {
             ready(Err(io::Error::other(error.to_string())));
@@ -102,28 +102,29 @@ pub(crate) fn run<T>(
             let shares = Shares::Static(class.shares() as usize);
             glommio::executor().create_task_queue(shares, Latency::NotImportant, class.name())
         };
-        let own = Shares::Static(OWN_SHARES);
-        let own = glommio::executor().create_task_queue(own, Latency::NotImportant, "core");
-        let spawn_own = |task| spawn_into(own, task);
-        let rounds = Rc::new(Rounds::default());
-        QUEUES.set(Some(Queues { classes: Class::ALL.map(queue), rounds: Rc::clone(&rounds) }));
-        let beat = glommio::spawn_local_into(Rc::clone(&rounds).serve(), own).expect("the queue was just created");
+        let internal = Shares::Static(OWN_SHARES);
+        let internal = glommio::executor().create_task_queue(internal, Latency::NotImportant, "core");
+        let spawn_internal = |task| spawn_into(internal, task);
+        let limiter = Rc::new(Rounds::default());
+        QUEUES.set(Some(Queues { classes: Class::ALL.map(queue), rounds: Rc::clone(&limiter) }));
+        let limiter_task =
+            glommio::spawn_local_into(Rc::clone(&limiter).serve(), internal).expect("the queue was just created");
         let main = async {
             let output = main.await;
-            rounds.close();
-            beat.await;
+            limiter.close();
+            limiter_task.await;
             output
         };
-        with_dispatcher(Rc::clone(&settings.metrics), spawn_own, async || Looked::default().await, main).await
+        with_dispatcher(Rc::clone(&settings.metrics), spawn_internal, async || Looked::default().await, main).await
     }))
 }
 
 pub(crate) fn spawn(class: Class, future: impl Future<Output = ()> + Unpin + 'static) {
-    let (queue, rounds) = QUEUES.with_borrow(|queues| {
+    let (queue, limiter) = QUEUES.with_borrow(|queues| {
         let queues = queues.as_ref().expect("set before the first task");
         (queues.classes[class.index()], Rc::clone(&queues.rounds))
     });
-    spawn_into(queue, rounds.limit(class, future));
+    spawn_into(queue, limiter.limit(class, future));
 }
 
 fn spawn_into(queue: TaskQueueHandle, future: impl Future<Output = ()> + 'static) {

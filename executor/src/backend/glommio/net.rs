@@ -1,4 +1,4 @@
-//! glommio's sockets. It waits for them on its rings, and reads and writes them by ordinary system calls.
+//! glommio's sockets. glommio waits for readiness on its rings, and reads and writes with ordinary system calls.
 
 use std::cell::RefCell;
 use std::io;
@@ -13,13 +13,13 @@ use futures_util::io::{AsyncRead, AsyncWrite};
 use crate::system::socket::try_write_vectored;
 use crate::types::LocalFuture;
 
-/// The most bytes of one read: what is read into is zeroed before.
+/// Bounds one read, because the destination must be zeroed first.
 const READ_MAX: usize = 64 << 10;
 
 /// Accepts connections.
 ///
-/// An accept that was asked for runs on when its caller goes away, and its connection is the next caller's: dropping
-/// glommio's future in flight could lose a connection that the kernel has handed out already.
+/// An accept stays in flight when its caller is cancelled, and the next caller gets its connection. Dropping glommio's
+/// future could lose a connection that the kernel has already accepted.
 pub(crate) struct Listener {
     listener: Rc<glommio::net::TcpListener>,
     address: SocketAddr,
@@ -35,7 +35,7 @@ impl std::fmt::Debug for Listener {
 impl Listener {
     pub(crate) fn new(listener: std::net::TcpListener) -> io::Result<Listener> {
         let address = listener.local_addr()?;
-        // SAFETY: the descriptor is a listening socket, and glommio's listener becomes its one owner.
+        // SAFETY: the descriptor is a listening socket, and glommio's listener becomes its sole owner.
         let listener = unsafe { glommio::net::TcpListener::from_raw_fd(listener.into_raw_fd()) };
         Ok(Listener { listener: Rc::new(listener), address, pending: RefCell::new(None) })
     }
@@ -47,7 +47,7 @@ impl Listener {
     pub(crate) async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         loop {
             let stream = self.next().await?;
-            // A peer that has reset the connection already has no address; the next one may.
+            // A connection that was already reset has no peer address. Skip it.
             if let Ok(peer) = stream.0.peer_addr() {
                 return Ok((stream, peer));
             }
@@ -94,13 +94,13 @@ impl AsFd for Stream {
     }
 }
 
-/// A second descriptor of the same socket, closed on exec; the stream closes its own.
+/// Returns a close-on-exec duplicate of the socket's descriptor. The stream closes the original.
 pub(crate) fn into_fd(stream: Stream) -> io::Result<OwnedFd> {
     stream.as_fd().try_clone_to_owned()
 }
 
 pub(crate) fn from_fd(fd: OwnedFd) -> io::Result<Stream> {
-    // SAFETY: the descriptor is a connected socket, and glommio's stream becomes its one owner.
+    // SAFETY: the descriptor is a connected socket, and glommio's stream becomes its sole owner.
     Ok(Stream(unsafe { glommio::net::TcpStream::from_raw_fd(fd.into_raw_fd()) }))
 }
 
@@ -110,8 +110,8 @@ impl Stream {
         cx: &mut Context<'_>,
         into: &mut tokio::io::ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let most = into.remaining().min(READ_MAX);
-        let read = ready!(Pin::new(&mut self.0).poll_read(cx, into.initialize_unfilled_to(most)))?;
+        let len = into.remaining().min(READ_MAX);
+        let read = ready!(Pin::new(&mut self.0).poll_read(cx, into.initialize_unfilled_to(len)))?;
         into.advance(read);
         Poll::Ready(Ok(()))
     }
@@ -127,7 +127,7 @@ impl Stream {
     ) -> Poll<io::Result<usize>> {
         match try_write_vectored(self.0.as_raw_fd(), slices) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                // Waits for room with the first bytes that there are.
+                // Wait for the socket to become writable by writing the first non-empty slice.
                 let first = slices.iter().find(|slice| !slice.is_empty()).map_or(&[][..], |slice| slice);
                 self.poll_write(cx, first)
             }

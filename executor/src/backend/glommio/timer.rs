@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use crate::system::clock::monotonic_nanos;
 
-/// A timer of the runtime.
 pub(crate) type Timer = glommio::timer::Timer;
 
 pub(crate) fn timer(duration: Duration) -> Timer {
     Timer::new(duration)
 }
 
-/// Ready once glommio has run all that was runnable, and looked at its rings and timers.
+/// Resolves once glommio has run all runnable tasks and polled its rings and timers.
 ///
-/// A timer of no length would not do: glommio's are ready at their first poll if they are due by then. We saw cores that
-/// waited for one in a loop never do anything else. So this is the shortest that is not due yet, and its end is waited
-/// for on the spot: glommio then finds it due, and does not sleep (46 µs a round against 151, virtual machine, 2026-11).
+/// A zero-length timer does not work: a timer that is due is ready at its first poll, so a loop on it never yields.
+/// This uses the shortest timer that is not yet due, and spins until it is. glommio then finds it due and does not
+/// sleep, which takes 46 µs per turn instead of 151 µs on a virtual machine.
 #[derive(Default)]
+//RENAME Looked ReactorPoll
 pub(crate) struct Looked(Option<Timer>);
 
-/// The length to begin with.
+//RENAME LOOKED_AFTER INITIAL_DELAY
 const LOOKED_AFTER: Duration = Duration::from_micros(1);
 
 impl Future for Looked {
@@ -32,10 +32,10 @@ impl Future for Looked {
         if let Some(timer) = &mut self.0 {
             return Pin::new(timer).poll(cx).map(|_| ());
         }
-        let mut after = LOOKED_AFTER;
+        let mut delay = LOOKED_AFTER;
         loop {
-            let mut timer = timer(after);
-            let due = monotonic_nanos() + after.as_nanos() as u64;
+            let mut timer = timer(delay);
+            let due = monotonic_nanos() + delay.as_nanos() as u64;
             if Pin::new(&mut timer).poll(cx).is_pending() {
                 while monotonic_nanos() < due {
                     std::hint::spin_loop();
@@ -43,8 +43,8 @@ impl Future for Looked {
                 self.0 = Some(timer);
                 return Poll::Pending;
             }
-            // The thread lost its CPU in between.
-            after *= 2;
+            // The thread was preempted, so the timer was already due.
+            delay *= 2;
         }
     }
 }

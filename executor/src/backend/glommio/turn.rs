@@ -1,20 +1,17 @@
-//! Turns of a glommio core: how long tasks run before the rings are looked at again.
+//! Limits a turn on glommio: the time that tasks run before the rings are polled again.
 //!
-//! glommio 0.9 limits a turn by a timer in its latency ring, and takes any completion there for "the time is up". If
-//! one is there before the first task of a turn has begun (the thread lost its CPU in between, or another thread's wake
-//! arrived late), it concludes that nothing was runnable and sleeps until something else happens: we saw a core hang
-//! in 8% of runs on a busy machine with a limit of one millisecond. So that timer is put out of reach, and turns are
-//! limited here: when tasks have used their [`Budget`], those that come next are put off, the queues run empty, glommio
-//! looks at its rings, and [`Looked`] lets the tasks go on.
+//! glommio 0.9 limits a turn with a timer on its latency ring, and treats any completion on that ring as a preemption.
+//! If one arrives before the first task of a turn starts (after a context switch or a late cross-thread wake-up),
+//! glommio concludes that no task is runnable and sleeps until the next event. With a 1 ms timer, a core hangs in 8% of
+//! runs on a busy machine. That timer is therefore disabled. Instead, tasks that exceed their [`Budget`] are deferred,
+//! the queues drain, glommio polls its rings, and [`ReactorPoll`] resumes the tasks.
 //!
-//! Each class has a budget of its own in a turn, by its shares. glommio's shares would not do here: a queue that becomes
-//! runnable again begins at the virtual time of the one that runs, so of several that begin a turn together the same one
-//! would be the first each time, and take all of it.
+//! Each class has its own budget per turn. glommio's shares do not suffice: a queue that becomes runnable starts at the
+//! running queue's virtual time, so the same queue would come first in every turn and use all of it.
 //!
-//! What is left of the fault is the late wake: it must come within the microsecond between glommio's last look at its
-//! rings and the first task of the turn, on a core that something else has woken. Any other event ends it; where there
-//! is none, a heartbeat bounds what it costs. That beats fast only while there is work, since a wake of an idle core
-//! costs 150 µs of processor (virtual machine, 2026-11).
+//! A late wake-up can still cause the hang, if it arrives in the microsecond between glommio's last ring poll and the
+//! first task of a turn. Any other event ends the hang, and a periodic tick bounds it. The tick is fast only while the
+//! core is busy, because waking an idle core costs 150 µs of CPU time on a virtual machine.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -28,19 +25,24 @@ use crate::system::clock::Stopwatch;
 use crate::types::Class;
 use crate::types::budget::Budget;
 
-/// The longest sleep of a busy core, which it is until it has run no task since the last beat, and of another one.
+/// The tick intervals of a busy and an idle core. A core becomes idle if it polls no task between two ticks.
+//RENAME BEAT_BUSY TICK_BUSY
 const BEAT_BUSY: Duration = Duration::from_millis(10);
+//RENAME BEAT_IDLE TICK_IDLE
 const BEAT_IDLE: Duration = Duration::from_millis(200);
-/// Polls during a long sleep that make a core busy: one for each short one. With fewer it would most likely find none at the next beat.
+/// The polls in one idle interval that make a core busy: one per busy interval, as fewer would not keep it busy.
 const BUSY_POLLS: u64 = (BEAT_IDLE.as_millis() / BEAT_BUSY.as_millis()) as u64;
 
-/// What a core's tasks have used of their turn, and who waits for the next.
+/// Tracks the budget of the current turn and the tasks that are deferred to the next.
 #[derive(Default)]
+//RENAME Rounds TurnLimiter
 pub(crate) struct Rounds {
     budget: Budget,
-    /// Polls ever, for the heartbeat.
+    /// The total number of polls, which selects the tick interval.
+    //RENAME total polls_total
     total: Cell<u64>,
-    /// In the order in which they came; bounded by the tasks of the core.
+    /// In FIFO order. Bounded by the number of tasks on the core.
+    //RENAME put_off deferred
     put_off: RefCell<Vec<Waker>>,
     server: Cell<Option<Waker>>,
     closed: Cell<bool>,
@@ -48,19 +50,21 @@ pub(crate) struct Rounds {
 
 enum Event {
     TurnOver,
+    //RENAME Beat Tick
     Beat,
     Closed,
 }
 
 impl Rounds {
-    /// True if the turn is over for a task of `class`, which is then woken in the next.
+    /// Returns whether `class` has spent its budget. If so, defers the task to the next turn.
+    //RENAME is_over defer_if_over_budget
     fn is_over(&self, class: Class, cx: &Context<'_>) -> bool {
         if self.closed.get() || !self.budget.is_spent(class) {
             return false;
         }
-        let mut put_off = self.put_off.borrow_mut();
-        put_off.push(cx.waker().clone());
-        if put_off.len() == 1 {
+        let mut deferred = self.put_off.borrow_mut();
+        deferred.push(cx.waker().clone());
+        if deferred.len() == 1 {
             self.wake_server();
         }
         true
@@ -84,14 +88,14 @@ impl Rounds {
         })
     }
 
-    /// Ends [`Rounds::serve`], and the limit of turns with it: a core that ends has only drops left for its tasks, and
-    /// those need not wait for a next turn.
+    /// Stops [`TurnLimiter::serve`] and lifts the limit. A stopping core only drops its tasks, which need not wait.
     pub(crate) fn close(&self) {
         self.closed.set(true);
         self.wake_put_off();
         self.wake_server();
     }
 
+    //RENAME wake_put_off wake_deferred
     fn wake_put_off(&self) {
         for waker in self.put_off.take() {
             waker.wake();
@@ -104,21 +108,21 @@ impl Rounds {
         }
     }
 
-    /// The task that begins the turns and beats.
+    /// Runs the task that starts turns and drives the tick.
     pub(crate) async fn serve(self: Rc<Rounds>) {
-        let mut beat = timer(BEAT_BUSY);
+        let mut tick = timer(BEAT_BUSY);
         let (mut seen, mut is_busy) = (0, true);
         loop {
-            match poll_fn(|cx| self.poll_event(&mut beat, cx)).await {
+            match poll_fn(|cx| self.poll_event(&mut tick, cx)).await {
                 Event::Closed => return,
                 Event::Beat => {
                     is_busy = self.total.get() - seen >= if is_busy { 1 } else { BUSY_POLLS };
                     seen = self.total.get();
-                    beat = timer(if is_busy { BEAT_BUSY } else { BEAT_IDLE });
+                    tick = timer(if is_busy { BEAT_BUSY } else { BEAT_IDLE });
                 }
                 Event::TurnOver => {
-                    let mut looked = Looked::default();
-                    poll_fn(|cx| self.poll_unless_closed(&mut looked, cx)).await;
+                    let mut reactor_poll = Looked::default();
+                    poll_fn(|cx| self.poll_unless_closed(&mut reactor_poll, cx)).await;
                     self.budget.reset();
                     self.wake_put_off();
                 }
@@ -126,22 +130,22 @@ impl Rounds {
         }
     }
 
-    fn poll_unless_closed(&self, looked: &mut Looked, cx: &mut Context<'_>) -> Poll<()> {
-        if self.closed.get() || Pin::new(looked).poll(cx).is_ready() {
+    fn poll_unless_closed(&self, reactor_poll: &mut Looked, cx: &mut Context<'_>) -> Poll<()> {
+        if self.closed.get() || Pin::new(reactor_poll).poll(cx).is_ready() {
             return Poll::Ready(());
         }
         self.server.set(Some(cx.waker().clone()));
         Poll::Pending
     }
 
-    fn poll_event(&self, beat: &mut Timer, cx: &mut Context<'_>) -> Poll<Event> {
+    fn poll_event(&self, tick: &mut Timer, cx: &mut Context<'_>) -> Poll<Event> {
         if self.closed.get() {
             return Poll::Ready(Event::Closed);
         }
         if !self.put_off.borrow().is_empty() {
             return Poll::Ready(Event::TurnOver);
         }
-        if Pin::new(beat).poll(cx).is_ready() {
+        if Pin::new(tick).poll(cx).is_ready() {
             return Poll::Ready(Event::Beat);
         }
         self.server.set(Some(cx.waker().clone()));

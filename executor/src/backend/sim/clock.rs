@@ -1,46 +1,46 @@
-//! A node's own idea of the time: it started somewhere, runs a little fast or slow, and its wall clock may step.
+//! A node's clocks, with their own origin, drift and wall-clock steps.
 
 use base::{Instant, UnixTime};
 
 const MILLION: i128 = 1_000_000;
 
-/// Maps the world's time to a node's. All numbers are nanoseconds.
+/// Maps world time to a node's time. All times are in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
     world_at: u64,
     local_at: u64,
-    /// Parts per million that the clock runs fast (or slow, if negative).
+    /// Drift in parts per million; negative is slow.
     drift_ppm: i64,
     /// Wall clock minus monotonic clock.
     wall: i64,
-    /// What the monotonic clock missed while the machine was suspended.
+    /// The total time spent suspended, which the monotonic clock does not count.
+    //RENAME slept suspended
     slept: u64,
 }
 
 impl Clock {
-    /// A clock that shows `local` and `unix` at world time `world`.
+    /// Creates a clock that reads `local` and `unix` at world time `world`.
     pub(super) fn new(world: u64, local: u64, unix: u64) -> Clock {
         Clock { world_at: world, local_at: local, drift_ppm: 0, wall: unix as i64 - local as i64, slept: 0 }
     }
 
-    /// The monotonic clock.
+    /// Returns the monotonic time.
     pub(super) fn now(&self, world: u64) -> Instant {
-        // Behind it while the machine is suspended.
+        // `world` is before `world_at` while the machine is suspended.
         let passed = world.saturating_sub(self.world_at);
         Instant(self.local_at + scale(passed, MILLION + i128::from(self.drift_ppm), MILLION))
     }
 
-    /// The clock that runs on while the machine is suspended.
+    /// Returns the time of the clock that keeps running while the machine is suspended.
     pub(super) fn boottime(&self, world: u64) -> Instant {
         Instant(self.now(world).0 + self.slept)
     }
 
-    /// The wall clock.
     pub(super) fn unix_time(&self, world: u64) -> UnixTime {
         UnixTime(self.now(world).0.saturating_add_signed(self.wall))
     }
 
-    /// The earliest world time at which the monotonic clock shows `local` or more.
+    /// Returns the earliest world time at which the monotonic clock reads at least `local`.
     pub(super) fn world_time(&self, local: Instant) -> u64 {
         let ahead = local.0.saturating_sub(self.local_at).min(1 << 63);
         let rate = MILLION + i128::from(self.drift_ppm);
@@ -48,14 +48,14 @@ impl Clock {
         self.world_at.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// Runs at another speed from `world` on. Clamped to half and double speed.
+    /// Sets the drift from `world` on, clamped to between half and double speed.
     pub(super) fn set_drift(&mut self, world: u64, ppm: i64) {
         self.local_at = self.now(world).0;
         self.world_at = world.max(self.world_at);
         self.drift_ppm = ppm.clamp(-500_000, 1_000_000);
     }
 
-    /// Stops the monotonic clock for so long, as a machine's that is suspended; the others show that it passed.
+    /// Stops the monotonic clock for `nanos`, as a suspend does. The boot-time and wall clocks keep running.
     pub(super) fn suspend(&mut self, world: u64, nanos: u64) {
         self.local_at = self.now(world).0;
         self.world_at = world.max(self.world_at).saturating_add(nanos);
@@ -68,7 +68,7 @@ impl Clock {
         self.wall = self.wall.saturating_add(by);
     }
 
-    /// Starts the monotonic clock anew at `local`, as a reboot does. The wall clock goes on.
+    /// Restarts the monotonic clock at `local`, as a reboot does. The wall clock is unaffected.
     pub(super) fn reboot(&mut self, world: u64, local: u64) {
         let before = self.now(world).0;
         self.wall = self.wall.saturating_add(before as i64 - local as i64);
@@ -78,11 +78,11 @@ impl Clock {
     }
 }
 
-fn scale(value: u64, by: i128, of: i128) -> u64 {
-    if by == of {
+fn scale(value: u64, numerator: i128, denominator: i128) -> u64 {
+    if numerator == denominator {
         return value;
     }
-    u64::try_from(i128::from(value) * by / of).unwrap_or(u64::MAX)
+    u64::try_from(i128::from(value) * numerator / denominator).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn world_time_is_the_first_at_which_the_clock_shows_it() {
+    fn world_time_is_the_earliest_time_at_which_the_clock_reaches_the_deadline() {
         for ppm in [-500_000, -321, 0, 1, 777, 1_000_000] {
             let mut clock = Clock::new(10, 1_000, 5_000_000);
             clock.set_drift(50, ppm);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspended_machine_shows_it_by_one_clock() {
+    fn suspend_stops_only_the_monotonic_clock() {
         let mut clock = Clock::new(0, 500, 9_000);
         clock.suspend(100, 1_000);
         assert_eq!((clock.now(1_100), clock.boottime(1_100)), (Instant(600), Instant(1_600)));

@@ -1,40 +1,43 @@
-//! What a simulation looks like: how fast things are, and how bad.
+//! Simulator settings: latencies, capacities and fault rates.
 
 use base::{Prng, UnixTime};
 use std::time::Duration;
 
-/// How long something takes: evenly drawn between two bounds, and now and then much longer.
+/// A latency distribution: uniform between two bounds, with occasional slow outliers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delay {
-    /// Shortest time.
+    /// The minimum.
+    //RENAME least min
     pub least: Duration,
-    /// Longest usual time.
+    /// The maximum, except for outliers.
+    //RENAME most max
     pub most: Duration,
-    /// One in so many takes between `most` and `slow`; 0 = none does.
+    /// One in this many samples is an outlier between `max` and `slow`. 0 disables outliers.
     pub slow_one_in: u64,
-    /// Longest time of the slow ones.
+    /// The maximum of an outlier.
     pub slow: Duration,
 }
 
 impl Delay {
-    /// A delay between two numbers of microseconds, without slow ones.
-    pub const fn micros(least: u64, most: u64) -> Delay {
+    /// Returns a uniform delay between `min` and `max` microseconds, without outliers.
+    pub const fn micros(min: u64, max: u64) -> Delay {
         Delay {
-            least: Duration::from_micros(least),
-            most: Duration::from_micros(most),
+            least: Duration::from_micros(min),
+            most: Duration::from_micros(max),
             slow_one_in: 0,
             slow: Duration::ZERO,
         }
     }
 
-    /// The same delay, with one in `one_in` taking up to `slow`.
+    /// Makes one in `one_in` samples an outlier of up to `slow`.
     pub const fn with_slow(mut self, one_in: u64, slow: Duration) -> Delay {
         self.slow_one_in = one_in;
         self.slow = slow;
         self
     }
 
-    /// Draws one delay, in nanoseconds.
+    /// Samples a delay in nanoseconds.
+    //RENAME draw sample
     pub(super) fn draw(&self, prng: &mut Prng) -> u64 {
         if prng.one_in(self.slow_one_in) {
             between(prng, self.most, self.slow)
@@ -44,67 +47,69 @@ impl Delay {
     }
 }
 
-fn between(prng: &mut Prng, least: Duration, most: Duration) -> u64 {
-    let (least, most) = (nanos(least), nanos(most));
-    prng.range(least, most.saturating_add(1).max(least))
+fn between(prng: &mut Prng, min: Duration, max: Duration) -> u64 {
+    let (min, max) = (nanos(min), nanos(max));
+    prng.range(min, max.saturating_add(1).max(min))
 }
 
-/// `duration` in nanoseconds, at most 2^63 so that sums of a few do not overflow.
+/// Converts `duration` to nanoseconds, capped at 2^63 to leave headroom for sums.
 pub(super) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).map_or(1 << 63, |ns| ns.min(1 << 63))
 }
 
-/// One direction between two nodes.
+/// The properties of one direction between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Link {
-    /// Shortest time of a segment under way.
+    /// The minimum delay of a segment.
     pub latency: Duration,
-    /// Up to so much is added to `latency`, drawn for each segment; segments of one connection stay in order.
+    /// The maximum random delay added to each segment. Segments of one connection stay in order.
     pub jitter: Duration,
-    /// Chance, from 0 to 1, that a segment resets its connection instead of arriving.
+    /// The probability, from 0 to 1, that a segment resets its connection.
     pub reset_rate: f64,
 }
 
 impl Link {
+    //RENAME draw sample
     pub(super) fn draw(&self, prng: &mut Prng) -> u64 {
         nanos(self.latency).saturating_add(prng.below(nanos(self.jitter).saturating_add(1)))
     }
 }
 
-/// Settings of a [`super::Sim`]. The default is a calm machine room; [`SimConfig::arbitrary`] draws odd ones.
+/// Settings of a [`super::Sim`]. The default is a healthy data center; [`SimConfig::arbitrary`] picks harsher ones.
 #[derive(Clone, Debug)]
 pub struct SimConfig {
-    /// Between any two nodes that [`super::Sim::set_link`] did not treat otherwise.
+    /// The link between any two nodes, unless [`super::Sim::set_link`] overrides it.
     pub link: Link,
-    /// Between a node and itself.
+    /// The link from a node to itself.
     pub loopback: Link,
-    /// Most bytes of one direction of a connection that were written but not read. More makes the writer wait.
+    /// The maximum of written but unread bytes in one direction of a connection. The writer waits beyond it.
     pub window_bytes: usize,
-    /// One in so many socket reads and writes takes only a part of what it could; 0 = none.
+    /// One in this many socket reads and writes is short. 0 disables short I/O.
     pub short_io_one_in: u64,
-    /// How long a connection is attempted while nothing answers.
+    /// How long a connection attempt waits for a response.
     pub connect_timeout: Duration,
-    /// How long sent bytes may stay without a way through before the sender gives its connection up.
+    /// How long sent bytes may stay unacknowledged before the sender aborts the connection.
     pub retransmit_timeout: Duration,
-    /// Accepted but not yet taken connections of one listener. More are ignored, and tried again by the client.
+    /// The maximum of pending connections per listener. Further attempts are dropped, and the client retries them.
     pub backlog: usize,
-    /// A write to a file, a read from one, a change of a folder.
+    /// The latency of a file write, a file read or a directory change.
     pub disk: Delay,
-    /// What a sync takes, or a write with `LogSync::Dsync` in addition.
+    /// The latency of a sync, which is also added to a write with `LogSync::Dsync`.
     pub disk_sync: Delay,
     /// Size of each disk.
     pub disk_capacity_bytes: u64,
-    /// Until a helper runs what `blocking` gave it.
+    /// The delay before a blocking job starts.
+    //RENAME helper pool
     pub helper: Delay,
-    /// Until the core hears that a helper is done.
+    /// The delay before the core receives the result of a blocking job.
     pub wake: Delay,
-    /// Virtual nanoseconds that a poll takes, drawn between these two, the second not included.
+    /// The half-open range of virtual nanoseconds that one poll takes.
     pub poll_ns: (u64, u64),
-    /// Polls of one task within 100 virtual milliseconds that count as a busy loop. The simulation panics then.
+    /// The simulation panics with a busy loop if one task is polled more often than this in 100 virtual milliseconds.
     pub busy_polls_max: u32,
-    /// What the wall clocks show at the start, before each node's own offset.
+    /// The wall-clock time at the start, before each node's offset is applied.
     pub unix_start: UnixTime,
-    /// Largest offset of a node's wall clock, either way.
+    /// The maximum offset of a node's wall clock in either direction.
     pub clock_offset: Duration,
 }
 
@@ -132,25 +137,25 @@ impl Default for SimConfig {
 }
 
 impl SimConfig {
-    /// Settings drawn by the seed: from a fast and calm network and disk to slow ones with resets and tiny windows.
+    /// Returns random settings, from a fast network and disk to slow ones with resets and tiny windows.
     pub fn arbitrary(prng: &mut Prng) -> SimConfig {
-        let calm = SimConfig::default();
+        let base = SimConfig::default();
         let slower = [1u32, 1, 3, 20][prng.below(4) as usize];
         SimConfig {
             link: Link {
-                latency: calm.link.latency * slower,
-                jitter: calm.link.jitter * [0, 1, 5, 40][prng.below(4) as usize],
+                latency: base.link.latency * slower,
+                jitter: base.link.jitter * [0, 1, 5, 40][prng.below(4) as usize],
                 reset_rate: [0.0, 0.0, 0.0001, 0.002][prng.below(4) as usize],
             },
             window_bytes: [1 << 10, 16 << 10, 256 << 10, 1 << 20][prng.below(4) as usize],
             short_io_one_in: [0, 2, 8, 32][prng.below(4) as usize],
             connect_timeout: Duration::from_millis(prng.range(500, 10_000)),
             retransmit_timeout: Duration::from_millis(prng.range(1_000, 20_000)),
-            disk: Delay { most: calm.disk.most * slower, ..calm.disk },
-            disk_sync: Delay { most: calm.disk_sync.most * [1, 1, 10][prng.below(3) as usize], ..calm.disk_sync },
-            helper: Delay { most: calm.helper.most * [1, 1, 30][prng.below(3) as usize], ..calm.helper },
+            disk: Delay { most: base.disk.most * slower, ..base.disk },
+            disk_sync: Delay { most: base.disk_sync.most * [1, 1, 10][prng.below(3) as usize], ..base.disk_sync },
+            helper: Delay { most: base.helper.most * [1, 1, 30][prng.below(3) as usize], ..base.helper },
             clock_offset: Duration::from_millis(prng.below(5_000)),
-            ..calm
+            ..base
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which node and core the running code belongs to.
+//! The thread-local that identifies the simulated node and core of the running code.
 
 use super::node::Node;
 use super::world::World;
@@ -7,22 +7,24 @@ use base::{CoreId, Prng};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-/// One core of one run of a node.
+/// One core of a simulated process.
 pub(super) struct Core {
     pub(super) world: Rc<World>,
     pub(super) node: Rc<Node>,
-    /// The run of the node that this core belongs to; stale once the node was killed or ended.
+    /// The generation of the node's process. It no longer matches the node's once the process has exited or was killed.
+    //RENAME run generation
     pub(super) run: u32,
     pub(super) id: CoreId,
     pub(super) cores: usize,
     pub(super) rng: RefCell<Prng>,
     pub(super) metrics: Rc<CoreMetrics>,
-    /// Set when the core's main has returned: nothing starts here any more.
+    /// Set when the core's `main` has returned. No task can be spawned after that.
+    //RENAME ended exited
     pub(super) ended: Cell<bool>,
 }
 
 impl Core {
-    /// False once the node was killed or ended, or this core's main returned.
+    /// Returns false once the process has exited or was killed, or this core's `main` has returned.
     pub(super) fn is_alive(&self) -> bool {
         self.run == self.node.run.get() && !self.ended.get()
     }
@@ -33,30 +35,31 @@ thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
 }
 
-/// True while code of a node runs on this thread.
+/// Returns whether code of a simulated node is running on this thread.
 pub(super) fn active() -> bool {
     ACTIVE.get()
 }
 
-/// Reads the current core. `work` must not run code from outside the simulator.
-pub(super) fn with<T>(work: impl FnOnce(&Rc<Core>) -> T) -> T {
-    CURRENT.with_borrow(|current| work(current.as_ref().expect("called from a task of a simulated node")))
+/// Calls `f` with the current core. `f` must not run code from outside the simulator.
+pub(super) fn with<T>(f: impl FnOnce(&Rc<Core>) -> T) -> T {
+    CURRENT.with_borrow(|current| f(current.as_ref().expect("called from a task of a simulated node")))
 }
 
-/// The current core.
 pub(super) fn current() -> Rc<Core> {
     with(Rc::clone)
 }
 
 /// Makes `core` current until the guard is dropped.
 pub(super) fn enter(core: &Rc<Core>) -> Entered {
-    let before = CURRENT.replace(Some(core.clone()));
+    let previous = CURRENT.replace(Some(core.clone()));
     ACTIVE.set(true);
-    Entered { before }
+    Entered { before: previous }
 }
 
-/// Restores the core that was current before.
+/// Restores the previous core when dropped.
+//RENAME Entered EnterGuard
 pub(super) struct Entered {
+    //RENAME before previous
     before: Option<Rc<Core>>,
 }
 

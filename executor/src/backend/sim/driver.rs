@@ -1,4 +1,4 @@
-//! What a test holds in its hands: nodes, faults, and the crank that turns the world.
+//! The simulator's public API: adding nodes, injecting faults and advancing time.
 
 use super::clock::Clock;
 use super::config::{Link, SimConfig, nanos};
@@ -17,10 +17,10 @@ use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A simulated cluster. Nothing happens in it but while one of the `run` methods, or `block_on`, is called.
+/// A simulated cluster. It advances only inside the `run_*` methods and `block_on`.
 ///
-/// Dropping it drops every task, each in its own context. A panic of a task leaves `run` as it is: the simulation
-/// can no longer be used then, only dropped.
+/// Dropping it drops every task in that task's context. A task's panic propagates out of the running method, after
+/// which the simulation can only be dropped.
 ///
 /// ```
 /// use executor::sim::{Sim, SimConfig};
@@ -28,8 +28,8 @@ use std::time::Duration;
 ///
 /// let sim = Sim::new(42, SimConfig::default());
 /// let node = sim.add_node("n1", "10.0.0.1".parse().expect("an address"));
-/// let answer = sim.block_on(node, async { 6 * 7 }, Duration::from_secs(1));
-/// assert_eq!(answer, Some(42));
+/// let result = sim.block_on(node, async { 6 * 7 }, Duration::from_secs(1));
+/// assert_eq!(result, Some(42));
 /// ```
 pub struct Sim {
     world: Rc<World>,
@@ -40,12 +40,12 @@ pub struct Sim {
 pub struct SimNode(usize);
 
 impl Sim {
-    /// An empty world. All that happens in it is determined by `seed`, `config` and what the driver does.
+    /// Creates an empty cluster. `seed`, `config` and the caller's actions fully determine the run.
     pub fn new(seed: u64, config: SimConfig) -> Sim {
         Sim { world: World::new(seed, config) }
     }
 
-    /// Adds a machine without a process. Its address is a mere name; no real network is touched.
+    /// Adds a machine without a process. Its address exists only in the simulation.
     pub fn add_node(&self, name: &str, ip: IpAddr) -> SimNode {
         let world = &self.world;
         let mut nodes = world.nodes.borrow_mut();
@@ -75,43 +75,42 @@ impl Sim {
         SimNode(index)
     }
 
-    /// Starts a process of `cores` cores, each of which runs `main`. A core ends when its main returns, the process
-    /// when all have. Panics if the node runs already.
+    /// Starts a process with `cores` cores, each of which runs `main`. A core exits when its `main` returns, and the
+    /// process exits with its last core. Panics if the node is already running.
     pub fn start(&self, node: SimNode, cores: usize, main: impl Fn(CoreId) -> LocalFuture<()> + 'static) {
         assert!(cores > 0, "a process has at least one core");
         self.world.start(&self.node(node), cores, Some(&main));
     }
 
-    /// Fails the node's power: its tasks are dropped, its connections reset, its bytes that are not durable are lost,
-    /// kept or torn by the seed. A node without a process loses the bytes all the same.
+    /// Cuts the node's power. Its tasks are dropped, its connections are reset, and its unsynced writes are randomly
+    /// lost, kept or torn. The disk is affected even if the node has no process.
     pub fn kill(&self, node: SimNode) {
         self.world.end_process(&self.node(node), Ending::PowerLoss);
     }
 
-    /// Kills the process only, as SIGKILL does: what it has written to log files stays, even what it had just begun to
-    /// write. A file that it was creating or replacing may be left half done.
+    /// Kills only the process, as SIGKILL does. Its log writes survive, including those in flight. A file that it was
+    /// creating or replacing may be left incomplete.
     pub fn kill_process(&self, node: SimNode) {
         self.world.end_process(&self.node(node), Ending::Killed);
     }
 
-    /// Asks the process to end, as SIGTERM does: its `shutdown_signal` resolves.
+    /// Resolves the process's `shutdown_signal`, as SIGTERM does.
     pub fn stop(&self, node: SimNode) {
         self.node(node).stop();
     }
 
-    /// True while the node has a process.
+    /// Returns whether the node has a process.
     pub fn running(&self, node: SimNode) -> bool {
         self.node(node).is_running()
     }
 
-    /// Starts a task on the node's core 0. On a node without a process, an idle one of one core is started for it,
-    /// which lives until it is killed.
+    /// Spawns a task on the node's core 0. If the node has no process, starts a single-core one that runs until killed.
     pub fn spawn_on(&self, node: SimNode, future: impl Future<Output = ()> + 'static) {
         drop(task::spawn_on(&self.first_core(node), Class::Foreground, future));
     }
 
-    /// Runs the world until `future`, a task on the node's core 0, is done; `None` if it is not within `limit`, and
-    /// then it runs on. See [`Sim::spawn_on`].
+    /// Spawns `future` as [`Sim::spawn_on`] does, and runs the simulation until it finishes. Returns `None` if it does
+    /// not finish within `limit`; the task then stays alive.
     pub fn block_on<T: 'static>(
         &self,
         node: SimNode,
@@ -119,23 +118,22 @@ impl Sim {
         limit: Duration,
     ) -> Option<T> {
         let result = Rc::new(Cell::new(None));
-        let (given, done) = (result.clone(), Rc::new(Cell::new(false)));
+        let (output, done) = (result.clone(), Rc::new(Cell::new(false)));
         let is_done = done.clone();
         self.spawn_on(node, async move {
-            given.set(Some(future.await));
+            output.set(Some(future.await));
             done.set(true);
         });
         self.run_until(limit, || is_done.get());
         result.take()
     }
 
-    /// Runs the world for so long.
+    /// Runs the simulation for `duration`.
     pub fn run_for(&self, duration: Duration) {
         self.run_until(duration, || false);
     }
 
-    /// Runs the world until `is_done`, which is asked before every step, or until `limit` has passed; tells whether
-    /// it was done.
+    /// Runs the simulation until `is_done`, which is checked before every step, or for `limit`. Returns `is_done()`.
     pub fn run_until(&self, limit: Duration, mut is_done: impl FnMut() -> bool) -> bool {
         let until = self.world.now().saturating_add(nanos(limit));
         let _running = self.world.begin();
@@ -149,31 +147,31 @@ impl Sim {
         }
     }
 
-    /// Blocks both directions between two nodes. Segments wait; senders give up after the configured time.
+    /// Blocks both directions between two nodes. Segments are held, and senders abort after `retransmit_timeout`.
     pub fn partition(&self, a: SimNode, b: SimNode) {
         self.partition_one_way(a, b);
         self.partition_one_way(b, a);
     }
 
-    /// Blocks what `from` sends to `to`, acknowledgements included.
+    /// Blocks all traffic from `from` to `to`, including acknowledgements.
     pub fn partition_one_way(&self, from: SimNode, to: SimNode) {
-        assert!(from != to, "a node is never cut from itself");
+        assert!(from != to, "a node cannot be partitioned from itself");
         self.world.block(from.0, to.0);
     }
 
-    /// Blocks both directions between a node and every other.
+    /// Partitions a node from all others.
     pub fn isolate(&self, node: SimNode) {
         let count = self.world.nodes.borrow().len();
         (0..count).filter(|other| *other != node.0).for_each(|other| self.partition(node, SimNode(other)));
     }
 
-    /// Opens both directions between two nodes.
+    /// Unblocks both directions between two nodes.
     pub fn heal(&self, a: SimNode, b: SimNode) {
         self.world.unblock(a.0, b.0);
         self.world.unblock(b.0, a.0);
     }
 
-    /// Opens every direction.
+    /// Unblocks all links.
     pub fn heal_all(&self) {
         let count = self.world.nodes.borrow().len();
         for (a, b) in (0..count).flat_map(|a| (0..count).map(move |b| (a, b))) {
@@ -181,37 +179,36 @@ impl Sim {
         }
     }
 
-    /// Sets both directions between two nodes.
+    /// Overrides the link in both directions between two nodes.
     pub fn set_link(&self, a: SimNode, b: SimNode, link: Link) {
         self.world.set_link(a.0, b.0, Some(link));
         self.world.set_link(b.0, a.0, Some(link));
     }
 
-    /// Treats one direction between two nodes otherwise from now on, `link` from `from` to `to`, or as configured again
-    /// with `None`. What is under way arrives as it would have.
+    /// Overrides the link from `from` to `to`. `None` restores the configured link. Segments in flight are unaffected.
     pub fn set_link_one_way(&self, from: SimNode, to: SimNode, link: Option<Link>) {
         self.world.set_link(from.0, to.0, link);
     }
 
-    /// Limits what `from` sends to `to`, over all connections together, to so many bytes per second. `None` lifts the limit.
+    /// Limits the total bandwidth of all connections from `from` to `to`. `None` lifts the limit.
     pub fn set_bandwidth(&self, from: SimNode, to: SimNode, bytes_per_second: Option<NonZeroU64>) {
         self.world.set_bandwidth(from.0, to.0, bytes_per_second);
     }
 
-    /// Adds so much to the start of everything that helpers of the node do, as a disk does whose reads hang. Log files
-    /// are not slower for it.
+    /// Delays the start of every blocking job on the node by `by`, as hanging disk reads would. Log I/O is unaffected.
+    //RENAME slow_helpers slow_pool
     pub fn slow_helpers(&self, node: SimNode, by: Duration) {
         self.node(node).slow_helpers.set(nanos(by));
     }
 
-    /// Stops the node for so long, as SIGSTOP does: its tasks are not polled, while its clock, its disk and its
-    /// peers go on. A second call replaces the first one's end.
+    /// Pauses the node for `duration`, as SIGSTOP does. Its tasks are not polled, but its clock and disk keep running.
+    /// A second call replaces the end of the first pause.
     pub fn pause(&self, node: SimNode, duration: Duration) {
         self.world.pause(&self.node(node), nanos(duration));
     }
 
-    /// Suspends the machine for so long: as [`Sim::pause`], but its monotonic clock stands still meanwhile, and only
-    /// [`crate::Clocks::boottime`] and the wall clock show that time has passed.
+    /// Suspends the machine for `duration`. Like [`Sim::pause`], but the monotonic clock stops too, and only
+    /// [`crate::Clocks::boottime`] and the wall clock advance.
     pub fn suspend(&self, node: SimNode, duration: Duration) {
         self.pause(node, duration);
         let node = self.node(node);
@@ -221,7 +218,7 @@ impl Sim {
         self.world.clock_changed(&node);
     }
 
-    /// Steps the node's wall clock by so many nanoseconds.
+    /// Steps the node's wall clock by `nanos`.
     pub fn step_clock(&self, node: SimNode, nanos: i64) {
         let node = self.node(node);
         let mut clock = node.clock.get();
@@ -230,7 +227,7 @@ impl Sim {
         self.world.clock_changed(&node);
     }
 
-    /// Lets the node's clocks run fast by so many parts per million, or slow if negative; from half to double speed.
+    /// Sets the drift of the node's clocks in parts per million, clamped to between half and double speed.
     pub fn set_clock_drift(&self, node: SimNode, ppm: i64) {
         let node = self.node(node);
         let mut clock = node.clock.get();
@@ -239,39 +236,39 @@ impl Sim {
         self.world.clock_changed(&node);
     }
 
-    /// World time since the start. Nodes have their own clocks.
+    /// Returns the world time since the start. Nodes have their own clocks.
     pub fn now(&self) -> Instant {
         Instant(self.world.now())
     }
 
-    /// The node's wall clock.
+    /// Returns the node's wall-clock time.
     pub fn unix_time(&self, node: SimNode) -> UnixTime {
         self.node(node).unix_time(&self.world)
     }
 
-    /// The node's disk.
+    /// Returns a handle to the node's disk.
     pub fn disk(&self, node: SimNode) -> SimDisk {
         SimDisk::new(&self.world, self.node(node))
     }
 
-    /// The node's name.
+    /// Returns the node's name.
     pub fn name(&self, node: SimNode) -> String {
         self.node(node).name.clone()
     }
 
-    /// A hash over every scheduling decision, timer, message and disk operation so far. Equal for equal runs, in any
-    /// process.
+    /// Returns a hash of every scheduling decision, timer, message and disk operation so far. Equal runs have equal
+    /// hashes in any process.
     pub fn event_hash(&self) -> u64 {
         self.world.event_hash()
     }
 
-    /// From now on tells `sink` of every event in a line: world time, kind and detail. To find where two runs of one
-    /// seed part.
+    /// Passes every later event to `sink` as a line with its world time, kind and detail. Use it to find where two runs
+    /// of one seed diverge.
     pub fn trace(&self, sink: impl FnMut(&str) + 'static) {
         self.world.set_tracer(Box::new(sink));
     }
 
-    /// Polls and events so far.
+    /// Returns the number of polls and events so far.
     pub fn steps(&self) -> u64 {
         self.world.steps()
     }

@@ -1,6 +1,6 @@
-//! The run of a node: how it starts, pauses and ends.
+//! Starting, pausing and terminating a node's process.
 //!
-//! Whatever a process leaves behind is dropped in the context of its core, and nothing of it runs afterwards.
+//! The tasks and jobs of a terminated process are dropped in their core's context, and none of them runs afterwards.
 
 use super::context::{self, Core};
 use super::node::Node;
@@ -14,16 +14,16 @@ use std::future::{Future, poll_fn};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// What waits for the end of a pause.
+/// Work that waits for a pause to end.
 pub(super) enum Parked {
     /// A woken task.
     Task(TaskId),
-    /// Work of a helper.
+    /// A blocking job.
     Work(Rc<Core>, Box<dyn FnOnce()>),
 }
 
 impl Parked {
-    /// Drops what no longer runs, in its core's context.
+    /// Drops the work in its core's context.
     pub(super) fn discard(self) {
         if let Parked::Work(core, work) = self {
             let _entered = context::enter(&core);
@@ -32,35 +32,35 @@ impl Parked {
     }
 }
 
-/// One run of a node.
 pub(super) struct Process {
     pub(super) cores: Vec<Rc<Core>>,
-    /// Cores whose main has not returned; `None` if the process has no mains and lives until it is killed.
+    /// The number of cores whose `main` has not returned; `None` if the process has no `main` and runs until killed.
     pub(super) mains: Option<usize>,
     pub(super) stopping: bool,
     pub(super) stop_wakers: Vec<Waker>,
 }
 
-/// How a process ends.
+/// How a process terminates.
 #[derive(Clone, Copy, PartialEq, Eq)]
+//RENAME Ending ExitKind
 pub(super) enum Ending {
-    /// All mains returned: connections are closed, the disk is left as it is.
+    /// Every `main` returned. Connections are closed, and the disk is unaffected.
     Exit,
-    /// SIGKILL: connections are reset, what was written to files stays.
+    /// SIGKILL. Connections are reset, and written data survives.
     Killed,
-    /// The power fails: connections are reset, unsynced bytes are lost or torn by the seed.
+    /// Power loss. Connections are reset, and unsynced writes are randomly lost or torn.
     PowerLoss,
 }
 
 impl World {
-    /// Starts a process on `node`, with a main on each core if there is one.
+    /// Starts a process on `node`, and runs `main`, if given, on each core.
     pub(super) fn start(
         self: &Rc<Self>,
         node: &Rc<Node>,
         cores: usize,
         main: Option<&dyn Fn(CoreId) -> LocalFuture<()>>,
     ) {
-        assert!(!node.is_running(), "node {:?} runs already", node.name);
+        assert!(!node.is_running(), "node {:?} is already running", node.name);
         let count = u16::try_from(cores).expect("at most 65535 cores");
         let mut prng = self.chance.node.borrow_mut().fork();
         node.run.set(node.run.get() + 1);
@@ -93,17 +93,18 @@ impl World {
                 let _entered = context::enter(core);
                 main.map(|main| main(core.id))
             };
-            let (world, ended) = (self.clone(), core.clone());
+            let (world, exited) = (self.clone(), core.clone());
             task::spawn_on(core, Class::Foreground, async move {
                 if let Some(future) = future {
                     future.await;
                 }
-                world.returned.borrow_mut().push(ended);
+                world.returned.borrow_mut().push(exited);
             });
         }
     }
 
-    /// Ends the cores whose main returned, as a real core's thread ends with its main, and the process with the last.
+    /// Stops the cores whose `main` has returned. The process exits with its last core.
+    //RENAME end_returned reap_exited_cores
     pub(super) fn end_returned(self: &Rc<Self>) {
         if self.returned.borrow().is_empty() {
             return;
@@ -124,28 +125,29 @@ impl World {
         }
     }
 
-    /// Ends a node's process: its tasks are dropped in their own context, and nothing of it runs afterwards.
-    pub(super) fn end_process(self: &Rc<Self>, node: &Rc<Node>, ending: Ending) {
+    /// Terminates a node's process and drops its tasks in their own context.
+    //RENAME end_process terminate_process
+    pub(super) fn end_process(self: &Rc<Self>, node: &Rc<Node>, exit: Ending) {
         let Some(process) = node.process.take() else {
-            if ending == Ending::PowerLoss {
-                // The machine is there without a process, too.
-                self.note(Note::End, (node.index as u64) << 8 | ending as u64);
-                self.end_disk(node, ending);
+            if exit == Ending::PowerLoss {
+                // A power loss affects the disk even without a process.
+                self.note(Note::End, (node.index as u64) << 8 | exit as u64);
+                self.end_disk(node, exit);
             }
             return;
         };
-        self.note(Note::End, (node.index as u64) << 8 | ending as u64);
+        self.note(Note::End, (node.index as u64) << 8 | exit as u64);
         node.run.set(node.run.get() + 1);
         node.paused.set(false);
         let parked = node.parked.take();
-        if ending != Ending::Exit {
+        if exit != Ending::Exit {
             self.abort_sockets(node.index);
         }
         self.drop_tasks(|core| core.node.index == node.index);
         self.abort_sockets(node.index);
         parked.into_iter().for_each(Parked::discard);
-        self.end_disk(node, ending);
-        self.drop_events(node, ending);
+        self.end_disk(node, exit);
+        self.drop_events(node, exit);
         let _entered = process.cores.first().map(context::enter);
         drop(process.stop_wakers);
     }
@@ -159,19 +161,19 @@ impl World {
         }
     }
 
-    /// Work that waited is dropped. Disk operations run to their end, unless the power failed.
-    fn drop_events(self: &Rc<Self>, node: &Node, ending: Ending) {
+    /// Drops the node's pending jobs. Its disk operations complete, unless the power failed.
+    fn drop_events(self: &Rc<Self>, node: &Node, exit: Ending) {
         let events = self.timers.borrow_mut().take_all(|event| event.owner() == Some(node.index));
         for event in events {
             match event {
                 Event::Work { core, work } => Parked::Work(core, work).discard(),
-                Event::Disk { done, .. } if ending != Ending::PowerLoss => done(self),
+                Event::Disk { done, .. } if exit != Ending::PowerLoss => done(self),
                 other => drop(other),
             }
         }
     }
 
-    /// Stops polling the node's tasks for so long.
+    /// Stops polling the node's tasks for `nanos`.
     pub(super) fn pause(&self, node: &Node, nanos: u64) {
         self.note(Note::Pause, (node.index as u64) << 48 | nanos & 0xFFFF_FFFF);
         node.paused.set(true);
@@ -192,7 +194,7 @@ impl World {
         }
     }
 
-    /// Runs what a core's helper was given, unless its process is gone; after the pause, if there is one.
+    /// Runs a blocking job, or parks it while the node is paused. Drops it if its process is gone.
     pub(super) fn run_work(&self, core: Rc<Core>, work: Box<dyn FnOnce()>) {
         if core.node.paused.get() {
             core.node.parked.borrow_mut().push(Parked::Work(core.clone(), work));
@@ -202,7 +204,8 @@ impl World {
         if core.run == core.node.run.get() { work() } else { drop(work) }
     }
 
-    /// Ends everything, so that no task keeps the world alive.
+    /// Terminates all processes and drops all events, so that no reference cycle keeps the world alive.
+    //RENAME end tear_down
     pub(super) fn end(self: &Rc<Self>) {
         let nodes = self.nodes.borrow().clone();
         for node in &nodes {
@@ -213,7 +216,7 @@ impl World {
     }
 }
 
-/// Resolves when the node is asked to end ([`super::Sim::stop`]), as SIGTERM does.
+/// Resolves when the node is asked to shut down ([`super::Sim::stop`]).
 pub(crate) fn shutdown_signal() -> impl Future<Output = ()> {
     let core = context::current();
     poll_fn(move |cx| match &mut *core.node.process.borrow_mut() {
@@ -230,7 +233,7 @@ pub(crate) fn shutdown_signal() -> impl Future<Output = ()> {
     })
 }
 
-/// Asks the current task's node to end, as SIGTERM does.
+/// Requests shutdown of the current node, as SIGTERM does.
 pub(crate) fn request_shutdown() {
     context::current().node.stop();
 }

@@ -1,4 +1,4 @@
-//! A value that one party promises and another awaits.
+//! A single-threaded oneshot channel.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -8,24 +8,26 @@ use std::task::{Context, Poll, Waker};
 
 struct Shared<T> {
     value: Option<T>,
+    //RENAME kept is_fulfilled
     kept: bool,
     waker: Option<Waker>,
 }
 
-/// The giving end. Dropped without a value it leaves the other end waiting for ever, as a dead node does.
+/// The sending half. If it is dropped unfulfilled, the future never resolves, as with a dead node.
 pub(super) struct Promise<T>(Rc<RefCell<Shared<T>>>);
 
-/// The waiting end.
+/// The receiving half.
+//RENAME Answer Completion
 pub(super) struct Answer<T>(Rc<RefCell<Shared<T>>>);
 
-/// A new pair.
 pub(super) fn promise<T>() -> (Promise<T>, Answer<T>) {
     let shared = Rc::new(RefCell::new(Shared { value: None, kept: false, waker: None }));
     (Promise(shared.clone()), Answer(shared))
 }
 
 impl<T> Promise<T> {
-    /// Hands `value` over and wakes whoever waits.
+    /// Stores `value` and wakes the waiting task.
+    //RENAME keep fulfill
     pub(super) fn keep(self, value: T) {
         let waker = {
             let mut shared = self.0.borrow_mut();
@@ -40,7 +42,8 @@ impl<T> Promise<T> {
 }
 
 impl<T> Answer<T> {
-    /// True once there was a value, taken or not.
+    /// Returns whether the promise was fulfilled, even if the value has been taken.
+    //RENAME is_kept is_fulfilled
     pub(super) fn is_kept(&self) -> bool {
         self.0.borrow().kept
     }
@@ -61,8 +64,8 @@ impl<T> Future for Answer<T> {
     }
 }
 
-/// Stores the waker of `cx`, unless the stored one already wakes the same task. The caller drops the old one when it
-/// holds no borrow, since a waker may own what it wakes.
+/// Stores the waker of `cx`, unless the stored one wakes the same task. Returns the old waker, which the caller must
+/// drop outside any borrow, because a waker may own its task.
 #[must_use]
 pub(super) fn set_waker(slot: &mut Option<Waker>, cx: &Context<'_>) -> Option<Waker> {
     match slot {

@@ -1,4 +1,4 @@
-//! Tasks: a slab of futures, and the queue of those that were woken.
+//! Simulated tasks: a slab of futures and the ready queue.
 
 use super::context::{self, Core};
 use super::promise::{self, Answer};
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// A place in the slab and which of its tasks is meant.
+/// A slab slot and the generation of the task in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TaskId {
     pub(super) slot: u32,
@@ -22,23 +22,25 @@ pub(super) struct TaskId {
 
 pub(super) type BoxFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-/// A task that lives.
+/// A live task.
 pub(super) struct Entry {
-    /// Absent while it is polled.
+    /// `None` while the task is being polled.
     pub(super) future: Option<BoxFuture>,
     pub(super) core: Rc<Core>,
     pub(super) class: Class,
     pub(super) cancelled: bool,
     wake: Arc<TaskWake>,
     waker: Waker,
+    //RENAME kind type_name
     kind: &'static str,
-    /// When the current window of the busy-loop detector began, and the polls in it.
+    /// The start of the busy-loop detector's current window, and the number of polls in it.
     window_at: u64,
     window_polls: u32,
 }
 
-/// Ids of woken tasks, each at most once. A `Mutex`, as wakers must be `Send`; it is never contended.
+/// The IDs of woken tasks, each at most once. The `Mutex` makes wakers `Send`, and is never contended.
 #[derive(Default)]
+//RENAME Ready ReadyQueue
 pub(super) struct Ready(Mutex<Vec<TaskId>>);
 
 impl Ready {
@@ -46,14 +48,14 @@ impl Ready {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(id);
     }
 
-    /// Takes the id at the place that `pick` chooses among that many.
+    /// Removes the ID at the index that `pick` chooses, given the queue's length.
     pub(super) fn take(&self, pick: impl FnOnce(u64) -> u64) -> Option<TaskId> {
         let mut ids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if ids.is_empty() {
             return None;
         }
-        let place = pick(ids.len() as u64) as usize;
-        Some(ids.swap_remove(place))
+        let index = pick(ids.len() as u64) as usize;
+        Some(ids.swap_remove(index))
     }
 }
 
@@ -88,7 +90,8 @@ pub(super) struct Tasks {
     free: Vec<u32>,
 }
 
-/// What the loop needs in order to poll a task.
+/// A task that was taken out of the slab for one poll.
+//RENAME Turn Runnable
 pub(super) struct Turn {
     pub(super) future: BoxFuture,
     pub(super) core: Rc<Core>,
@@ -103,24 +106,24 @@ impl Tasks {
         ready: &Arc<Ready>,
         core: &Rc<Core>,
         class: Class,
-        kind: &'static str,
+        type_name: &'static str,
         future: BoxFuture,
     ) -> TaskId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             (self.slots.len() - 1) as u32
         });
-        let place = &mut self.slots[slot as usize];
-        let id = TaskId { slot, generation: place.generation };
+        let vacant = &mut self.slots[slot as usize];
+        let id = TaskId { slot, generation: vacant.generation };
         let wake = Arc::new(TaskWake { id, queued: AtomicBool::new(true), ready: ready.clone() });
-        place.entry = Some(Entry {
+        vacant.entry = Some(Entry {
             future: Some(future),
             core: core.clone(),
             class,
             cancelled: false,
             waker: Waker::from(wake.clone()),
             wake,
-            kind,
+            kind: type_name,
             window_at: 0,
             window_polls: 0,
         });
@@ -145,7 +148,7 @@ impl Tasks {
         Some(entry)
     }
 
-    /// Removes all tasks whose core `pick` picks, by slot. Linear: for rare occasions.
+    /// Removes all tasks whose core matches `pick`, in slot order. Takes linear time.
     pub(super) fn remove_all(&mut self, pick: impl Fn(&Rc<Core>) -> bool) -> Vec<Entry> {
         let picked: Vec<TaskId> = (0..)
             .zip(&self.slots)
@@ -155,7 +158,9 @@ impl Tasks {
         picked.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 
-    /// Takes a woken task's future for a poll at time `now`; `None` if the task is gone, or polled right now.
+    /// Takes a woken task's future for a poll at time `now`. Returns `None` if the task is gone or already being
+    /// polled.
+    //RENAME begin start_poll
     pub(super) fn begin(&mut self, id: TaskId, now: u64, busy_polls_max: u32) -> Option<Turn> {
         let entry = self.get(id)?;
         entry.wake.queued.store(false, Ordering::Relaxed);
@@ -192,37 +197,37 @@ impl Entry {
     }
 }
 
-/// A spawned task. Awaiting it gives its result; dropping it lets it run on.
+/// A handle to a spawned task. Awaiting it returns the output, and dropping it detaches the task.
 pub(crate) struct SimTask<T> {
     id: TaskId,
     core: Rc<Core>,
+    //RENAME answer completion
     answer: Answer<T>,
 }
 
-/// Starts a task on the current core. On a core that has ended the future is dropped instead, and never answers.
+/// Spawns a task on the current core. If the core has exited, the future is dropped and the handle never resolves.
 pub(crate) fn spawn_local<T: 'static>(class: Class, future: impl Future<Output = T> + 'static) -> SimTask<T> {
     spawn_on(&context::current(), class, future)
 }
 
-/// Starts a task on `core`.
 pub(super) fn spawn_on<T, F>(core: &Rc<Core>, class: Class, future: F) -> SimTask<T>
 where
     T: 'static,
     F: Future<Output = T> + 'static,
 {
-    let (promise, answer) = promise::promise();
+    let (promise, completion) = promise::promise();
     let work = Box::pin(Kept::new(future, move |output| promise.keep(output)));
-    SimTask { id: launch(core, class, std::any::type_name::<F>(), work), core: core.clone(), answer }
+    SimTask { id: launch(core, class, std::any::type_name::<F>(), work), core: core.clone(), answer: completion }
 }
 
-fn launch(core: &Rc<Core>, class: Class, kind: &'static str, work: BoxFuture) -> TaskId {
+fn launch(core: &Rc<Core>, class: Class, type_name: &'static str, work: BoxFuture) -> TaskId {
     if !core.is_alive() {
         let _entered = context::enter(core);
         drop(work);
         return TaskId { slot: 0, generation: u32::MAX };
     }
     let world = &core.world;
-    let id = world.tasks.borrow_mut().add(&world.ready, core, class, kind, work);
+    let id = world.tasks.borrow_mut().add(&world.ready, core, class, type_name, work);
     add(&core.metrics.tasks, 1);
     add(&core.metrics.tasks_spawned_total, 1);
     world.note(Note::Spawn, u64::from(id.slot));
@@ -231,12 +236,12 @@ fn launch(core: &Rc<Core>, class: Class, kind: &'static str, work: BoxFuture) ->
 }
 
 impl<T> SimTask<T> {
-    /// True once the result is there, taken or not.
+    /// Returns whether the task has finished, even if its output has been taken.
     pub(crate) fn is_done(&self) -> bool {
         self.answer.is_kept()
     }
 
-    /// Ends the task: its future is dropped soon, by the loop and not within this call.
+    /// Cancels the task. The loop drops its future later, not in this call.
     pub(crate) fn cancel(self) {
         let waker = match self.core.world.tasks.borrow_mut().get(self.id) {
             Some(entry) => {
@@ -257,7 +262,7 @@ impl<T> Future for SimTask<T> {
     }
 }
 
-/// Lets others run first: by the seed, some of them, none of them, or all.
+/// Reschedules the task. A random subset of the other runnable tasks runs first.
 pub(crate) fn yield_now() -> impl Future<Output = ()> {
     let mut yielded = false;
     std::future::poll_fn(move |cx| {

@@ -1,4 +1,4 @@
-//! What happens later: one ordered queue of events for the whole world.
+//! The world's queue of future events, ordered by time.
 
 use super::clock::Clock;
 use super::context::{self, Core};
@@ -16,37 +16,40 @@ use std::task::{Context, Poll, Waker};
 /// World time in nanoseconds, then the order of insertion.
 pub(super) type Key = (u64, u64);
 
-/// What a disk operation does when it is done.
+/// The callback of a completed disk operation.
+//RENAME DiskDone DiskCallback
 pub(super) type DiskDone = Box<dyn FnOnce(&Rc<World>)>;
 
-/// What is to happen.
+/// A scheduled event.
 pub(super) enum Event {
-    /// A sleeper wakes.
+    /// A sleeping task wakes.
     Wake { clock: Option<ByClock>, waker: Waker },
     /// Segments that this end of a connection sent arrive at the other.
     Arrive(EndKey),
     /// This end of a connection is reset by the other.
     Reset(EndKey),
-    /// This end may have waited too long for a way through; the number says for which blockade.
+    /// This end's retransmission timer of the given generation expires.
+    //RENAME Stuck RetransmitTimeout
     Stuck(EndKey, u32),
-    /// A pause ends, if it is still the numbered one.
+    /// A pause ends, unless a later one has replaced it.
     Resume { node: usize, pause: u64 },
-    /// The node's disk has finished something.
+    /// A disk operation completes.
     Disk { node: usize, done: DiskDone },
-    /// Work of a core outside its tasks; dropped if the process is gone.
+    /// A blocking job runs or returns its result. Dropped if the process is gone.
     Work { core: Rc<Core>, work: Box<dyn FnOnce()> },
 }
 
-/// A sleep by a node's clock.
+/// A deadline on a node's own clock.
+//RENAME ByClock LocalDeadline
 pub(super) struct ByClock {
     node: usize,
     until: Instant,
-    /// Where its event is in the queue, as the sleeper knows it.
+    /// The event's current key in the queue, shared with the `Sleep`.
     key: Rc<Cell<Key>>,
 }
 
 impl Event {
-    /// The node whose death ends the event.
+    /// Returns the node whose process owns the event.
     pub(super) fn owner(&self) -> Option<usize> {
         match self {
             Event::Disk { node, .. } => Some(*node),
@@ -56,7 +59,7 @@ impl Event {
     }
 }
 
-/// The queue. Every operation is logarithmic in its length.
+/// The event queue. Operations take logarithmic time unless stated otherwise.
 #[derive(Default)]
 pub(super) struct Timers {
     queue: BTreeMap<Key, Event>,
@@ -64,7 +67,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Adds an event; events of the same time happen in the order they were added.
+    /// Adds an event. Events with the same time fire in insertion order.
     pub(super) fn add(&mut self, at: u64, event: Event) -> Key {
         self.count += 1;
         let key = (at, self.count);
@@ -72,7 +75,7 @@ impl Timers {
         key
     }
 
-    /// When the first event is due.
+    /// Returns the time of the earliest event.
     pub(super) fn next_at(&self) -> Option<u64> {
         self.queue.first_key_value().map(|(key, _)| key.0)
     }
@@ -85,27 +88,30 @@ impl Timers {
         self.queue.pop_first()
     }
 
-    /// Removes an event that did not happen yet.
+    /// Removes an event that has not fired.
     pub(super) fn remove(&mut self, key: Key) -> Option<Event> {
         self.queue.remove(&key)
     }
 
-    /// Takes all events that `pick` picks, in order. Linear: for rare occasions.
+    /// Removes and returns all events that match `pick`, in order. Takes linear time.
     pub(super) fn take_all(&mut self, mut pick: impl FnMut(&Event) -> bool) -> Vec<Event> {
         self.queue.extract_if(.., |_, event| pick(event)).map(|(_, event)| event).collect()
     }
 
-    /// Moves the ends of all sleeps by this node's clock to where it shows them now. Nobody wakes early. Linear.
+    /// Reschedules a node's sleeps after its clock changed, so that none wakes early. Takes linear time.
+    //RENAME follow reschedule_sleeps
     pub(super) fn follow(&mut self, node: usize, clock: &Clock) {
-        let sleeps = self.take_all(|event| matches!(event, Event::Wake { clock: Some(by), .. } if by.node == node));
+        let sleeps =
+            self.take_all(|event| matches!(event, Event::Wake { clock: Some(local), .. } if local.node == node));
         for event in sleeps {
-            let Event::Wake { clock: Some(by), .. } = &event else { continue };
-            let (at, key) = (clock.world_time(by.until), by.key.clone());
+            let Event::Wake { clock: Some(local), .. } = &event else { continue };
+            let (at, key) = (clock.world_time(local.until), local.key.clone());
             key.set(self.add(at, event));
         }
     }
 
-    /// Points a sleeper's event at another waker and returns the old one; an error if the event has happened.
+    /// Replaces the waker of a sleep's event and returns the old one. Fails if the event has fired.
+    //RENAME rewake update_waker
     fn rewake(&mut self, key: Key, cx: &Context<'_>) -> Result<Option<Waker>, ()> {
         match self.queue.get_mut(&key) {
             Some(Event::Wake { waker, .. }) if waker.will_wake(cx.waker()) => Ok(None),
@@ -115,22 +121,22 @@ impl Timers {
     }
 }
 
-/// When a sleep ends.
+//RENAME Until Deadline
 enum Until {
-    /// When the node's clock shows this.
+    /// A time on the node's monotonic clock.
     Local(Rc<Node>, Instant),
-    /// At this world time.
+    /// A world time.
     World(u64),
 }
 
-/// Sleeps until a point in time; dropped early it leaves nothing behind.
+/// A future that resolves at a deadline. Dropping it removes its event.
 pub(crate) struct Sleep {
     world: Rc<World>,
     until: Until,
     key: Option<Rc<Cell<Key>>>,
 }
 
-/// Sleeps until the current node's monotonic clock shows `deadline`.
+/// Sleeps until the current node's monotonic clock reaches `deadline`.
 pub(crate) fn sleep_until(deadline: Instant) -> Sleep {
     context::with(|core| Sleep {
         world: core.world.clone(),
@@ -139,7 +145,7 @@ pub(crate) fn sleep_until(deadline: Instant) -> Sleep {
     })
 }
 
-/// Sleeps for so many nanoseconds of world time, however a node's clock runs.
+/// Sleeps for `nanos` of world time, independently of any node's clock.
 pub(super) fn delay(world: &Rc<World>, nanos: u64) -> Sleep {
     Sleep { world: world.clone(), until: Until::World(world.now().saturating_add(nanos)), key: None }
 }
@@ -149,7 +155,7 @@ impl Future for Sleep {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let now = self.world.now();
-        let (at, by) = match &self.until {
+        let (at, local) = match &self.until {
             Until::Local(node, deadline) if node.clock.get().now(now) >= *deadline => (now, None),
             Until::Local(node, deadline) => (node.clock.get().world_time(*deadline), Some((node.index, *deadline))),
             Until::World(at) => (*at, None),
@@ -167,7 +173,7 @@ impl Future for Sleep {
         if armed.is_err() {
             let waker = cx.waker().clone();
             let key = Rc::<Cell<Key>>::default();
-            let clock = by.map(|(node, until)| ByClock { node, until, key: key.clone() });
+            let clock = local.map(|(node, until)| ByClock { node, until, key: key.clone() });
             key.set(timers.add(at, Event::Wake { clock, waker }));
             self.key = Some(key);
         }
@@ -178,10 +184,11 @@ impl Future for Sleep {
 }
 
 impl Sleep {
+    //RENAME forget cancel_event
     fn forget(&mut self) {
         if let Some(key) = self.key.take() {
             let event = self.world.timers.borrow_mut().remove(key.get());
-            drop(event); // after the borrow: it holds a waker
+            drop(event); // outside the borrow, because it holds a waker
         }
     }
 }

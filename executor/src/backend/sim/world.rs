@@ -1,4 +1,4 @@
-//! The world: virtual time, seeded chance, the event hash, and the loop that runs everything.
+//! The world: virtual time, seeded PRNGs, the event hash and the main loop.
 
 use super::config::SimConfig;
 use super::context::{self, Core};
@@ -14,10 +14,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Context;
 
-/// Who is told of every event, in a line each.
+/// A callback that receives one line per event.
 pub(super) type Tracer = Box<dyn FnMut(&str)>;
 
-/// Everything of one simulation. Each part has a cell of its own, so that no borrow spans a call to outside code.
+/// The state of one simulation. Each part has its own cell, so that no borrow spans a call into outside code.
 pub(super) struct World {
     pub(super) config: SimConfig,
     now: Cell<u64>,
@@ -25,29 +25,33 @@ pub(super) struct World {
     steps: Cell<u64>,
     traced: Cell<bool>,
     tracer: RefCell<Option<Tracer>>,
-    /// True while the loop runs: it must not be entered again from within.
+    /// Set while the loop runs, to detect re-entry.
     running: Cell<bool>,
+    //RENAME chance rngs
     pub(super) chance: Chance,
     pub(super) ready: Arc<Ready>,
     pub(super) tasks: RefCell<Tasks>,
     pub(super) timers: RefCell<Timers>,
     pub(super) net: RefCell<Net>,
     pub(super) nodes: RefCell<Vec<Rc<Node>>>,
-    /// Cores whose main returned in the current poll.
+    /// Cores whose `main` returned in the current poll.
     pub(super) returned: RefCell<Vec<Rc<Core>>>,
 }
 
-/// A generator for each part, so that a draw more in one does not shift the others.
+/// One PRNG per subsystem, so that an extra sample in one does not shift the others.
+//RENAME Chance Rngs
 pub(super) struct Chance {
     pub(super) schedule: RefCell<Prng>,
     pub(super) net: RefCell<Prng>,
     pub(super) disk: RefCell<Prng>,
+    //RENAME helper pool
     pub(super) helper: RefCell<Prng>,
     pub(super) node: RefCell<Prng>,
 }
 
-/// What the event hash is told about.
+/// The kinds of events in the event hash and the trace.
 #[derive(Clone, Copy, Debug)]
+//RENAME Note TraceKind
 pub(super) enum Note {
     Poll = 1,
     Spawn,
@@ -94,45 +98,47 @@ impl World {
         })
     }
 
-    /// World time in nanoseconds since the start.
+    /// Returns the world time in nanoseconds since the start.
     pub(super) fn now(&self) -> u64 {
         self.now.get()
     }
 
-    /// Folds something that happened into the event hash.
-    pub(super) fn note(&self, what: Note, detail: u64) {
+    /// Folds an event into the event hash, and traces it.
+    //RENAME note record
+    pub(super) fn note(&self, kind: Note, detail: u64) {
         if self.traced.get() {
-            self.trace(what, detail);
+            self.trace(kind, detail);
         }
-        self.hash.set(hash::fold(self.hash.get(), detail ^ ((what as u64) << 56)));
+        self.hash.set(hash::fold(self.hash.get(), detail ^ ((kind as u64) << 56)));
     }
 
-    fn trace(&self, what: Note, detail: u64) {
-        // Taken out for the call, which is outside code.
+    fn trace(&self, kind: Note, detail: u64) {
+        // Take the sink out of its cell, because it is outside code.
         let Some(mut sink) = self.tracer.take() else {
             return;
         };
-        sink(&format!("{:>14} {what:?} {detail:x}", self.now()));
+        sink(&format!("{:>14} {kind:?} {detail:x}", self.now()));
         self.tracer.replace(Some(sink));
     }
 
-    /// From now on tells `sink` of every event that the hash is told of.
+    /// Passes every later recorded event to `sink`.
     pub(super) fn set_tracer(&self, sink: Tracer) {
         self.traced.set(true);
         self.tracer.replace(Some(sink));
     }
 
-    /// Folds bytes that travel or are written into the event hash.
+    /// Folds sent or written bytes into the event hash.
+    //RENAME note_bytes record_bytes
     pub(super) fn note_bytes(&self, bytes: &[u8]) {
         self.hash.set(hash::fold_bytes(self.hash.get(), bytes));
     }
 
-    /// The hash over all that happened, and the time it is now.
+    /// Returns the hash of all recorded events and the current time.
     pub(super) fn event_hash(&self) -> u64 {
         hash::fold(self.hash.get(), self.now())
     }
 
-    /// Polls and events so far.
+    /// Returns the number of polls and events so far.
     pub(super) fn steps(&self) -> u64 {
         self.steps.get()
     }
@@ -147,23 +153,24 @@ impl World {
         self.timers.borrow_mut().add(at, event)
     }
 
-    /// Runs `work` in the context of `core` later, unless its process has ended by then.
+    /// Runs `work` in the context of `core` after `after` nanoseconds, unless its process is gone by then.
     pub(super) fn run_on(&self, core: &Rc<Core>, after: u64, work: impl FnOnce() + 'static) {
         let core = core.clone();
         self.after(after, Event::Work { core, work: Box::new(work) });
     }
 
-    /// Enters the loop; the guard leaves it. Panics if it is entered already.
+    /// Marks the loop as running until the guard is dropped. Panics on re-entry.
+    //RENAME begin enter_loop
     pub(super) fn begin(self: &Rc<Self>) -> Running {
         assert!(
             !self.running.replace(true) && !context::active(),
-            "the simulation is run from within itself: only the driver may call run_for and the like"
+            "the simulation loop was re-entered; a simulated task must not call run_for, run_until or block_on"
         );
         Running(self.clone())
     }
 
-    /// One step: what is due happens, then one runnable task is polled, or else time jumps to the next event, at most
-    /// to `until`. False when there was nothing to do before `until`.
+    /// Fires the due events, then polls one runnable task or advances time to the next event, at most to `until`.
+    /// Returns false if there was no work before `until`.
     pub(super) fn step(self: &Rc<Self>, until: u64) -> bool {
         self.happen();
         if let Some(id) = self.ready.take(|count| self.chance.schedule.borrow_mut().below(count)) {
@@ -183,7 +190,7 @@ impl World {
         }
     }
 
-    /// Lets all events happen that are due.
+    //RENAME happen fire_due_events
     fn happen(self: &Rc<Self>) {
         loop {
             let due = self.timers.borrow_mut().take_due(self.now());
@@ -194,7 +201,7 @@ impl World {
                 Event::Wake { waker, .. } => waker.wake(),
                 Event::Arrive(end) => self.segments_arrive(end),
                 Event::Reset(end) => self.reset_arrives(end),
-                Event::Stuck(end, blockade) => self.stuck_too_long(end, blockade),
+                Event::Stuck(end, generation) => self.stuck_too_long(end, generation),
                 Event::Resume { node, pause } => self.resume(node, pause),
                 Event::Disk { done, .. } => done(self),
                 Event::Work { core, work } => self.run_work(core, work),
@@ -203,7 +210,7 @@ impl World {
     }
 
     fn run_task(self: &Rc<Self>, id: TaskId) {
-        let turn = {
+        let runnable = {
             let mut tasks = self.tasks.borrow_mut();
             match tasks.get(id) {
                 Some(entry) if entry.core.node.paused.get() => {
@@ -213,23 +220,23 @@ impl World {
                 _ => tasks.begin(id, self.now(), self.config.busy_polls_max),
             }
         };
-        let Some(turn) = turn else { return };
+        let Some(runnable) = runnable else { return };
         let (low, high) = self.config.poll_ns;
         let cost = self.chance.schedule.borrow_mut().range(low, high);
-        let class = turn.class.index();
+        let class = runnable.class.index();
         self.note(Note::Poll, u64::from(id.slot) << 8 | class as u64);
         self.steps.set(self.steps.get() + 1);
-        add(&turn.core.metrics.busy_nanos_total[class], cost);
-        self.poll(id, turn);
+        add(&runnable.core.metrics.busy_nanos_total[class], cost);
+        self.poll(id, runnable);
         self.now.set(self.now() + cost);
         self.end_returned();
     }
 
-    fn poll(&self, id: TaskId, turn: Turn) {
-        let _entered = context::enter(&turn.core);
-        let mut future = turn.future; // dropped in context, though a poll panics
-        let mut cx = Context::from_waker(&turn.waker);
-        if turn.cancelled || future.as_mut().poll(&mut cx).is_ready() {
+    fn poll(&self, id: TaskId, runnable: Turn) {
+        let _entered = context::enter(&runnable.core);
+        let mut future = runnable.future; // declared after the guard, so that it is dropped in context even on a panic
+        let mut cx = Context::from_waker(&runnable.waker);
+        if runnable.cancelled || future.as_mut().poll(&mut cx).is_ready() {
             let entry = self.tasks.borrow_mut().remove(id);
             drop(entry);
         } else {
@@ -246,14 +253,14 @@ impl World {
         drop(rest);
     }
 
-    /// The node's clock goes otherwise than it did: who sleeps by it wakes when it shows the time, no sooner.
+    /// Reschedules the node's sleeps after its clock was stepped, suspended or given another drift.
     pub(super) fn clock_changed(&self, node: &Node) {
         self.note(Note::Clock, node.index as u64);
         self.timers.borrow_mut().follow(node.index, &node.clock.get());
     }
 }
 
-/// The loop is entered.
+//RENAME Running LoopGuard
 pub(super) struct Running(Rc<World>);
 
 impl Drop for Running {

@@ -1,6 +1,6 @@
 //! Provided buffers: the memory from which the kernel picks a buffer for each multishot receive.
 //!
-//! A buffer returns to the kernel while its completion is handled, so a connection that is not being read cannot hold any.
+//! A buffer returns to the kernel while its completion is handled, so an unread connection cannot hold any.
 
 use std::cell::Cell;
 use std::io;
@@ -38,10 +38,10 @@ impl ProvidedBuffers {
         Ok(buffers)
     }
 
-    /// Passes the `len` bytes that a completion reported in buffer `id` to `read`, then returns the buffer to the kernel.
+    /// Passes the first `len` bytes of the completed buffer `id` to `read`, then returns the buffer to the kernel.
     pub(super) fn consume(&self, id: u16, len: usize, read: impl FnOnce(&[u8])) {
-        assert!(id < self.count && len <= self.buffer_bytes, "the kernel names one of the provided buffers");
-        // SAFETY: the range is inside the data region, and the kernel does not write to the buffer until it is provided again.
+        assert!(id < self.count && len <= self.buffer_bytes, "the completion refers to an invalid provided buffer");
+        // SAFETY: the range is inside the data region, and the kernel does not write it until it is provided again.
         read(unsafe { std::slice::from_raw_parts(self.address(id), len) });
         self.provide(id);
     }

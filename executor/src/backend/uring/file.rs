@@ -1,7 +1,7 @@
-//! Log files. The operations of one file run one at a time, in the order in which they were started.
+//! Log files. The operations of one file run one at a time, in submission order.
 //!
-//! An operation is a sequence of steps, each of which starts when the previous one has completed. So an `fdatasync` is
-//! issued only after the whole write, and a short write is continued.
+//! An operation is a sequence of steps, each of which starts when the previous one completes. An `fdatasync` is
+//! therefore issued only after the whole write, and a short write is continued.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use crate::types::AlignedBuf;
 use crate::types::fault::{Injected, LogFault};
 use crate::types::log::Work;
 
-/// The most bytes of one read or write: a completion's count is an `i32`.
+/// The maximum size of one read or write, because a completion's count is an `i32`.
 const TRANSFER_MAX: usize = 1 << 30;
 
 pub(crate) struct File {
@@ -46,10 +46,12 @@ struct Op {
 
 #[derive(Clone, Copy)]
 enum Step {
-    /// Ask the injected fault what happens before the write.
+    /// Check for an injected fault before the write.
+    //RENAME Begin Start
     Begin,
-    /// An injected delay, after which the operation begins again or goes on.
+    /// An injected delay. Afterwards the operation checks the fault again if `recheck` is set, or else proceeds.
     Delay {
+        //RENAME again recheck
         again: bool,
     },
     /// Read or write from this position of the buffer.
@@ -119,22 +121,26 @@ impl State {
             op.step = match injected {
                 Injected::Nothing => first_step(&op.work),
                 Injected::Error(error) => return Err(error),
-                Injected::Delay { duration, again } => {
+                Injected::Delay { duration, again: recheck } => {
                     self.delay.set(duration.into());
-                    Step::Delay { again }
+                    Step::Delay { again: recheck }
                 }
             };
         }
         let fd = Fd(self.file.as_raw_fd());
         Ok(match (op.step, &mut op.work) {
             (Step::Delay { .. }, _) => opcode::Timeout::new(self.delay.as_ptr()).build(),
-            (Step::Transfer(at), Work::Write { offset, bytes, .. }) => {
-                let len = (bytes.len() - at).min(TRANSFER_MAX) as u32;
-                opcode::Write::new(fd, bytes.as_mut_ptr().wrapping_add(at), len).offset(*offset + at as u64).build()
+            (Step::Transfer(position), Work::Write { offset, bytes, .. }) => {
+                let len = (bytes.len() - position).min(TRANSFER_MAX) as u32;
+                opcode::Write::new(fd, bytes.as_mut_ptr().wrapping_add(position), len)
+                    .offset(*offset + position as u64)
+                    .build()
             }
-            (Step::Transfer(at), Work::Read { offset, bytes }) => {
-                let len = (bytes.len() - at).min(TRANSFER_MAX) as u32;
-                opcode::Read::new(fd, bytes.as_mut_ptr().wrapping_add(at), len).offset(*offset + at as u64).build()
+            (Step::Transfer(position), Work::Read { offset, bytes }) => {
+                let len = (bytes.len() - position).min(TRANSFER_MAX) as u32;
+                opcode::Read::new(fd, bytes.as_mut_ptr().wrapping_add(position), len)
+                    .offset(*offset + position as u64)
+                    .build()
             }
             (Step::Sync, _) => opcode::Fsync::new(fd).flags(FsyncFlags::DATASYNC).build(),
             (Step::Begin, _) | (Step::Transfer(_), Work::Sync) => unreachable!("see `first_step`"),
@@ -155,18 +161,18 @@ fn first_step(work: &Work) -> Step {
 }
 
 impl Op {
-    /// The step that follows the completed one; `None` if the operation is done.
+    /// Returns the step that follows the completed one, or `None` if the operation is done.
     fn next_step(&self, completion: Completion) -> io::Result<Option<Step>> {
         match self.step {
             Step::Begin | Step::Delay { again: true } => Ok(Some(Step::Begin)),
             Step::Delay { again: false } => Ok(Some(first_step(&self.work))),
-            // A failed sync is never repeated: the kernel may have dropped the pages that it could not write.
+            // A failed sync is never retried: the kernel may have dropped the pages that it could not write.
             Step::Sync => completion.count().map(|_| None),
             Step::Transfer(_) if completion.is_retryable() => Ok(Some(self.step)),
-            Step::Transfer(at) => match completion.count()? {
+            Step::Transfer(position) => match completion.count()? {
                 0 if self.work.is_read() => Err(io::ErrorKind::UnexpectedEof.into()),
                 0 => Err(io::ErrorKind::WriteZero.into()),
-                count if at + count < self.work.len() => Ok(Some(Step::Transfer(at + count))),
+                count if position + count < self.work.len() => Ok(Some(Step::Transfer(position + count))),
                 _ => Ok(matches!(self.work, Work::Write { sync: true, .. }).then_some(Step::Sync)),
             },
         }

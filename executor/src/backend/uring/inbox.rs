@@ -1,8 +1,8 @@
 //! Wake-ups from other threads.
 //!
-//! The waking thread pushes the task's id and then reads the `sleeping` flag; the core sets the flag and then reads the
-//! queue. A fence stands between the two steps on each side, so at least one side sees the other and no wake-up is lost.
-//! Only a sleeping core is notified: by another core through its own ring, and by other threads through an eventfd.
+//! The waking thread pushes the task's ID and then reads the `sleeping` flag. The core sets the flag and then reads the
+//! queue. Each side has a fence between its two steps, so at least one sees the other and no wake-up is lost. Only a
+//! sleeping core is notified: by another core through its own ring, and by other threads through an eventfd.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -20,9 +20,9 @@ use super::ring::{Completion, Handler, IGNORED, Ring};
 use crate::system::ring_setup::RingMode;
 use crate::types::metrics::add;
 
-/// The part that other threads hold.
+/// A core's queue of remote wake-ups, shared with other threads.
 pub(super) struct Inbox {
-    /// Ids of woken tasks. Each task is in it at most once.
+    /// The IDs of woken tasks, each at most once.
     tasks: SegQueue<(usize, Arc<AtomicBool>)>,
     sleeping: AtomicBool,
     eventfd: File,
@@ -31,7 +31,7 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// Wakes `task`, unless `is_queued` says that it is in the queue already.
+    /// Wakes `task`, unless `is_queued` shows that it is already in the queue.
     pub(super) fn wake(self: &Arc<Inbox>, task: usize, is_queued: &Arc<AtomicBool>) {
         if is_queued.swap(true, Ordering::AcqRel) {
             return;
@@ -47,7 +47,7 @@ impl Inbox {
         let own = Ring::try_current().filter(|own| own.mode() == RingMode::Full && !own.is_closing());
         let (Some(own), Some(target)) = (own, &self.ring) else { return self.signal_eventfd() };
         let entry = opcode::MsgRingData::new(Fd(target.as_raw_fd()), 0, IGNORED, None).build();
-        // SAFETY: the handler keeps the inbox, and so the descriptor, alive. No memory is involved.
+        // SAFETY: the handler keeps the inbox, and with it the descriptor, alive. The operation uses no buffer.
         unsafe { own.start(Rc::new(RingMessage(Arc::clone(self))), 0, entry) };
         own.set_urgent();
     }
@@ -57,7 +57,7 @@ impl Inbox {
     }
 }
 
-/// A notification on its way from this core's ring to the ring of the inbox.
+/// A notification in flight from this core's ring to the inbox's ring.
 struct RingMessage(Arc<Inbox>);
 
 impl Handler for RingMessage {
@@ -72,7 +72,7 @@ impl Handler for RingMessage {
     }
 }
 
-/// The core's own end. It keeps a read of the eventfd in flight.
+/// The core's end of its inbox. It keeps a read of the eventfd in flight.
 pub(super) struct InboxReader {
     inbox: Arc<Inbox>,
     counter: Cell<u64>,
@@ -108,13 +108,15 @@ impl InboxReader {
         self.inbox.tasks.is_empty()
     }
 
-    /// Announces that the core is about to sleep. Returns false if a task was woken and the core must not sleep.
+    /// Marks the core as sleeping. Returns false if a task was woken and the core must not sleep.
+    //RENAME begin_sleep prepare_sleep
     pub(super) fn begin_sleep(&self) -> bool {
         self.inbox.sleeping.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         self.is_empty()
     }
 
+    //RENAME end_sleep finish_sleep
     pub(super) fn end_sleep(&self) {
         self.inbox.sleeping.store(false, Ordering::Relaxed);
     }
@@ -123,7 +125,7 @@ impl InboxReader {
     pub(super) fn drain(&self, mut schedule: impl FnMut(usize)) {
         for _ in 0..self.inbox.tasks.len() {
             let Some((task, is_queued)) = self.inbox.tasks.pop() else { return };
-            // A swap, not a store: it acquires what a thread wrote before it found the flag set.
+            // A swap, not a store: it acquires the writes of any thread that found the flag already set.
             is_queued.swap(false, Ordering::AcqRel);
             add(&self.ring.metrics().remote_wakes_total, 1);
             schedule(task);
@@ -134,7 +136,7 @@ impl InboxReader {
 impl Handler for InboxReader {
     fn complete(self: Rc<Self>, ring: &Ring, completion: Completion) {
         if !ring.is_closing() {
-            assert!(completion.result > 0 || completion.is_retryable(), "cannot read the eventfd: {completion:?}");
+            assert!(completion.result > 0 || completion.is_retryable(), "failed to read the eventfd: {completion:?}");
             self.start(ring);
         }
     }

@@ -1,4 +1,4 @@
-//! Listening sockets. An accept stays in flight when its caller goes away, and its connection goes to the next caller.
+//! Listening sockets. An accept stays in flight when its caller is cancelled, and the next caller gets its connection.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -56,7 +56,7 @@ impl Listener {
         if state.op.get().is_none() {
             let accept = opcode::Accept::new(Fd(state.socket.as_raw_fd()), ptr::null_mut(), ptr::null_mut());
             let entry = accept.flags(libc::SOCK_CLOEXEC).build();
-            // SAFETY: the handler owns the descriptor. No memory is involved.
+            // SAFETY: the handler owns the descriptor. The operation uses no buffer.
             state.op.set(Some(unsafe { self.ring.start(Rc::clone(state) as Rc<dyn Handler>, 0, entry) }));
         }
         Poll::Pending

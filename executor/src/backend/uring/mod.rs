@@ -45,7 +45,7 @@ use ring::Ring;
 use scheduler::Scheduler;
 use timer::Timers;
 
-/// How a core's loop is set up.
+/// Settings of a core's event loop.
 pub(crate) struct Settings {
     pub(crate) mode: RingMode,
     pub(crate) sizes: RingSizes,
@@ -123,7 +123,7 @@ impl EventLoop {
         }
     }
 
-    /// Submits what the turn has queued, sleeps if there is nothing to run, and handles the completions.
+    /// Submits the turn's operations, sleeps if no task is runnable, and handles the completions.
     fn poll_ring(&self) {
         self.ring.flush();
         if self.scheduler.has_runnable() {

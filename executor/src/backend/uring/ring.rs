@@ -1,7 +1,7 @@
 //! The ring and the table of its operations in flight.
 //!
-//! An operation belongs to a [`Handler`], which owns the operation's buffers and descriptor. The table keeps the handler
-//! alive until the last completion of the operation.
+//! An operation belongs to a [`Handler`], which owns the operation's buffers and descriptor. The table keeps the
+//! handler alive until the last completion of the operation.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ use crate::types::metrics::add;
 /// The `user_data` of entries whose completion needs no handling.
 pub(super) const IGNORED: u64 = u64::MAX;
 
-/// Capacities of a ring. None limits the number of operations: the excess waits in memory.
+/// The capacities of a ring. They do not limit the number of operations: the excess waits in memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RingSizes {
     /// Entries of the submission queue; at least 2.
@@ -53,7 +53,7 @@ impl Completion {
         usize::try_from(self.result).map_err(|_| io::Error::from_raw_os_error(-self.result))
     }
 
-    /// Whether the operation did nothing and can be repeated.
+    /// Returns whether the operation had no effect and can be retried.
     pub(super) fn is_retryable(self) -> bool {
         matches!(-self.result, libc::EINTR | libc::EAGAIN)
     }
@@ -66,14 +66,14 @@ pub(super) trait Handler {
     /// Called at the end of the turn after [`Ring::defer`].
     fn flush(self: Rc<Self>, _ring: &Ring) {}
 
-    /// Whether a core that stops waits for the handler's operations, instead of cancelling them.
+    /// Returns whether a stopping core waits for the handler's operations instead of cancelling them.
     fn runs_to_completion(&self) -> bool {
         false
     }
 }
 
-/// Identifies an operation: a serial number above its index in the table, so that a late cancellation cannot hit a newer
-/// operation with the same index.
+/// Identifies an operation by a serial number (high bits) and its table index (low bits), so that a late cancellation
+/// cannot hit a newer operation with the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct OpId(u64);
 
@@ -115,7 +115,7 @@ impl Ring {
         metrics: Rc<CoreMetrics>,
     ) -> io::Result<Rc<Ring>> {
         let uring = ring_setup::create(mode, sizes.submissions, sizes.completions)?;
-        // Before Linux 5.14 this is refused, and the workers stay on the core's CPU.
+        // This fails before Linux 5.14, where the workers then stay on the core's CPU.
         let _ = uring.submitter().register_iowq_aff(&worker_cpus.mask());
         let buffers = match mode {
             RingMode::Full => Some(ProvidedBuffers::register(&uring, sizes.buffers, sizes.buffer_bytes)?),
@@ -158,12 +158,12 @@ impl Ring {
         &self.metrics
     }
 
-    /// True once the core stops: handlers must not start further operations, unless they run to completion.
+    /// Returns whether the core is stopping. Only handlers that run to completion may then start operations.
     pub(super) fn is_closing(&self) -> bool {
         self.is_closing.get()
     }
 
-    /// A descriptor of this ring, to which other rings can post completions.
+    /// Returns a descriptor of this ring, to which other rings can post completions.
     pub(super) fn duplicate_fd(&self) -> io::Result<OwnedFd> {
         let uring = self.uring.borrow();
         // SAFETY: the ring keeps its descriptor open while it is borrowed.
@@ -179,8 +179,8 @@ impl Ring {
         self.enqueue(handler, tag, entry, false)
     }
 
-    /// [`Ring::start`] for an operation that always completes during its submission. Its success does not end the wait of
-    /// that same system call; its failure does. Only in [`RingMode::Full`].
+    /// [`Ring::start`] for an operation that always completes during its submission. Its success does not end the wait
+    /// of that same system call; its failure does. Only in [`RingMode::Full`].
     ///
     /// # Safety
     /// As for [`Ring::start`].
@@ -199,7 +199,7 @@ impl Ring {
         id
     }
 
-    /// Asks the kernel to end an operation early. The operation still completes, with `ECANCELED` or with its result.
+    /// Requests cancellation of an operation. The operation still completes, with `ECANCELED` or with its result.
     pub(super) fn cancel(&self, op: OpId) {
         let mut entry = opcode::AsyncCancel::new(op.0).build().user_data(IGNORED);
         if self.mode() == RingMode::Full {
@@ -208,12 +208,12 @@ impl Ring {
         self.queued.borrow_mut().push_back(Queued { entry, is_inline: false });
     }
 
-    /// Has [`Handler::flush`] called at the end of the turn.
+    /// Schedules a call of [`Handler::flush`] at the end of the turn.
     pub(super) fn defer(&self, handler: Rc<dyn Handler>) {
         self.deferred.borrow_mut().push_back(handler);
     }
 
-    /// Asks for a submission before the turn's next task runs.
+    /// Requests a submission before the turn's next task runs.
     pub(super) fn set_urgent(&self) {
         self.is_urgent.set(true);
     }
@@ -234,13 +234,13 @@ impl Ring {
         }
     }
 
-    /// Whether completions wait in the queue or in the kernel. No system call.
+    /// Returns whether completions are pending in the queue or in the kernel. Makes no system call.
     pub(super) fn has_completions(&self) -> bool {
         let mut uring = self.uring.borrow_mut();
         !uring.completion().is_empty() || needs_enter(&mut uring)
     }
 
-    /// Submits the queued operations and has the kernel post its completions. No system call if there are none of either.
+    /// Submits the queued operations and collects deferred completions. Skips the system call if there are neither.
     pub(super) fn submit(&self) {
         self.enter(false);
     }
@@ -262,15 +262,15 @@ impl Ring {
             }
             let wanted = if wait && is_last { inline + 1 } else { 0 };
             add(&self.metrics.ring_enters_total, 1);
-            // SAFETY: the handlers own what the submitted entries refer to, and no extended argument is passed.
+            // SAFETY: the handlers own the resources of the submitted entries, and no extended argument is passed.
             let entered = unsafe {
                 uring.submitter().enter::<libc::sigset_t>(submissions, wanted, EnterFlags::GETEVENTS.bits(), None)
             };
             match entered.map_err(|error| (error.raw_os_error(), error)) {
                 Ok(_) if is_last => return,
                 Ok(_) => {}
-                // A signal, an overflowed completion queue, or a shortage of kernel memory. What was not submitted stays
-                // queued, and the loop comes back after it has handled the completions.
+                // A signal, a completion queue overflow or a lack of kernel memory. Unsubmitted entries stay queued,
+                // and the event loop retries after it has handled the completions.
                 Err((Some(libc::EINTR | libc::EBUSY | libc::EAGAIN | libc::ENOMEM), _)) => return,
                 Err((_, error)) => panic!("io_uring_enter failed: {error}"),
             }
@@ -286,9 +286,9 @@ impl Ring {
             let pushed = if is_inline {
                 inline += 1;
                 // The linked no-op posts a completion only if the operation fails. That extra completion ends the wait.
-                let witness = opcode::Nop::new().build().user_data(IGNORED).flags(squeue::Flags::SKIP_SUCCESS);
+                let linked_nop = opcode::Nop::new().build().user_data(IGNORED).flags(squeue::Flags::SKIP_SUCCESS);
                 // SAFETY: the contract of `start_inline`.
-                unsafe { queue.push_multiple(&[entry.flags(squeue::Flags::IO_LINK), witness]) }
+                unsafe { queue.push_multiple(&[entry.flags(squeue::Flags::IO_LINK), linked_nop]) }
             } else {
                 // SAFETY: the contract of `start`.
                 unsafe { queue.push(&entry) }
@@ -303,7 +303,7 @@ impl Ring {
         if self.uring.borrow_mut().submission().cq_overflow() {
             add(&self.metrics.ring_overflows_total, 1);
         }
-        // Bounded, since the kernel of a basic ring keeps posting meanwhile.
+        // Bounded, because on a basic ring the kernel keeps posting completions meanwhile.
         let available = self.uring.borrow_mut().completion().len();
         for _ in 0..available {
             let entry = self.uring.borrow_mut().completion().next().expect("counted above");
@@ -350,7 +350,7 @@ impl Ring {
     }
 }
 
-/// Whether the kernel holds completions that it posts only during `io_uring_enter`.
+/// Returns whether the kernel holds completions that it posts only during `io_uring_enter`.
 fn needs_enter(uring: &mut IoUring) -> bool {
     let queue = uring.submission();
     queue.taskrun() || queue.cq_overflow()

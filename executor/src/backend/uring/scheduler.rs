@@ -1,4 +1,4 @@
-//! The tasks of one core: a run queue per class, served in rotation within a turn's [`Budget`].
+//! The tasks of one core: a run queue per class, served round-robin within a turn's [`Budget`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -27,7 +27,7 @@ struct Tasks {
     runnable: [VecDeque<usize>; Class::COUNT],
 }
 
-/// The place of one task. A slot and its waker are reused, so a stale waker causes a spurious poll at worst.
+/// The slot of one task. Slots and their wakers are reused, so a stale waker causes at worst a spurious poll.
 struct Slot {
     /// Both are taken out during a poll.
     future: Option<LocalFuture<()>>,
@@ -146,12 +146,12 @@ impl Wake for TaskWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let schedule_here = |current: &RefCell<Option<Rc<Scheduler>>>| {
+        let schedule_locally = |current: &RefCell<Option<Rc<Scheduler>>>| {
             let current = current.borrow();
             let own = current.as_ref().filter(|scheduler| Arc::ptr_eq(&scheduler.inbox, &self.inbox));
             own.map(|scheduler| scheduler.schedule(self.task)).is_some()
         };
-        if !CURRENT.try_with(schedule_here).unwrap_or(false) {
+        if !CURRENT.try_with(schedule_locally).unwrap_or(false) {
             self.inbox.wake(self.task, &self.is_queued);
         }
     }

@@ -1,4 +1,4 @@
-//! The loop under conditions that default sizes rarely reach: every test runs on a ring with the smallest queues.
+//! Tests of the event loop on rings with the smallest queues, which reach conditions that default sizes rarely do.
 
 use std::future::poll_fn;
 use std::io::{IoSlice, Read, Write};
@@ -30,11 +30,11 @@ fn on_rings<F: Future<Output = ()> + 'static>(test: impl Fn(Rc<Ring>) -> F + Cop
     for mode in modes {
         let (idle_spin, worker_cpus, metrics) = (Duration::ZERO, CpuSet::allowed(), Rc::default());
         let settings = Settings { mode: *mode, sizes: TINY, idle_spin, worker_cpus, metrics };
-        run(settings, |made| made.is_ok(), async move { test(Ring::current()).await }).expect("the ring starts");
+        run(settings, |result| result.is_ok(), async move { test(Ring::current()).await }).expect("the ring starts");
     }
 }
 
-/// A stream on the ring and its blocking peer, both with small socket buffers.
+/// Returns a stream on the ring and its blocking peer, both with small socket buffers.
 fn pair() -> (Stream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
     let peer = TcpStream::connect(listener.local_addr().expect("address")).expect("connect");
@@ -89,9 +89,9 @@ async fn until(condition: impl Fn() -> bool) {
 
 /// Runs `work` on a thread. The wait uses no timer, so a lost wake-up hangs the test.
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let (fill, filled) = crate::sync::oneshot::oneshot();
-    std::thread::spawn(move || fill.fill(work()));
-    filled.await
+    let (sender, receiver) = crate::sync::oneshot::oneshot();
+    std::thread::spawn(move || sender.fill(work()));
+    receiver.await
 }
 
 /// Waits until only the eventfd read and this wait's own timeouts are in flight.
@@ -99,7 +99,7 @@ async fn until_sockets_are_released(ring: &Ring) {
     until(|| ring.ops_in_flight() == 1).await;
 }
 
-/// Writes until the stream takes no more. Returns the number of bytes that it took.
+/// Writes until the stream stops accepting bytes. Returns the number that it accepted.
 async fn fill(stream: &Stream) -> usize {
     let (bytes, mut written) = (pattern(251 * 1000), 0);
     loop {
@@ -136,7 +136,7 @@ fn a_short_send_continues_without_any_other_event() {
     on_rings(async |_| {
         const LEN: usize = 250 << 10;
         let (stream, mut peer) = pair();
-        // One write that the stream takes whole: no task waits for the socket, and no timer runs.
+        // The stream accepts this write whole, so no task waits for the socket and no timer runs.
         write_all(&stream, &pattern(LEN)).now_or_never().expect("buffered").expect("write");
         let received = on_thread(move || {
             std::thread::sleep(Duration::from_millis(50));
@@ -168,7 +168,7 @@ fn a_request_and_its_response_take_one_system_call() {
 }
 
 #[test]
-fn an_unread_connection_stops_its_peer_and_no_other() {
+fn backpressure_on_one_connection_does_not_affect_another() {
     on_rings(async |_| {
         const LEN: usize = 64 << 20;
         let ((unread, mut flooder), (other, mut peer)) = (pair(), pair());
@@ -208,7 +208,7 @@ fn a_stream_dropped_during_a_receive_is_closed() {
 }
 
 #[test]
-fn a_stream_dropped_during_a_send_delivers_what_it_took() {
+fn a_stream_dropped_during_a_send_delivers_the_accepted_bytes() {
     on_rings(async |ring| {
         let (stream, mut peer) = pair();
         let written = fill(&stream).await;
@@ -252,11 +252,11 @@ fn a_reset_fails_the_waiting_reader_and_writer() {
 fn a_shutdown_follows_the_last_byte() {
     on_rings(async |_| {
         let (stream, mut peer) = pair();
-        let (give, received) = mpsc::channel();
+        let (sender, received) = mpsc::channel();
         std::thread::spawn(move || {
             let mut bytes = Vec::new();
             peer.read_to_end(&mut bytes).expect("read");
-            give.send(bytes).expect("the test waits");
+            sender.send(bytes).expect("the test waits");
             peer.shutdown(Shutdown::Write).expect("shutdown");
         });
         write_all(&stream, &pattern(1 << 20)).await.expect("write");
@@ -298,22 +298,22 @@ fn no_wake_up_from_another_thread_is_lost() {
     on_rings(async |_| {
         let (requests, queue) = mpsc::channel::<crate::sync::oneshot::Fill<()>>();
         let thread = std::thread::spawn(move || {
-            // Spinning, so that the wake-up races with the core's way to sleep.
+            // Spin, so that the wake-up races with the core going to sleep.
             loop {
                 match queue.try_recv() {
-                    Ok(fill) => fill.fill(()),
+                    Ok(sender) => sender.fill(()),
                     Err(mpsc::TryRecvError::Empty) => std::thread::yield_now(),
                     Err(mpsc::TryRecvError::Disconnected) => return,
                 }
             }
         });
         for round in 0..5_000 {
-            let (fill, filled) = crate::sync::oneshot::oneshot();
-            requests.send(fill).expect("the thread listens");
+            let (sender, receiver) = crate::sync::oneshot::oneshot();
+            requests.send(sender).expect("the thread listens");
             if round % 2 == 0 {
                 reschedule().await;
             }
-            filled.await;
+            receiver.await;
         }
         drop(requests);
         thread.join().expect("no panic");

@@ -40,13 +40,13 @@ impl Timers {
         self.waiting.borrow().first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
-    /// Whether the ring wakes the core no later than the earliest deadline.
+    /// Returns whether the ring will wake the core no later than the earliest deadline.
     pub(super) fn is_armed(&self) -> bool {
         let covers = |earliest, timeout: &Timeout| !timeout.is_done.get() && timeout.deadline <= earliest;
         self.earliest().is_none_or(|earliest| self.armed.borrow().as_ref().is_some_and(|(t, _)| covers(earliest, t)))
     }
 
-    /// Makes [`Timers::is_armed`] true.
+    /// Submits a timeout for the earliest deadline, unless one already covers it.
     pub(super) fn arm(&self, ring: &Ring) {
         let Some(deadline) = self.earliest().filter(|_| !self.is_armed()) else { return };
         let timespec = Timespec::from(Duration::from_nanos(deadline.min(i64::MAX as u64)));
@@ -83,7 +83,7 @@ impl Handler for Timeout {
     }
 }
 
-/// Ready once its deadline has passed.
+/// A future that resolves once its deadline has passed.
 pub(crate) struct Timer {
     deadline: u64,
     registered: Option<(Rc<Timers>, Key)>,

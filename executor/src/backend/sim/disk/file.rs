@@ -1,55 +1,56 @@
-//! One file's bytes: durable, current, and the writes in between.
+//! The contents of a simulated file: durable pages, current pages and unsynced writes.
 //!
-//! A write becomes visible when it completes. A sync makes durable what had completed when it was issued. If the power
-//! fails, each write that is not durable, complete or not, has its own fate: lost, kept, or torn at 512 or 4096 bytes.
-//! What a failed sync covered is never made durable by a later one, as the kernel has marked those pages clean.
+//! A write becomes visible when it completes. A sync covers the writes that had completed when it was issued. On power
+//! loss, each non-durable write, complete or not, is independently lost, kept, or torn at 512 or 4096 bytes. A write
+//! covered by a failed sync is never made durable by a later one, because the kernel has marked its pages clean.
 
 use base::{Prng, hash};
 use memchr::memmem::Finder;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-/// The unit of storage and of the largest tear.
+/// The unit of storage, and the larger unit in which writes tear.
 pub(super) const PAGE: usize = 4096;
-/// The unit of the smallest tear: a disk's own sector.
+/// The smaller unit in which writes tear.
 const SECTOR: usize = 512;
 
-/// Writes that wait for a sync; beyond that the oldest are written back, as a kernel does.
+/// The maximum number of unsynced writes. Beyond it the oldest is written back, as the kernel would do.
 const UNSYNCED_MAX: usize = 8192;
 
 type Page = Rc<[u8; PAGE]>;
-/// By page number; absent pages are zeros.
+/// Pages by number. Missing pages read as zeros.
 type Pages = BTreeMap<u64, Page>;
 
 /// A write of whole pages.
 struct Write {
     first: u64,
     pages: Vec<Page>,
-    /// A failed sync covered it.
+    /// Whether a failed sync covered this write.
+    //RENAME is_orphan sync_failed
     is_orphan: bool,
 }
 
-/// A file's content.
 #[derive(Default)]
 pub(super) struct File {
     len: u64,
     current: Pages,
     durable: Pages,
-    /// Writes under way, by number.
+    /// Writes in flight, by ID.
+    //RENAME under_way in_flight
     under_way: BTreeMap<u64, Write>,
     writes_total: u64,
-    /// Completed writes that no sync has covered, in order of completion, with their place in that order.
+    /// Completed writes that are not durable, with their completion sequence numbers, in that order.
     unsynced: VecDeque<(u64, Write)>,
     completed_total: u64,
 }
 
 impl File {
-    /// A file of zeros.
     pub(super) fn zeroed(len: u64) -> File {
         File { len, ..File::default() }
     }
 
-    /// A file that holds `bytes`, all of them durable.
+    /// Creates a file whose durable contents are `bytes`.
+    //RENAME holding from_bytes
     pub(super) fn holding(bytes: &[u8]) -> File {
         let pages: Pages = (0..).zip(bytes.chunks(PAGE).map(page)).collect();
         File { len: bytes.len() as u64, current: pages.clone(), durable: pages, ..File::default() }
@@ -59,7 +60,8 @@ impl File {
         self.len
     }
 
-    /// Shortens a file that nothing is written to.
+    /// Truncates a file that has no pending writes.
+    //RENAME cut truncate
     pub(super) fn cut(&mut self, len: u64) {
         self.len = len;
         let (whole, rest) = (len / PAGE as u64, (len % PAGE as u64) as usize);
@@ -71,42 +73,44 @@ impl File {
         }
     }
 
-    /// The current bytes; zeros beyond the end.
+    /// Returns the current bytes, with zeros past the end.
     pub(super) fn read(&self, offset: u64, len: usize) -> Vec<u8> {
         let mut out = vec![0; len];
         self.read_into(offset, &mut out);
         out
     }
 
-    /// Fills `out`, which holds zeros, with the current bytes.
+    /// Copies the current bytes into `out`, which must be zeroed.
     pub(super) fn read_into(&self, offset: u64, out: &mut [u8]) {
         copy(&self.current, offset, out);
     }
 
-    /// The bytes that a power failure would leave if it lost every write.
+    /// Returns the bytes that would remain if a power loss dropped every unsynced write.
     pub(super) fn read_durable(&self) -> Vec<u8> {
         let mut out = vec![0; self.len as usize];
         copy(&self.durable, 0, &mut out);
         out
     }
 
-    /// Whether the bytes that `finder` looks for, at most a page of them, stand in [`File::read_durable`] in one piece.
-    /// None of them is zero, as pages that were never written are not looked at.
+    /// Returns whether [`File::read_durable`] contains the needle of `finder`. The needle must be at most one page long
+    /// and have no zero byte, because unwritten pages are not searched.
+    //RENAME holds_durably contains_durable
     pub(super) fn holds_durably(&self, finder: &Finder<'_>) -> bool {
         let overlap = finder.needle().len().saturating_sub(1);
-        let mut seam: Vec<u8> = Vec::with_capacity(2 * overlap);
-        let mut before: Option<(u64, &Page)> = None;
+        let mut boundary: Vec<u8> = Vec::with_capacity(2 * overlap);
+        let mut previous: Option<(u64, &Page)> = None;
         self.durable.iter().any(|(number, page)| {
-            seam.clear();
-            if let Some((_, last)) = before.replace((*number, page)).filter(|(last, _)| last + 1 == *number) {
-                seam.extend_from_slice(&last[PAGE - overlap..]);
-                seam.extend_from_slice(&page[..overlap]);
+            boundary.clear();
+            if let Some((_, last)) = previous.replace((*number, page)).filter(|(last, _)| last + 1 == *number) {
+                boundary.extend_from_slice(&last[PAGE - overlap..]);
+                boundary.extend_from_slice(&page[..overlap]);
             }
-            finder.find(page.as_slice()).or_else(|| finder.find(&seam)).is_some()
+            finder.find(page.as_slice()).or_else(|| finder.find(&boundary)).is_some()
         })
     }
 
-    /// A write of whole pages begins; it shows when it completes.
+    /// Starts a write of whole pages and returns its ID. It becomes visible when it completes.
+    //RENAME begin_write start_write
     pub(super) fn begin_write(&mut self, offset: u64, bytes: &[u8]) -> u64 {
         let pages = bytes.chunks(PAGE).map(page).collect();
         let first = offset / PAGE as u64;
@@ -115,7 +119,7 @@ impl File {
         self.writes_total
     }
 
-    /// A write completes; with `durable` it needs no sync.
+    /// Completes a write. With `durable`, it needs no sync.
     pub(super) fn complete_write(&mut self, write: u64, durable: bool) {
         let Some(write) = self.under_way.remove(&write) else {
             return;
@@ -135,32 +139,33 @@ impl File {
         }
     }
 
-    /// What a sync that is issued now will cover.
+    /// Returns the sequence number up to which a sync that is issued now covers writes.
+    //RENAME begin_sync start_sync
     pub(super) fn begin_sync(&self) -> u64 {
         self.completed_total
     }
 
-    /// A sync that covers the writes up to `covered` has succeeded, or failed.
+    /// Completes a sync of the writes up to `covered`.
     pub(super) fn complete_sync(&mut self, covered: u64, failed: bool) {
-        let mut left: VecDeque<(u64, Write)> = VecDeque::new();
+        let mut remaining: VecDeque<(u64, Write)> = VecDeque::new();
         for (order, mut write) in std::mem::take(&mut self.unsynced) {
             if order > covered || write.is_orphan || failed {
                 write.is_orphan |= failed && order <= covered;
-                left.push_back((order, write));
+                remaining.push_back((order, write));
             } else {
                 write.apply(&mut self.durable);
-                left.iter_mut().for_each(|(_, older)| older.yield_to(&write));
+                remaining.iter_mut().for_each(|(_, older)| older.yield_to(&write));
             }
         }
-        self.unsynced = left;
+        self.unsynced = remaining;
     }
 
-    /// Writes that are not durable.
+    /// Returns the number of writes that are not durable.
     pub(super) fn unsynced_writes(&self) -> usize {
         self.unsynced.len() + self.under_way.len()
     }
 
-    /// Damages bytes for good, in what is current and in what is durable.
+    /// Overwrites bytes in both the current and the durable contents.
     pub(super) fn corrupt(&mut self, offset: u64, bytes: &[u8]) {
         for (at, byte) in (offset..self.len).zip(bytes) {
             let (number, within) = (at / PAGE as u64, (at % PAGE as u64) as usize);
@@ -170,7 +175,7 @@ impl File {
         }
     }
 
-    /// What is left after the power failed.
+    /// Returns the file as it is after a power loss.
     pub(super) fn after_crash(&self, prng: &mut Prng) -> File {
         let mut pages = self.durable.clone();
         let writes = self.unsynced.iter().map(|(_, write)| write).chain(self.under_way.values());
@@ -184,11 +189,12 @@ impl File {
         File { len: self.len, current: pages.clone(), durable: pages, ..File::default() }
     }
 
-    /// A hash of the durable bytes.
+    /// Returns a hash of the durable contents.
+    //RENAME mark fingerprint
     pub(super) fn mark(&self) -> u64 {
         self.durable
             .iter()
-            .fold(self.len, |mark, (number, page)| hash::fold_bytes(hash::fold(mark, *number), page.as_slice()))
+            .fold(self.len, |state, (number, page)| hash::fold_bytes(hash::fold(state, *number), page.as_slice()))
     }
 }
 
@@ -197,18 +203,19 @@ impl Write {
         pages.extend((self.first..).zip(self.pages.iter().cloned()));
     }
 
-    /// A newer write is durable: where both wrote, this one has nothing to say any more.
+    /// Takes over the pages that overlap a newer durable write, so that applying this write cannot undo that one.
+    //RENAME yield_to supersede_with
     fn yield_to(&mut self, newer: &Write) {
         for (number, page) in (self.first..).zip(&mut self.pages) {
             if let Some(at) = number.checked_sub(newer.first)
-                && let Some(over) = newer.pages.get(at as usize)
+                && let Some(newer_page) = newer.pages.get(at as usize)
             {
-                *page = over.clone();
+                *page = newer_page.clone();
             }
         }
     }
 
-    /// Applies some of its units: each by chance, or all before a point.
+    /// Applies a random subset or a random prefix of the write's sectors or pages.
     fn apply_torn(&self, pages: &mut Pages, prng: &mut Prng) {
         let unit = if prng.one_in(2) { SECTOR } else { PAGE };
         let units = (self.pages.len() * PAGE / unit) as u64;
@@ -235,7 +242,7 @@ fn zeros() -> Page {
 }
 
 fn page(bytes: &[u8]) -> Page {
-    // A whole page is copied straight to where it stays.
+    // A whole page is copied only once.
     Page::try_from(Rc::<[u8]>::from(bytes)).unwrap_or_else(|part| {
         let mut page = [0; PAGE];
         page[..part.len()].copy_from_slice(&part);

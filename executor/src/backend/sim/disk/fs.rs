@@ -1,7 +1,7 @@
-//! Folders and small files of the current node.
+//! Directory and small-file operations on the current node's disk.
 //!
-//! Operations run to their end though nobody waits, as those of the helpers do. What changes a name is durable on
-//! return, and may be on disk or not if the power fails before.
+//! As on the blocking pool, operations run to completion even if their future is dropped. A directory change is durable
+//! on return. A power loss before then may or may not keep it.
 
 use super::file::File;
 use super::{Disk, Entry, begin, clean, is_root, sync_error};
@@ -14,33 +14,33 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// Creates a folder and those above it.
+/// Creates a directory and its missing parents.
 ///
 /// # Errors
-/// `NotADirectory` if a file is in the way, `StorageFull`.
+/// `NotADirectory` if a path component is a file, or `StorageFull`.
 pub(crate) async fn create_dir_all(path: &Path) -> io::Result<()> {
     let path = clean(path);
     begin(move |disk| {
         let mut missing: Vec<&Path> = Vec::new();
-        for folder in path.ancestors().take_while(|folder| !is_root(folder)) {
-            match disk.names.get(folder) {
+        for dir in path.ancestors().take_while(|dir| !is_root(dir)) {
+            match disk.names.get(dir) {
                 Some(Entry::Folder) => break,
                 Some(Entry::File(_)) => return Err(ErrorKind::NotADirectory.into()),
-                None => missing.push(folder),
+                None => missing.push(dir),
             }
         }
         if disk.is_full() && !missing.is_empty() {
             return Err(ErrorKind::StorageFull.into());
         }
-        for folder in missing.into_iter().rev() {
-            disk.change(folder, Some(Entry::Folder));
+        for dir in missing.into_iter().rev() {
+            disk.change(dir, Some(Entry::Folder));
         }
         Ok(())
     })
     .await
 }
 
-/// The whole file.
+/// Reads a whole file.
 ///
 /// # Errors
 /// `NotFound`, or `IsADirectory`.
@@ -55,31 +55,31 @@ pub(crate) async fn read(path: &Path) -> io::Result<Vec<u8>> {
     .await
 }
 
-/// Replaces the file in one step.
+/// Replaces a file atomically.
 ///
 /// # Errors
-/// `NotFound` for its folder, `IsADirectory`, `StorageFull`, or a sync that fails.
+/// `NotFound` if its directory is missing, `IsADirectory`, `StorageFull`, or a sync failure.
 pub(crate) async fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let core = context::current();
     let path = clean(path);
     core.world.note_bytes(bytes);
-    let birth = {
+    let creation = {
         let mut disk = core.node.disk.borrow_mut();
         disk.check_room(&path, bytes.len() as u64, core.world.config.disk_capacity_bytes)?;
         disk.counters.count_write(bytes.len());
         disk.begin_birth(&path, Rc::new(RefCell::new(File::holding(bytes))), true)
     };
-    core.world.birth(&core.node, birth).await
+    core.world.birth(&core.node, creation).await
 }
 
-/// Makes a file of zeros.
+/// Creates a file of zeros.
 ///
 /// # Errors
-/// `AlreadyExists`, `NotFound` for its folder, `StorageFull`, or a sync that fails.
+/// `AlreadyExists`, `NotFound` if its directory is missing, `StorageFull`, or a sync failure.
 pub(crate) async fn allocate(path: &Path, len: u64) -> io::Result<()> {
     let core = context::current();
     let path = clean(path);
-    let birth = {
+    let creation = {
         let mut disk = core.node.disk.borrow_mut();
         disk.check_room(&path, len, core.world.config.disk_capacity_bytes)?;
         if disk.names.contains_key(&path) {
@@ -87,7 +87,7 @@ pub(crate) async fn allocate(path: &Path, len: u64) -> io::Result<()> {
         }
         disk.begin_birth(&path, Rc::new(RefCell::new(File::zeroed(len))), false)
     };
-    core.world.birth(&core.node, birth).await
+    core.world.birth(&core.node, creation).await
 }
 
 /// Removes a file.
@@ -104,7 +104,7 @@ pub(crate) async fn remove_file(path: &Path) -> io::Result<()> {
     .await
 }
 
-/// Removes a folder with all that is in it, what is in it first.
+/// Removes a directory and its contents, children first.
 ///
 /// # Errors
 /// `NotFound`, or `NotADirectory`.
@@ -112,15 +112,15 @@ pub(crate) async fn remove_dir_all(path: &Path) -> io::Result<()> {
     let path = clean(path);
     begin(move |disk| {
         disk.check_folder(&path)?;
-        let below: Vec<PathBuf> = disk.below(&path).map(|(name, _)| name.clone()).collect();
-        below.iter().rev().for_each(|name| disk.change(name, None));
+        let descendants: Vec<PathBuf> = disk.below(&path).map(|(name, _)| name.clone()).collect();
+        descendants.iter().rev().for_each(|name| disk.change(name, None));
         disk.change(&path, None);
         Ok(())
     })
     .await
 }
 
-/// The names in a folder, sorted.
+/// Returns the sorted names in a directory.
 ///
 /// # Errors
 /// `NotFound`, or `NotADirectory`.
@@ -128,8 +128,8 @@ pub(crate) async fn read_dir(path: &Path) -> io::Result<Vec<String>> {
     let path = clean(path);
     begin(move |disk| {
         disk.check_folder(&path)?;
-        let here = disk.below(&path).filter(|(name, _)| name.parent() == Some(&path));
-        let names = here.filter_map(|(name, _)| Some(name.file_name()?.to_string_lossy().into_owned()));
+        let children = disk.below(&path).filter(|(name, _)| name.parent() == Some(&path));
+        let names = children.filter_map(|(name, _)| Some(name.file_name()?.to_string_lossy().into_owned()));
         let mut names: Vec<String> = names.collect();
         names.sort_unstable();
         Ok(names)
@@ -137,36 +137,34 @@ pub(crate) async fn read_dir(path: &Path) -> io::Result<Vec<String>> {
     .await
 }
 
-/// True if there is a file or folder of this name.
-///
-/// # Errors
-/// None so far; real disks have some.
+/// Returns whether a file or directory exists at `path`. Never fails.
 pub(crate) async fn exists(path: &Path) -> io::Result<bool> {
     let path = clean(path);
     begin(move |disk| Ok(disk.is_folder(&path) || disk.names.contains_key(&path))).await
 }
 
-/// Holds a folder for this process; ends with the process or when dropped.
+/// A directory lock, released when it is dropped or its process exits.
 pub(crate) struct SimDirLock {
     node: Rc<Node>,
+    //RENAME run generation
     run: u32,
     path: PathBuf,
 }
 
-/// Takes the lock of a folder, by a file `LOCK` in it.
+/// Locks a directory, and creates the file `LOCK` in it.
 ///
 /// # Errors
-/// `WouldBlock` if it is held, `NotFound` if there is no such folder.
+/// `WouldBlock` if the lock is held, or `NotFound` if the directory is missing.
 pub(crate) async fn lock_dir(path: &Path) -> io::Result<SimDirLock> {
     let core = context::current();
-    let (path, folder) = (clean(path), clean(path));
+    let (path, dir) = (clean(path), clean(path));
     begin(move |disk| {
-        disk.check_folder(&folder)?;
-        let file = folder.join("LOCK");
+        disk.check_folder(&dir)?;
+        let file = dir.join("LOCK");
         if !disk.names.contains_key(&file) {
             disk.change(&file, Some(Entry::File(Rc::default())));
         }
-        if disk.locks.insert(folder) { Ok(()) } else { Err(ErrorKind::WouldBlock.into()) }
+        if disk.locks.insert(dir) { Ok(()) } else { Err(ErrorKind::WouldBlock.into()) }
     })
     .await?;
     Ok(SimDirLock { node: core.node.clone(), run: core.run, path })
@@ -180,16 +178,14 @@ impl Drop for SimDirLock {
     }
 }
 
-/// Capacity of the disk and what is available of it, in bytes.
-///
-/// # Errors
-/// None so far; real disks have some.
+/// Returns the disk's capacity and available space in bytes. Never fails.
 pub(crate) async fn disk_space(_path: &Path) -> io::Result<(u64, u64)> {
     let capacity = context::with(|core| core.world.config.disk_capacity_bytes);
     begin(move |disk| Ok((capacity, disk.free_bytes(capacity)))).await
 }
 
 impl Disk {
+    //RENAME check_folder check_dir
     fn check_folder(&self, path: &Path) -> io::Result<()> {
         if self.is_folder(path) {
             return Ok(());
@@ -200,10 +196,11 @@ impl Disk {
 }
 
 impl World {
-    /// Lets a file come to be, unless syncs fail.
-    pub(super) async fn birth(&self, node: &Rc<Node>, birth: u64) -> io::Result<()> {
-        self.note(Note::Disk, birth);
-        let (promise, answer) = promise();
+    /// Completes a pending file creation after the disk's latency. Fails if the disk fails syncs.
+    //RENAME birth complete_creation
+    pub(super) async fn birth(&self, node: &Rc<Node>, creation: u64) -> io::Result<()> {
+        self.note(Note::Disk, creation);
+        let (promise, completion) = promise();
         let owner = node.clone();
         let after = self.disk_delay(node).saturating_add(self.sync_after_write_delay(node));
         self.disk_later(node, after, move |_| {
@@ -211,13 +208,13 @@ impl World {
             let failed = disk.fails_syncs;
             disk.counters.count_durable(failed);
             if failed {
-                disk.births.remove(&birth);
+                disk.births.remove(&creation);
             } else {
-                disk.finish_birth(birth);
+                disk.finish_birth(creation);
             }
             drop(disk);
             promise.keep(if failed { Err(sync_error()) } else { Ok(()) });
         });
-        answer.await
+        completion.await
     }
 }

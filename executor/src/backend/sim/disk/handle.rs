@@ -1,4 +1,4 @@
-//! A test's view of a node's disk.
+//! The handle through which tests inspect a node's disk and inject faults.
 
 use super::Entry;
 use crate::backend::sim::config::nanos;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// What a disk did since the node was added.
+/// The operations of a disk since its node was added.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskCounters {
     /// Writes of log files and whole small files.
@@ -18,7 +18,7 @@ pub struct DiskCounters {
     pub write_bytes_total: u64,
     /// Reads.
     pub reads_total: u64,
-    /// Syncs that succeeded, writes with `LogSync::Dsync` and files created or replaced included.
+    /// Successful syncs, including writes with `LogSync::Dsync` and the creation or replacement of files.
     pub syncs_total: u64,
     /// Syncs that failed.
     pub sync_failures_total: u64,
@@ -39,7 +39,7 @@ impl DiskCounters {
     }
 }
 
-/// A node's disk: to look into, and to make it fail. It outlives the node's process.
+/// A handle to inspect a node's disk and inject faults. The disk outlives the node's process.
 #[derive(Clone)]
 pub struct SimDisk {
     world: Rc<World>,
@@ -51,7 +51,7 @@ impl SimDisk {
         SimDisk { world: world.clone(), node }
     }
 
-    /// All files with their lengths, sorted by path.
+    /// Returns all files with their lengths, sorted by path.
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
         let disk = self.node.disk.borrow();
         let files = disk.names.iter().filter_map(|(path, entry)| match entry {
@@ -61,15 +61,15 @@ impl SimDisk {
         files.collect()
     }
 
-    /// What a program would read; `None` if there is no such file.
+    /// Returns the file's current contents, or `None` if it does not exist.
     pub fn bytes(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         let file = self.node.disk.borrow().file(&super::clean(path.as_ref())).ok()?;
         let file = file.borrow();
         Some(file.read(0, file.len() as usize))
     }
 
-    /// What would be left if the power failed now and every write that is not durable were lost; `None` if the name
-    /// itself is not durable.
+    /// Returns the contents that would remain if a power loss dropped every unsynced write, or `None` if the file's
+    /// directory entry is not durable.
     pub fn durable_bytes(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         match self.node.disk.borrow().durable_names.get(&super::clean(path.as_ref()))? {
             Entry::File(file) => Some(file.borrow().read_durable()),
@@ -77,25 +77,26 @@ impl SimDisk {
         }
     }
 
-    /// Whether `bytes`, at most 4096 and none of them zero, stand in one piece in a file as
-    /// [`durable_bytes`](SimDisk::durable_bytes) shows it. Nothing is copied.
+    /// Returns whether the [`durable_bytes`](SimDisk::durable_bytes) of any file contain `bytes`, which must be at most
+    /// 4096 non-zero bytes. Does not copy the files.
+    //RENAME holds_durably contains_durable
     pub fn holds_durably(&self, bytes: &[u8]) -> bool {
         let (disk, finder) = (self.node.disk.borrow(), Finder::new(bytes));
         let mut files = disk.durable_names.iter().filter_map(|(path, entry)| match entry {
             Entry::File(file) => Some((path, file)),
             Entry::Folder => None,
         });
-        // Names last: they are slow to compare, and few files hold the bytes.
+        // Check the path last: paths are slow to compare, and few files contain the bytes.
         files.any(|(path, file)| file.borrow().holds_durably(&finder) && disk.file(path).is_ok())
     }
 
-    /// Writes to the file that are not durable; 0 if there is no such file.
+    /// Returns the number of non-durable writes to the file, or 0 if it does not exist.
     pub fn unsynced_writes(&self, path: impl AsRef<Path>) -> usize {
         let file = self.node.disk.borrow().file(&super::clean(path.as_ref()));
         file.map_or(0, |file| file.borrow().unsynced_writes())
     }
 
-    /// Damages the file for good; what lies beyond its end is ignored. False if there is no such file.
+    /// Permanently overwrites bytes of the file, ignoring any past its end. Returns false if it does not exist.
     pub fn corrupt(&self, path: impl AsRef<Path>, offset: u64, bytes: &[u8]) -> bool {
         let file = self.node.disk.borrow().file(&super::clean(path.as_ref()));
         self.world.note(Note::Disk, offset);
@@ -103,33 +104,33 @@ impl SimDisk {
         file.map(|file| file.borrow_mut().corrupt(offset, bytes)).is_ok()
     }
 
-    /// What the disk did so far.
+    /// Returns the disk's counters.
     pub fn counters(&self) -> DiskCounters {
         self.node.disk.borrow().counters
     }
 
-    /// With true, nothing new fits: no file can be created or replaced. Preallocated files can still be written.
+    /// While `full`, no file can be created or replaced. Preallocated files can still be written.
     pub fn set_full(&self, full: bool) {
         self.node.disk.borrow_mut().free_max = full.then_some(0);
     }
 
-    /// From now on no more than `bytes` are free, however much is written: others take what is left, and the rest as
-    /// it is freed. [`SimDisk::set_full`] undoes it.
+    /// Caps the free space at `bytes`, regardless of later writes and removals. [`SimDisk::set_full`] resets the cap.
+    //RENAME leave_free limit_free_space
     pub fn leave_free(&self, bytes: u64) {
         self.node.disk.borrow_mut().free_max = Some(bytes);
     }
 
-    /// Adds so much to every operation from now on.
+    /// Adds `by` to the latency of every later operation.
     pub fn slow(&self, by: Duration) {
         self.node.disk.borrow_mut().slow = by;
     }
 
-    /// Holds every operation that is issued within `duration` from now until its end.
+    /// Stalls the disk for `duration`. Operations issued during the stall wait until it ends.
     pub fn stall(&self, duration: Duration) {
         self.node.disk.borrow_mut().stalled_until = self.world.now().saturating_add(nanos(duration));
     }
 
-    /// With true, everything that makes durable fails, and what it covered may be lost.
+    /// While `fail` is set, every sync fails, and the writes that it covered may be lost.
     pub fn fail_syncs(&self, fail: bool) {
         self.node.disk.borrow_mut().fails_syncs = fail;
     }

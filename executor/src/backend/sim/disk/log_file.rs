@@ -14,31 +14,31 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::rc::Rc;
 
-/// A file of fixed length, written in whole pages. Operations run to their end though nobody waits for them, and
-/// several under way may complete in any order.
+/// A fixed-length file, written in whole pages. Operations run to completion even if their future is dropped, and
+/// concurrent ones may complete in any order.
 pub(crate) struct SimLogFile {
     world: Rc<World>,
     node: Rc<Node>,
     file: FileRef,
-    /// Only the end of the process can change a file's length, and that of its handles comes with it.
+    /// Cached, because a file's length changes only when the process dies, which also drops its handles.
     len: u64,
     sync: LogSync,
 }
 
 impl SimLogFile {
-    /// Creates a file of zeros; file and name are durable on return.
+    /// Creates a file of zeros. The file and its name are durable on return.
     ///
     /// # Errors
-    /// `AlreadyExists`, `NotFound` for its folder, `StorageFull`, or `InvalidInput` for a length that is no multiple
-    /// of 4096.
+    /// `AlreadyExists`, `NotFound` if its directory is missing, `StorageFull`, or `InvalidInput` for an unaligned
+    /// length.
     pub(crate) async fn create(path: &Path, len_bytes: u64, sync: LogSync) -> io::Result<SimLogFile> {
         let core = context::current();
         let path = clean(path);
         let file = Rc::new(RefCell::new(File::zeroed(len_bytes)));
-        let birth = {
+        let creation = {
             let mut disk = core.node.disk.borrow_mut();
             disk.check_room(&path, len_bytes, core.world.config.disk_capacity_bytes)?;
-            if disk.names.contains_key(&path) || disk.births.values().any(|birth| birth.path == path) {
+            if disk.names.contains_key(&path) || disk.births.values().any(|creation| creation.path == path) {
                 return Err(ErrorKind::AlreadyExists.into());
             }
             if !len_bytes.is_multiple_of(PAGE as u64) {
@@ -46,7 +46,7 @@ impl SimLogFile {
             }
             disk.begin_birth(&path, file.clone(), false)
         };
-        core.world.birth(&core.node, birth).await?;
+        core.world.birth(&core.node, creation).await?;
         Ok(SimLogFile::on(&core, file, sync))
     }
 
@@ -61,12 +61,12 @@ impl SimLogFile {
         Ok(SimLogFile::on(&core, file, sync))
     }
 
+    //RENAME on new
     fn on(core: &Core, file: FileRef, sync: LogSync) -> SimLogFile {
         let len = file.borrow().len() / PAGE as u64 * PAGE as u64;
         SimLogFile { world: core.world.clone(), node: core.node.clone(), file, len, sync }
     }
 
-    /// The usable length.
     pub(crate) fn len_bytes(&self) -> u64 {
         self.len
     }
@@ -80,39 +80,40 @@ impl SimLogFile {
         Err(ErrorKind::InvalidInput.into())
     }
 
-    /// Writes the buffer and gives it back. Begins at once. With `LogSync::Dsync` it is durable when it completes.
+    /// Starts a write at once and returns the buffer on completion. With `LogSync::Dsync` the write is then durable.
     ///
     /// # Errors
-    /// `InvalidInput` if the range is not aligned or reaches beyond the file.
+    /// `InvalidInput` if the range is unaligned or extends past the file.
     pub(crate) fn write_at(
         &self,
         offset: u64,
         bytes: AlignedBuf,
     ) -> impl Future<Output = io::Result<AlignedBuf>> + 'static {
-        let begun = self.check(offset, bytes.len()).map(|()| self.begin_write(offset, &bytes, false));
+        let started = self.check(offset, bytes.len()).map(|()| self.begin_write(offset, &bytes, false));
         async move {
-            begun?.await?;
+            started?.await?;
             Ok(bytes)
         }
     }
 
-    /// Writes the buffer, and makes it durable before it gives it back. Begins at once.
+    /// Like [`SimLogFile::write_at`], but makes the write durable before it completes.
     ///
     /// # Errors
-    /// As [`SimLogFile::write_at`] and [`SimLogFile::sync`].
+    /// See [`SimLogFile::write_at`] and [`SimLogFile::sync`].
     pub(crate) fn write_durable(
         &self,
         offset: u64,
         bytes: AlignedBuf,
     ) -> impl Future<Output = io::Result<AlignedBuf>> + 'static {
-        let begun = self.check(offset, bytes.len()).map(|()| self.begin_write(offset, &bytes, true));
+        let started = self.check(offset, bytes.len()).map(|()| self.begin_write(offset, &bytes, true));
         async move {
-            begun?.await?;
+            started?.await?;
             Ok(bytes)
         }
     }
 
-    /// Starts the write; `synced` has a sync follow it where the file does not do so itself.
+    /// Starts a write. With `synced`, a sync follows it unless the file uses `LogSync::Dsync`.
+    //RENAME begin_write start_write
     fn begin_write(&self, offset: u64, bytes: &AlignedBuf, synced: bool) -> Answer<io::Result<()>> {
         let (world, node) = (&self.world, &self.node);
         context::with(|core| {
@@ -129,7 +130,7 @@ impl SimLogFile {
         if dsync {
             after = after.saturating_add(world.sync_after_write_delay(node));
         }
-        let (promise, answer) = promise();
+        let (promise, completion) = promise();
         let (owner, file) = (node.clone(), self.file.clone());
         world.disk_later(node, after, move |world| {
             let failed = dsync && owner.disk.borrow().fails_syncs;
@@ -142,15 +143,15 @@ impl SimLogFile {
             }
             promise.keep(if failed { Err(sync_error()) } else { Ok(()) });
         });
-        answer
+        completion
     }
 
-    /// Makes durable what has completed by now; nothing to do with `LogSync::Dsync`. Begins at once.
+    /// Starts a sync of the writes that have completed. A no-op with `LogSync::Dsync`.
     ///
     /// # Errors
-    /// When the disk is told to fail syncs. What was to be synced is then never made durable by a later sync.
+    /// Fails while the disk fails syncs. No later sync then makes the covered writes durable.
     pub(crate) fn sync(&self) -> impl Future<Output = io::Result<()>> + 'static {
-        let (promise, answer) = promise();
+        let (promise, completion) = promise();
         match self.sync {
             LogSync::Dsync => promise.keep(Ok(())),
             LogSync::Fdatasync => {
@@ -158,17 +159,17 @@ impl SimLogFile {
                 start_sync(&self.world, &self.node, &self.file, promise);
             }
         }
-        answer
+        completion
     }
 
-    /// Reads bytes as they are now, the length rounded up to a multiple of 4096. Begins at once.
+    /// Starts a read of `len` bytes, rounded up to a multiple of 4096.
     ///
     /// # Errors
-    /// `InvalidInput` if the range is not aligned or reaches beyond the file.
+    /// `InvalidInput` if the range is unaligned or extends past the file.
     pub(crate) fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<AlignedBuf>> + 'static {
         let mut bytes = AlignedBuf::zeroed(len);
         let checked = self.check(offset, bytes.len());
-        let (promise, answer) = promise();
+        let (promise, completion) = promise();
         if checked.is_ok() {
             self.node.disk.borrow_mut().counters.reads_total += 1;
             let file = self.file.clone();
@@ -180,7 +181,7 @@ impl SimLogFile {
         }
         async move {
             checked?;
-            Ok(answer.await)
+            Ok(completion.await)
         }
     }
 }

@@ -1,8 +1,8 @@
-//! A node's disk, in memory: what a program sees, and what would be left of it if the power failed now.
+//! A node's in-memory disk, which tracks both the visible state and the state that survives a power loss.
 //!
-//! Bytes: a file has durable content, current content, and the writes that lie between (`file`). Names: changes show
-//! at once and become durable in order, as with a journal; a power failure keeps a prefix of them. An operation that
-//! changes names returns when they are durable, with all changes before them.
+//! File contents are modelled in `file`. Directory changes are visible at once and become durable in order, as with a
+//! journal, so a power loss keeps a prefix of them. An operation that changes a directory returns once that change and
+//! all earlier ones are durable.
 
 mod file;
 pub(crate) mod fs;
@@ -28,48 +28,52 @@ use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Changes of names that may wait for their durability; the oldest are made durable beyond that.
+/// The maximum number of non-durable directory changes. Beyond it the oldest becomes durable.
 const NAME_CHANGES_MAX: usize = 4096;
 
-/// A shared file; handles keep it though its name is removed.
+/// A shared file. Open handles keep it alive after it is unlinked.
 type FileRef = Rc<RefCell<File>>;
 
-/// What a name stands for.
+/// A directory entry.
 #[derive(Clone)]
 enum Entry {
+    //RENAME Folder Dir
     Folder,
     File(FileRef),
 }
 
 type Names = BTreeMap<PathBuf, Entry>;
 
-/// A change of one name; `None` removes it.
+/// A change to one directory entry; `None` removes it.
 type Change = (PathBuf, Option<Entry>);
 
-/// A file that is being created or replaced: not yet to be seen, but a power failure may leave some of it.
+/// A file that is being created or replaced. It is not yet visible, but a power loss may leave part of it.
+//RENAME Birth Creation
 struct Birth {
     path: PathBuf,
     file: FileRef,
-    /// Replaces what the path meant in one step, or is built in place.
+    /// Whether the file replaces the path by a rename, or is written in place.
     is_atomic: bool,
 }
 
-/// All that a node has on disk.
 #[derive(Default)]
 pub(super) struct Disk {
     names: Names,
     durable_names: Names,
-    /// Changes of names that are not durable, the oldest first.
+    /// Directory changes that are not durable, oldest first.
     changes: VecDeque<Change>,
     changes_total: u64,
+    //RENAME births creations
     births: BTreeMap<u64, Birth>,
+    //RENAME births_total creations_total
     births_total: u64,
     locks: BTreeSet<PathBuf>,
-    /// No more than this is free, whatever is there.
+    /// An injected cap on the free space.
     free_max: Option<u64>,
     fails_syncs: bool,
+    //RENAME slow extra_latency
     slow: Duration,
-    /// No operation begins before this world time.
+    /// No operation starts before this world time.
     stalled_until: u64,
     counters: DiskCounters,
 }
@@ -84,19 +88,22 @@ impl Disk {
         }
     }
 
-    /// Makes the oldest `count` changes of names durable.
+    /// Makes the oldest `count` directory changes durable.
+    //RENAME settle persist
     fn settle(&mut self, count: usize) {
         for change in self.changes.drain(..count) {
             apply(&mut self.durable_names, change);
         }
     }
 
-    /// Makes the changes up to the numbered one durable.
+    /// Makes the directory changes up to sequence number `change` durable.
+    //RENAME settle_to persist_up_to
     fn settle_to(&mut self, change: u64) {
-        let settled = self.changes_total - self.changes.len() as u64;
-        self.settle(change.saturating_sub(settled) as usize);
+        let persisted = self.changes_total - self.changes.len() as u64;
+        self.settle(change.saturating_sub(persisted) as usize);
     }
 
+    //RENAME is_folder is_dir
     fn is_folder(&self, path: &Path) -> bool {
         is_root(path) || matches!(self.names.get(path), Some(Entry::Folder))
     }
@@ -110,7 +117,7 @@ impl Disk {
         }
     }
 
-    /// The paths directly or indirectly below `path`.
+    //RENAME below descendants
     fn below<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = (&'a PathBuf, &'a Entry)> + 'a {
         self.names
             .range::<Path, _>((std::ops::Bound::Excluded(path), std::ops::Bound::Unbounded))
@@ -122,7 +129,7 @@ impl Disk {
             Entry::File(file) => file.borrow().len(),
             Entry::Folder => 0,
         });
-        lens.sum::<u64>() + self.births.values().map(|birth| birth.file.borrow().len()).sum::<u64>()
+        lens.sum::<u64>() + self.births.values().map(|creation| creation.file.borrow().len()).sum::<u64>()
     }
 
     fn free_bytes(&self, capacity: u64) -> u64 {
@@ -133,21 +140,23 @@ impl Disk {
         self.free_max == Some(0)
     }
 
-    /// Refuses a file of `len` bytes if the disk is full or would be, or if its folder is missing.
+    /// Checks that a file of `len` bytes can be created: its directory must exist, and the disk must have space.
+    //RENAME check_room check_create
     fn check_room(&self, path: &Path, len: u64, capacity: u64) -> io::Result<()> {
-        if !path.parent().is_some_and(|folder| self.is_folder(folder)) {
+        if !path.parent().is_some_and(|dir| self.is_folder(dir)) {
             return Err(ErrorKind::NotFound.into());
         }
         if self.is_folder(path) {
             return Err(ErrorKind::IsADirectory.into());
         }
-        // A full disk has no room for a name either.
+        // A full disk has no space even for the directory entry.
         if self.is_full() || len > self.free_bytes(capacity) {
             return Err(ErrorKind::StorageFull.into());
         }
         Ok(())
     }
 
+    //RENAME begin_birth start_creation
     fn begin_birth(&mut self, path: &Path, file: FileRef, is_atomic: bool) -> u64 {
         self.births_total += 1;
         let path = path.to_owned();
@@ -155,15 +164,17 @@ impl Disk {
         self.births_total
     }
 
-    /// The file is there, and durable with every name before it.
-    fn finish_birth(&mut self, birth: u64) {
-        if let Some(Birth { path, file, .. }) = self.births.remove(&birth) {
+    /// Makes the file visible and durable, along with all earlier directory changes.
+    //RENAME finish_birth finish_creation
+    fn finish_birth(&mut self, creation: u64) {
+        if let Some(Birth { path, file, .. }) = self.births.remove(&creation) {
             self.change(&path, Some(Entry::File(file)));
             self.settle_to(self.changes_total);
         }
     }
 
-    /// The power fails: a prefix of the names survives, and of the bytes what the seed leaves.
+    /// Simulates a power loss: keeps a random prefix of the directory changes and random parts of the unsynced writes.
+    /// Returns a hash of the surviving files.
     fn crash(&mut self, prng: &mut Prng) -> u64 {
         self.locks.clear();
         self.settle(prng.below(self.changes.len() as u64 + 1) as usize);
@@ -171,32 +182,33 @@ impl Disk {
         self.names = self.durable_names.clone();
         self.interrupt_births(prng);
         self.settle(self.changes.len());
-        let mut marks = 0u64;
+        let mut fingerprint = 0u64;
         for entry in self.durable_names.values() {
             if let Entry::File(file) = entry {
                 let survivor = file.borrow().after_crash(prng);
-                marks = marks.rotate_left(1) ^ survivor.mark();
+                fingerprint = fingerprint.rotate_left(1) ^ survivor.mark();
                 *file.borrow_mut() = survivor;
             }
         }
-        marks
+        fingerprint
     }
 
-    /// Files that were being created or replaced are there or not, or half done: one that replaces leaves its temporary
-    /// file behind, another is cut short.
+    /// Leaves each pending creation missing, complete or partial. A partial replacement leaves its temporary file
+    /// behind, and any other partial file is truncated.
+    //RENAME interrupt_births interrupt_creations
     fn interrupt_births(&mut self, prng: &mut Prng) {
-        for birth in std::mem::take(&mut self.births).into_values() {
-            let Birth { mut path, file, is_atomic } = birth;
-            let whole = file.borrow().len();
-            let fate = prng.below(3);
-            if fate == 0 || !path.parent().is_some_and(|folder| self.is_folder(folder)) {
+        for creation in std::mem::take(&mut self.births).into_values() {
+            let Birth { mut path, file, is_atomic } = creation;
+            let len = file.borrow().len();
+            let outcome = prng.below(3);
+            if outcome == 0 || !path.parent().is_some_and(|dir| self.is_folder(dir)) {
                 continue;
             }
-            if fate == 1 && is_atomic {
+            if outcome == 1 && is_atomic {
                 path.as_mut_os_string().push(".tmp");
-                file.borrow_mut().cut(prng.below(whole + 1));
-            } else if fate == 1 {
-                file.borrow_mut().cut(prng.below(whole / 4096 + 1) * 4096);
+                file.borrow_mut().cut(prng.below(len + 1));
+            } else if outcome == 1 {
+                file.borrow_mut().cut(prng.below(len / 4096 + 1) * 4096);
             }
             self.change(&path, Some(Entry::File(file)));
         }
@@ -210,7 +222,8 @@ fn apply(names: &mut Names, (path, entry): Change) {
     };
 }
 
-/// The path without `.` and `..`; both roots, absolute and relative, exist on every disk.
+/// Resolves `.` and `..` in a path. Both the absolute and the relative root exist on every disk.
+//RENAME clean normalize
 fn clean(path: &Path) -> PathBuf {
     let mut out = PathBuf::new();
     for part in path.components() {
@@ -225,11 +238,12 @@ fn clean(path: &Path) -> PathBuf {
     out
 }
 
-/// Has the current node's disk do something after a while, and sync what names it changed before it answers.
+/// Runs `work` on the current node's disk after its latency, and syncs any directory changes before it completes.
+//RENAME begin submit
 fn begin<T: 'static>(work: impl FnOnce(&mut Disk) -> io::Result<T> + 'static) -> impl Future<Output = io::Result<T>> {
     let core = context::current();
     let (world, node) = (&core.world, core.node.clone());
-    let (promise, answer) = promise();
+    let (promise, completion) = promise();
     let after = world.disk_delay(&node);
     world.note(Note::Disk, after & 0xFFFF_FFFF);
     world.disk_later(&core.node, after, move |world| {
@@ -253,10 +267,10 @@ fn begin<T: 'static>(work: impl FnOnce(&mut Disk) -> io::Result<T> + 'static) ->
             promise.keep(if failed { Err(sync_error()) } else { result });
         });
     });
-    answer
+    completion
 }
 
-/// Starts a sync of what has completed so far; its outcome goes to `promise`.
+/// Starts a sync of the completed writes, and fulfills `promise` with its result.
 fn start_sync(world: &World, node: &Rc<Node>, file: &FileRef, promise: Promise<io::Result<()>>) {
     let covered = file.borrow().begin_sync();
     let after = world.sync_delay(node);
@@ -271,7 +285,7 @@ fn start_sync(world: &World, node: &Rc<Node>, file: &FileRef, promise: Promise<i
 }
 
 fn sync_error() -> io::Error {
-    io::Error::other("the disk fails syncs")
+    io::Error::other("injected sync failure")
 }
 
 fn is_root(path: &Path) -> bool {
@@ -279,40 +293,43 @@ fn is_root(path: &Path) -> bool {
 }
 
 impl World {
-    /// Draws how long the disk takes for a small operation, in nanoseconds.
+    /// Samples the latency of a small disk operation, in nanoseconds.
     fn disk_delay(&self, node: &Node) -> u64 {
-        let drawn = self.config.disk.draw(&mut self.chance.disk.borrow_mut());
-        drawn + nanos(node.disk.borrow().slow) + self.stall_left(node)
+        let latency = self.config.disk.draw(&mut self.chance.disk.borrow_mut());
+        latency + nanos(node.disk.borrow().slow) + self.stall_left(node)
     }
 
-    /// Draws how long a sync takes.
+    /// Samples the latency of a sync.
     fn sync_delay(&self, node: &Node) -> u64 {
         self.sync_after_write_delay(node) + self.stall_left(node)
     }
 
-    /// Draws how long a sync takes behind a write, which has waited for the end of a stall already.
+    /// Samples the latency of a sync that follows a write. The write has already waited for any stall.
     fn sync_after_write_delay(&self, node: &Node) -> u64 {
-        let drawn = self.config.disk_sync.draw(&mut self.chance.disk.borrow_mut());
-        drawn + nanos(node.disk.borrow().slow)
+        let latency = self.config.disk_sync.draw(&mut self.chance.disk.borrow_mut());
+        latency + nanos(node.disk.borrow().slow)
     }
 
+    //RENAME stall_left remaining_stall
     fn stall_left(&self, node: &Node) -> u64 {
         node.disk.borrow().stalled_until.saturating_sub(self.now())
     }
 
-    /// Lets the disk finish something later. It does so though nobody waits, unless the power fails before.
+    /// Schedules a disk completion. It runs even if no task awaits it, unless the power fails first.
+    //RENAME disk_later schedule_disk
     fn disk_later(&self, node: &Node, after: u64, done: impl FnOnce(&Rc<World>) + 'static) {
         self.after(after, Event::Disk { node: node.index, done: Box::new(done) });
     }
 
-    /// Brings the disk to what the end of its process leaves of it. Operations under way are not ended by this.
-    pub(super) fn end_disk(&self, node: &Node, ending: Ending) {
+    /// Applies the effects of a process's exit to its disk. Does not complete the operations in flight.
+    //RENAME end_disk apply_exit_to_disk
+    pub(super) fn end_disk(&self, node: &Node, exit: Ending) {
         let mut disk = node.disk.borrow_mut();
         let mut prng = self.chance.disk.borrow_mut();
         disk.locks.clear();
-        match ending {
+        match exit {
             Ending::PowerLoss => self.note(Note::Crash, disk.crash(&mut prng) >> 8),
-            // A helper may have been done with it in the last moment.
+            // A pool thread may have finished the creation just before the kill.
             Ending::Killed if prng.one_in(2) => disk.interrupt_births(&mut prng),
             Ending::Exit | Ending::Killed => {}
         }

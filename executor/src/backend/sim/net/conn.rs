@@ -1,7 +1,7 @@
 //! One connection: two ends, and a pipe in each direction.
 //!
-//! A pipe keeps all bytes that were written but not read in one ring. The first `arrived` of them may be read; the
-//! segments say when the others arrive. A blocked link holds the pipe at its first segment. What moves them is in `traffic`.
+//! A pipe keeps all written but unread bytes in one ring buffer. The first `arrived` bytes are readable, and the
+//! segments record when the rest arrive. A blocked link holds the pipe at its first segment. `traffic` moves the bytes.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -17,7 +17,7 @@ pub(super) struct Conn {
 pub(super) struct End {
     pub(super) node: usize,
     pub(super) address: SocketAddr,
-    /// A stream, a backlog or a handoff holds this end.
+    /// Whether a stream, a backlog or a handoff holds this end.
     pub(super) open: bool,
     pub(super) error: Option<ErrorKind>,
 }
@@ -27,16 +27,19 @@ pub(super) struct Pipe {
     pub(super) ring: VecDeque<u8>,
     pub(super) arrived: usize,
     pub(super) segments: VecDeque<Segment>,
-    /// When the newest segment arrives; the next one does not overtake it.
+    /// The arrival time of the newest segment. Later segments cannot overtake it.
     pub(super) last_at: u64,
-    /// An `Arrive` event is under way.
+    /// Whether an `Arrive` event is scheduled.
     pub(super) armed: bool,
-    /// The first segment found the link blocked.
+    /// Whether the first segment is held by a blocked link.
     pub(super) held: bool,
     pub(super) closed: bool,
+    //RENAME end_arrived eof_arrived
     pub(super) end_arrived: bool,
-    /// The sender waits for a way through, since the numbered blockade.
+    /// Whether the sender's retransmission timer is running. `timer_generation` invalidates older timers.
+    //RENAME stuck retransmitting
     pub(super) stuck: bool,
+    //RENAME blockade timer_generation
     pub(super) blockade: u32,
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
@@ -71,7 +74,8 @@ impl Conn {
         &mut self.pipes[usize::from(side)]
     }
 
-    /// The nodes from and to which this side sends.
+    /// Returns the source and destination nodes of the segments that `side` sends.
+    //RENAME way route
     pub(super) fn way(&self, side: u8) -> (usize, usize) {
         let side = usize::from(side);
         (self.ends[side].node, self.ends[1 - side].node)
@@ -81,7 +85,8 @@ impl Conn {
         !self.pipe(side).segments.is_empty()
     }
 
-    /// Marks this side as waiting for a way through; `None` if it waits already or is gone.
+    /// Starts the retransmission timer of `side` and returns its generation; `None` if it runs or the end is gone.
+    //RENAME begin_stuck start_retransmit_timer
     pub(super) fn begin_stuck(&mut self, side: u8) -> Option<u32> {
         let gone = !self.end(side).open && !self.has_unsent(side);
         let pipe = self.pipe(side);
@@ -91,14 +96,15 @@ impl Conn {
         Some(pipe.blockade)
     }
 
-    /// The way is open both ways: nobody gives up.
+    /// Cancels the retransmission timer of `side`, once both directions are unblocked.
+    //RENAME way_is_open cancel_retransmit_timer
     pub(super) fn way_is_open(&mut self, side: u8) {
         let pipe = self.pipe(side);
         pipe.stuck = false;
         pipe.blockade = pipe.blockade.wrapping_add(1);
     }
 
-    /// True if this side must send again: it was held, or its peer went away unheard.
+    /// Returns whether `side` must retransmit, because its segments were held or its peer vanished during a partition.
     pub(super) fn release_held(&mut self, side: u8) -> bool {
         let peer_gone = self.end(1 - side).is_gone();
         let pipe = self.pipe(side);
@@ -110,7 +116,7 @@ impl Conn {
         false
     }
 
-    /// This side hears no more: what is under way to it is lost, and so is what it sent.
+    /// Fails `side` with `error` and drops the segments in flight in both directions. Returns the wakers to wake.
     pub(super) fn fail(&mut self, side: u8, error: ErrorKind) -> [Option<Waker>; 2] {
         self.end(side).error.get_or_insert(error);
         let outgoing = self.pipe(side);
@@ -129,14 +135,14 @@ impl Pipe {
         self.segments.push_back(Segment { at, len, is_last });
     }
 
-    /// Loses the segments under way but for the first `keep`.
+    /// Drops the segments in flight except the first `keep`.
     pub(super) fn drop_segments(&mut self, keep: usize) {
         for segment in self.segments.drain(keep..) {
             self.ring.truncate(self.ring.len() - segment.len);
         }
     }
 
-    /// The time for which an `Arrive` event is wanted, if none is under way.
+    /// Returns the time for which to schedule an `Arrive` event, unless one is already scheduled.
     pub(super) fn arm(&mut self) -> Option<u64> {
         if self.armed || self.held {
             return None;

@@ -1,7 +1,7 @@
 //! Links: each direction between two nodes has its delays, and may be blocked or limited in bandwidth.
 //!
-//! A link with a bandwidth transmits the segments of all its connections in one queue. Each connection keeps only a short
-//! backlog there, as TCP's congestion control does, so a bulk transfer delays other connections only a little.
+//! A link with a bandwidth transmits the segments of all its connections through one queue. As with TCP's congestion
+//! control, each connection keeps only a short backlog in it, so a bulk transfer barely delays other connections.
 
 use super::{EndKey, Net};
 use crate::backend::sim::config::{Link, nanos};
@@ -9,8 +9,9 @@ use crate::backend::sim::timer::Event;
 use crate::backend::sim::world::{Note, World};
 use std::num::NonZeroU64;
 
-/// One direction between two nodes, where it is not as configured.
+/// The state of one direction between two nodes.
 #[derive(Clone, Copy, Debug, Default)]
+//RENAME Wire LinkState
 pub(super) struct Wire {
     link: Option<Link>,
     blocked: bool,
@@ -20,18 +21,20 @@ pub(super) struct Wire {
     busy_until: u64,
 }
 
-/// A connection's window on a link with a bandwidth holds this fraction of a second's bytes, and at least one packet.
+/// On a link with a bandwidth, a connection's window is the bytes per second divided by this, and at least one packet.
 const WINDOWS_PER_SECOND: u64 = 50;
 const PACKET_BYTES: u64 = 1460;
 
-/// Longest wait of a retransmission, beyond the link's own delay, after a blockade ended.
+/// The maximum delay of a retransmission after a partition heals, in addition to the link's latency.
 const RETRANSMIT_NS: u64 = 200_000_000;
 
 impl Net {
+    //RENAME wire link_state
     fn wire(&self, from: usize, to: usize) -> Wire {
         self.wires.get(from).and_then(|row| row.get(to)).copied().unwrap_or_default()
     }
 
+    //RENAME wire_mut link_state_mut
     fn wire_mut(&mut self, from: usize, to: usize) -> &mut Wire {
         let rows = self.wires.len().max(from + 1);
         self.wires.resize_with(rows, Vec::new);
@@ -40,7 +43,7 @@ impl Net {
         &mut row[to]
     }
 
-    /// The most bytes that the bandwidth lets one connection have in flight.
+    /// Returns the maximum number of bytes that the bandwidth lets one connection have in flight.
     pub(super) fn congestion_window(&self, from: usize, to: usize) -> usize {
         let window = |rate: NonZeroU64| (rate.get() / WINDOWS_PER_SECOND).max(PACKET_BYTES) as usize;
         self.wire(from, to).bandwidth.map_or(usize::MAX, window)
@@ -49,16 +52,17 @@ impl Net {
     /// Queues `len` bytes for transmission, and returns when the last of them leaves.
     pub(super) fn transmit(&mut self, from: usize, to: usize, now: u64, len: usize) -> u64 {
         let Some(rate) = self.wire(from, to).bandwidth else { return now };
-        let wire = self.wire_mut(from, to);
-        wire.busy_until = wire.busy_until.max(now) + len as u64 * 1_000_000_000 / rate;
-        wire.busy_until
+        let state = self.wire_mut(from, to);
+        state.busy_until = state.busy_until.max(now) + len as u64 * 1_000_000_000 / rate;
+        state.busy_until
     }
 
     pub(super) fn is_blocked(&self, from: usize, to: usize) -> bool {
         self.wire(from, to).blocked
     }
 
-    /// True if a sender at `from` hears nothing from `to`: its segments or their acknowledgements are lost.
+    /// Returns whether either direction is blocked, so that `from` receives no acknowledgements from `to`.
+    //RENAME is_cut is_partitioned
     pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
         self.is_blocked(from, to) || self.is_blocked(to, from)
     }
@@ -76,7 +80,7 @@ impl World {
         self.net.borrow_mut().wire_mut(from, to).bandwidth = bandwidth;
     }
 
-    /// Blocks one direction: what is under way or sent later waits for [`World::unblock`], or for its sender to give up.
+    /// Blocks one direction. Its segments wait until [`World::unblock`] or until their sender times out.
     pub(in crate::backend::sim) fn block(&self, from: usize, to: usize) {
         self.note(Note::Link, 1 << 32 | (from as u64) << 16 | to as u64);
         let mut net = self.net.borrow_mut();
@@ -88,7 +92,7 @@ impl World {
         }
     }
 
-    /// Opens one direction again. Held segments arrive after a retransmission.
+    /// Unblocks one direction. Held segments arrive after a retransmission.
     pub(in crate::backend::sim) fn unblock(&self, from: usize, to: usize) {
         self.note(Note::Link, 2 << 32 | (from as u64) << 16 | to as u64);
         let mut net = self.net.borrow_mut();
@@ -101,15 +105,16 @@ impl World {
         }
     }
 
+    //RENAME way_may_be_open resume_sender
     fn way_may_be_open(&self, net: &mut Net, end: EndKey) {
         let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
             return;
         };
-        let (cut, blocked) = (net.is_cut(from, to), net.is_blocked(from, to));
-        let again = self.chance.net.borrow_mut().below(RETRANSMIT_NS);
-        let after = again + self.latency(net, from, to);
+        let (partitioned, blocked) = (net.is_cut(from, to), net.is_blocked(from, to));
+        let retransmit_delay = self.chance.net.borrow_mut().below(RETRANSMIT_NS);
+        let after = retransmit_delay + self.latency(net, from, to);
         let Some(conn) = net.conn(end) else { return };
-        if !cut {
+        if !partitioned {
             conn.way_is_open(end.side);
         }
         if !blocked && conn.release_held(end.side) {
@@ -124,27 +129,28 @@ impl World {
         net.wire(from, to).link.unwrap_or(self.config.link)
     }
 
-    /// Draws how long a segment takes, in nanoseconds.
+    /// Samples the latency of a segment, in nanoseconds.
     pub(super) fn latency(&self, net: &Net, from: usize, to: usize) -> u64 {
         self.link(net, from, to).draw(&mut self.chance.net.borrow_mut())
     }
 
-    /// Starts the clock of a sender whose segments do not get through, unless it runs.
+    /// Starts the retransmission timer of a sender whose segments are not acknowledged, unless it is already running.
+    //RENAME expect_way arm_retransmit_timer
     pub(super) fn expect_way(&self, net: &mut Net, end: EndKey) {
-        if let Some(blockade) = net.conn(end).and_then(|conn| conn.begin_stuck(end.side)) {
-            self.after(nanos(self.config.retransmit_timeout), Event::Stuck(end, blockade));
+        if let Some(generation) = net.conn(end).and_then(|conn| conn.begin_stuck(end.side)) {
+            self.after(nanos(self.config.retransmit_timeout), Event::Stuck(end, generation));
         }
     }
 }
 
-/// Ends at either node whose other end is at the other, in order.
+/// Returns both ends of every connection between nodes `a` and `b`, in slot order.
 fn senders_between(net: &Net, a: usize, b: usize) -> Vec<EndKey> {
     let mut ends = Vec::new();
-    for (slot, place) in (0..).zip(&net.places) {
-        let Some(conn) = &place.conn else { continue };
+    for (slot, entry) in (0..).zip(&net.places) {
+        let Some(conn) = &entry.conn else { continue };
         let [first, second] = [conn.ends[0].node, conn.ends[1].node];
         if (first, second) == (a, b) || (first, second) == (b, a) {
-            let generation = place.generation;
+            let generation = entry.generation;
             ends.extend([0, 1].map(|side| EndKey { slot, generation, side }));
         }
     }

@@ -1,4 +1,4 @@
-//! Listeners: a port of a node, and the connections that wait there.
+//! Listening sockets and their backlogs.
 
 use super::conn::{Conn, End};
 use super::stream::SimStream;
@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// First port that a bind to port 0, or an outgoing connection, may get.
+/// The lowest ephemeral port, used for binds to port 0 and for outgoing connections.
 const FIRST_FREE_PORT: u16 = 32_768;
 
 pub(super) struct Listener {
@@ -22,26 +22,28 @@ pub(super) struct Listener {
     wakers: Vec<Waker>,
 }
 
-/// A bound port. Dropped, it resets the connections that nobody took.
+/// A bound port. Dropping it closes the connections in its backlog.
 pub(crate) struct SimListener {
     world: Rc<World>,
     node: usize,
+    //RENAME run generation
     run: u32,
     address: SocketAddr,
 }
 
-/// What became of a connection attempt that reached its node.
+/// The outcome of a connection attempt (SYN).
+//RENAME Knock SynOutcome
 pub(super) enum Knock {
-    /// No answer: the link is blocked, or the backlog full.
+    /// No response, because the link is blocked or the backlog is full.
     Lost,
-    /// Nobody listens.
+    /// No listener is bound to the address.
     Refused,
-    /// The client's end; the other waits in the backlog.
+    /// Holds the client's end. The server's end waits in the backlog.
     Accepted(SimStream),
 }
 
 impl Node {
-    /// A port that nothing of this node uses.
+    /// Returns a port that no listener of this node uses.
     fn free_port(&self, net: &Net) -> io::Result<u16> {
         for _ in FIRST_FREE_PORT..=u16::MAX {
             let port = self.next_port.get().max(FIRST_FREE_PORT);
@@ -62,7 +64,7 @@ impl Net {
 }
 
 impl SimListener {
-    /// Binds to an address of the current node, the unspecified or a loopback one; port 0 picks a free one.
+    /// Binds to the current node's address, the unspecified address or a loopback address. Port 0 picks a free port.
     ///
     /// # Errors
     /// `AddrInUse`, or `AddrNotAvailable` for an address of another node.
@@ -87,15 +89,11 @@ impl SimListener {
         Ok(SimListener { world: world.clone(), node: node.index, run: core.run, address: SocketAddr::new(ip, port) })
     }
 
-    /// Where it listens, with the port that was picked.
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.address)
     }
 
-    /// Waits for a connection. Several may wait at once.
-    ///
-    /// # Errors
-    /// None so far; real sockets have some.
+    /// Waits for a connection. Several tasks may wait at once.
     pub(crate) async fn accept(&self) -> io::Result<(SimStream, SocketAddr)> {
         let end = poll_fn(|cx| {
             let mut net = self.world.net.borrow_mut();
@@ -123,7 +121,7 @@ impl SimListener {
 impl Drop for SimListener {
     fn drop(&mut self) {
         if self.world.node(self.node).run.get() != self.run {
-            return; // the node's death took the listener; the port may belong to its next run
+            return; // the listener died with its process, and the next process may own the port
         }
         let key = (self.node, self.address.port());
         let listener = self.world.net.borrow_mut().listeners.remove(&key);
@@ -134,7 +132,7 @@ impl Drop for SimListener {
 }
 
 impl World {
-    /// The node that `address` means for a client on node `from`.
+    /// Returns the node that `address` refers to for a client on node `from`.
     pub(super) fn resolve(&self, from: &Node, address: SocketAddr) -> Option<usize> {
         if address.ip().is_loopback() || address.ip() == from.ip {
             return Some(from.index);
@@ -143,7 +141,8 @@ impl World {
         nodes.iter().find(|node| node.ip == address.ip()).map(|node| node.index)
     }
 
-    /// A connection attempt from `from` reaches the node `to`.
+    /// Delivers a connection attempt from `from` to node `to`.
+    //RENAME knock deliver_syn
     pub(super) fn knock(self: &Rc<Self>, from: &Node, to: usize, address: SocketAddr) -> io::Result<Knock> {
         let mut net = self.net.borrow_mut();
         if net.is_cut(from.index, to) {

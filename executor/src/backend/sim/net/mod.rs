@@ -14,7 +14,7 @@ use link::Wire;
 use listener::Listener;
 use std::collections::BTreeMap;
 
-/// One end of a connection: where it lies in the table, which connection of that place, and which side.
+/// Identifies one end of a connection by its table slot, the slot's generation and the side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EndKey {
     slot: u32,
@@ -27,13 +27,15 @@ impl EndKey {
         EndKey { side: 1 - self.side, ..self }
     }
 
-    /// What the event hash is told: all but the generation.
+    /// Returns the value for the event hash, which omits the generation.
+    //RENAME mark trace_id
     fn mark(self) -> u64 {
         u64::from(self.slot) << 1 | u64::from(self.side)
     }
 }
 
 #[derive(Default)]
+//RENAME Place ConnSlot
 struct Place {
     generation: u32,
     conn: Option<Conn>,
@@ -42,11 +44,13 @@ struct Place {
 /// All connections, listeners and links.
 #[derive(Default)]
 pub(super) struct Net {
+    //RENAME places slots
     places: Vec<Place>,
     free: Vec<u32>,
     /// By node and port.
     listeners: BTreeMap<(usize, u16), Listener>,
-    /// One direction between two nodes each, by sender and receiver; absent = as configured.
+    /// Link state by sender and receiver. Missing entries use the defaults.
+    //RENAME wires links
     wires: Vec<Vec<Wire>>,
 }
 
@@ -56,33 +60,33 @@ impl Net {
             self.places.push(Place::default());
             (self.places.len() - 1) as u32
         });
-        let place = &mut self.places[slot as usize];
-        place.conn = Some(conn);
-        EndKey { slot, generation: place.generation, side: 0 }
+        let entry = &mut self.places[slot as usize];
+        entry.conn = Some(conn);
+        EndKey { slot, generation: entry.generation, side: 0 }
     }
 
     fn conn(&mut self, end: EndKey) -> Option<&mut Conn> {
-        let place = &mut self.places[end.slot as usize];
-        if place.generation == end.generation { place.conn.as_mut() } else { None }
+        let entry = &mut self.places[end.slot as usize];
+        if entry.generation == end.generation { entry.conn.as_mut() } else { None }
     }
 
-    /// Forgets the connection once neither end is open.
+    /// Frees the connection's slot once both ends are closed.
     fn release(&mut self, end: EndKey) {
         let gone = self.conn(end).is_some_and(|conn| conn.ends.iter().all(|end| !end.open));
         if gone {
-            let place = &mut self.places[end.slot as usize];
-            place.conn = None;
-            place.generation = place.generation.wrapping_add(1);
+            let entry = &mut self.places[end.slot as usize];
+            entry.conn = None;
+            entry.generation = entry.generation.wrapping_add(1);
             self.free.push(end.slot);
         }
     }
 
-    /// Every end that is open, in order.
+    /// Returns every open end with its node, in slot order.
     fn open_ends(&self) -> Vec<(EndKey, usize)> {
         let mut ends = Vec::new();
-        for (slot, place) in (0..).zip(&self.places) {
-            for (side, end) in (0..).zip(place.conn.iter().flat_map(|conn| &conn.ends)) {
-                let generation = place.generation;
+        for (slot, entry) in (0..).zip(&self.places) {
+            for (side, end) in (0..).zip(entry.conn.iter().flat_map(|conn| &conn.ends)) {
+                let generation = entry.generation;
                 if end.open {
                     ends.push((EndKey { slot, generation, side }, end.node));
                 }

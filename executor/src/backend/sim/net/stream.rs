@@ -1,4 +1,4 @@
-//! Streams: one end of a connection in a task's hands.
+//! Streams: a task's handle to one end of a connection.
 
 use super::EndKey;
 use super::listener::Knock;
@@ -13,16 +13,16 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// First wait before a connection attempt is repeated; it doubles each time.
+/// The initial retry delay of a connection attempt. It doubles with each retry.
 const CONNECT_RETRY_NS: u64 = 200_000_000;
 
-/// A reliable byte stream, like TCP's. Dropped, it closes its end.
+/// A reliable byte stream, like TCP. Dropping it closes its end.
 pub(crate) struct SimStream {
     world: Rc<World>,
     end: Option<EndKey>,
 }
 
-/// A stream on its way to another core of its node. Dropped, it closes its end.
+/// A stream in transit to another core of its node. Dropping it closes its end.
 #[derive(Debug)]
 pub(crate) struct SimHandoff {
     end: Option<EndKey>,
@@ -36,8 +36,8 @@ impl SimStream {
     /// Connects from the current node.
     ///
     /// # Errors
-    /// `ConnectionRefused` if nobody listens there, `TimedOut` if nothing answers within the configured time,
-    /// `HostUnreachable` if no node has the address.
+    /// `ConnectionRefused` without a listener, `TimedOut` after `connect_timeout`, or `HostUnreachable` if no node has
+    /// the address.
     pub(crate) async fn connect(address: SocketAddr) -> io::Result<SimStream> {
         let core = context::current();
         let (world, node) = (&core.world, &core.node);
@@ -80,33 +80,32 @@ impl SimStream {
         Ok(conn.ends[usize::from(end.side)].address)
     }
 
-    /// The other end's address.
     pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.address(self.key()?.other())
     }
 
-    /// This end's address.
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         self.address(self.key()?)
     }
 
-    /// Segments are never held back here, so there is nothing to set.
+    /// A no-op: the simulator does not model Nagle's algorithm.
     pub(crate) fn set_nodelay(&self, _nodelay: bool) -> io::Result<()> {
         Ok(())
     }
 
-    /// Gives the end up to be taken by another core of the same node.
+    /// Detaches the stream, so that another core of the same node can take it.
     pub(crate) fn into_handoff(mut self) -> SimHandoff {
         SimHandoff { end: self.end.take() }
     }
 
-    /// Takes what another core of this node gave up.
+    /// Attaches a stream that another core of this node detached.
     pub(crate) fn from_handoff(mut handoff: SimHandoff) -> SimStream {
         SimStream { world: context::current().world.clone(), end: handoff.end.take() }
     }
 }
 
 impl World {
+    //RENAME way one_way_latency
     fn way(&self, from: usize, to: usize) -> u64 {
         let net = self.net.borrow();
         self.latency(&net, from, to)

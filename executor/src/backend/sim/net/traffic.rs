@@ -1,6 +1,6 @@
-//! What moves the bytes of connections: reads and writes of their ends, arrivals, ends of streams, and resets.
+//! Data transfer on connections: reads, writes, segment arrival, EOF and resets.
 //!
-//! Bytes that arrive at an end that is gone are answered with a reset, as a kernel does.
+//! As in a kernel, bytes that arrive at a closed end trigger a reset.
 
 use super::conn::Conn;
 use super::{EndKey, Net};
@@ -16,7 +16,7 @@ fn wake(wakers: impl IntoIterator<Item = Option<Waker>>) {
 }
 
 impl World {
-    /// Writes what fits into the window, or a part of it by the seed.
+    /// Writes as many bytes as fit into the window, or randomly fewer.
     pub(super) fn write(&self, end: EndKey, cx: &Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let mut net = self.net.borrow_mut();
         let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
@@ -58,7 +58,7 @@ impl World {
         Poll::Ready(Ok(len))
     }
 
-    /// Puts a segment on its way, or the end of the stream.
+    /// Sends a segment. With `is_last`, it carries EOF.
     fn send(&self, net: &mut Net, end: EndKey, len: usize, is_last: bool) {
         let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
             return;
@@ -86,13 +86,14 @@ impl World {
         }
     }
 
-    /// A length that a read or write of up to `len` bytes takes.
+    /// Returns `len`, or occasionally less to simulate a short read or write.
+    //RENAME short maybe_shorten
     fn short(&self, len: usize) -> usize {
         let mut prng = self.chance.net.borrow_mut();
         if len > 1 && prng.one_in(self.config.short_io_one_in) { prng.range(1, len as u64) as usize } else { len }
     }
 
-    /// Reads what arrived, or a part of it by the seed.
+    /// Reads the bytes that have arrived, or randomly fewer.
     pub(super) fn read(&self, end: EndKey, cx: &Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut net = self.net.borrow_mut();
         let Some(conn) = net.conn(end) else {
@@ -127,7 +128,8 @@ impl World {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends the end of the stream; nothing may be written afterwards.
+    /// Sends EOF. Later writes fail.
+    //RENAME shut shutdown_write
     pub(super) fn shut(&self, end: EndKey) -> io::Result<()> {
         let mut net = self.net.borrow_mut();
         let conn = net.conn(end).ok_or(ErrorKind::NotConnected)?;
@@ -141,7 +143,7 @@ impl World {
         Ok(())
     }
 
-    /// Nobody holds this end any more. With unread bytes the peer is reset, else it reads the end of the stream.
+    /// Closes an end. The peer gets a reset if unread bytes remain, and EOF otherwise.
     pub(super) fn close(&self, end: EndKey) {
         let mut net = self.net.borrow_mut();
         let Some(conn) = net.conn(end).filter(|conn| conn.ends[usize::from(end.side)].open) else {
@@ -163,7 +165,7 @@ impl World {
         drop(wakers);
     }
 
-    /// Resets the peer of `end`, behind what `end` has sent.
+    /// Sends a reset to the peer of `end`, after the segments that `end` has sent.
     fn send_reset(&self, net: &mut Net, end: EndKey) {
         let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
             return;
@@ -175,7 +177,8 @@ impl World {
         }
     }
 
-    /// Segments that `end` sent arrive, or find the link blocked or nobody there.
+    /// Delivers the due segments that `end` sent, unless the link is blocked or the peer is gone.
+    //RENAME segments_arrive deliver_segments
     pub(in crate::backend::sim) fn segments_arrive(&self, end: EndKey) {
         let mut net = self.net.borrow_mut();
         let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
@@ -201,7 +204,8 @@ impl World {
         wake([reader]);
     }
 
-    /// `end` is told that its peer has reset the connection, if the way is open.
+    /// Delivers a reset to `end`, unless the link is blocked.
+    //RENAME reset_arrives deliver_reset
     pub(in crate::backend::sim) fn reset_arrives(&self, end: EndKey) {
         let mut net = self.net.borrow_mut();
         let Some((from, to)) = net.conn(end).map(|conn| conn.way(1 - end.side)) else {
@@ -212,19 +216,20 @@ impl World {
         }
         self.note(Note::Reset, end.mark());
         if let Some(conn) = net.conn(end) {
-            conn.pipe(1 - end.side).arrive(self.now()); // what is due came before the reset
+            conn.pipe(1 - end.side).arrive(self.now()); // due segments precede the reset
         }
         let wakers = net.conn(end).map(|conn| conn.fail(end.side, ErrorKind::ConnectionReset));
         drop(net);
         wake(wakers.into_iter().flatten());
     }
 
-    /// `end` gives its connection up if it still waits for the end of that blockade. The peer may not hear of it.
-    pub(in crate::backend::sim) fn stuck_too_long(&self, end: EndKey, blockade: u32) {
+    /// Aborts the connection at `end` if this retransmission timer is still current. The reset may not reach the peer.
+    //RENAME stuck_too_long on_retransmit_timeout
+    pub(in crate::backend::sim) fn stuck_too_long(&self, end: EndKey, generation: u32) {
         let mut net = self.net.borrow_mut();
         let Some(conn) = net.conn(end) else { return };
         let pipe = conn.pipe(end.side);
-        if !pipe.stuck || pipe.blockade != blockade {
+        if !pipe.stuck || pipe.blockade != generation {
             return;
         }
         self.note(Note::Reset, 1 << 40 | end.mark());
@@ -234,7 +239,7 @@ impl World {
         wake(wakers);
     }
 
-    /// Resets all connections of a node that died, and forgets its listeners. Of what was under way a part arrives.
+    /// Resets all connections of a dead node and removes its listeners. A random prefix of its segments still arrives.
     pub(in crate::backend::sim) fn abort_sockets(&self, node: usize) {
         let mut net = self.net.borrow_mut();
         let mut wakers = Vec::new();
@@ -242,14 +247,14 @@ impl World {
             let Some(conn) = net.conn(end) else { continue };
             conn.end(end.side).open = false;
             let pipe = conn.pipe(end.side);
-            let under_way = pipe.segments.len() as u64;
-            pipe.drop_segments(self.chance.net.borrow_mut().below(under_way + 1) as usize);
+            let in_flight = pipe.segments.len() as u64;
+            pipe.drop_segments(self.chance.net.borrow_mut().below(in_flight + 1) as usize);
             wakers.extend([pipe.writer.take(), conn.pipe(1 - end.side).reader.take()]);
             self.send_reset(&mut net, end);
             net.release(end);
         }
-        let gone = net.take_listeners(node);
+        let listeners = net.take_listeners(node);
         drop(net);
-        drop((wakers, gone));
+        drop((wakers, listeners));
     }
 }

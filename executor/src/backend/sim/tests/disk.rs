@@ -15,11 +15,11 @@ fn filled(byte: u8, len: usize) -> AlignedBuf {
 }
 
 async fn create(sync: LogSync) -> SimLogFile {
-    fs::create_dir_all(Path::new("/data")).await.expect("there is room");
-    SimLogFile::create(Path::new(LOG), 16 * PAGE as u64, sync).await.expect("there is room")
+    fs::create_dir_all(Path::new("/data")).await.expect("enough space");
+    SimLogFile::create(Path::new(LOG), 16 * PAGE as u64, sync).await.expect("enough space")
 }
 
-/// Runs `work` on a new node until it stands still, fails the power, and shows the disk.
+/// Runs `work` on a new node for `run`, cuts the power, and returns the disk.
 fn after_power_loss<F: Future<Output = ()> + 'static>(seed: u64, run: Duration, work: impl FnOnce() -> F) -> SimDisk {
     let (sim, nodes) = world(seed, SimConfig::default(), 1);
     sim.spawn_on(nodes[0], work());
@@ -66,8 +66,8 @@ fn unsynced_writes_are_lost_kept_or_torn() {
 }
 
 #[test]
-fn each_unsynced_write_has_its_own_fate() {
-    let mut fates = BTreeSet::new();
+fn unsynced_writes_survive_independently() {
+    let mut outcomes = BTreeSet::new();
     for seed in 0..200 {
         let disk = after_power_loss(seed, SECOND, || async {
             let file = create(LogSync::Fdatasync).await;
@@ -75,29 +75,30 @@ fn each_unsynced_write_has_its_own_fate() {
                 file.write_at(page * PAGE as u64, filled(1, PAGE)).await.expect("written");
             }
         });
-        let bytes = disk.bytes(LOG).expect("it is there");
-        let fate: Vec<bool> = (0..3).map(|page| bytes[page * PAGE..][..PAGE].iter().all(|byte| *byte == 1)).collect();
-        fates.insert(fate);
+        let bytes = disk.bytes(LOG).expect("exists");
+        let outcome: Vec<bool> =
+            (0..3).map(|page| bytes[page * PAGE..][..PAGE].iter().all(|byte| *byte == 1)).collect();
+        outcomes.insert(outcome);
     }
-    assert_eq!(fates.len(), 8, "later writes survive without earlier ones");
+    assert_eq!(outcomes.len(), 8, "later writes survive without earlier ones");
 }
 
 #[test]
-fn a_sync_covers_what_had_completed_when_it_was_issued() {
-    let mut without = 0;
+fn a_sync_covers_only_writes_that_completed_before_it() {
+    let mut lost = 0;
     for seed in 0..60 {
         let disk = after_power_loss(seed, SECOND, || async {
             let file = create(LogSync::Fdatasync).await;
             file.write_at(0, filled(1, PAGE)).await.expect("written");
-            let late = file.write_at(PAGE as u64, filled(2, PAGE)); // begun, not complete
+            let late = file.write_at(PAGE as u64, filled(2, PAGE)); // started, but not complete
             file.sync().await.expect("synced");
             late.await.expect("written");
         });
-        let bytes = disk.bytes(LOG).expect("it is there");
+        let bytes = disk.bytes(LOG).expect("exists");
         assert!(bytes[..PAGE].iter().all(|byte| *byte == 1));
-        without += u32::from(bytes[PAGE..2 * PAGE].iter().any(|byte| *byte != 2));
+        lost += u32::from(bytes[PAGE..2 * PAGE].iter().any(|byte| *byte != 2));
     }
-    assert!(without > 10, "the late write is not covered");
+    assert!(lost > 10, "the late write is not covered");
 }
 
 #[test]
@@ -107,12 +108,12 @@ fn a_durable_write_is_a_write_and_a_sync() {
             let file = create(LogSync::Fdatasync).await;
             file.write_durable(0, filled(1, PAGE)).await.expect("written and synced");
         });
-        assert!(disk.bytes(LOG).expect("it is there")[..PAGE].iter().all(|byte| *byte == 1));
+        assert!(disk.bytes(LOG).expect("exists")[..PAGE].iter().all(|byte| *byte == 1));
     }
 }
 
 #[test]
-fn writes_complete_out_of_order_and_run_to_their_end_when_dropped() {
+fn dropped_writes_still_complete_in_any_order() {
     let mut orders = BTreeSet::new();
     for seed in 0..30 {
         let (sim, nodes) = world(seed, SimConfig::default(), 1);
@@ -123,17 +124,17 @@ fn writes_complete_out_of_order_and_run_to_their_end_when_dropped() {
                 drop(file.write_at(0, filled(1, PAGE)));
                 drop(file.write_at(0, filled(2, PAGE)));
                 sleep(millis(50)).await;
-                file.read_at(0, PAGE).await.expect("inside").as_slice()[0]
+                file.read_at(0, PAGE).await.expect("in range").as_slice()[0]
             },
             SECOND,
         );
-        orders.insert(bytes.expect("it ends"));
+        orders.insert(bytes.expect("completes in time"));
     }
     assert_eq!(orders, BTreeSet::from([1, 2]));
 }
 
 #[test]
-fn a_killed_process_keeps_what_it_has_written() {
+fn writes_survive_a_process_kill() {
     let mut kept = 0;
     for seed in 0..20 {
         let (sim, nodes) = world(seed, SimConfig::default(), 1);
@@ -145,7 +146,7 @@ fn a_killed_process_keeps_what_it_has_written() {
         let disk = sim.disk(nodes[0]);
         assert!(sim.run_until(SECOND, || disk.counters().writes_total == 2));
         sim.kill_process(nodes[0]);
-        assert!(disk.bytes(LOG).expect("it is there")[..PAGE].iter().all(|byte| *byte == 1));
+        assert!(disk.bytes(LOG).expect("exists")[..PAGE].iter().all(|byte| *byte == 1));
         let id = disk.bytes("/data/id");
         kept += u32::from(id.is_some());
         assert!(id.is_none_or(|bytes| bytes == b"7"), "all or nothing");
@@ -174,7 +175,7 @@ fn a_failed_sync_makes_nothing_durable_and_neither_does_a_later_one() {
         sim.run_for(SECOND);
         assert_eq!((disk.counters().sync_failures_total, disk.unsynced_writes(LOG)), (2, 1));
         sim.kill(nodes[0]);
-        let bytes = disk.bytes(LOG).expect("it is there");
+        let bytes = disk.bytes(LOG).expect("exists");
         assert!(bytes[PAGE..2 * PAGE].iter().all(|byte| *byte == 2));
         assert_eq!(disk.bytes("/data/id"), None);
         lost += u32::from(bytes[..PAGE].iter().any(|byte| *byte != 1));
@@ -183,7 +184,7 @@ fn a_failed_sync_makes_nothing_durable_and_neither_does_a_later_one() {
 }
 
 #[test]
-fn a_durable_write_over_an_orphan_is_never_undone() {
+fn a_durable_write_is_not_undone_by_an_earlier_write_whose_sync_failed() {
     for seed in 0..40 {
         let (sim, nodes) = world(seed, SimConfig::default(), 1);
         let disk = sim.disk(nodes[0]);
@@ -199,12 +200,12 @@ fn a_durable_write_over_an_orphan_is_never_undone() {
         });
         sim.run_for(SECOND);
         sim.kill(nodes[0]);
-        assert!(disk.bytes(LOG).expect("it is there")[..PAGE].iter().all(|byte| *byte == 2));
+        assert!(disk.bytes(LOG).expect("exists")[..PAGE].iter().all(|byte| *byte == 2));
     }
 }
 
 #[test]
-fn a_full_disk_refuses_new_files_and_takes_writes_to_old_ones() {
+fn a_full_disk_rejects_new_files_but_accepts_writes_to_existing_ones() {
     let (sim, nodes) = world(1, SimConfig::default(), 1);
     let disk = sim.disk(nodes[0]);
     let filling = disk.clone();
@@ -218,10 +219,10 @@ fn a_full_disk_refuses_new_files_and_takes_writes_to_old_ones() {
             assert_eq!(SimLogFile::create(path, 4096, LogSync::Dsync).await.err().map(|e| e.kind()), full);
             assert_eq!(fs::write_atomic(path, b"x").await.err().map(|e| e.kind()), full);
             assert_eq!(fs::create_dir_all(path).await.err().map(|e| e.kind()), full);
-            assert_eq!(fs::disk_space(path).await.expect("known").1, 0);
+            assert_eq!(fs::disk_space(path).await.expect("never fails").1, 0);
             file.write_at(0, filled(1, PAGE)).await.expect("it was allocated before");
             filling.set_full(false);
-            fs::write_atomic(path, b"x").await.expect("there is room again");
+            fs::write_atomic(path, b"x").await.expect("enough space");
         },
         SECOND,
     );
@@ -229,20 +230,20 @@ fn a_full_disk_refuses_new_files_and_takes_writes_to_old_ones() {
 }
 
 #[test]
-fn capacity_is_counted_and_given_back() {
+fn removing_a_file_frees_its_space() {
     let config = SimConfig { disk_capacity_bytes: 100_000, ..SimConfig::default() };
     let (sim, nodes) = world(1, config, 1);
     let done = sim.block_on(
         nodes[0],
         async {
             let file = create(LogSync::Dsync).await;
-            assert_eq!(fs::disk_space(Path::new("/")).await.expect("known"), (100_000, 100_000 - 16 * 4096));
+            assert_eq!(fs::disk_space(Path::new("/")).await.expect("never fails"), (100_000, 100_000 - 16 * 4096));
             let other = Path::new("/data/other");
-            let refused = SimLogFile::create(other, 16 * 4096, LogSync::Dsync).await;
-            assert_eq!(refused.err().map(|error| error.kind()), Some(ErrorKind::StorageFull));
+            let rejected = SimLogFile::create(other, 16 * 4096, LogSync::Dsync).await;
+            assert_eq!(rejected.err().map(|error| error.kind()), Some(ErrorKind::StorageFull));
             drop(file);
-            fs::remove_file(Path::new(LOG)).await.expect("there");
-            SimLogFile::create(other, 16 * 4096, LogSync::Dsync).await.expect("fits now");
+            fs::remove_file(Path::new(LOG)).await.expect("exists");
+            SimLogFile::create(other, 16 * 4096, LogSync::Dsync).await.expect("enough space");
         },
         SECOND,
     );
@@ -265,27 +266,27 @@ fn corrupted_bytes_stay_corrupted() {
     assert!(disk.corrupt(LOG, 4094, &[9, 9, 9]));
     assert!(!disk.corrupt("/data/none", 0, &[9]));
     sim.kill(nodes[0]);
-    let bytes = disk.bytes(LOG).expect("it is there");
+    let bytes = disk.bytes(LOG).expect("exists");
     assert_eq!(bytes[4092..4100], [1, 1, 9, 9, 9, 0, 0, 0]);
     assert_eq!(disk.durable_bytes(LOG).expect("it is durable"), bytes);
-    assert!(disk.holds_durably(&[1, 1, 9, 9, 9]), "across the end of a page");
+    assert!(disk.holds_durably(&[1, 1, 9, 9, 9]), "across a page boundary");
     assert!(disk.holds_durably(&[1; PAGE - 2]) && disk.holds_durably(&[9]));
     assert!(!disk.holds_durably(&[9, 9, 9, 9]) && !disk.holds_durably(&[1; PAGE - 1]));
 }
 
 #[test]
-fn names_become_durable_in_order_and_atomic_writes_are_old_or_new() {
+fn directory_changes_become_durable_in_order_and_replacements_are_atomic() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..200 {
         let (sim, nodes) = world(seed, SimConfig::default(), 1);
         let disk = sim.disk(nodes[0]);
         sim.spawn_on(nodes[0], async {
-            fs::create_dir_all(Path::new("/data/a")).await.expect("room");
-            fs::write_atomic(Path::new("/data/a/id"), b"old").await.expect("room");
-            fs::create_dir_all(Path::new("/data/b")).await.expect("room");
-            fs::remove_file(Path::new("/data/a/id")).await.expect("there");
-            fs::create_dir_all(Path::new("/data/c")).await.expect("room");
-            fs::write_atomic(Path::new("/data/a/new"), b"new").await.expect("room");
+            fs::create_dir_all(Path::new("/data/a")).await.expect("enough space");
+            fs::write_atomic(Path::new("/data/a/id"), b"old").await.expect("enough space");
+            fs::create_dir_all(Path::new("/data/b")).await.expect("enough space");
+            fs::remove_file(Path::new("/data/a/id")).await.expect("exists");
+            fs::create_dir_all(Path::new("/data/c")).await.expect("enough space");
+            fs::write_atomic(Path::new("/data/a/new"), b"new").await.expect("enough space");
         });
         let stop = Duration::from_micros(200 + seed * 15);
         sim.run_for(stop);
@@ -305,15 +306,15 @@ fn names_become_durable_in_order_and_atomic_writes_are_old_or_new() {
 }
 
 #[test]
-fn a_name_that_shows_is_durable_only_when_its_operation_has_returned() {
-    let mut back = 0;
+fn a_visible_directory_change_is_durable_only_once_its_operation_returns() {
+    let mut reappeared = 0;
     for seed in 0..60 {
         let (sim, nodes) = world(seed, SimConfig::default(), 1);
         let disk = sim.disk(nodes[0]);
         let (returned, bumped) = counter();
         sim.spawn_on(nodes[0], async move {
-            fs::write_atomic(Path::new("/id"), b"old").await.expect("room");
-            fs::remove_file(Path::new("/id")).await.expect("there");
+            fs::write_atomic(Path::new("/id"), b"old").await.expect("enough space");
+            fs::remove_file(Path::new("/id")).await.expect("exists");
             bump(&bumped);
         });
         assert!(sim.run_until(SECOND, || disk.durable_bytes("/id").is_some()));
@@ -323,9 +324,9 @@ fn a_name_that_shows_is_durable_only_when_its_operation_has_returned() {
         }
         sim.kill(nodes[0]);
         assert!(seed % 2 == 1 || disk.bytes("/id").is_none());
-        back += u32::from(disk.bytes("/id").is_some());
+        reappeared += u32::from(disk.bytes("/id").is_some());
     }
-    assert!((5..30).contains(&back), "{back} of 30");
+    assert!((5..30).contains(&reappeared), "{reappeared} of 30");
 }
 
 #[test]
@@ -333,8 +334,8 @@ fn a_log_file_that_was_being_created_may_be_missing_short_or_whole() {
     let mut lens = BTreeSet::new();
     for seed in 0..100 {
         let disk = after_power_loss(seed, Duration::from_micros(400 + 20 * seed), || async {
-            fs::write_atomic(Path::new("/first"), b"").await.expect("room");
-            SimLogFile::create(Path::new("/log"), 8 * 4096, LogSync::Fdatasync).await.expect("room");
+            fs::write_atomic(Path::new("/first"), b"").await.expect("enough space");
+            SimLogFile::create(Path::new("/log"), 8 * 4096, LogSync::Fdatasync).await.expect("enough space");
         });
         lens.insert(disk.bytes("/log").map(|bytes| bytes.len()));
     }
@@ -342,34 +343,34 @@ fn a_log_file_that_was_being_created_may_be_missing_short_or_whole() {
 }
 
 #[test]
-fn folders_list_lock_and_go() {
+fn directories_can_be_listed_locked_and_removed() {
     let (sim, nodes) = world(3, SimConfig::default(), 1);
     let done = sim.block_on(
         nodes[0],
         async {
             let root = Path::new("/data");
             for name in ["/data/b/x", "/data/a", "/data/b-c"] {
-                fs::create_dir_all(Path::new(name)).await.expect("room");
+                fs::create_dir_all(Path::new(name)).await.expect("enough space");
             }
-            fs::write_atomic(Path::new("/data/b/f"), b"1").await.expect("room");
-            assert_eq!(fs::read_dir(root).await.expect("there"), ["a", "b", "b-c"]);
-            assert_eq!(fs::read_dir(Path::new("/data/b")).await.expect("there"), ["f", "x"]);
-            assert!(fs::exists(Path::new("/data/./b/../a")).await.expect("known"));
-            let lock = fs::lock_dir(Path::new("/data/a")).await.expect("free");
+            fs::write_atomic(Path::new("/data/b/f"), b"1").await.expect("enough space");
+            assert_eq!(fs::read_dir(root).await.expect("exists"), ["a", "b", "b-c"]);
+            assert_eq!(fs::read_dir(Path::new("/data/b")).await.expect("exists"), ["f", "x"]);
+            assert!(fs::exists(Path::new("/data/./b/../a")).await.expect("never fails"));
+            let lock = fs::lock_dir(Path::new("/data/a")).await.expect("unlocked");
             let again = fs::lock_dir(Path::new("/data/a")).await;
             assert_eq!(again.err().map(|error| error.kind()), Some(ErrorKind::WouldBlock));
             drop(lock);
-            drop(fs::lock_dir(Path::new("/data/a")).await.expect("free again"));
-            fs::remove_dir_all(Path::new("/data/b")).await.expect("there");
-            assert_eq!(fs::read_dir(root).await.expect("there"), ["a", "b-c"]);
+            drop(fs::lock_dir(Path::new("/data/a")).await.expect("unlocked again"));
+            fs::remove_dir_all(Path::new("/data/b")).await.expect("exists");
+            assert_eq!(fs::read_dir(root).await.expect("exists"), ["a", "b-c"]);
             let gone = fs::read(Path::new("/data/b/f")).await;
             assert_eq!(gone.err().map(|error| error.kind()), Some(ErrorKind::NotFound));
-            let twice = SimLogFile::create(Path::new("/data/l"), 4096, LogSync::Dsync).await.expect("room");
+            let log = SimLogFile::create(Path::new("/data/l"), 4096, LogSync::Dsync).await.expect("enough space");
             let again = SimLogFile::create(Path::new("/data/l"), 4096, LogSync::Dsync).await;
             assert_eq!(again.err().map(|error| error.kind()), Some(ErrorKind::AlreadyExists));
             for (offset, len) in [(1, 4096), (4096, 4096), (0, 8192), (u64::MAX, 1)] {
-                let refused = twice.write_at(offset, AlignedBuf::zeroed(len)).await;
-                assert_eq!(refused.err().map(|error| error.kind()), Some(ErrorKind::InvalidInput));
+                let rejected = log.write_at(offset, AlignedBuf::zeroed(len)).await;
+                assert_eq!(rejected.err().map(|error| error.kind()), Some(ErrorKind::InvalidInput));
             }
         },
         SECOND,
@@ -378,11 +379,11 @@ fn folders_list_lock_and_go() {
 }
 
 #[test]
-fn locks_end_with_their_process() {
+fn locks_are_released_when_their_process_dies() {
     let (sim, nodes) = world(4, SimConfig::default(), 1);
     for kill in [false, true, false] {
         sim.spawn_on(nodes[0], async {
-            let _lock = fs::lock_dir(Path::new("/")).await.expect("free");
+            let _lock = fs::lock_dir(Path::new("/")).await.expect("unlocked");
             std::future::pending::<()>().await;
         });
         sim.run_for(SECOND);
@@ -391,19 +392,19 @@ fn locks_end_with_their_process() {
 }
 
 #[test]
-fn a_slow_disk_is_slow() {
+fn injected_latency_delays_disk_operations() {
     let (sim, nodes) = world(5, SimConfig::default(), 1);
     sim.disk(nodes[0]).slow(SECOND);
     let took = sim.block_on(
         nodes[0],
         async {
-            let begin = crate::backend::sim::now();
-            fs::create_dir_all(Path::new("/a")).await.expect("room");
-            elapsed(begin)
+            let start = crate::backend::sim::now();
+            fs::create_dir_all(Path::new("/a")).await.expect("enough space");
+            elapsed(start)
         },
         Duration::from_secs(5),
     );
-    assert!(took.expect("it ends") >= SECOND);
+    assert!(took.expect("completes in time") >= SECOND);
 }
 
 #[test]

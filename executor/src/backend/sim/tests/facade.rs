@@ -1,4 +1,4 @@
-//! The crate's own functions and types, as upper crates call them, on simulated nodes.
+//! Tests of the crate's public API on simulated nodes.
 
 use super::*;
 use crate::io::{AsyncReadExt, AsyncWriteExt};
@@ -7,9 +7,10 @@ use crate::{AlignedBuf, Class, IoKind, LocalFuture, LogFile, LogSync, MailReceiv
 use base::CoreId;
 use std::cell::RefCell;
 
+//RENAME Mail Request
 type Mail = (Vec<u8>, MailSender<Vec<u8>>);
 
-/// A server of two cores: core 0 accepts and reads, core 1 logs what it is mailed and answers by mail.
+/// A two-core server. Core 0 reads requests and forwards them to core 1, which logs them and replies.
 fn server(
     inbox: Rc<RefCell<Option<MailReceiver<Mail>>>>,
     core_1: MailSender<Mail>,
@@ -24,19 +25,19 @@ fn server(
 }
 
 async fn front(core_1: MailSender<Mail>) {
-    let listener = TcpListener::bind(address("10.0.0.1:1")).await.expect("free");
+    let listener = TcpListener::bind(address("10.0.0.1:1")).await.expect("the port is free");
     let serve = async {
         loop {
-            let (stream, _) = listener.accept().await.expect("the simulator does not fail here");
-            let handoff = stream.into_handoff().expect("never fails here");
-            let mut stream = TcpStream::from_handoff(handoff).expect("nor here");
+            let (stream, _) = listener.accept().await.expect("accept");
+            let handoff = stream.into_handoff().expect("detach");
+            let mut stream = TcpStream::from_handoff(handoff).expect("attach");
             let core_1 = core_1.clone();
             drop(crate::spawn_local(Class::Foreground, async move {
                 let mut buf = [0; 100];
                 while let Ok(len @ 1..) = stream.read(&mut buf).await {
-                    let (answer, mut answers) = crate::mailbox(1);
-                    core_1.send((buf[..len].to_vec(), answer)).await.expect("core 1 lives");
-                    let bytes = answers.recv().await.expect("it answers");
+                    let (reply, mut replies) = crate::mailbox(1);
+                    core_1.send((buf[..len].to_vec(), reply)).await.expect("core 1 is running");
+                    let bytes = replies.recv().await.expect("core 1 replies");
                     stream.write_all(&bytes).await.expect("the client waits");
                 }
             }));
@@ -46,41 +47,41 @@ async fn front(core_1: MailSender<Mail>) {
 }
 
 async fn back(mut inbox: MailReceiver<Mail>) {
-    crate::fs::create_dir_all("/data").await.expect("room");
-    let file = LogFile::create("/data/log", 1 << 20, LogSync::Fdatasync).await.expect("room");
+    crate::fs::create_dir_all("/data").await.expect("enough space");
+    let file = LogFile::create("/data/log", 1 << 20, LogSync::Fdatasync).await.expect("enough space");
     let mut offset = 0;
-    while let Some((bytes, answer)) = inbox.recv().await {
+    while let Some((bytes, reply)) = inbox.recv().await {
         let mut page = AlignedBuf::zeroed(bytes.len());
         page.as_mut_slice()[..bytes.len()].copy_from_slice(&bytes);
         file.write_durable(offset, page).await.expect("written");
         offset += 4096;
         let upper = crate::blocking(Class::Scan, move || bytes.to_ascii_uppercase()).await;
-        answer.send(upper).await.unwrap_or_else(|_| unreachable!("core 0 waits"));
+        reply.send(upper).await.unwrap_or_else(|_| unreachable!("core 0 waits"));
     }
 }
 
 #[test]
-fn a_server_of_the_facade_runs_unchanged() {
+fn a_server_built_on_the_facade_runs_in_the_simulator() {
     let (sim, nodes) = world(1, SimConfig::default(), 2);
     let (core_1, inbox) = crate::mailbox(4);
     sim.start(nodes[0], 2, server(Rc::new(RefCell::new(Some(inbox))), core_1));
     sim.run_for(millis(50));
-    let answer = sim.block_on(
+    let reply = sim.block_on(
         nodes[1],
         async {
-            let mut stream = TcpStream::connect(address("10.0.0.1:1")).await.expect("it listens");
-            stream.set_nodelay(true).expect("nothing to set");
+            let mut stream = TcpStream::connect(address("10.0.0.1:1")).await.expect("the server listens");
+            stream.set_nodelay(true).expect("a no-op");
             stream.write_all(b"hello").await.expect("sent");
-            let mut answer = [0; 5];
-            stream.read_exact(&mut answer).await.expect("answered");
-            answer
+            let mut reply = [0; 5];
+            stream.read_exact(&mut reply).await.expect("a reply");
+            reply
         },
         SECOND,
     );
-    assert_eq!(answer.as_ref(), Some(b"HELLO"));
+    assert_eq!(reply.as_ref(), Some(b"HELLO"));
     sim.kill(nodes[0]);
     let log = sim.disk(nodes[0]).bytes("/data/log").expect("created durably");
-    assert!(log.starts_with(b"h"), "the answered bytes are durable");
+    assert!(log.starts_with(b"h"), "the acknowledged bytes are durable");
 }
 
 #[test]
@@ -89,7 +90,7 @@ fn timers_tasks_and_notifications_of_the_facade_work() {
     let done = sim.block_on(
         nodes[0],
         async {
-            let begin = crate::now();
+            let start = crate::now();
             let late = crate::timeout(millis(10), crate::sleep(millis(20))).await;
             assert!(late.is_err());
             let notify = Rc::new(Notify::new());
@@ -105,11 +106,11 @@ fn timers_tasks_and_notifications_of_the_facade_work() {
             assert_eq!(task.await, CoreId(0));
             assert!(crate::fs::lock_dir("/").await.is_ok());
             assert_eq!(crate::cores(), 1);
-            crate::now().since(begin)
+            crate::now().since(start)
         },
         SECOND,
     );
-    assert!(done.expect("it ends") >= millis(11));
+    assert!(done.expect("completes in time") >= millis(11));
 }
 
 #[test]
@@ -122,11 +123,11 @@ fn a_panic_of_a_task_leaves_the_context_clean_and_the_world_droppable() {
             bump(&bumped);
         });
         crate::yield_now().await;
-        panic!("of the test");
+        panic!("expected panic");
     });
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| sim.run_for(SECOND)));
     assert!(outcome.is_err());
     assert!(!crate::backend::sim::active());
-    assert_eq!(dropped.get(), 1, "in its context, or this would have ended the process");
+    assert_eq!(dropped.get(), 1, "the task is dropped in its own context");
     drop(sim);
 }

@@ -17,7 +17,7 @@ fn a_kill_drops_tasks_in_their_context_and_runs_nothing_of_the_node_again() {
                 assert!(now() > Instant(0), "the clock can be read");
                 drops.borrow_mut().push((core, crate::backend::sim::core()));
                 drop(spawn_local(Class::Raft, async { unreachable!("nothing starts on a dead node") }));
-                drop(blocking(Class::Scan, || unreachable!("nor on its helpers")));
+                drop(blocking(Class::Scan, || unreachable!("no blocking job runs on a dead node")));
             });
             loop {
                 sleep(millis(1)).await;
@@ -38,7 +38,7 @@ fn a_kill_drops_tasks_in_their_context_and_runs_nothing_of_the_node_again() {
 }
 
 #[test]
-fn a_killed_node_starts_again_with_another_clock_and_other_numbers() {
+fn a_restarted_node_has_a_new_clock_origin_and_prng_seed() {
     let (sim, nodes) = world(2, SimConfig::default(), 1);
     let seen = Rc::new(RefCell::new(Vec::new()));
     for _ in 0..2 {
@@ -63,7 +63,7 @@ fn a_killed_node_starts_again_with_another_clock_and_other_numbers() {
 }
 
 #[test]
-fn a_task_gives_its_result_runs_on_when_dropped_and_ends_when_cancelled() {
+fn tasks_can_be_awaited_detached_and_cancelled() {
     let (sim, nodes) = world(3, SimConfig::default(), 1);
     let (ran, bumped) = counter();
     let (ended, drops) = counter();
@@ -109,7 +109,7 @@ fn stop_resolves_the_shutdown_signal_and_the_process_ends_with_its_last_main() {
     assert!(sim.running(nodes[0]));
     sim.stop(nodes[0]);
     sim.run_for(millis(5));
-    assert_eq!(left.get(), 1, "core 0 has ended, with its tasks");
+    assert_eq!(left.get(), 1, "core 0 has exited and dropped its tasks");
     assert!(sim.running(nodes[0]));
     assert!(sim.run_until(millis(20), || !sim.running(nodes[0])));
     assert_eq!(left.get(), 2);
@@ -155,8 +155,8 @@ fn dropping_the_world_drops_every_task() {
 }
 
 #[test]
-#[should_panic(expected = "the simulation is run from within itself")]
-fn the_loop_is_not_entered_twice() {
+#[should_panic(expected = "the simulation loop was re-entered")]
+fn re_entering_the_loop_panics() {
     let (sim, nodes) = world(7, SimConfig::default(), 1);
     let sim = Rc::new(sim);
     let again = sim.clone();

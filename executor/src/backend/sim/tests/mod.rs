@@ -1,4 +1,4 @@
-//! Every fault that the simulator offers, and that a seed replays.
+//! Tests of the simulator's faults and of deterministic replay.
 
 mod disk;
 mod facade;
@@ -28,14 +28,14 @@ async fn sleep(duration: Duration) {
     sleep_until(super::now() + duration).await;
 }
 
-/// A world of `count` nodes: 10.0.0.1 and so on.
+/// Creates a simulation with `count` nodes, at 10.0.0.1 and up.
 fn world(seed: u64, config: SimConfig, count: u8) -> (Sim, Vec<SimNode>) {
     let sim = Sim::new(seed, config);
     let nodes = (1..=count).map(|id| sim.add_node(&format!("n{id}"), [10, 0, 0, id].into())).collect();
     (sim, nodes)
 }
 
-/// A counter that a test and its tasks share.
+/// Returns two handles to one counter, for a test and its tasks.
 fn counter() -> (Rc<Cell<u64>>, Rc<Cell<u64>>) {
     let counter = Rc::new(Cell::new(0));
     (counter.clone(), counter)

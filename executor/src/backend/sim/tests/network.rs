@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const SERVER: &str = "10.0.0.1:7000";
 
-/// Echoes every connection until its end.
+/// Echoes each connection until EOF.
 async fn serve_echo() {
     let listener = SimListener::bind(address(SERVER)).await.expect("the port is free");
     while let Ok((mut stream, _)) = listener.accept().await {
@@ -57,13 +57,13 @@ fn bytes_arrive_whole_and_in_order_through_any_chunks_and_windows() {
                 let (mut read, mut write) = tokio::io::split(connect().await);
                 let bytes = sent.clone();
                 let writer = spawn_local(Class::Foreground, async move {
-                    write.write_all(&bytes).await.expect("it is taken");
+                    write.write_all(&bytes).await.expect("sent");
                     write.shutdown().await.expect("half-closed");
                 });
-                let mut back = Vec::new();
-                read.read_to_end(&mut back).await.expect("the echo ends when we do");
+                let mut received = Vec::new();
+                read.read_to_end(&mut received).await.expect("the server closes after our EOF");
                 writer.await;
-                back == sent
+                received == sent
             },
             Duration::from_secs(60),
         );
@@ -78,7 +78,7 @@ fn addresses_are_those_of_the_nodes_and_port_0_picks_a_free_one() {
         nodes[1],
         async {
             let stream = connect().await;
-            stream.set_nodelay(true).expect("nothing to set");
+            stream.set_nodelay(true).expect("a no-op");
             (stream.local_addr().expect("open"), stream.peer_addr().expect("open"))
         },
         SECOND,
@@ -89,8 +89,8 @@ fn addresses_are_those_of_the_nodes_and_port_0_picks_a_free_one() {
     let ports = sim.block_on(
         nodes[0],
         async {
-            let first = SimListener::bind(address("0.0.0.0:0")).await.expect("free");
-            let second = SimListener::bind(address("10.0.0.1:0")).await.expect("free");
+            let first = SimListener::bind(address("0.0.0.0:0")).await.expect("the port is free");
+            let second = SimListener::bind(address("10.0.0.1:0")).await.expect("the port is free");
             let taken = SimListener::bind(address(SERVER)).await.map(drop).map_err(|error| error.kind());
             let foreign = SimListener::bind(address("10.0.0.2:1")).await.map(drop).map_err(|error| error.kind());
             let ports = [&first, &second].map(|it| it.local_addr().expect("bound").port());
@@ -98,27 +98,27 @@ fn addresses_are_those_of_the_nodes_and_port_0_picks_a_free_one() {
         },
         SECOND,
     );
-    let ([first, second], taken, foreign) = ports.expect("answers");
+    let ([first, second], taken, foreign) = ports.expect("completes in time");
     assert!(first != 0 && second != 0 && first != second);
     assert_eq!(taken, Err(ErrorKind::AddrInUse));
     assert_eq!(foreign, Err(ErrorKind::AddrNotAvailable));
 }
 
 #[test]
-fn connecting_fails_in_its_three_ways() {
+fn connect_reports_refused_unreachable_and_timed_out() {
     let (sim, nodes) = echo_world(2, SimConfig::default(), 3);
     let attempt = |target: &'static str| {
         let kind = async move { SimStream::connect(address(target)).await.map(drop).map_err(|error| error.kind()) };
-        sim.block_on(nodes[1], kind, Duration::from_secs(20)).expect("it ends")
+        sim.block_on(nodes[1], kind, Duration::from_secs(20)).expect("completes in time")
     };
     assert_eq!(attempt(SERVER), Ok(()));
     assert_eq!(attempt("10.0.0.1:7001"), Err(ErrorKind::ConnectionRefused));
     assert_eq!(attempt("127.0.0.1:7000"), Err(ErrorKind::ConnectionRefused), "loopback is the node itself");
     assert_eq!(attempt("10.0.0.9:7000"), Err(ErrorKind::HostUnreachable));
     sim.partition(nodes[0], nodes[1]);
-    let begin = sim.now();
+    let start = sim.now();
     assert_eq!(attempt(SERVER), Err(ErrorKind::TimedOut));
-    assert!(sim.now().since(begin) >= Duration::from_secs(5));
+    assert!(sim.now().since(start) >= Duration::from_secs(5));
     sim.heal(nodes[0], nodes[1]);
     assert_eq!(attempt(SERVER), Ok(()));
     sim.kill(nodes[0]);
@@ -126,10 +126,10 @@ fn connecting_fails_in_its_three_ways() {
 }
 
 #[test]
-fn a_loopback_listener_is_for_its_own_node() {
+fn a_loopback_listener_is_reachable_only_through_loopback() {
     let (sim, nodes) = world(2, SimConfig::default(), 2);
     sim.spawn_on(nodes[0], async {
-        let listener = SimListener::bind(address("127.0.0.1:9")).await.expect("free");
+        let listener = SimListener::bind(address("127.0.0.1:9")).await.expect("the port is free");
         loop {
             drop(listener.accept().await);
         }
@@ -154,13 +154,13 @@ fn a_partition_holds_bytes_until_it_heals() {
             bump(&bumped);
             sleep(millis(10)).await;
         }
-        unreachable!("the partition is too short to give up");
+        unreachable!("the partition is shorter than the retransmission timeout");
     });
     sim.run_for(SECOND);
     let before = pongs.get();
     assert!(before > 50);
     sim.partition(nodes[0], nodes[1]);
-    sim.run_for(millis(20)); // nothing under way any more
+    sim.run_for(millis(20)); // let the segments in flight arrive
     let before = pongs.get().max(before);
     sim.run_for(Duration::from_secs(10));
     assert_eq!(pongs.get(), before);
@@ -173,16 +173,16 @@ fn a_partition_holds_bytes_until_it_heals() {
 fn a_one_way_partition_blocks_one_way() {
     let (sim, nodes) = echo_world(4, SimConfig::default(), 2);
     let stream = sim.block_on(nodes[1], connect(), SECOND).expect("connected");
-    let (sent, received) = tokio::io::split(stream);
+    let (mut reader, mut writer) = tokio::io::split(stream);
     let got = Rc::new(RefCell::new(Vec::new()));
-    let (mut reader, seen) = (sent, got.clone());
+    let seen = got.clone();
     sim.spawn_on(nodes[1], async move {
         while let Ok(byte) = reader.read_u8().await {
             seen.borrow_mut().push(byte);
         }
     });
     sim.partition_one_way(nodes[0], nodes[1]);
-    let mut writer = received;
+
     sim.block_on(
         nodes[1],
         async move {
@@ -198,7 +198,7 @@ fn a_one_way_partition_blocks_one_way() {
 }
 
 #[test]
-fn a_long_partition_ends_the_senders_connection_and_later_the_peers() {
+fn a_long_partition_times_out_the_sender() {
     let (sim, nodes) = echo_world(5, SimConfig::default(), 2);
     let outcome = Rc::new(Cell::new(None));
     let seen = outcome.clone();
@@ -239,7 +239,7 @@ fn a_killed_peer_resets_the_connection_and_a_partitioned_one_is_silent() {
 }
 
 #[test]
-fn bytes_to_a_node_that_died_unheard_are_answered_with_a_reset() {
+fn a_node_that_died_during_a_partition_resets_old_connections() {
     let (sim, nodes) = echo_world(7, SimConfig::default(), 2);
     let outcome = Rc::new(Cell::new(None));
     let seen = outcome.clone();
@@ -259,22 +259,22 @@ fn bytes_to_a_node_that_died_unheard_are_answered_with_a_reset() {
 }
 
 #[test]
-fn a_paused_peer_is_silent_and_answers_afterwards() {
+fn a_paused_peer_replies_after_the_pause() {
     let (sim, nodes) = echo_world(8, SimConfig::default(), 2);
     sim.pause(nodes[0], SECOND);
-    let answer = sim.block_on(
+    let result = sim.block_on(
         nodes[1],
         async {
-            let begin = crate::backend::sim::now();
+            let start = crate::backend::sim::now();
             let mut stream = connect().await; // the kernel accepts
-            (elapsed(begin), ping(&mut stream).await, elapsed(begin))
+            (elapsed(start), ping(&mut stream).await, elapsed(start))
         },
         Duration::from_secs(5),
     );
-    let (connected, byte, answered) = answer.expect("it answers");
+    let (connected, byte, replied) = result.expect("completes in time");
     assert!(connected < millis(10));
     assert_eq!(byte, Ok(7));
-    assert!(answered > millis(900));
+    assert!(replied > millis(900));
 }
 
 #[test]
@@ -298,12 +298,12 @@ fn links_reset_connections_at_their_rate() {
         },
         Duration::from_secs(60),
     );
-    let resets = resets.expect("it ends");
+    let resets = resets.expect("completes in time");
     assert!((50..200).contains(&resets), "{resets} of 1000 round trips at 5% each way");
 }
 
 #[test]
-fn latency_is_what_the_link_says() {
+fn round_trips_take_the_configured_latency() {
     let (sim, nodes) = echo_world(10, SimConfig::default(), 2);
     let link = Link { latency: millis(40), jitter: millis(5), reset_rate: 0.0 };
     sim.set_link(nodes[0], nodes[1], link);
@@ -313,15 +313,15 @@ fn latency_is_what_the_link_says() {
             let mut stream = connect().await;
             let mut trips = Vec::new();
             for _ in 0..20 {
-                let begin = crate::backend::sim::now();
-                ping(&mut stream).await.expect("calm");
-                trips.push(elapsed(begin));
+                let start = crate::backend::sim::now();
+                ping(&mut stream).await.expect("no resets");
+                trips.push(elapsed(start));
             }
             trips
         },
         Duration::from_secs(5),
     );
-    for trip in trips.expect("it ends") {
+    for trip in trips.expect("completes in time") {
         assert!((millis(80)..millis(91)).contains(&trip), "{trip:?}");
     }
 }
@@ -333,11 +333,11 @@ fn one_direction_may_be_slow_for_a_while() {
     let trip = |stream: SimStream| {
         let mut stream = stream;
         let trip = async move {
-            let begin = crate::backend::sim::now();
-            ping(&mut stream).await.expect("calm");
-            (elapsed(begin), stream)
+            let start = crate::backend::sim::now();
+            ping(&mut stream).await.expect("no resets");
+            (elapsed(start), stream)
         };
-        sim.block_on(nodes[1], trip, SECOND).expect("it ends")
+        sim.block_on(nodes[1], trip, SECOND).expect("completes in time")
     };
     let stream = sim.block_on(nodes[1], connect(), SECOND).expect("connected");
     let (usual, stream) = trip(stream);
@@ -356,8 +356,8 @@ fn a_full_window_makes_the_writer_wait() {
     let kept = Rc::new(RefCell::new(None));
     let keep = kept.clone();
     sim.spawn_on(nodes[0], async move {
-        let listener = SimListener::bind(address(SERVER)).await.expect("free");
-        *keep.borrow_mut() = Some(listener.accept().await.expect("one comes").0);
+        let listener = SimListener::bind(address(SERVER)).await.expect("the port is free");
+        *keep.borrow_mut() = Some(listener.accept().await.expect("accept").0);
     });
     sim.run_for(millis(1));
     let (written, bumped) = counter();
@@ -372,17 +372,17 @@ fn a_full_window_makes_the_writer_wait() {
     let mut stream = kept.take().expect("accepted");
     let stream = sim.block_on(nodes[0], async move { stream.read_exact(&mut [0; 250]).await.map(|_| stream) }, SECOND);
     sim.run_for(SECOND);
-    assert_eq!(written.get(), 13, "as much again as was read, in writes of 100 and 50 bytes");
+    assert_eq!(written.get(), 13, "the window reopens by the bytes that were read, in writes of 100 and 50 bytes");
     drop(stream);
 }
 
 #[test]
-fn closing_with_unread_bytes_resets_and_without_ends_the_stream() {
+fn close_sends_a_reset_with_unread_bytes_and_eof_otherwise() {
     for unread in [false, true] {
         let (sim, nodes) = world(12, SimConfig::default(), 2);
         sim.spawn_on(nodes[0], async {
-            let listener = SimListener::bind(address(SERVER)).await.expect("free");
-            let (stream, _) = listener.accept().await.expect("one comes");
+            let listener = SimListener::bind(address(SERVER)).await.expect("the port is free");
+            let (stream, _) = listener.accept().await.expect("accept");
             sleep(millis(50)).await;
             drop(stream);
         });
@@ -406,21 +406,21 @@ fn closing_with_unread_bytes_resets_and_without_ends_the_stream() {
 #[test]
 fn a_stream_is_handed_from_core_to_core() {
     let (sim, nodes) = world(13, SimConfig::default(), 2);
-    let place: std::sync::Arc<std::sync::Mutex<Vec<SimHandoff>>> = std::sync::Arc::default();
-    let shared = place.clone();
+    let handoffs: std::sync::Arc<std::sync::Mutex<Vec<SimHandoff>>> = std::sync::Arc::default();
+    let shared = handoffs.clone();
     sim.start(nodes[0], 2, move |core| {
-        let place = shared.clone();
+        let handoffs = shared.clone();
         Box::pin(async move {
             if core.0 == 0 {
-                let listener = SimListener::bind(address(SERVER)).await.expect("free");
-                let (mut stream, _) = listener.accept().await.expect("one comes");
+                let listener = SimListener::bind(address(SERVER)).await.expect("the port is free");
+                let (mut stream, _) = listener.accept().await.expect("accept");
                 stream.write_all(b"0").await.expect("sent");
-                place.lock().expect("not poisoned").push(stream.into_handoff());
+                handoffs.lock().expect("not poisoned").push(stream.into_handoff());
                 return std::future::pending().await;
             }
             loop {
                 sleep(millis(1)).await;
-                let handoff = place.lock().expect("not poisoned").pop();
+                let handoff = handoffs.lock().expect("not poisoned").pop();
                 if let Some(handoff) = handoff {
                     let mut stream = SimStream::from_handoff(handoff);
                     stream.write_all(b"1").await.expect("sent");
@@ -431,7 +431,7 @@ fn a_stream_is_handed_from_core_to_core() {
     sim.run_for(millis(1));
     let all = async {
         let mut all = Vec::new();
-        connect().await.read_to_end(&mut all).await.expect("closed in the end");
+        connect().await.read_to_end(&mut all).await.expect("EOF");
         all
     };
     assert_eq!(sim.block_on(nodes[1], all, SECOND).as_deref(), Some(&b"01"[..]));
@@ -442,7 +442,7 @@ fn a_full_backlog_makes_clients_try_again() {
     let config = SimConfig { backlog: 2, ..SimConfig::default() };
     let (sim, nodes) = world(14, config, 2);
     sim.spawn_on(nodes[0], async {
-        let listener = SimListener::bind(address(SERVER)).await.expect("free");
+        let listener = SimListener::bind(address(SERVER)).await.expect("the port is free");
         sleep(SECOND).await;
         loop {
             drop(listener.accept().await);

@@ -6,11 +6,11 @@ use std::io;
 use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// Set for the child process: the seed whose hash it is to print.
+/// Passes the child process the seed whose hash it prints.
 const SEED: &str = "EXECUTOR_SIM_SEED";
 const PEERS: u8 = 3;
 
-/// A node that writes what it hears to its disk, and tells its peers.
+/// A node that logs the bytes it receives, sends traffic to its peers and runs blocking jobs.
 fn busy_main(core: CoreId) -> LocalFuture<()> {
     Box::pin(async move {
         if core == CoreId(0) {
@@ -22,6 +22,7 @@ fn busy_main(core: CoreId) -> LocalFuture<()> {
     })
 }
 
+//RENAME listen run_server
 async fn listen() -> io::Result<()> {
     fs::create_dir_all(Path::new("/data")).await?;
     let path = Path::new("/data/log");
@@ -39,8 +40,8 @@ async fn listen() -> io::Result<()> {
             while let Ok(len @ 1..) = stream.read(&mut buf).await {
                 let mut page = AlignedBuf::zeroed(4096);
                 page.as_mut_slice()[..len].copy_from_slice(&buf[..len]);
-                let place = with_rng(|prng| prng.below(256)) * 4096;
-                file.write_at(place, page).await?;
+                let offset = with_rng(|prng| prng.below(256)) * 4096;
+                file.write_at(offset, page).await?;
                 file.sync().await?;
                 stream.write_all(&buf[..len]).await?;
             }
@@ -49,6 +50,7 @@ async fn listen() -> io::Result<()> {
     }
 }
 
+//RENAME talk run_client
 async fn talk() {
     loop {
         let peer = with_rng(|prng| prng.range(1, u64::from(PEERS) + 1)) as u8;
@@ -56,11 +58,11 @@ async fn talk() {
             for _ in 0..with_rng(|prng| prng.below(20)) {
                 let mut message = vec![0; with_rng(|prng| prng.range(1, 300)) as usize];
                 with_rng(|prng| prng.fill(&mut message));
-                let answered = async {
+                let round_trip = async {
                     stream.write_all(&message).await?;
                     stream.read_exact(&mut message).await
                 };
-                if answered.await.is_err() {
+                if round_trip.await.is_err() {
                     break;
                 }
             }
@@ -69,15 +71,16 @@ async fn talk() {
     }
 }
 
+//RENAME think run_blocking_jobs
 async fn think() {
     loop {
         let value = blocking(Class::Scan, || with_rng(Prng::next_u64)).await;
-        let _ = fs::write_atomic(Path::new("/data/thought"), &value.to_le_bytes()).await;
+        let _ = fs::write_atomic(Path::new("/data/value"), &value.to_le_bytes()).await;
         sleep(millis(7)).await;
     }
 }
 
-/// Ten virtual seconds of three nodes with every kind of fault.
+/// Runs three nodes for about ten virtual seconds with random faults, and returns the event hash.
 fn run(seed: u64) -> u64 {
     let mut prng = Prng::new(seed ^ 0xFA);
     let (sim, nodes) = world(seed, SimConfig::arbitrary(&mut prng), PEERS);
@@ -85,7 +88,7 @@ fn run(seed: u64) -> u64 {
     for _ in 0..100 {
         sim.run_for(millis(prng.below(200)));
         let node = nodes[prng.below(3) as usize];
-        let other = nodes[(prng.below(2) as usize + nodes.iter().position(|it| *it == node).expect("known") + 1) % 3];
+        let other = nodes[(prng.below(2) as usize + nodes.iter().position(|it| *it == node).expect("listed") + 1) % 3];
         match prng.below(10) {
             0 if sim.running(node) => sim.kill(node),
             1 if sim.running(node) => sim.kill_process(node),
@@ -99,7 +102,7 @@ fn run(seed: u64) -> u64 {
             _ => sim.set_clock_drift(node, prng.below(2000) as i64 - 1000),
         }
     }
-    assert!(sim.steps() > 1000, "something happens");
+    assert!(sim.steps() > 1000, "the simulation makes progress");
     sim.event_hash()
 }
 
@@ -118,7 +121,7 @@ fn the_same_seed_replays_and_others_differ() {
 }
 
 #[test]
-fn a_trace_tells_of_every_event() {
+fn a_trace_reports_every_event() {
     let trace = |seed| {
         let lines = Rc::new(std::cell::RefCell::new(Vec::new()));
         let (sim, nodes) = world(seed, SimConfig::default(), 1);
@@ -159,14 +162,14 @@ fn the_same_seed_replays_in_another_process() {
     }
 }
 
-/// `cargo test --release -p executor sim_speed -- --nocapture` prints what a poll costs; the bound is loose, for
-/// slow and shared machines.
+/// `cargo test --release -p executor sim_speed -- --nocapture` prints the step rate. The bound allows for slow
+/// machines.
 #[test]
 fn sim_speed() {
     let (sim, nodes) = world(1, SimConfig::default(), 3);
-    let config = 200;
+    let tasks_per_node = 200;
     for node in &nodes {
-        for _ in 0..config {
+        for _ in 0..tasks_per_node {
             sim.spawn_on(*node, async {
                 loop {
                     sleep(Duration::from_micros(with_rng(|prng| prng.below(100)))).await;
@@ -175,11 +178,11 @@ fn sim_speed() {
             });
         }
     }
-    let begin = std::time::Instant::now();
+    let start = std::time::Instant::now();
     while sim.steps() < 1_000_000 {
         sim.run_for(millis(1));
     }
-    let rate = sim.steps() as f64 / begin.elapsed().as_secs_f64();
+    let rate = sim.steps() as f64 / start.elapsed().as_secs_f64();
     println!("{rate:.0} polls and events per second");
     assert!(rate > 20_000.0);
 }

@@ -3,14 +3,14 @@ use crate::Class;
 use crate::backend::sim::{spawn_local, yield_now};
 
 #[test]
-fn a_sleep_lasts_as_long_as_it_says_and_costs_no_real_time() {
+fn a_sleep_takes_virtual_time_only() {
     let (sim, nodes) = world(1, SimConfig::default(), 1);
     let took = sim.block_on(
         nodes[0],
         async {
-            let begin = crate::backend::sim::now();
+            let start = crate::backend::sim::now();
             sleep(Duration::from_secs(86_400)).await;
-            elapsed(begin)
+            elapsed(start)
         },
         Duration::from_secs(100_000),
     );
@@ -32,7 +32,7 @@ fn a_dropped_sleep_leaves_no_timer() {
     );
     let steps = sim.steps();
     sim.run_for(Duration::from_secs(100));
-    assert!(sim.steps() <= steps + 2, "only the cancelled task's last turn");
+    assert!(sim.steps() <= steps + 2, "only the cancelled task's last poll");
 }
 
 #[test]
@@ -94,11 +94,11 @@ fn a_paused_node_executes_nothing_while_its_clock_runs() {
     assert_eq!(ticks.0.get(), 10, "nothing runs");
     sim.run_for(millis(20));
     assert!((11..=13).contains(&ticks.0.get()), "runs again, with one late tick: {}", ticks.0.get());
-    assert!(shown.get().since(before) >= millis(990), "its clock went on");
+    assert!(shown.get().since(before) >= millis(990), "its clock kept running");
 }
 
 #[test]
-fn helpers_of_a_paused_node_pause_too() {
+fn blocking_jobs_of_a_paused_node_pause_too() {
     let (sim, nodes) = world(4, SimConfig::default(), 1);
     let (ran, bumped) = counter();
     sim.spawn_on(nodes[0], async move { crate::backend::sim::blocking(Class::Scan, move || bump(&bumped)).await });
@@ -130,20 +130,20 @@ fn yielding_lets_time_pass() {
     let took = sim.block_on(
         nodes[0],
         async {
-            let begin = crate::backend::sim::now();
+            let start = crate::backend::sim::now();
             for _ in 0..1000 {
                 yield_now().await;
             }
-            elapsed(begin)
+            elapsed(start)
         },
         SECOND,
     );
-    assert!(took.expect("it ends") > Duration::from_micros(60));
+    assert!(took.expect("completes in time") > Duration::from_micros(60));
 }
 
 #[test]
 #[should_panic(expected = "busy loop: node \"n1\", core 0")]
-fn a_busy_loop_is_found() {
+fn a_busy_loop_is_detected() {
     let (sim, nodes) = world(6, SimConfig::default(), 1);
     sim.spawn_on(nodes[0], async {
         loop {
@@ -155,7 +155,7 @@ fn a_busy_loop_is_found() {
 
 #[test]
 #[should_panic(expected = "busy loop")]
-fn a_busy_loop_is_found_though_polls_take_no_time() {
+fn a_busy_loop_is_detected_even_if_polls_take_no_time() {
     let config = SimConfig { poll_ns: (0, 0), ..SimConfig::default() };
     let (sim, nodes) = world(6, config, 1);
     sim.spawn_on(nodes[0], async {
@@ -167,7 +167,7 @@ fn a_busy_loop_is_found_though_polls_take_no_time() {
 }
 
 #[test]
-fn tasks_are_picked_in_an_order_of_the_seed() {
+fn the_seed_determines_the_task_order() {
     let order = |seed| {
         let (sim, nodes) = world(seed, SimConfig::default(), 1);
         let seen = Rc::new(std::cell::RefCell::new(Vec::new()));
@@ -184,49 +184,49 @@ fn tasks_are_picked_in_an_order_of_the_seed() {
 }
 
 #[test]
-fn slow_helpers_begin_later() {
+fn a_slow_pool_delays_blocking_jobs() {
     let (sim, nodes) = world(7, SimConfig::default(), 2);
     sim.slow_helpers(nodes[0], millis(500));
     let took = |node| {
         let work = async {
-            let begin = crate::backend::sim::now();
+            let start = crate::backend::sim::now();
             crate::backend::sim::blocking(Class::Scan, || ()).await;
-            elapsed(begin)
+            elapsed(start)
         };
-        sim.block_on(node, work, SECOND).expect("it ends")
+        sim.block_on(node, work, SECOND).expect("completes in time")
     };
     assert!(took(nodes[0]) >= millis(500));
-    assert!(took(nodes[1]) < millis(50), "the other node's are as fast as ever");
+    assert!(took(nodes[1]) < millis(50), "the other node is unaffected");
     sim.slow_helpers(nodes[0], Duration::ZERO);
     assert!(took(nodes[0]) < millis(50));
 }
 
 #[test]
-fn blocking_work_takes_time_and_answers_later() {
+fn blocking_jobs_take_time_and_run_even_if_dropped() {
     let (sim, nodes) = world(7, SimConfig::default(), 1);
     let ran = counter();
     let (bumped, dropped) = (ran.1.clone(), ran.1);
-    let answer = sim.block_on(
+    let result = sim.block_on(
         nodes[0],
         async move {
-            let begin = crate::backend::sim::now();
+            let start = crate::backend::sim::now();
             drop(crate::backend::sim::blocking(Class::Scan, move || bump(&dropped)));
             let value = crate::backend::sim::blocking(Class::Scan, move || {
                 bump(&bumped);
                 crate::backend::sim::core()
             });
-            (value.await, elapsed(begin))
+            (value.await, elapsed(start))
         },
         SECOND,
     );
-    let (core, took) = answer.expect("it answers");
+    let (core, took) = result.expect("completes in time");
     assert_eq!(core, base::CoreId(0));
     assert!(took >= Duration::from_micros(12));
     sim.run_for(millis(20));
-    assert_eq!(ran.0.get(), 2, "it runs though nobody waits");
+    assert_eq!(ran.0.get(), 2, "the dropped job also runs");
 }
 
-/// As on real machines: a timer that was polled once wakes when it is due, whatever became of the clock meanwhile.
+/// As on a real machine, a timer that was polled once wakes its task at the deadline, even across a suspend.
 #[test]
 fn a_timer_of_a_suspended_machine_is_not_early() {
     let (sim, nodes) = world(4, SimConfig::default(), 1);

@@ -31,7 +31,7 @@ impl Handler for Connect {
     }
 }
 
-/// Cancels the operation when its caller goes away, which would otherwise keep the socket for minutes.
+/// Cancels the connect when its future is dropped. The operation would otherwise keep the socket for minutes.
 struct CancelOnDrop {
     ring: Rc<Ring>,
     op: Option<OpId>,

@@ -1,6 +1,6 @@
-//! TCP connections. Reads take from a buffer that receives fill; writes add to a buffer that is sent at the end of the turn.
+//! TCP connections. Reads drain a receive buffer, and writes fill a buffer that is sent at the end of the turn.
 //!
-//! A dropped stream behaves like a closed socket: what was written is still sent, for at most [`LINGER`].
+//! A dropped stream behaves like a closed socket: its written bytes are still sent, for at most [`LINGER`].
 
 mod connect;
 mod receive;
@@ -40,7 +40,7 @@ pub(crate) struct Stream {
     ring: Rc<Ring>,
 }
 
-/// What the ring keeps alive while operations are in flight. The socket closes with it.
+/// The state that the ring keeps alive while operations are in flight. Dropping it closes the socket.
 struct Connection {
     socket: TcpStream,
     receiver: RefCell<Receiver>,
@@ -51,7 +51,7 @@ struct Connection {
 }
 
 impl Stream {
-    /// Takes over a connected socket, which must be in blocking mode: older kernels do not wait on others.
+    /// Takes over a connected socket. It must be in blocking mode, because older kernels do not wait on other sockets.
     pub(crate) fn new(socket: TcpStream) -> Stream {
         let connection = Connection {
             socket,
@@ -64,7 +64,7 @@ impl Stream {
         Stream { connection: Rc::new(connection), ring: Ring::current() }
     }
 
-    /// A descriptor of the socket for another core. Refused after the first read or write, whose bytes the ring may hold.
+    /// Returns the socket's descriptor for another core. Fails after a read or write, whose bytes the ring may hold.
     pub(crate) fn into_fd(self) -> io::Result<OwnedFd> {
         if self.connection.receiver.borrow().is_started() || !self.connection.sender.borrow().is_idle() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "a connection in use cannot move to another core"));
@@ -175,7 +175,7 @@ impl Handler for Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         if self.sender.get_mut().is_truncated() {
-            // A reset, so that the peer does not take the truncated stream for a complete one.
+            // Reset the connection, so that the peer does not mistake the truncated stream for a complete one.
             let _ = SockRef::from(&self.socket).set_linger(Some(Duration::ZERO));
         }
     }

@@ -20,7 +20,7 @@ use crate::types::metrics::add;
 const BUFFERED_MAX: usize = 64 << 10;
 /// An empty buffer with a larger capacity is freed.
 const CAPACITY_KEPT: usize = 8 << 10;
-/// Sizes of a basic ring's receive: the large one follows a receive that filled its buffer.
+/// Receive buffer sizes on a basic ring. The large one is used after a receive that filled its buffer.
 const SINGLE_SMALL: usize = 4 << 10;
 const SINGLE_LARGE: usize = 64 << 10;
 
@@ -29,7 +29,8 @@ enum Phase {
     #[default]
     Unused,
     Open,
-    /// The peer has shut its side down, or the stream was dropped.
+    /// The peer has sent EOF, or the stream was dropped.
+    //RENAME Ended Closed
     Ended,
     Failed(i32),
 }
@@ -90,7 +91,7 @@ impl Receiver {
         self.op.is_none() && self.wants_data()
     }
 
-    /// Starts or cancels the receive, as the unread bytes require.
+    /// Starts or cancels the receive, depending on the number of unread bytes.
     pub(super) fn flush(&mut self, ring: &Ring, connection: &Rc<Connection>) {
         match self.op {
             None if self.wants_data() => self.start(ring, connection),
@@ -117,7 +118,7 @@ impl Receiver {
         self.is_cancelled = false;
     }
 
-    /// Returns whether [`Receiver::flush`] may have something to do.
+    /// Handles a completion. Returns whether [`Receiver::flush`] needs to run.
     pub(super) fn complete(&mut self, ring: &Ring, completion: Completion) -> bool {
         if !cqueue::more(completion.flags) {
             self.op = None;
@@ -145,7 +146,7 @@ impl Receiver {
             (Some(buffers), Some(id)) if is_open => buffers.consume(id, len, |bytes| self.buffered.extend(bytes)),
             (Some(buffers), Some(id)) => buffers.consume(id, len, |_| ()),
             (None, _) if is_open && len > 0 => {
-                // SAFETY: the kernel has initialized the first `len` bytes of the vector's capacity, and is done with it.
+                // SAFETY: the completed receive has initialized the first `len` bytes of the vector's capacity.
                 self.buffered.extend(unsafe { std::slice::from_raw_parts(self.single.as_ptr(), len) });
                 self.was_full = len == self.single.capacity();
             }

@@ -1,7 +1,7 @@
-//! The sending half of a connection. One send is in flight at a time, and carries all that the turn has written.
+//! The sending half of a connection. One send is in flight at a time, and carries all bytes written in the turn.
 //!
-//! On a full ring a send is first tried without waiting, so that it shares the system call in which the core goes to
-//! sleep. After a short send the connection is *blocked*, and its sends wait in the kernel until the buffer is empty.
+//! In [`RingMode::Full`] a send is first tried without waiting, so that it shares the system call in which the core
+//! sleeps. After a short send the connection is *blocked*, and its sends wait in the kernel until the buffer is empty.
 
 use std::io::{self, IoSlice};
 use std::rc::Rc;
@@ -31,7 +31,7 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Whether nothing is left to send.
+    /// Returns whether no bytes are left to send.
     pub(super) fn is_idle(&self) -> bool {
         self.op.is_none() && (self.errno.is_some() || (self.sending.is_empty() && self.queued.is_empty()))
     }
@@ -40,7 +40,7 @@ impl Sender {
         self.is_blocked && self.errno.is_none()
     }
 
-    /// Whether bytes that were accepted have not reached the socket.
+    /// Returns whether some accepted bytes have not reached the socket.
     pub(super) fn is_truncated(&self) -> bool {
         !self.sending.is_empty() || !self.queued.is_empty()
     }
@@ -77,7 +77,7 @@ impl Sender {
         self.writer = None;
     }
 
-    /// Gives up on what is not sent yet.
+    /// Abandons the unsent bytes.
     pub(super) fn abort(&mut self, ring: &Ring) {
         self.errno.get_or_insert(libc::ETIMEDOUT);
         if let Some(op) = self.op {
@@ -110,7 +110,7 @@ impl Sender {
         });
     }
 
-    /// Returns whether another send is needed.
+    /// Handles a completion. Returns whether another send is needed.
     pub(super) fn complete(&mut self, completion: Completion) -> bool {
         self.op = None;
         match completion.count() {
