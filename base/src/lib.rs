@@ -3,7 +3,6 @@
 //!
 //! Nothing in here does I/O, reads a clock or depends on another crate.
 
-mod bucket;
 pub mod codec;
 pub mod hash;
 mod ids;
@@ -11,8 +10,9 @@ pub mod keys;
 pub mod keyspace;
 mod prng;
 mod time;
+mod token_bucket;
 
-pub use bucket::TokenBucket;
 pub use ids::{ClusterId, CoreId, PeerId, RegionId, ShardId, StoreId};
 pub use prng::Prng;
 pub use time::{Instant, UnixTime};
+pub use token_bucket::TokenBucket;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::codec::{RawMode, RawValue, ValueError};
-use crate::chunks::Chunks;
+use crate::pair_arena::Chunks;
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// What every read needs to know.

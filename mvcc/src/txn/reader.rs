@@ -5,7 +5,7 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use super::codec::LastChange;
-use super::pessimistic::LocksByKey;
+use super::pessimistic_locks::LocksByKey;
 use super::{KeyLocks, Lock, TimeStamp, WriteKind, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 

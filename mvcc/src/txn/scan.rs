@@ -19,7 +19,7 @@ use super::write::plain_value;
 use super::{
     Isolation, KeyLocks, Lock, LockKind, ReadOptions, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key,
 };
-use crate::chunks::Chunks;
+use crate::pair_arena::Chunks;
 use crate::raw::Step;
 use crate::{Cf, Cursor, ReadError, ReadView};
 

@@ -13,7 +13,7 @@
 //! command is run over a twin as well that has all of them stored: nobody can tell the difference.
 
 mod flashback;
-mod laws;
+mod invariants;
 
 use std::collections::BTreeSet;
 
@@ -306,7 +306,7 @@ impl World {
             self.check_late(&txn, &answer, &plan);
             return;
         }
-        laws::check_promise(&self.region, &request, &plan, &answer, &format!("seed {}", self.seed));
+        invariants::check_promise(&self.region, &request, &plan, &answer, &format!("seed {}", self.seed));
         let count = keys.len();
         let txn = &mut self.txns[at];
         txn.prewritten.extend(keys);
@@ -574,7 +574,7 @@ impl World {
             self.region.memory.check(&key, &options).expect("nothing is on its way");
             match self.region.run(Some(&mut self.prng), |reader| get(reader, &key, &options)) {
                 Ok(value) => {
-                    let may_answer = laws::may_answer(&self.region, &key, &options);
+                    let may_answer = invariants::may_answer(&self.region, &key, &options);
                     assert!(may_answer, "seed {}: {key:?} at {ts} is locked", self.seed);
                     assert_eq!(value, self.truth(&key, ts), "seed {}: {key:?} at {ts}", self.seed);
                     if ts != u64::MAX {
@@ -683,11 +683,11 @@ impl World {
             }
         }
         for txn in self.txns.iter().filter(|txn| txn.fate == Fate::RolledBack && !txn.is_unprotected) {
-            let is_known = laws::is_rolled_back(&self.region, &txn.writes[0].0, txn.start_ts);
+            let is_known = invariants::is_rolled_back(&self.region, &txn.writes[0].0, txn.start_ts);
             assert!(is_known, "seed {}: nothing says any more that {txn:?} was rolled back", self.seed);
         }
         for key in KEYS {
-            let left = laws::left_over_values(&self.region, &Bytes::from_static(key.as_bytes()));
+            let left = invariants::left_over_values(&self.region, &Bytes::from_static(key.as_bytes()));
             assert!(left.is_empty(), "seed {}: values of {left:?} on {key} are nobody's", self.seed);
         }
         self.check_lost_updates();

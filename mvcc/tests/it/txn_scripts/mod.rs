@@ -13,8 +13,8 @@
 //! - Reads at followers and of the past: `tests/python/test_three_nodes.py`, `tests/wire/tests/it/replica_read.rs`,
 //!   `tests/wire/tests/it/txn_nodes.rs`.
 
+mod render;
 mod script;
-mod show;
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts");
 

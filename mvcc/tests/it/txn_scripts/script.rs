@@ -15,7 +15,7 @@ use mvcc::{Cf, Modify};
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 
-use super::show;
+use super::render;
 use crate::raw_support::View;
 use crate::txn_support::Region;
 
@@ -199,7 +199,7 @@ impl script_runner::World for World {
             "commit" => self.run(
                 out,
                 |reader| command::commit(reader, &commit(words)),
-                |answer| format!("committed at {}", show::ts(answer.commit_version)),
+                |answer| format!("committed at {}", render::ts(answer.commit_version)),
             ),
             "rollback" => {
                 let request = kv::BatchRollbackRequest {
@@ -223,7 +223,7 @@ impl script_runner::World for World {
                     |reader| command::cleanup(reader, &request),
                     |answer| match answer.commit_version {
                         0 => "rolled back".into(),
-                        ts => format!("committed at {}", show::ts(ts)),
+                        ts => format!("committed at {}", render::ts(ts)),
                     },
                 );
             }
@@ -259,7 +259,7 @@ impl script_runner::World for World {
                     |reader| command::flush(reader, &request),
                     |answer| match answer.errors.is_empty() {
                         true => "ok".into(),
-                        false => answer.errors.iter().map(show::key_error).collect::<Vec<_>>().join("\n"),
+                        false => answer.errors.iter().map(render::key_error).collect::<Vec<_>>().join("\n"),
                     },
                 );
             }
@@ -268,8 +268,8 @@ impl script_runner::World for World {
                     let ts = TimeStamp(words.ts("ts"));
                     let found = self.region.run(None, |reader| Ok(command::buffered(reader, &key, ts)?));
                     match found.expect("readable") {
-                        Some(value) => print(out, &format!("{}={}", show::text(&key), show::text(&value))),
-                        None => print(out, &format!("{} is not there", show::text(&key))),
+                        Some(value) => print(out, &format!("{}={}", render::text(&key), render::text(&value))),
+                        None => print(out, &format!("{} is not there", render::text(&key))),
                     }
                 }
             }
@@ -286,11 +286,11 @@ impl script_runner::World for World {
                     |reader| command::check_secondary_locks(reader, &request),
                     |answer| {
                         let locks: Vec<_> =
-                            answer.locks.iter().map(|info| format!("locked {}", show::lock_info(info))).collect();
+                            answer.locks.iter().map(|info| format!("locked {}", render::lock_info(info))).collect();
                         match (locks.is_empty(), answer.commit_ts) {
                             (false, 0) => locks.join("\n"),
                             (true, 0) => "rolled back".into(),
-                            (_, ts) => format!("committed at {}", show::ts(ts)),
+                            (_, ts) => format!("committed at {}", render::ts(ts)),
                         }
                     },
                 );
@@ -358,7 +358,7 @@ impl script_runner::World for World {
             "by_key" => {
                 let found = self.region.run(None, |reader| Ok(command::mvcc_by_key(reader, &words.key())?));
                 let info = found.expect("readable");
-                show::info(&info).iter().for_each(|line| print(out, line));
+                render::info(&info).iter().for_each(|line| print(out, line));
             }
             "by_start_ts" => {
                 let view = self.region.view();
@@ -366,7 +366,7 @@ impl script_runner::World for World {
                 search.look_beside(&self.region.unstored).expect("they have keys");
                 while search.step(&view, 1).expect("readable") == Step::More {}
                 match search.into_key() {
-                    Some(key) => print(out, &show::text(&key)),
+                    Some(key) => print(out, &render::text(&key)),
                     None => print(out, "no key"),
                 }
             }
@@ -384,7 +384,7 @@ impl World {
                 self.region.apply(&plan);
                 print(out, &(shown(answer) + &after));
             }
-            Err(error) => print(out, &show::key_error(&error.key_error())),
+            Err(error) => print(out, &render::key_error(&error.key_error())),
         }
     }
 
@@ -392,7 +392,7 @@ impl World {
     fn after(&self) -> String {
         match self.region.unseen.get() {
             TimeStamp::ZERO => String::new(),
-            ts => format!(", once {} is given out", show::ts(ts.0)),
+            ts => format!(", once {} is given out", render::ts(ts.0)),
         }
     }
 
@@ -438,7 +438,7 @@ impl World {
         let checked = self.region.run(None, |reader| Ok(command::prewrite(reader, &request)?)).expect("readable");
         let Planned { plan, answer } = checked.finish(self.region.memory.max_ts());
         for error in &answer.errors {
-            print(out, &show::key_error(error));
+            print(out, &render::key_error(error));
         }
         if !answer.errors.is_empty() {
             assert!(plan.changes.is_empty(), "an error changes nothing");
@@ -447,10 +447,10 @@ impl World {
         self.region.memory.insert(&plan.in_memory);
         let mut line = if plan.changes.is_empty() { "ok, nothing written".to_string() } else { "ok".into() };
         if answer.min_commit_ts > 0 {
-            let _ = write!(line, " min_commit_ts={}", show::ts(answer.min_commit_ts));
+            let _ = write!(line, " min_commit_ts={}", render::ts(answer.min_commit_ts));
         }
         if answer.one_pc_commit_ts > 0 {
-            let _ = write!(line, " one_pc_commit_ts={}", show::ts(answer.one_pc_commit_ts));
+            let _ = write!(line, " one_pc_commit_ts={}", render::ts(answer.one_pc_commit_ts));
         }
         print(out, &(line + &self.after()));
         if words.has("hold") { self.held.push(plan) } else { self.region.apply(&plan) }
@@ -492,7 +492,7 @@ impl World {
             |answer| {
                 let mut line = "locked".to_string();
                 for value in &answer.values {
-                    let _ = write!(line, " value={}", show::text(value));
+                    let _ = write!(line, " value={}", render::text(value));
                 }
                 for not_found in &answer.not_founds {
                     let _ = write!(line, " not_found={not_found}");
@@ -502,9 +502,9 @@ impl World {
                         line,
                         " {} value={} exists={} conflict_ts={}",
                         result.r#type().as_str_name(),
-                        show::text(&result.value),
+                        render::text(&result.value),
                         result.existence,
-                        show::ts(result.locked_with_conflict_ts)
+                        render::ts(result.locked_with_conflict_ts)
                     );
                 }
                 line
@@ -549,10 +549,10 @@ impl World {
                     let _ = write!(line, " ttl={}", answer.lock_ttl);
                 }
                 if answer.commit_version > 0 {
-                    let _ = write!(line, " committed at {}", show::ts(answer.commit_version));
+                    let _ = write!(line, " committed at {}", render::ts(answer.commit_version));
                 }
                 if let Some(info) = &answer.lock_info {
-                    let _ = write!(line, " {}", show::lock_info(info));
+                    let _ = write!(line, " {}", render::lock_info(info));
                 }
                 line
             },
@@ -576,7 +576,7 @@ impl World {
         }
         let decisions = match command::decisions(&request) {
             Ok(decisions) => decisions,
-            Err(error) => return print(out, &show::key_error(&error.key_error())),
+            Err(error) => return print(out, &render::key_error(&error.key_error())),
         };
         let whose = Whose::Of(decisions.keys().copied().collect());
         let found = self.region.find(LockScan::new(whose, b"", b"", b"", b"", 0));
@@ -591,7 +591,7 @@ impl World {
     fn flash_back(&mut self, work: Result<Flashback, TxnError>, out: &mut String) {
         let mut work = match work {
             Ok(work) => work,
-            Err(error) => return print(out, &show::key_error(&error.key_error())),
+            Err(error) => return print(out, &render::key_error(&error.key_error())),
         };
         self.region.store_all();
         while work.step(&self.region.view(), 1).expect("readable") == Step::More {}
@@ -629,7 +629,7 @@ impl World {
         for cf in Cf::DATA {
             for (place, value) in families[cf.index()].iter() {
                 if key::split(place).and_then(|(encoded, _)| key::decode(encoded)).is_err() {
-                    print(out, &format!("{} {}={}", cf.name(), show::text(place), show::text(value)));
+                    print(out, &format!("{} {}={}", cf.name(), render::text(place), render::text(value)));
                 }
             }
         }
@@ -645,9 +645,9 @@ impl World {
                 .check(&key, &options)
                 .and_then(|()| self.region.run(None, |reader| get(reader, &key, &options)));
             match found {
-                Ok(Some(value)) => print(out, &show::text(&value)),
+                Ok(Some(value)) => print(out, &render::text(&value)),
                 Ok(None) => print(out, "not found"),
-                Err(error) => print(out, &show::key_error(&error.key_error())),
+                Err(error) => print(out, &render::key_error(&error.key_error())),
             }
         }
     }
@@ -682,7 +682,7 @@ impl World {
             walked
         });
         if let Err(error) = result {
-            return print(out, &show::key_error(&error.key_error()));
+            return print(out, &render::key_error(&error.key_error()));
         }
         if words.has("stats") {
             print(out, &format!("{} seeks, {} stepped", scan.stats().seeks, scan.stats().stepped));
@@ -693,8 +693,8 @@ impl World {
         }
         for pair in pairs {
             match &pair.error {
-                Some(error) => print(out, &show::key_error(error)),
-                None => print(out, &format!("{}={}", show::text(&pair.key), show::text(&pair.value))),
+                Some(error) => print(out, &render::key_error(error)),
+                None => print(out, &format!("{}={}", render::text(&pair.key), render::text(&pair.value))),
             }
         }
     }
@@ -707,14 +707,14 @@ impl World {
         let scan = LockScan::new(Whose::UpTo(max), &bound("from"), &bound("to"), b"", b"", limit);
         let (start, end) = scan.bounds();
         if let Err(error) = self.region.memory.check_scan_lock(start, end, max) {
-            return print(out, &show::key_error(&error.key_error()));
+            return print(out, &render::key_error(&error.key_error()));
         }
         let locks = self.region.find(scan);
         if locks.is_empty() {
             print(out, "nothing");
         }
         for (key, lock) in locks {
-            print(out, &format!("locked {}", show::lock_info(&lock.info(&key))));
+            print(out, &format!("locked {}", render::lock_info(&lock.info(&key))));
         }
     }
 
@@ -723,17 +723,20 @@ impl World {
         let mut any = false;
         if let Some(lock) = self.region.lock(&encoded) {
             any = true;
-            print(out, &show::lock(name, &lock));
+            print(out, &render::lock(name, &lock));
         }
         let places = self.region.families();
         for (place, stored) in places[Cf::Write.index()].range(encoded.clone()..Bytes::from(key::after(&encoded))) {
             any = true;
             let (_, at) = key::split(place).expect("a place");
-            print(out, &show::record(at.0, &WriteRecord::decode(stored).expect("a record")));
+            print(out, &render::record(at.0, &WriteRecord::decode(stored).expect("a record")));
         }
         for (place, value) in places[Cf::Default.index()].range(encoded.clone()..Bytes::from(key::after(&encoded))) {
             any = true;
-            print(out, &format!("value {} {}", show::ts(key::split(place).expect("a place").1.0), show::text(value)));
+            print(
+                out,
+                &format!("value {} {}", render::ts(key::split(place).expect("a place").1.0), render::text(value)),
+            );
         }
         if !any {
             print(out, "nothing");
