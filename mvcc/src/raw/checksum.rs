@@ -1,41 +1,21 @@
-//! The checksum of `RawChecksum`: CRC-64/XZ over each key and value, combined by exclusive or.
+//! The checksum of `RawChecksum`: the XOR of the CRC-64/XZ of each key and value.
 
-/// CRC-64 of ECMA-182, reflected, initial value and final exclusive or all ones (CRC-64/XZ).
-const POLYNOMIAL: u64 = 0xC96C_5795_D787_0F42;
+use crc::{CRC_64_XZ, Crc, Table};
 
-const TABLE: [u64; 256] = table();
+/// Slice-by-16: a 32 KiB table that processes 16 bytes per step.
+static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
 
-const fn table() -> [u64; 256] {
-    let mut table = [0; 256];
-    let mut byte = 0;
-    while byte < 256 {
-        let mut crc = byte as u64;
-        let mut bit = 0;
-        while bit < 8 {
-            crc = if crc & 1 == 1 { (crc >> 1) ^ POLYNOMIAL } else { crc >> 1 };
-            bit += 1;
-        }
-        table[byte] = crc;
-        byte += 1;
-    }
-    table
-}
-
-fn update(crc: u64, bytes: &[u8]) -> u64 {
-    bytes.iter().fold(crc, |crc, byte| TABLE[((crc ^ u64::from(*byte)) & 0xFF) as usize] ^ (crc >> 8))
-}
-
-/// CRC-64/XZ of `bytes`.
+/// Returns the CRC-64/XZ of `bytes`.
 pub fn crc64(bytes: &[u8]) -> u64 {
-    !update(!0, bytes)
+    CRC64.checksum(bytes)
 }
 
-/// Sums over pairs. The order of the pairs does not matter.
+/// Checksum and totals of a set of pairs, independent of their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
-    /// Exclusive or of the pairs' CRCs.
+    /// The XOR of the pairs' CRCs.
     pub checksum: u64,
-    /// Pairs.
+    /// The number of pairs.
     pub pairs: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
@@ -44,7 +24,10 @@ pub struct Checksum {
 impl Checksum {
     /// Adds one pair.
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
-        self.checksum ^= !update(update(!0, key), value);
+        let mut digest = CRC64.digest();
+        digest.update(key);
+        digest.update(value);
+        self.checksum ^= digest.finalize();
         self.pairs += 1;
         self.bytes += (key.len() + value.len()) as u64;
     }
@@ -55,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_known_vectors_hold() {
+    fn checksum_matches_known_vectors() {
         assert_eq!(crc64(b"123456789"), 0x995D_C9BB_DF19_39FA);
         let mut sum = Checksum::default();
         sum.add(b"k", b"v");
