@@ -6,19 +6,19 @@
 
 const GROUP: usize = 8;
 
-/// Why bytes could not be decoded.
+/// An error in decoding bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeError {
     /// The input ended inside a value.
     Truncated,
-    /// A marker, a pad byte or a length that no encoder writes.
+    /// A marker, pad byte or length is invalid.
     Malformed,
 }
 
 impl std::fmt::Display for DecodeError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            DecodeError::Truncated => "encoded bytes end early",
+            DecodeError::Truncated => "encoded bytes are truncated",
             DecodeError::Malformed => "encoded bytes are malformed",
         })
     }
@@ -26,7 +26,7 @@ impl std::fmt::Display for DecodeError {
 
 impl std::error::Error for DecodeError {}
 
-/// Length of the memcomparable form of `len` bytes.
+/// Returns the length of the memcomparable form of `len` bytes.
 pub const fn memcomparable_len(len: usize) -> usize {
     (len / GROUP + 1) * (GROUP + 1)
 }
@@ -48,14 +48,14 @@ pub fn encode_memcomparable(bytes: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The memcomparable form of `bytes`.
+/// Returns the memcomparable form of `bytes`.
 pub fn memcomparable(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     encode_memcomparable(bytes, &mut out);
     out
 }
 
-/// Decodes one memcomparable value from the front of `encoded`; returns it with the number of bytes it took.
+/// Decodes one memcomparable value from the front of `encoded`. Returns it and the number of bytes consumed.
 ///
 /// # Errors
 /// [`DecodeError`] if the input ends early, a marker is below `0xF7` or a pad byte is not zero.
@@ -89,7 +89,7 @@ pub fn encode_u64_desc(value: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(&(!value).to_be_bytes());
 }
 
-/// Reads what [`encode_u64_desc`] wrote, from exactly 8 bytes.
+/// Decodes the output of [`encode_u64_desc`] from the first 8 bytes.
 ///
 /// # Errors
 /// [`DecodeError::Truncated`] if there are fewer.
@@ -107,7 +107,7 @@ pub fn encode_varint(mut value: u64, out: &mut Vec<u8>) {
     out.push(value as u8);
 }
 
-/// Reads an unsigned LEB128 number from the front of `bytes` and moves `bytes` behind it.
+/// Reads an unsigned LEB128 number from the front of `bytes` and advances `bytes` past it.
 ///
 /// # Errors
 /// [`DecodeError`] if the input ends early or the number takes more than 64 bits.
@@ -131,12 +131,8 @@ mod tests {
     use super::*;
     use crate::Prng;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02X}")).collect()
-    }
-
     #[test]
-    fn memcomparable_agrees_with_the_known_vectors() {
+    fn memcomparable_matches_known_vectors() {
         let vectors: [(&[u8], &str); 6] = [
             (b"", "0000000000000000F7"),
             (b"a", "6100000000000000F8"),
@@ -147,14 +143,14 @@ mod tests {
         ];
         for (input, expected) in vectors {
             let encoded = memcomparable(input);
-            assert_eq!(hex(&encoded), expected);
+            assert_eq!(hex::encode_upper(&encoded), expected);
             assert_eq!(encoded.len(), memcomparable_len(input.len()));
             assert_eq!(decode_memcomparable(&encoded), Ok((input.to_vec(), encoded.len())));
         }
     }
 
     #[test]
-    fn memcomparable_keeps_the_order_and_rejects_what_no_encoder_writes() {
+    fn memcomparable_preserves_order_and_rejects_malformed_input() {
         let mut prng = Prng::new(3);
         for _ in 0..2000 {
             let mut pair = [vec![0; prng.below(20) as usize], vec![0; prng.below(20) as usize]];
@@ -171,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn varints_round_trip_at_their_edges() {
+    fn varint_boundary_values_round_trip() {
         for value in [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX] {
             let mut out = Vec::new();
             encode_varint(value, &mut out);

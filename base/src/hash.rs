@@ -1,4 +1,4 @@
-//! A hash that is the same in every process, for whatever must not depend on std's random seed.
+//! A deterministic hash, for results that must not depend on the standard library's random seed.
 
 /// The finalizer of splitmix64 (Steele, Lea and Flood, OOPSLA 2014): each input bit changes half of the output bits.
 pub fn mix64(mut x: u64) -> u64 {
@@ -14,8 +14,7 @@ pub fn fold(hash: u64, value: u64) -> u64 {
 
 /// Folds bytes into a running hash. Order and length matter.
 ///
-/// Blocks of 32 bytes go through four lanes that do not wait for each other, which takes a tenth of the time (4 KiB in
-/// 0.5 µs, virtual machine, 2026-11).
+/// 32-byte blocks go through four independent lanes, which is ten times faster (4 KiB in 0.5 µs on a VM).
 pub fn fold_bytes(hash: u64, bytes: &[u8]) -> u64 {
     let mut hash = fold(hash, bytes.len() as u64);
     let (blocks, rest) = bytes.as_chunks::<32>();
@@ -38,22 +37,21 @@ pub fn fold_bytes(hash: u64, bytes: &[u8]) -> u64 {
     hash
 }
 
-/// One step of a lane, as in XXH64 (Collet): reversible for each word, so that a difference never vanishes.
+/// One step of a lane, as in XXH64 (Collet). It is invertible for each word, so a difference never vanishes.
 fn round(lane: u64, word: u64) -> u64 {
     lane.wrapping_add(word.wrapping_mul(0xC2B2_AE3D_27D4_EB4F)).rotate_left(31).wrapping_mul(0x9E37_79B1_85EB_CA87)
 }
 
-/// Where the lanes of [`fold_bytes`] begin, so that words which change places between lanes change the hash: the first
-/// 256 bits of the fraction of pi.
+/// Distinct initial lane values (the fraction of pi), so that swapping words between lanes changes the hash.
 const LANES: [u64; 4] = [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344, 0xA409_3822_299F_31D0, 0x082E_FA98_EC4E_6C89];
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// These numbers stand in reports of seeds: the same in every process, on every machine.
+    /// Simulator reports contain these hashes, so they must be equal in every process and on every machine.
     #[test]
-    fn the_hash_of_some_bytes_is_this() {
+    fn hash_matches_known_vectors() {
         let bytes: Vec<u8> = (0..=255).collect();
         let hashes = [0, 7, 8, 31, 32, 100].map(|len| fold_bytes(1, &bytes[..len]));
         assert_eq!(hashes, EXPECTED, "{hashes:#x?}");
@@ -69,7 +67,7 @@ mod tests {
     ];
 
     #[test]
-    fn every_bit_every_place_and_the_length_matter() {
+    fn hash_depends_on_every_bit_word_order_and_length() {
         let zeros = [0u8; 80];
         let mut seen = std::collections::BTreeSet::new();
         for len in 0..=zeros.len() {
@@ -81,11 +79,11 @@ mod tests {
             assert!(seen.insert(fold_bytes(0, &bytes)), "bit {bit}");
         }
         let words = |order: [u8; 8]| order.map(|word| [word; 8]).concat();
-        let straight = fold_bytes(0, &words([0, 1, 2, 3, 4, 5, 6, 7]));
+        let in_order = fold_bytes(0, &words([0, 1, 2, 3, 4, 5, 6, 7]));
         for (a, b) in [(0, 1), (1, 2), (0, 4), (3, 7), (2, 5)] {
             let mut order = [0, 1, 2, 3, 4, 5, 6, 7];
             order.swap(a, b);
-            assert_ne!(fold_bytes(0, &words(order)), straight, "words {a} and {b} change places");
+            assert_ne!(fold_bytes(0, &words(order)), in_order, "words {a} and {b} are swapped");
         }
     }
 }

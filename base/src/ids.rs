@@ -1,4 +1,4 @@
-//! Identifiers. Each is a type of its own, so that two of them cannot be swapped.
+//! Identifiers. Each has its own type, so they cannot be mixed up.
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
@@ -31,11 +31,11 @@ id!(
     ClusterId(u64)
 );
 id!(
-    /// A node in the protocol's sense (`metapb.Store.id`); 0 is invalid.
+    /// A store, which is one node (`metapb.Store.id`); 0 is invalid.
     StoreId(u64)
 );
 id!(
-    /// A key range with its raft group (`metapb.Region.id`); 0 is invalid.
+    /// A key range with its Raft group (`metapb.Region.id`); 0 is invalid.
     RegionId(u64)
 );
 id!(
@@ -43,10 +43,10 @@ id!(
     PeerId(u64)
 );
 id!(
-    /// A unit of storage of one node: one RocksDB and one raft log. Local to its node, counted from 0.
+    /// A node's unit of storage: one RocksDB and one Raft log. Local to its node, numbered from 0.
     ShardId(u32)
 );
 id!(
-    /// A pinned executor thread of one node, counted from 0.
+    /// A pinned executor thread of one node, numbered from 0.
     CoreId(u16)
 );

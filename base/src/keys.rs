@@ -1,6 +1,6 @@
-//! Keys as they stand in the engine: data behind `z`, the node's own records behind `0x01`.
+//! Engine keys: data keys have the prefix `z`, and the node's local keys the prefix `0x01`.
 //!
-//! Raft commands and region metas carry keys without the `z`.
+//! Raft commands and region metadata carry keys without the `z`.
 
 use crate::RegionId;
 
@@ -13,7 +13,7 @@ pub const DATA_MAX: &[u8] = b"{";
 /// Key of the shard's identity (`raft_serverpb.StoreIdent`).
 pub const STORE_IDENT: &[u8] = &[0x01, 0x01];
 
-/// The engine's key for `key`.
+/// Returns the engine key for `key`.
 pub fn data_key(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 1);
     out.push(DATA_PREFIX);
@@ -21,12 +21,12 @@ pub fn data_key(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The engine's exclusive upper bound for a region that ends at `end`, where empty means infinity.
+/// Returns the exclusive engine bound for a region that ends at `end`. An empty `end` is unbounded.
 pub fn data_end_key(end: &[u8]) -> Vec<u8> {
     if end.is_empty() { DATA_MAX.to_vec() } else { data_key(end) }
 }
 
-/// The key without its `z`; `None` if it is not a data key.
+/// Returns the key without its `z`, or `None` if it is not a data key.
 pub fn origin_key(key: &[u8]) -> Option<&[u8]> {
     key.split_first().filter(|(first, _)| **first == DATA_PREFIX).map(|(_, rest)| rest)
 }
@@ -40,17 +40,17 @@ fn local(kind: u8, region: RegionId, suffix: u8) -> [u8; 11] {
     out
 }
 
-/// Key of a peer's `raft_serverpb.RaftApplyState`, in family `raft`.
+/// Returns the key of a peer's `raft_serverpb.RaftApplyState` in the raft CF.
 pub fn apply_state(region: RegionId) -> [u8; 11] {
     local(0x02, region, 0x03)
 }
 
-/// Key of a peer's `raft_serverpb.RegionLocalState`, in family `raft`.
+/// Returns the key of a peer's `raft_serverpb.RegionLocalState` in the raft CF.
 pub fn region_state(region: RegionId) -> [u8; 11] {
     local(0x03, region, 0x01)
 }
 
-/// The region of a key that [`region_state`] made; `None` for any other key.
+/// Returns the region of a [`region_state`] key, or `None` for any other key.
 pub fn decode_region_state(key: &[u8]) -> Option<RegionId> {
     match key {
         [0x01, 0x03, id @ .., 0x01] => Some(RegionId(u64::from_be_bytes(id.try_into().ok()?))),
@@ -58,12 +58,12 @@ pub fn decode_region_state(key: &[u8]) -> Option<RegionId> {
     }
 }
 
-/// True if `key` lies in `[start, end)`, where an empty `end` means infinity.
+/// Returns whether `key` lies in `[start, end)`. An empty `end` is unbounded.
 pub fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
     key >= start && (end.is_empty() || key < end)
 }
 
-/// True if `[a_start, a_end)` and `[b_start, b_end)` share a key; empty ends mean infinity.
+/// Returns whether `[a_start, a_end)` and `[b_start, b_end)` share a key. An empty end is unbounded.
 pub fn overlaps(a_start: &[u8], a_end: &[u8], b_start: &[u8], b_end: &[u8]) -> bool {
     (a_end.is_empty() || b_start < a_end) && (b_end.is_empty() || a_start < b_end)
 }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_keys_agree_with_the_known_vectors() {
+    fn local_keys_match_known_vectors() {
         assert_eq!(region_state(RegionId(1)), [1, 3, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
         assert_eq!(apply_state(RegionId(1)), [1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 3]);
         assert_eq!(decode_region_state(&region_state(RegionId(9))), Some(RegionId(9)));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_end_is_infinity() {
+    fn empty_end_key_is_unbounded() {
         assert_eq!(data_end_key(b""), DATA_MAX);
         assert!(contains(b"a", b"", b"zzz"));
         assert!(!contains(b"a", b"b", b"b"));

@@ -1,18 +1,18 @@
-//! Where the keyspaces of API V2 begin and end.
+//! Key bounds of API V2 keyspaces.
 
 use crate::codec::memcomparable;
 
-/// The region bounds of keyspace `id`, ascending: start and end of its raw range, then of its transactional range.
-/// The end of keyspace 0xFFFFFF carries into the prefix byte.
+/// Returns the region bounds of keyspace `id` in ascending order: start and end of its raw range, then of its
+/// transactional range. The end of keyspace 0xFFFFFF carries into the prefix byte.
 pub fn bounds(id: u32) -> [Vec<u8>; 4] {
-    let bound = |prefix: u8, after: u32| {
+    let bound = |prefix: u8, offset: u32| {
         let start = u32::from(prefix) << 24 | id & 0xFF_FFFF;
-        memcomparable(&(start + after).to_be_bytes())
+        memcomparable(&(start + offset).to_be_bytes())
     };
     [bound(b'r', 0), bound(b'r', 1), bound(b'x', 0), bound(b'x', 1)]
 }
 
-/// Whether the region bound `key` is the start or the end of some keyspace.
+/// Returns whether the region bound `key` is the start or the end of a keyspace.
 pub fn is_bound(key: &[u8]) -> bool {
     matches!(key, [b'r' | b'x', _, _, _, 0, 0, 0, 0, 0xFB] | [b's' | b'y', 0, 0, 0, 0, 0, 0, 0, 0xFB])
 }

@@ -1,7 +1,6 @@
-//! Words that every crate shares: identifiers, time, seeded random numbers, shares of a bandwidth, and the byte encodings
-//! of keys.
+//! Types that all crates share: identifiers, time, seeded random numbers, a token bucket and key encodings.
 //!
-//! Nothing in here does I/O, reads a clock or depends on another crate.
+//! This crate does no I/O, reads no clock and has no dependencies.
 
 pub mod codec;
 pub mod hash;

@@ -2,29 +2,29 @@
 
 use crate::hash::mix64;
 
-/// xoshiro256** (Blackman and Vigna, 2018), seeded with splitmix64. Not for secrets.
+/// xoshiro256** (Blackman and Vigna, 2018), seeded with splitmix64. Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub struct Prng {
     state: [u64; 4],
 }
 
 impl Prng {
-    /// A generator for `seed`. Nearby seeds give unrelated sequences.
+    /// Creates a generator from `seed`. Nearby seeds give unrelated sequences.
     pub fn new(seed: u64) -> Prng {
-        let mut at = seed;
+        let mut counter = seed;
         let state = std::array::from_fn(|_| {
-            at = at.wrapping_add(0x9E37_79B9_7F4A_7C15);
-            mix64(at)
+            counter = counter.wrapping_add(0x9E37_79B9_7F4A_7C15);
+            mix64(counter)
         });
         Prng { state }
     }
 
-    /// A generator of its own for a part of the program, so that draws in one part do not shift another's.
+    /// Derives an independent generator, so that draws in one component do not shift the sequence of another.
     pub fn fork(&mut self) -> Prng {
         Prng::new(self.next_u64())
     }
 
-    /// The next 64 random bits.
+    /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         let s = &mut self.state;
         let out = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -38,22 +38,22 @@ impl Prng {
         out
     }
 
-    /// A number in `[0, bound)`; 0 if `bound` is 0. The bias is below `bound / 2^64`.
+    /// Returns a number in `[0, bound)`, or 0 if `bound` is 0. The bias is below `bound / 2^64`.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number in `[low, high)`; `low` if the range is empty.
+    /// Returns a number in `[low, high)`, or `low` if the range is empty.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low))
     }
 
-    /// True once in `n` draws on average; never if `n` is 0.
+    /// Returns true with probability `1 / n`, and never if `n` is 0.
     pub fn one_in(&mut self, n: u64) -> bool {
         n != 0 && self.below(n) == 0
     }
 
-    /// A number in `[0, 1)`.
+    /// Returns a number in `[0, 1)`.
     pub fn unit(&mut self) -> f64 {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
@@ -66,7 +66,7 @@ impl Prng {
         }
     }
 
-    /// One of `items`, or `None` if there are none.
+    /// Returns a random element, or `None` if `items` is empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         items.get(usize::try_from(self.below(items.len() as u64)).ok()?)
     }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_numbers() {
+    fn same_seed_gives_same_sequence() {
         let (mut a, mut b) = (Prng::new(7), Prng::new(7));
         let draws: Vec<u64> = (0..8).map(|_| a.next_u64()).collect();
         assert_eq!(draws, (0..8).map(|_| b.next_u64()).collect::<Vec<_>>());
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn below_stays_below_and_reaches_every_value() {
+    fn below_covers_exactly_its_range() {
         let mut prng = Prng::new(1);
         let mut seen = [false; 10];
         for _ in 0..1000 {

@@ -1,14 +1,14 @@
-//! Time as plain numbers, so that only `executor` can make it up.
+//! Time as plain numbers. Only `executor` reads a clock.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// Monotonic time in nanoseconds. Its zero means nothing; only differences do.
+/// Monotonic time in nanoseconds. The origin is arbitrary; only differences are meaningful.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// Time from `earlier` to `self`; zero if `earlier` is later.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
     pub fn since(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -28,17 +28,17 @@ impl Sub<Duration> for Instant {
     }
 }
 
-/// Wall-clock time in nanoseconds since the Unix epoch. It may step; use it only for what people or the protocol read.
+/// Wall-clock time in nanoseconds since the Unix epoch. It may jump; use it only for display and protocol fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UnixTime(pub u64);
 
 impl UnixTime {
-    /// Whole seconds since the epoch.
+    /// Returns whole seconds since the epoch.
     pub fn seconds(self) -> u64 {
         self.0 / 1_000_000_000
     }
 
-    /// Whole milliseconds since the epoch.
+    /// Returns whole milliseconds since the epoch.
     pub fn millis(self) -> u64 {
         self.0 / 1_000_000
     }

@@ -1,6 +1,6 @@
-//! What garbage collection knows besides the keys that it removes: when more garbage is due, and which timestamps it has invalidated.
+//! GC metadata: the forecast of future garbage, and the timestamps that GC has invalidated.
 
-/// The lowest timestamps that still get correct results after garbage collection. Zero where nothing was removed.
+/// The lowest timestamps that still get correct results after GC. Zero if GC has removed nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Horizon {
     /// A read below this timestamp may miss a version.
@@ -10,7 +10,7 @@ pub struct Horizon {
 }
 
 impl Horizon {
-    /// The higher of each timestamp.
+    /// Returns the field-wise maximum.
     #[must_use]
     pub fn join(self, other: Horizon) -> Horizon {
         Horizon { read_ts: self.read_ts.max(other.read_ts), write_ts: self.write_ts.max(other.write_ts) }
@@ -20,11 +20,11 @@ impl Horizon {
 /// Bytes that become garbage as the safe point passes from `first_ts` to `last_ts`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GarbageSpan {
-    /// The lowest safe point that frees any of them.
+    /// The lowest safe point that frees any of the bytes.
     pub first_ts: u64,
     /// The lowest safe point that frees all of them.
     pub last_ts: u64,
-    /// Their size.
+    /// The size of the garbage.
     pub bytes: u64,
 }
 
@@ -70,20 +70,20 @@ impl GarbageForecast {
             return;
         }
         self.bytes = self.bytes.saturating_add(span.bytes);
-        let next = self.spans.partition_point(|held| held.first_ts <= span.first_ts);
+        let next = self.spans.partition_point(|existing| existing.first_ts <= span.first_ts);
         let small = self.bytes / (2 * Self::SPANS_MAX as u64);
-        if let Some(held) = next.checked_sub(1).map(|at| &mut self.spans[at])
-            && (span.last_ts <= held.last_ts || held.bytes < small)
+        if let Some(existing) = next.checked_sub(1).map(|i| &mut self.spans[i])
+            && (span.last_ts <= existing.last_ts || existing.bytes < small)
         {
-            *held = held.join(span);
+            *existing = existing.join(span);
             return;
         }
         self.spans.insert(next, span);
         if self.spans.len() > Self::SPANS_MAX {
-            let pair_bytes = |at: &usize| self.spans[*at].join(self.spans[at + 1]).bytes;
-            let at = (0..Self::SPANS_MAX).min_by_key(pair_bytes).unwrap_or(0);
-            let second = self.spans.remove(at + 1);
-            self.spans[at] = self.spans[at].join(second);
+            let pair_bytes = |i: &usize| self.spans[*i].join(self.spans[i + 1]).bytes;
+            let i = (0..Self::SPANS_MAX).min_by_key(pair_bytes).unwrap_or(0);
+            let second = self.spans.remove(i + 1);
+            self.spans[i] = self.spans[i].join(second);
         }
     }
 
@@ -92,12 +92,12 @@ impl GarbageForecast {
         other.spans.iter().for_each(|span| self.add_span(*span));
     }
 
-    /// Estimated garbage at `safe_point`. It is 0 only if nothing recorded is garbage there.
+    /// Returns the estimated garbage at `safe_point`. It is 0 only if no recorded byte is garbage at that point.
     pub fn bytes_at(&self, safe_point: u64) -> u64 {
         self.spans.iter().fold(0, |sum, span| sum.saturating_add(span.bytes_at(safe_point)))
     }
 
-    /// Everything in one span.
+    /// Returns all spans merged into one.
     pub fn summary(&self) -> GarbageSpan {
         self.spans.iter().copied().reduce(GarbageSpan::join).unwrap_or_default()
     }
@@ -108,10 +108,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_forecast_follows_the_timestamps_in_any_order() {
+    fn forecast_is_accurate_for_any_insertion_order() {
         for step in [1, 7919] {
             let mut forecast = GarbageForecast::default();
-            (0..10_000_u64).for_each(|at| forecast.add(1000 + at * step % 10_000, 10));
+            (0..10_000_u64).for_each(|i| forecast.add(1000 + i * step % 10_000, 10));
             assert!(forecast.spans.len() <= GarbageForecast::SPANS_MAX);
             assert_eq!((forecast.bytes_at(999), forecast.bytes_at(10_999)), (0, 100_000));
             assert!(forecast.bytes_at(1000) > 0);

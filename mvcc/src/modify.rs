@@ -1,48 +1,48 @@
-//! The one form in which a command asks for changes.
+//! Data changes that commands produce.
 
 use bytes::Bytes;
 
 use crate::Cf;
 
-/// One change of one region's data, keys without the `z`. A command's changes are replicated and applied together.
+/// One change to a region's data, with keys without the `z`. A command's changes are replicated and applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Modify {
     /// Sets `key` to `value`.
     Put {
-        /// Where.
+        /// The column family.
         cf: Cf,
         /// The encoded key.
         key: Bytes,
         /// The encoded value.
         value: Bytes,
     },
-    /// Removes `key`, if it is there.
+    /// Removes `key` if it exists.
     Delete {
-        /// Where.
+        /// The column family.
         cf: Cf,
         /// The encoded key.
         key: Bytes,
     },
     /// Removes every key in `[start, end)`. An empty `end` means the end of the region.
     DeleteRange {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// First key to remove.
+        /// The start key, inclusive.
         start: Bytes,
-        /// First key to leave.
+        /// The end key, exclusive.
         end: Bytes,
     },
 }
 
 impl Modify {
-    /// The family that changes.
+    /// Returns the CF that changes.
     pub fn cf(&self) -> Cf {
         match self {
             Modify::Put { cf, .. } | Modify::Delete { cf, .. } | Modify::DeleteRange { cf, .. } => *cf,
         }
     }
 
-    /// Bytes of keys and values, for budgets and statistics.
+    /// Returns the size of the keys and values, for budgets and statistics.
     pub fn data_bytes(&self) -> usize {
         match self {
             Modify::Put { key, value, .. } => key.len() + value.len(),

@@ -1,21 +1,21 @@
-//! Room for the pairs of a scan, which share allocations.
+//! An arena that lets the pairs of a scan share allocations.
 
 use bytes::{Bytes, BytesMut};
 
 /// The largest allocation that pairs share.
 const CHUNK_BYTES_MAX: u64 = 16 << 10;
 
-/// What is left of the last allocation.
+/// The unused rest of the last allocation.
 #[derive(Clone, Debug, Default)]
+//RENAME Chunks PairArena
 pub(crate) struct Chunks(BytesMut);
 
 impl Chunks {
-    /// Copies a key and its value. A new allocation is as large as the `held_bytes` that the scan has already, so that short ones waste
-    /// little.
-    pub(crate) fn copy(&mut self, pair: [&[u8]; 2], held_bytes: u64) -> [Bytes; 2] {
+    /// Copies a key and its value. Allocations grow with `scanned_bytes`, so short scans waste little memory.
+    pub(crate) fn copy(&mut self, pair: [&[u8]; 2], scanned_bytes: u64) -> [Bytes; 2] {
         let len = pair[0].len() + pair[1].len();
         if self.0.capacity() < len {
-            self.0 = BytesMut::with_capacity(len.max(held_bytes.min(CHUNK_BYTES_MAX) as usize));
+            self.0 = BytesMut::with_capacity(len.max(scanned_bytes.min(CHUNK_BYTES_MAX) as usize));
         }
         pair.map(|bytes| {
             self.0.extend_from_slice(bytes);

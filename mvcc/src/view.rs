@@ -1,60 +1,59 @@
-//! What commands and readers see of the data: one frozen state of one region, keys without the `z`.
+//! The read interface of commands and readers: a snapshot of one region, with keys without the `z`.
 
 use bytes::Bytes;
 
 use crate::Cf;
 
-/// Why a read gave no answer. Never a word about the key: a missing key is `Ok(None)`.
+/// A failed read. A missing key is not an error, but `Ok(None)`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// A block that the read needs is not in memory and the view may not touch the disk. The same read on a
-    /// view of the same engine snapshot that may, on a helper, gives the answer.
+    /// The read needs a block that is not cached, and the view may not do disk I/O. Retry on the blocking pool with a
+    /// view of the same engine snapshot.
     #[error("not in the cache")]
     NotCached,
-    /// The engine failed: a bad checksum, an I/O error, a closed database. Asking again will not help.
+    /// The engine failed: a bad checksum, an I/O error or a closed database. A retry will not help.
     #[error("read failed: {0}")]
     Failed(String),
 }
 
-/// A place in one family's sorted entries, between the bounds it was made with.
+/// A bounded iterator over one CF.
 ///
-/// A cursor stands *at* an entry after a seek and *on* the entry it returned last after a step. Steps are lazy: a
-/// seek loads the entry it finds and nothing behind it. After [`ReadError::NotCached`] a cursor must be sought
-/// anew; the caller continues from the last key that it was given, on another view.
+/// The first step after a seek returns the entry that the seek found. A seek loads no later entry. After
+/// [`ReadError::NotCached`] the cursor needs a new seek; callers resume from the last returned key on another view.
 pub trait Cursor {
-    /// Goes to the first entry at or after `key`; a key below the lower bound means the bound.
+    /// Seeks to the first entry at or after `key`, which is clamped to the lower bound.
     fn seek(&mut self, key: &[u8]) -> Result<(), ReadError>;
 
-    /// Goes to the last entry at or before `key`; a key at or above the upper bound means the last entry below it.
+    /// Seeks to the last entry at or before `key` and below the upper bound.
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), ReadError>;
 
-    /// The entry found by the last seek, then the entries after it in ascending order; `None` past the last one,
-    /// and again until the next seek. A fresh cursor begins at the lower bound.
+    /// Returns the entry found by the last seek, then the following entries. Returns `None` from the end until the next
+    /// seek. A new cursor starts at the lower bound.
     fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError>;
 
-    /// As [`next_entry`](Self::next_entry), for who copies what it needs of the key and the value by itself.
-    fn next_with<T>(&mut self, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
-        Ok(self.next_entry()?.map(|(key, value)| take(&key, &value)))
+    /// Like [`next_entry`](Self::next_entry), but lends the key and value to `visit` instead of copying them.
+    fn next_with<T>(&mut self, visit: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
+        Ok(self.next_entry()?.map(|(key, value)| visit(&key, &value)))
     }
 
-    /// The entry found by the last seek, then the entries before it in descending order; `None` past the first
-    /// one, and again until the next seek. A fresh cursor begins below the upper bound.
+    /// Returns the entry found by the last seek, then the preceding entries. Returns `None` from the start until the
+    /// next seek. A new cursor starts below the upper bound.
     fn prev_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError>;
 }
 
-/// A frozen state of the data of one region. Reading twice gives the same answer.
+/// A snapshot of one region's data. Reads are repeatable.
 pub trait ReadView {
-    /// The view's cursors. They outlive neither the view's snapshot nor its permission to read the disk.
+    /// The view's cursor. It outlives neither the view's snapshot nor its permission to do disk I/O.
     type Cursor: Cursor;
 
-    /// The value of `key`, or `None` if there is none.
+    /// Returns the value of `key`, if it exists.
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, ReadError>;
 
-    /// A cursor over `[lower, upper)`; an empty `upper` means infinity.
+    /// Returns a cursor over `[lower, upper)`. An empty `upper` is unbounded.
     fn cursor(&self, cf: Cf, lower: &[u8], upper: &[u8]) -> Result<Self::Cursor, ReadError>;
 
-    /// A cursor over the write records of one encoded key, which goes forwards only and seeks only to that key at a timestamp. An
-    /// engine may leave the files out then that have none of them.
+    /// Returns a forward-only cursor over the write records of one encoded key. It may seek only to versions of that
+    /// key, so the engine can skip SSTs that have none.
     fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
         self.cursor(Cf::Write, encoded, &crate::txn::key::after(encoded))
     }

@@ -1,3 +1,3 @@
-//! The integration tests of `base`, in one program so that they are linked once.
+//! Integration tests of `base`, in one binary so that they are linked once.
 
 mod token_bucket;

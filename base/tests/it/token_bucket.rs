@@ -1,6 +1,6 @@
-//! The token bucket: `scripts/*.txt`, each a sentence about it, and its bound over random takers.
+//! Token bucket tests: the scripts in `scripts/*.txt`, and a model test with random requests.
 //!
-//! `bucket RATE BURST` makes one, `take MILLISECONDS BYTES` prints the wait.
+//! `bucket RATE BURST` creates a bucket. `take MILLISECONDS BYTES` prints the wait.
 
 use std::fmt::Write;
 
@@ -33,10 +33,9 @@ fn scripts() {
     script_runner::run_folder::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 6);
 }
 
-/// Random takers wait as long as a naive bucket of tokens says, which may go into debt; and in no time does more come true
-/// than the rate, and the burst or one take, allow.
+/// Waits match a naive bucket whose balance may go negative. No window exceeds the rate plus the burst or one request.
 #[test]
-fn takers_wait_as_a_naive_bucket_says_and_no_window_has_more_than_its_share() {
+fn waits_match_model_and_no_window_exceeds_limit() {
     for seed in 0..200 {
         let mut prng = Prng::new(seed);
         let (rate, burst) = (prng.range(1, 2000), prng.below(5000));
@@ -45,7 +44,7 @@ fn takers_wait_as_a_naive_bucket_says_and_no_window_has_more_than_its_share() {
         // In billionths of a byte.
         let full = i128::from(burst) * 1_000_000_000;
         let mut tokens = full;
-        let mut takes: Vec<(u64, u64)> = Vec::new();
+        let mut grants: Vec<(u64, u64)> = Vec::new();
         for _ in 0..200 {
             let pause = prng.below(3_000_000_000);
             now += pause;
@@ -55,16 +54,19 @@ fn takers_wait_as_a_naive_bucket_says_and_no_window_has_more_than_its_share() {
             let expected = (-tokens).max(0) / i128::from(rate);
             // A nanosecond of rounding for each take.
             assert!((i128::from(wait) - expected).abs() <= 201, "seed {seed}: {wait} instead of {expected}");
-            takes.push((now + wait, bytes));
+            grants.push((now + wait, bytes));
         }
-        assert!(takes.windows(2).all(|pair| pair[0].0 <= pair[1].0), "seed {seed}: a later taker came true first");
-        let most = takes.iter().map(|take| take.1).max().unwrap_or(0).max(burst);
-        for first in 0..takes.len() {
+        assert!(
+            grants.windows(2).all(|pair| pair[0].0 <= pair[1].0),
+            "seed {seed}: requests were granted out of order"
+        );
+        let largest = grants.iter().map(|grant| grant.1).max().unwrap_or(0).max(burst);
+        for first in 0..grants.len() {
             let mut sum = 0;
-            for &(at, bytes) in &takes[first..] {
+            for &(at, bytes) in &grants[first..] {
                 sum += bytes;
-                let share = (at - takes[first].0) * rate / 1_000_000_000;
-                assert!(sum <= share + most + 1, "seed {seed}: {sum} bytes, {share} allowed");
+                let allowed = (at - grants[first].0) * rate / 1_000_000_000;
+                assert!(sum <= allowed + largest + 1, "seed {seed}: {sum} bytes, {allowed} allowed");
             }
         }
     }

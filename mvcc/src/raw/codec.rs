@@ -1,4 +1,4 @@
-//! How raw keys and values stand in the engine (`compat/5-formats.md`, 5.2 and 5.6).
+//! The stored format of raw keys and values, which is the same as TiKV's.
 
 use std::borrow::Cow;
 
@@ -8,12 +8,11 @@ use bytes::Bytes;
 /// The format of raw keys and values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RawMode {
-    /// Keys and values as they are.
+    /// Keys and values are stored unchanged.
     V1,
-    /// Keys as they are; values followed by 8 bytes, the time of expiry in big-endian seconds, 0 for never.
+    /// Keys are unchanged. Values end with the expiry time: 8 bytes, big-endian Unix seconds, 0 for never.
     V1Ttl,
-    /// Keys memcomparable and followed by a timestamp, newest first; values followed by an optional time of expiry
-    /// and a byte of flags.
+    /// Memcomparable keys with a descending timestamp. Values end with an optional expiry time and a flags byte.
     V2,
 }
 
@@ -21,36 +20,36 @@ const FLAG_EXPIRES: u8 = 1;
 const FLAG_DELETED: u8 = 2;
 const TIMESTAMP_BYTES: usize = 8;
 
-/// A value as it was put.
+/// A decoded raw value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawValue<B = Bytes> {
-    /// What the client stored.
+    /// The client's value.
     pub value: B,
-    /// Unix seconds from which on it is gone; 0 is never.
+    /// The expiry time in Unix seconds; 0 means never.
     pub expires: u64,
-    /// It stands for a removal (V2 only).
+    /// Whether this version is a deletion mark (V2 only).
     pub deleted: bool,
 }
 
 impl<B> RawValue<B> {
-    /// True if a read at `now` (Unix seconds) finds it.
+    /// Returns whether the value is visible at `now` (Unix seconds).
     pub fn is_alive(&self, now: u64) -> bool {
         !self.deleted && (self.expires == 0 || self.expires > now)
     }
 }
 
-/// A stored value that no encoder writes.
+/// A malformed stored value. Holds its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a raw value of {0} bytes is malformed")]
 pub struct ValueError(pub usize);
 
 impl RawMode {
-    /// True if values may have a time of expiry.
+    /// Returns whether values can have a TTL.
     pub fn has_ttl(self) -> bool {
         self != RawMode::V1
     }
 
-    /// The engine's key for `key`, written at `ts` (V2; other modes ignore it).
+    /// Returns the engine key for `key`. Only V2 uses `ts`.
     pub fn encode_key(self, key: &[u8], ts: u64) -> Bytes {
         match self {
             RawMode::V1 | RawMode::V1Ttl => Bytes::copy_from_slice(key),
@@ -62,7 +61,7 @@ impl RawMode {
         }
     }
 
-    /// What all versions of `key` begin with; also where a range that begins or ends at `key` does.
+    /// Returns the prefix of all versions of `key`. It is also the bound of a range that starts or ends at `key`.
     pub fn prefix(self, key: &[u8]) -> Vec<u8> {
         match self {
             RawMode::V1 | RawMode::V1Ttl => key.to_vec(),
@@ -74,7 +73,7 @@ impl RawMode {
         }
     }
 
-    /// Behind a key's prefix: the first place after all of its versions.
+    /// Returns the suffix that makes a key's prefix sort after all of its versions.
     pub(crate) fn past_versions(self) -> &'static [u8] {
         match self {
             RawMode::V1 | RawMode::V1Ttl => &[0],
@@ -82,7 +81,7 @@ impl RawMode {
         }
     }
 
-    /// The part of an engine key that all versions of its key share.
+    /// Returns the part of an engine key that all versions of the key share.
     pub(crate) fn version_prefix(self, stored: &[u8]) -> &[u8] {
         match self {
             RawMode::V1 | RawMode::V1Ttl => stored,
@@ -90,7 +89,7 @@ impl RawMode {
         }
     }
 
-    /// The client's key behind an engine key; `None` if it is not one of this format.
+    /// Returns the user key of an engine key, or `None` if it is not in this format.
     pub fn decode_key(self, stored: &[u8]) -> Option<Cow<'_, [u8]>> {
         match self {
             RawMode::V1 | RawMode::V1Ttl => Some(stored.into()),
@@ -101,7 +100,7 @@ impl RawMode {
         }
     }
 
-    /// The stored form of `value`, gone from `expires` (Unix seconds) on; 0 is never.
+    /// Returns the stored form of `value` with the expiry time `expires` (Unix seconds, 0 for never).
     pub fn encode_value(self, value: &Bytes, expires: u64) -> Bytes {
         let mut out = Vec::with_capacity(if self == RawMode::V1 { 0 } else { value.len() + 9 });
         match self {
@@ -123,28 +122,28 @@ impl RawMode {
         out.into()
     }
 
-    /// What V2 writes to remove a key.
+    /// Returns the V2 deletion mark.
     pub fn tombstone() -> Bytes {
         Bytes::from_static(&[FLAG_DELETED])
     }
 
-    /// The value behind its stored form. A slice of `stored`: nothing is copied.
+    /// Decodes a stored value without copying it.
     ///
     /// # Errors
-    /// [`ValueError`] if it is too short for this format or has flags that we do not know.
+    /// [`ValueError`] if it is too short for this format or has unknown flags.
     pub fn decode_value(self, mut stored: Bytes) -> Result<RawValue, ValueError> {
         let RawValue { value, expires, deleted } = self.borrow_value(&stored)?;
         stored.truncate(value.len());
         Ok(RawValue { value: stored, expires, deleted })
     }
 
-    /// The same without a count of references. The value is how `stored` begins.
+    /// Like [`decode_value`](Self::decode_value), but borrows. The value is a prefix of `stored`.
     pub(crate) fn borrow_value(self, stored: &[u8]) -> Result<RawValue<&[u8]>, ValueError> {
         let error = ValueError(stored.len());
         let expiry = |end: usize| -> Result<(usize, u64), ValueError> {
-            let at = end.checked_sub(8).ok_or(error)?;
-            let bytes = stored[at..end].try_into().map_err(|_| error)?;
-            Ok((at, u64::from_be_bytes(bytes)))
+            let start = end.checked_sub(8).ok_or(error)?;
+            let bytes = stored[start..end].try_into().map_err(|_| error)?;
+            Ok((start, u64::from_be_bytes(bytes)))
         };
         let (end, expires, deleted) = match self {
             RawMode::V1 => (stored.len(), 0, false),
@@ -174,32 +173,28 @@ impl RawMode {
 mod tests {
     use super::*;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02X}")).collect()
-    }
-
     #[test]
-    fn the_known_vectors_hold() {
+    fn encoding_matches_known_vectors() {
         let v = Bytes::from_static(b"v");
-        assert_eq!(hex(&RawMode::V2.encode_key(b"r\0\0\0k", 10)), "720000006B000000FCFFFFFFFFFFFFFFF5");
-        assert_eq!(hex(&RawMode::V1Ttl.encode_value(&v, 0)), "760000000000000000");
-        assert_eq!(hex(&RawMode::V1Ttl.encode_value(&v, 1_700_000_000)), "76000000006553F100");
-        assert_eq!(hex(&RawMode::V2.encode_value(&v, 0)), "7600");
-        assert_eq!(hex(&RawMode::V2.encode_value(&v, 1_700_000_000)), "76000000006553F10001");
-        assert_eq!(hex(&RawMode::tombstone()), "02");
+        assert_eq!(hex::encode_upper(RawMode::V2.encode_key(b"r\0\0\0k", 10)), "720000006B000000FCFFFFFFFFFFFFFFF5");
+        assert_eq!(hex::encode_upper(RawMode::V1Ttl.encode_value(&v, 0)), "760000000000000000");
+        assert_eq!(hex::encode_upper(RawMode::V1Ttl.encode_value(&v, 1_700_000_000)), "76000000006553F100");
+        assert_eq!(hex::encode_upper(RawMode::V2.encode_value(&v, 0)), "7600");
+        assert_eq!(hex::encode_upper(RawMode::V2.encode_value(&v, 1_700_000_000)), "76000000006553F10001");
+        assert_eq!(hex::encode_upper(RawMode::tombstone()), "02");
     }
 
     #[test]
-    fn values_come_back_and_malformed_ones_do_not() {
+    fn values_round_trip_and_malformed_values_fail() {
         let value = Bytes::from_static(b"value");
         for mode in [RawMode::V1, RawMode::V1Ttl, RawMode::V2] {
             for expires in [0, 7] {
-                let decoded = mode.decode_value(mode.encode_value(&value, expires)).expect("ours");
+                let decoded = mode.decode_value(mode.encode_value(&value, expires)).expect("a valid value");
                 let expires = if mode.has_ttl() { expires } else { 0 };
                 assert_eq!(decoded, RawValue { value: value.clone(), expires, deleted: false });
             }
         }
-        assert!(RawMode::V2.decode_value(RawMode::tombstone()).expect("ours").deleted);
+        assert!(RawMode::V2.decode_value(RawMode::tombstone()).expect("a valid value").deleted);
         assert!(RawMode::V1Ttl.decode_value(Bytes::from_static(b"short")).is_err());
         assert!(RawMode::V2.decode_value(Bytes::new()).is_err());
         assert!(RawMode::V2.decode_value(Bytes::from_static(&[1])).is_err());
@@ -207,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_gone_at_the_second_of_its_expiry() {
+    fn value_expires_at_its_expiry_second() {
         let value = RawValue { value: Bytes::new(), expires: 10, deleted: false };
         assert!(value.is_alive(9));
         assert!(!value.is_alive(10));

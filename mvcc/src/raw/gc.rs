@@ -29,7 +29,7 @@ pub struct RawSweep {
 }
 
 impl RawSweep {
-    /// A sweep over the raw keys in the encoded range `[lower, upper)`; an empty `upper` is infinity.
+    /// Creates a sweep over the raw keys in the encoded range `[lower, upper)`. An empty `upper` is unbounded.
     pub fn new(safe_point: u64, lower: &[u8], upper: &[u8]) -> RawSweep {
         let upper = if upper.is_empty() { RAW_RANGE.1 } else { upper.min(RAW_RANGE.1) };
         RawSweep {
@@ -48,7 +48,7 @@ impl RawSweep {
     /// Reads at most `entries` versions, and stops after about `bytes`.
     ///
     /// # Errors
-    /// The view's error. The plan so far stays valid.
+    /// If the view fails. The plan so far stays valid.
     pub fn step(&mut self, view: &impl ReadView, entries: u64, bytes: u64) -> Result<Step, ReadError> {
         if self.lower >= self.upper {
             self.end_key();
@@ -94,6 +94,7 @@ impl RawSweep {
         }
     }
 
+    //RENAME end_key finish_key
     fn end_key(&mut self) {
         self.removals.extend(self.mark.take().map(|key| Modify::Delete { cf: Cf::Default, key }));
     }
@@ -103,12 +104,12 @@ impl RawSweep {
         std::mem::take(&mut self.removals)
     }
 
-    /// What the sweep has read so far.
+    /// Returns the statistics so far.
     pub fn stats(&self) -> SweepStats {
         self.stats
     }
 
-    /// The garbage that later safe points find among the versions seen so far.
+    /// Returns the garbage that later safe points will find among the versions seen so far.
     pub fn forecast(&self) -> &GarbageForecast {
         &self.forecast
     }

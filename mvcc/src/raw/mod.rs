@@ -1,7 +1,7 @@
-//! Raw key-value semantics over a read view: encodings, reads that can stop and go on, and plans of writes.
+//! RawKV over a read view: encodings, resumable reads, checksums and GC.
 //!
-//! "Raw" means without transactions: each key has one value, perhaps with a time of expiry. Three formats exist, fixed
-//! for a cluster at its first start: see [`RawMode`].
+//! Raw keys are not transactional. Each has one value, with an optional TTL. A cluster uses one of three formats, fixed
+//! at its first start: see [`RawMode`].
 
 mod checksum;
 mod codec;

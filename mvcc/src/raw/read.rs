@@ -1,4 +1,4 @@
-//! Reads of raw keys: one key, and ranges in both directions that can stop anywhere and go on elsewhere.
+//! Raw reads: point gets, and resumable forward and reverse scans.
 
 use bytes::Bytes;
 
@@ -6,23 +6,23 @@ use super::codec::{RawMode, RawValue, ValueError};
 use crate::pair_arena::Chunks;
 use crate::{Cf, Cursor, ReadError, ReadView};
 
-/// What every read needs to know.
+/// The parameters of a raw read.
 #[derive(Clone, Copy, Debug)]
 pub struct RawReader {
-    /// The format.
+    /// The stored format.
     pub mode: RawMode,
-    /// The family; `default` unless the client says otherwise.
+    /// The CF: `default` unless the request names another.
     pub cf: Cf,
-    /// Unix seconds, for expiry.
+    /// The current time in Unix seconds, for TTL checks.
     pub now: u64,
 }
 
-/// The newest value of `key`, if it is alive.
+/// Returns the newest value of `key`, unless it is deleted or expired.
 ///
 /// Cost: one point read; with V2, one seek.
 ///
 /// # Errors
-/// What the view said. A malformed value is [`ReadError::Failed`].
+/// If the view fails. A malformed value is [`ReadError::Failed`].
 pub fn get(view: &impl ReadView, reader: RawReader, key: &[u8]) -> Result<Option<RawValue>, ReadError> {
     let RawReader { mode, cf, now } = reader;
     let stored = match mode {
@@ -43,43 +43,43 @@ fn malformed(error: ValueError) -> ReadError {
     ReadError::Failed(error.to_string())
 }
 
-/// A range of raw keys as a client names it, in ascending order whatever the direction.
+/// A range of user keys. The bounds are ascending for both scan directions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawRange {
-    /// First key, inclusive.
+    /// The start key, inclusive.
     pub start: Bytes,
-    /// Last key, exclusive; empty is the end of the region.
+    /// The end key, exclusive. Empty means the end of the region.
     pub end: Bytes,
 }
 
-/// How a range is read.
+/// The options of a raw scan.
 #[derive(Clone, Copy, Debug)]
 pub struct ScanOptions {
-    /// From the end towards the start.
+    /// Scans in descending order.
     pub reverse: bool,
-    /// Leave the values out.
+    /// Omits the values.
     pub key_only: bool,
-    /// Pairs at most.
+    /// The maximum number of pairs.
     pub limit: usize,
 }
 
-/// A step ends after this many bytes of keys and values, so that whoever counts memory is asked in time.
+/// A step ends after this many bytes of keys and values, so that the caller can charge its memory quota in time.
 const STEP_BYTES: u64 = 256 << 10;
 
 /// Old versions of one key that a scan steps over before it seeks past the rest.
 const VERSIONS_BEFORE_SEEK: u32 = 8;
 
-/// Where a step of a scan ended.
+/// The result of one step of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing is left, or the limit is reached.
+    /// The range is exhausted or the limit is reached.
     Done,
-    /// There may be more.
+    /// The scan needs another step.
     More,
 }
 
-/// A scan under way. It holds no view, so that it can go on with another one of the same state: on a helper after
-/// [`ReadError::NotCached`], or later.
+/// A scan in progress. It holds no view, so it can resume on another view of the same engine snapshot: later, or on the
+/// blocking pool after [`ReadError::NotCached`].
 #[derive(Clone, Debug)]
 pub struct ScanState {
     reader: RawReader,
@@ -87,17 +87,19 @@ pub struct ScanState {
     lower: Vec<u8>,
     upper: Vec<u8>,
     done: bool,
-    /// Backwards, older versions come first: the newest one so far of a key that may have newer ones.
+    /// The newest version so far of the current key. A reverse scan sees older versions first.
+    //RENAME held candidate
     held: Option<(Bytes, Bytes)>,
     pairs: Vec<(Bytes, RawValue)>,
+    //RENAME chunks arena
     chunks: Chunks,
     stepped: u64,
-    /// Bytes of the pairs that are held.
+    /// The size of `pairs`.
     bytes: u64,
 }
 
 impl ScanState {
-    /// A scan of `range`, which the caller's region `[region_start, region_end)` limits (engine keys without `z`).
+    /// Creates a scan of `range`, clipped to the region `[region_start, region_end)` (engine keys without the `z`).
     pub fn new(
         reader: RawReader,
         options: ScanOptions,
@@ -128,10 +130,10 @@ impl ScanState {
         }
     }
 
-    /// Takes at most `entries` entries of the view, one at least, old versions included; fewer if they are large.
+    /// Reads between one and `entries` entries, including old versions. Stops early if they are large.
     ///
     /// # Errors
-    /// What the view said. What was found before stays, and the next call goes on behind it.
+    /// If the view fails. Earlier results are kept, and the next call resumes after them.
     pub fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
         if self.done {
             return Ok(Step::Done);
@@ -148,7 +150,7 @@ impl ScanState {
     }
 
     fn forward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
-        let enough = self.bytes + STEP_BYTES;
+        let bytes_max = self.bytes + STEP_BYTES;
         cursor.seek(&self.lower)?;
         let mut versions = 0;
         for _ in 0..entries {
@@ -156,74 +158,75 @@ impl ScanState {
                 cursor.seek(&self.lower)?;
                 versions = 0;
             }
-            let passed = cursor.next_with(|key, stored| {
+            let visited = cursor.next_with(|key, stored| {
                 versions = if *key < *self.lower { versions + 1 } else { 0 };
                 self.pass(key, stored)
             })?;
-            let Some(passed) = passed else { return Ok(true) };
-            passed?;
+            let Some(visited) = visited else { return Ok(true) };
+            visited?;
             if self.pairs.len() >= self.options.limit {
                 return Ok(true);
             }
-            if self.bytes >= enough {
+            if self.bytes >= bytes_max {
                 return Ok(false);
             }
         }
         Ok(false)
     }
 
-    /// Goes forwards past an entry.
+    /// Processes one entry of a forward scan.
+    //RENAME pass visit
     fn pass(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
         let mode = self.reader.mode;
         self.stepped += 1;
-        // The first version of a key is its newest one; the others do not count.
+        // The first version of a key is its newest. Skip the others.
         if *key < *self.lower {
             return Ok(());
         }
-        let Some(name) = mode.decode_key(key) else {
+        let Some(user_key) = mode.decode_key(key) else {
             self.lower = [key, &[0]].concat();
             return Ok(());
         };
         mode.version_prefix(key).clone_into(&mut self.lower);
         self.lower.extend(mode.past_versions());
-        self.take(&name, stored)
+        self.take(&user_key, stored)
     }
 
     fn backward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
         let mode = self.reader.mode;
-        let enough = self.bytes + STEP_BYTES;
+        let bytes_max = self.bytes + STEP_BYTES;
         let mut versions = 0;
         for _ in 0..entries {
             if versions == VERSIONS_BEFORE_SEEK
-                && let Some((held, _)) = &self.held
-                && mode.decode_key(held).is_some()
+                && let Some((candidate, _)) = &self.held
+                && mode.decode_key(candidate).is_some()
             {
-                // The newest version is the key's first entry. It may be the one that is held already.
-                cursor.seek(mode.version_prefix(held))?;
+                // The newest version is the key's first entry. It may be the current candidate.
+                cursor.seek(mode.version_prefix(candidate))?;
             }
             let entry = cursor.prev_entry()?;
             let same = match (&self.held, &entry) {
-                (Some((held, _)), Some((key, _))) => mode.version_prefix(held) == mode.version_prefix(key),
+                (Some((candidate, _)), Some((key, _))) => mode.version_prefix(candidate) == mode.version_prefix(key),
                 _ => false,
             };
             versions = if same { versions + 1 } else { 0 };
             if !same
                 && let Some((key, stored)) = self.held.take()
-                && let Some(name) = mode.decode_key(&key)
+                && let Some(user_key) = mode.decode_key(&key)
             {
-                self.take(&name, &stored)?;
+                self.take(&user_key, &stored)?;
                 if self.pairs.len() >= self.options.limit {
                     return Ok(true);
                 }
-                if self.bytes >= enough {
+                if self.bytes >= bytes_max {
                     return Ok(false);
                 }
             }
             let Some((key, stored)) = entry else { return Ok(true) };
             self.stepped += 1;
             if key.is_empty() {
-                // Nothing is below, and as a bound it would mean infinity.
-                mode.decode_key(&key).map_or(Ok(()), |name| self.take(&name, &stored))?;
+                // No key sorts lower, and an empty upper bound would mean unbounded.
+                mode.decode_key(&key).map_or(Ok(()), |user_key| self.take(&user_key, &stored))?;
                 return Ok(true);
             }
             key[..].clone_into(&mut self.upper);
@@ -232,7 +235,8 @@ impl ScanState {
         Ok(false)
     }
 
-    /// Keeps a copy of a pair, if it is alive.
+    /// Copies a pair into the results, unless it is deleted or expired.
+    //RENAME take push_if_alive
     fn take(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
         let found = self.reader.mode.borrow_value(stored).map_err(malformed)?;
         if !found.is_alive(self.reader.now) {
@@ -245,22 +249,22 @@ impl ScanState {
         Ok(())
     }
 
-    /// Entries of the engine that were looked at, old versions and dead values included.
+    /// Returns the number of engine entries read, including old versions and deleted or expired values.
     pub fn stepped(&self) -> u64 {
         self.stepped
     }
 
-    /// Bytes of keys and values that are held.
+    /// Returns the size of the buffered keys and values.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// What was found, in the order of the scan.
+    /// Returns the results in scan order.
     pub fn into_pairs(self) -> Vec<(Bytes, RawValue)> {
         self.pairs
     }
 
-    /// What was found so far is taken out; the limit counts on.
+    /// Takes the results so far. They still count toward the limit.
     pub fn drain_pairs(&mut self) -> Vec<(Bytes, RawValue)> {
         let pairs = std::mem::take(&mut self.pairs);
         self.bytes = 0;
@@ -270,10 +274,10 @@ impl ScanState {
     }
 }
 
-/// The ranges of a `RawBatchScan` in ascending form: an empty end takes the next range's start.
+/// Returns the ranges of a `RawBatchScan` with ascending bounds. An empty end means the next range's start.
 ///
 /// # Errors
-/// `Invalid KeyRanges`, as TiKV says, if a range is empty or inverted.
+/// TiKV's `Invalid KeyRanges` if a range is empty or inverted.
 pub fn batch_ranges(ranges: &[(Bytes, Bytes)], reverse: bool) -> Result<Vec<RawRange>, String> {
     let mut out = Vec::with_capacity(ranges.len());
     for (i, (start, end)) in ranges.iter().enumerate() {

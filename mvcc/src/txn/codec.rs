@@ -1,32 +1,32 @@
-//! What the encodings of locks and write records have in common.
+//! Encoding primitives shared by locks and write records.
 
 use base::codec::{DecodeError, decode_varint, encode_varint};
 use bytes::{Buf, Bytes};
 
 use super::TimeStamp;
 
-/// Values up to this many bytes stand in the lock and in the write record; longer ones in family `default`.
+/// Values up to this size are stored in the lock and the write record. Longer ones go to the default CF.
 pub const SHORT_VALUE_BYTES_MAX: usize = 255;
 
-/// The last change of a key's data before a record that changes none, so that readers need not step there.
+/// The last Put or Delete before a Lock or Rollback record. Readers use it to seek instead of stepping.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LastChange {
-    /// Nobody looked.
+    /// The writer did not record it.
     #[default]
     Unknown,
-    /// There is none.
+    /// The key has no earlier Put or Delete.
     NotExist,
-    /// It was committed at `ts`, which `versions` steps lead to.
+    /// The key has an earlier Put or Delete.
     Exists {
         /// Its `commit_ts`.
         ts: TimeStamp,
-        /// Records to step over from here, its own one included.
+        /// The number of steps from this record to it.
         versions: u64,
     },
 }
 
 impl LastChange {
-    /// `last_change_ts` and `versions_to_last_change` as answers carry them.
+    /// Returns `last_change_ts` and `versions_to_last_change` for a response.
     pub fn to_parts(self) -> (u64, u64) {
         match self {
             LastChange::Unknown => (0, 0),
@@ -44,7 +44,7 @@ impl LastChange {
     }
 }
 
-/// Appends parts of a record.
+/// Encodes the fields of a lock or write record.
 #[derive(Default)]
 pub(super) struct Writer(pub(super) Vec<u8>);
 
@@ -64,17 +64,17 @@ impl Writer {
         self
     }
 
-    /// Length as a zigzag number, and the bytes.
+    /// Writes the zigzag-encoded length and the bytes.
     pub(super) fn compact(&mut self, bytes: &[u8]) -> &mut Self {
         self.varint((bytes.len() as u64) << 1);
         self.0.extend_from_slice(bytes);
         self
     }
 
-    /// `v`, a byte of length, the value.
+    /// Writes `v`, a length byte and the value.
     ///
     /// # Panics
-    /// If the value is not a short one.
+    /// If the value is longer than 255 bytes.
     pub(super) fn short_value(&mut self, value: &[u8]) -> &mut Self {
         let len = u8::try_from(value.len()).expect("a short value has at most 255 bytes");
         self.byte(b'v').byte(len);
@@ -95,7 +95,8 @@ impl Writer {
     }
 }
 
-/// Takes parts off a record. Byte strings are slices of it: nothing is copied.
+/// Decodes the fields of a lock or write record. Byte strings are zero-copy slices.
+//RENAME Parts Decoder
 pub(super) struct Parts(pub(super) Bytes);
 
 impl Parts {
@@ -141,16 +142,16 @@ impl Parts {
         Ok(LastChange::from_parts(self.fixed()?, self.varint()?))
     }
 
-    /// `count` of something, each of which takes a byte at least.
+    /// Decodes a count and that many items. Each item takes at least one byte.
     pub(super) fn list<T>(
         &mut self,
-        each: impl Fn(&mut Parts) -> Result<T, DecodeError>,
+        decode_item: impl Fn(&mut Parts) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
         let count = self.varint()?;
         if count > self.0.len() as u64 {
             return Err(DecodeError::Truncated);
         }
-        (0..count).map(|_| each(self)).collect()
+        (0..count).map(|_| decode_item(self)).collect()
     }
 
     fn take(&mut self, len: u64) -> Result<Bytes, DecodeError> {

@@ -1,10 +1,10 @@
-//! Who waits for whom, and whether a new wait would close a circle.
+//! The wait-for graph for deadlock detection.
 //!
 //! ```text
-//!  A ──k1──▶ B ──k2──▶ C          C is about to wait for A on k3: A, B and C would wait for ever
+//!  A ──k1──▶ B ──k2──▶ C          if C waits for A on k3, the three transactions deadlock
 //! ```
 //!
-//! A wait that is never taken back, because its waiter was lost, ends by itself after a while.
+//! An edge expires after a TTL, in case its waiter is lost and never removes it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -14,51 +14,52 @@ use bytes::Bytes;
 
 use super::TimeStamp;
 
-/// Waits that are held at most; beyond, the oldest ones are forgotten, and their circles end by their time.
+/// The maximum number of edges. Above it the oldest transaction's edges are dropped, and its deadlocks end by timeout.
 const WAITS_MAX: usize = 100_000;
 
-/// One transaction waits for another.
+/// An edge of the graph: one transaction waits for another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// Who waits.
+    /// The waiting transaction.
     pub txn: TimeStamp,
-    /// For whom.
+    /// The transaction that holds the lock.
     pub holder: TimeStamp,
-    /// On which of the client's keys.
+    /// The user key.
     pub key: Bytes,
-    /// What the client wants to be told of the waiter.
+    /// The waiter's resource group tag, which is reported to clients.
     pub tag: Bytes,
 }
 
-/// What stands for one of the client's keys in messages about waits: FarmHash's Fingerprint64, with which clients compare.
+/// Returns the hash that identifies a user key in deadlock messages. Clients expect FarmHash's Fingerprint64.
 pub fn key_hash(key: &[u8]) -> u64 {
     farmhash::fingerprint64(key)
 }
 
-/// What one transaction waits for: by holder and key, since when, and its tag.
+/// The edges of one transaction: the start time and tag, by holder and key.
+//RENAME Others Edges
 type Others = BTreeMap<(TimeStamp, Bytes), (Instant, Bytes)>;
 
-/// All waits of a part of the cluster.
+/// A wait-for graph.
 #[derive(Debug)]
 pub struct WaitGraph {
     waits: BTreeMap<TimeStamp, Others>,
     count: usize,
+    //RENAME lasts ttl
     lasts: Duration,
 }
 
 impl WaitGraph {
-    /// A graph without waits, which last for as long as a transaction waits at most.
-    pub fn new(lasts: Duration) -> WaitGraph {
-        WaitGraph { waits: BTreeMap::new(), count: 0, lasts }
+    /// Creates an empty graph. `ttl` is the longest time that a transaction waits.
+    pub fn new(ttl: Duration) -> WaitGraph {
+        WaitGraph { waits: BTreeMap::new(), count: 0, lasts: ttl }
     }
 
-    /// Notes that a transaction waits. If that would close a circle nothing is noted, and the circle is the answer: the
-    /// waits that lead from the holder back to the waiter, in that order.
+    /// Adds an edge, unless it would close a cycle. In that case returns the edges from the holder back to the waiter.
     ///
-    /// Cost: each wait that can be reached from the holder is looked at once.
+    /// Cost: visits each edge that is reachable from the holder once.
     pub fn wait(&mut self, now: Instant, wait: Wait) -> Option<Vec<Wait>> {
-        if let Some(circle) = self.path(now, wait.holder, wait.txn) {
-            return Some(circle);
+        if let Some(cycle) = self.path(now, wait.holder, wait.txn) {
+            return Some(cycle);
         }
         if self.count >= WAITS_MAX {
             self.forget_expired(now);
@@ -68,79 +69,83 @@ impl WaitGraph {
         {
             self.clean(oldest);
         }
-        let others = self.waits.entry(wait.txn).or_default();
-        if others.insert((wait.holder, wait.key), (now, wait.tag)).is_none() {
+        let edges = self.waits.entry(wait.txn).or_default();
+        if edges.insert((wait.holder, wait.key), (now, wait.tag)).is_none() {
             self.count += 1;
         }
         None
     }
 
-    /// A transaction waits for another no more.
+    /// Removes an edge.
+    //RENAME end_wait clean_up_wait_for
     pub fn end_wait(&mut self, txn: TimeStamp, holder: TimeStamp, key: &Bytes) {
-        let Some(others) = self.waits.get_mut(&txn) else { return };
-        if others.remove(&(holder, key.clone())).is_some() {
+        let Some(edges) = self.waits.get_mut(&txn) else { return };
+        if edges.remove(&(holder, key.clone())).is_some() {
             self.count -= 1;
         }
-        if others.is_empty() {
+        if edges.is_empty() {
             self.waits.remove(&txn);
         }
     }
 
-    /// A transaction waits for nobody any more.
+    /// Removes all edges that start at `txn`.
+    //RENAME clean clean_up
     pub fn clean(&mut self, txn: TimeStamp) {
-        self.count -= self.waits.remove(&txn).map_or(0, |others| others.len());
+        self.count -= self.waits.remove(&txn).map_or(0, |edges| edges.len());
     }
 
-    /// How many waits there are.
+    /// Returns the number of edges.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether nobody waits.
+    /// Returns whether the graph has no edges.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The shortest way of waits from `from` to `to`.
+    /// Returns the shortest path from `from` to `to`.
     fn path(&self, now: Instant, from: TimeStamp, to: TimeStamp) -> Option<Vec<Wait>> {
-        let mut came_by: BTreeMap<TimeStamp, Wait> = BTreeMap::new();
+        let mut incoming: BTreeMap<TimeStamp, Wait> = BTreeMap::new();
         let mut seen = BTreeSet::from([from]);
-        let mut open = VecDeque::from([from]);
-        while let Some(txn) = open.pop_front() {
+        let mut queue = VecDeque::from([from]);
+        while let Some(txn) = queue.pop_front() {
             if txn == to {
-                return Some(Self::way_back(&mut came_by, from, to));
+                return Some(Self::way_back(&mut incoming, from, to));
             }
             for ((holder, key), (since, tag)) in self.waits.get(&txn).into_iter().flatten() {
                 if now.since(*since) <= self.lasts && seen.insert(*holder) {
-                    came_by.insert(*holder, Wait { txn, holder: *holder, key: key.clone(), tag: tag.clone() });
-                    open.push_back(*holder);
+                    incoming.insert(*holder, Wait { txn, holder: *holder, key: key.clone(), tag: tag.clone() });
+                    queue.push_back(*holder);
                 }
             }
         }
         None
     }
 
-    fn way_back(came_by: &mut BTreeMap<TimeStamp, Wait>, from: TimeStamp, to: TimeStamp) -> Vec<Wait> {
-        let mut way = Vec::new();
-        let mut at = to;
-        while at != from
-            && let Some(wait) = came_by.remove(&at)
+    //RENAME way_back trace_back
+    fn way_back(incoming: &mut BTreeMap<TimeStamp, Wait>, from: TimeStamp, to: TimeStamp) -> Vec<Wait> {
+        let mut path = Vec::new();
+        let mut current = to;
+        while current != from
+            && let Some(wait) = incoming.remove(&current)
         {
-            at = wait.txn;
-            way.push(wait);
+            current = wait.txn;
+            path.push(wait);
         }
-        way.reverse();
-        way
+        path.reverse();
+        path
     }
 
+    //RENAME forget_expired remove_expired
     fn forget_expired(&mut self, now: Instant) {
-        let lasts = self.lasts;
-        for others in self.waits.values_mut() {
-            let before = others.len();
-            others.retain(|_, (since, _)| now.since(*since) <= lasts);
-            self.count -= before - others.len();
+        let ttl = self.lasts;
+        for edges in self.waits.values_mut() {
+            let before = edges.len();
+            edges.retain(|_, (since, _)| now.since(*since) <= ttl);
+            self.count -= before - edges.len();
         }
-        self.waits.retain(|_, others| !others.is_empty());
+        self.waits.retain(|_, edges| !edges.is_empty());
     }
 }
 
@@ -157,38 +162,38 @@ mod tests {
     }
 
     #[test]
-    fn two_that_wait_for_each_other_are_a_circle() {
+    fn mutual_wait_is_a_deadlock() {
         let mut graph = graph();
         assert_eq!(graph.wait(Instant(0), wait(1, 2, "k2")), None);
         assert_eq!(graph.wait(Instant(0), wait(2, 1, "k1")), Some(vec![wait(1, 2, "k2")]));
-        // It did not begin to wait.
+        // The second edge was not added.
         assert_eq!(graph.len(), 1);
     }
 
     #[test]
-    fn keys_are_known_by_farmhash() {
-        // Its constant k2, which it gives for no bytes at all.
+    fn key_hash_is_farmhash() {
+        // FarmHash returns its constant k2 for empty input.
         assert_eq!(key_hash(b""), 0x9ae1_6a3b_2f90_404f);
         assert_ne!(key_hash(b"a"), key_hash(b"b"));
     }
 
     #[test]
-    fn a_circle_of_ten_names_them_in_order() {
+    fn long_cycle_is_reported_in_order() {
         let mut graph = graph();
         for txn in 1..10 {
             assert_eq!(graph.wait(Instant(0), wait(txn, txn + 1, "k")), None);
         }
-        let circle = graph.wait(Instant(0), wait(10, 1, "k")).expect("a circle");
-        assert_eq!(circle, (1..10).map(|txn| wait(txn, txn + 1, "k")).collect::<Vec<_>>());
+        let cycle = graph.wait(Instant(0), wait(10, 1, "k")).expect("a cycle");
+        assert_eq!(cycle, (1..10).map(|txn| wait(txn, txn + 1, "k")).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_wait_that_ended_closes_no_circle() {
+    fn removed_edge_closes_no_cycle() {
         let mut graph = graph();
         graph.wait(Instant(0), wait(1, 2, "a"));
         graph.wait(Instant(0), wait(1, 2, "b"));
         graph.end_wait(TimeStamp(1), TimeStamp(2), &"a".into());
-        assert!(graph.wait(Instant(0), wait(2, 1, "c")).is_some(), "it waits on b still");
+        assert!(graph.wait(Instant(0), wait(2, 1, "c")).is_some(), "the edge for key b remains");
         graph.end_wait(TimeStamp(1), TimeStamp(2), &"b".into());
         assert_eq!(graph.wait(Instant(0), wait(2, 1, "c")), None);
         graph.clean(TimeStamp(2));
@@ -196,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_wait_ends_by_itself() {
+    fn edge_expires_after_ttl() {
         let mut graph = graph();
         graph.wait(Instant(0), wait(1, 2, "a"));
         assert!(graph.wait(Instant(1_000_000_000), wait(2, 1, "b")).is_some());
@@ -204,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_oneself_is_a_circle_of_one() {
+    fn self_wait_is_a_deadlock() {
         assert_eq!(graph().wait(Instant(0), wait(1, 1, "a")), Some(Vec::new()));
     }
 }

@@ -1,4 +1,4 @@
-//! Why a command of a transaction did not do what it was asked, and how clients are told (`compat/4-store.md`, 4.6).
+//! Errors of transaction commands, and their conversion to `KeyError`.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -7,38 +7,38 @@ use proto::kvrpcpb::write_conflict::Reason;
 use super::TimeStamp;
 use crate::ReadError;
 
-/// Two transactions wrote the same key.
+/// A write conflict between two transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The one that lost.
+    /// The transaction that failed.
     pub start_ts: TimeStamp,
-    /// The other one.
+    /// The `start_ts` of the conflicting transaction.
     pub conflict_ts: TimeStamp,
-    /// When the other one committed; 0 if it did not.
+    /// Its `commit_ts`; 0 if it has not committed.
     pub conflict_commit_ts: TimeStamp,
-    /// The client's key.
+    /// The user key.
     pub key: Bytes,
-    /// The primary of the one that lost.
+    /// The primary key of the transaction that failed.
     pub primary: Bytes,
-    /// Which rule found it.
+    /// The check that found the conflict.
     pub reason: Reason,
 }
 
-/// A mutation's claim about the key did not hold.
+/// A mutation's failed assertion about the existence of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailedAssertion {
-    /// The claim.
+    /// The assertion.
     pub assertion: kv::Assertion,
-    /// The transaction whose data were found; 0 if there are none.
+    /// The `start_ts` of the version that was found; 0 if the key has none.
     pub existing_start_ts: TimeStamp,
-    /// When it committed.
+    /// The `commit_ts` of that version.
     pub existing_commit_ts: TimeStamp,
 }
 
-/// Why a command did not do what it was asked.
+/// An error of a transaction command.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum TxnError {
-    /// The view. [`ReadError::NotCached`] is no answer: the command runs again where it may read the disk.
+    /// The view failed. After [`ReadError::NotCached`] the caller runs the command again on the blocking pool.
     #[error(transparent)]
     Read(#[from] ReadError),
     /// Another transaction holds the key.
@@ -50,58 +50,58 @@ pub enum TxnError {
         .0.start_ts, .0.conflict_ts, .0.conflict_commit_ts, .0.reason.as_str_name()
     )]
     WriteConflict(Box<Conflict>),
-    /// The key must not exist, and does.
+    /// The key must not exist, but it does.
     #[error("AlreadyExist")]
     AlreadyExist {
-        /// The client's key.
+        /// The user key.
         key: Bytes,
     },
-    /// A mutation's claim about the key did not hold.
+    /// A mutation's assertion failed.
     #[error("AssertionFailed: {failed:?} of transaction {start_ts}")]
     AssertionFailed {
         /// The transaction.
         start_ts: TimeStamp,
-        /// The client's key.
+        /// The user key.
         key: Bytes,
-        /// The claim, and what was found.
+        /// The assertion and the version that was found.
         failed: FailedAssertion,
     },
-    /// A commit found neither lock nor commit. Clients look for this word.
+    /// A commit found neither a lock nor a commit record. Clients match on the name in the message.
     #[error("TxnLockNotFound: transaction {start_ts} has no lock to commit at {commit_ts}")]
     TxnLockNotFound {
         /// The transaction.
         start_ts: TimeStamp,
-        /// When it wanted to commit.
+        /// The attempted `commit_ts`.
         commit_ts: TimeStamp,
-        /// The client's key.
+        /// The user key.
         key: Bytes,
     },
-    /// There is nothing of the transaction on this key.
-    #[error("TxnNotFound: nothing is known of transaction {start_ts}")]
+    /// The key has neither a lock nor a record of the transaction.
+    #[error("TxnNotFound: transaction {start_ts} has no lock or record")]
     TxnNotFound {
         /// The transaction.
         start_ts: TimeStamp,
-        /// The client's key.
+        /// The user key.
         key: Bytes,
     },
-    /// A reader has pushed the lock beyond the commit.
+    /// The `commit_ts` is below the lock's `min_commit_ts`, which a reader may have pushed.
     #[error("CommitTsExpired: transaction {start_ts} may not commit at {commit_ts}, below {min_commit_ts}")]
     CommitTsExpired {
         /// The transaction.
         start_ts: TimeStamp,
-        /// When it wanted to commit.
+        /// The attempted `commit_ts`.
         commit_ts: TimeStamp,
-        /// The client's key.
+        /// The user key.
         key: Bytes,
-        /// From when on it may.
+        /// The lowest valid `commit_ts`.
         min_commit_ts: TimeStamp,
     },
-    /// What was to be rolled back is committed.
+    /// A rollback found that the transaction is committed.
     #[error("Committed: transaction {start_ts} is committed at {commit_ts}")]
     Committed {
         /// The transaction.
         start_ts: TimeStamp,
-        /// When.
+        /// Its `commit_ts`.
         commit_ts: TimeStamp,
     },
     /// A pessimistic transaction has lost its lock.
@@ -109,42 +109,42 @@ pub enum TxnError {
     PessimisticLockNotFound {
         /// The transaction.
         start_ts: TimeStamp,
-        /// The client's key.
+        /// The user key.
         key: Bytes,
     },
-    /// A pessimistic transaction wants a lock after it was rolled back.
+    /// A pessimistic transaction requested a lock after its rollback.
     #[error("PessimisticLockRolledBack: transaction {start_ts} was rolled back")]
     PessimisticLockRolledBack {
         /// The transaction.
         start_ts: TimeStamp,
-        /// The client's key.
+        /// The user key.
         key: Bytes,
     },
-    /// A pessimistic request met the transaction's optimistic lock, or the other way round.
-    #[error("LockTypeNotMatch: the lock of transaction {start_ts} is of another kind: pessimistic {is_pessimistic}")]
+    /// A pessimistic request met the transaction's optimistic lock, or vice versa.
+    #[error("LockTypeNotMatch: the lock of transaction {start_ts} has the wrong type (pessimistic: {is_pessimistic})")]
     LockTypeNotMatch {
         /// The transaction.
         start_ts: TimeStamp,
-        /// The client's key.
+        /// The user key.
         key: Bytes,
-        /// Whether the lock that is there is pessimistic.
+        /// Whether the existing lock is pessimistic.
         is_pessimistic: bool,
     },
-    /// A commit before its own beginning.
+    /// The `commit_ts` is not above the `start_ts`.
     #[error("InvalidTxnTso: transaction {start_ts} cannot commit at {commit_ts}")]
     InvalidTxnTso {
         /// The transaction.
         start_ts: TimeStamp,
-        /// When it wanted to commit.
+        /// The attempted `commit_ts`.
         commit_ts: TimeStamp,
     },
-    /// The key is not the primary that it was taken for.
+    /// The key is not the transaction's primary.
     #[error("PrimaryMismatch of transaction {}", .0.lock_version)]
     PrimaryMismatch(Box<kv::LockInfo>),
-    /// Transactions wait for each other in a circle.
+    /// Transactions wait for each other in a cycle.
     #[error("Deadlock with transaction {}", .0.lock_ts)]
     Deadlock(Box<kv::Deadlock>),
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
 }
@@ -160,7 +160,7 @@ impl TxnError {
         ))
     }
 
-    /// The error as clients are told.
+    /// Converts the error for a response.
     pub fn key_error(&self) -> kv::KeyError {
         let mut out = kv::KeyError::default();
         match self {

@@ -1,24 +1,22 @@
-//! Garbage collection: which records and values of a key no reader at or above the safe point misses.
+//! MVCC GC: finds the write records and values that no read at or above the safe point needs.
 //!
 //! ```text
 //!  newest                                                     oldest
 //!  Put@50  Lock@40 │ Rollback@30  Put@25  Lock@20  Put@10            safe point 35
-//!  ── stay ─────── │     goes      stays     goes    goes
+//!  ── kept ─────── │   removed     kept   removed  removed
 //!
-//!  Put@50          │ Delete@30  Put@10                               the Delete goes too, after all that it hides
+//!  Put@50          │ Delete@30  Put@10                               the Delete is removed last
 //! ```
 //!
-//! Whoever advances the safe point has seen to it that no transaction which began at or before it is alive: its locks
-//! are resolved, and nobody reads below it. So a commit or a rollback at or below the safe point need not be known any
-//! more, and a lock is not looked at.
+//! The party that advances the safe point guarantees that all transactions that started at or before it have finished,
+//! that their locks are resolved, and that no read is below it. GC therefore ignores locks, and need not preserve the
+//! outcome of a transaction at or below the safe point.
 //!
-//! Garbage stays garbage: records of data come in the order of their commits, so that what a newer one at or below the safe
-//! point hides, nobody ever sees again. A plan that is carried out late, in part, twice, or in pieces over several states
-//! of the data is right for that reason, if a removal goes after what it hides. Each change of a plan keeps to that order,
-//! so every prefix of a plan is right as well. A reader at or above the safe point meets first the record that hides the
-//! rest, or nothing at all.
+//! Put and Delete records are written in commit order, so a version that is hidden at the safe point stays hidden. A
+//! plan may therefore be applied late, partially, twice, or built from several snapshots. The only requirement is that
+//! a Delete is removed after the versions that it hides. Plans keep that order, so every prefix of a plan is safe.
 //!
-//! Raw keys have no records here, and what stands in family `write` without being a record of ours is left alone.
+//! GC skips entries of the write CF that are not write records, such as raw keys.
 
 use bytes::Bytes;
 
@@ -26,23 +24,29 @@ use super::{TimeStamp, WriteKind, WriteRecord, key};
 use crate::raw::Step;
 use crate::{Cf, Cursor, GarbageForecast, Horizon, Modify, ReadError, ReadView};
 
-/// What becomes of a record.
+/// The GC decision for a write record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Verdict GcDecision
 pub enum Verdict {
-    /// Some reader needs it, now or later.
+    /// A reader may still need the record.
+    //RENAME Stays Keep
     Stays,
-    /// Nobody needs it.
+    /// No reader needs the record.
+    //RENAME Goes Remove
     Goes,
-    /// Nobody needs it once all older ones of its key are gone: until then it hides them.
+    /// The record hides older versions of its key and must be removed after them.
+    //RENAME GoesLast RemoveLast
     GoesLast,
 }
 
-/// Judges the records of one key, newest first. It may begin anywhere and leave records out: then it says less often
-/// that one goes, and is never wrong about one that does.
+/// Classifies the records of one key, newest first. It may start anywhere and skip records. It then keeps more records,
+/// but never removes a needed one.
 #[derive(Clone, Copy, Debug)]
+//RENAME Judge GcClassifier
 pub struct Judge {
     safe_point: TimeStamp,
     /// A record at or below the safe point hides all older ones.
+    //RENAME hides hides_older
     hides: bool,
     /// The commit timestamp of that record.
     hidden_from: TimeStamp,
@@ -50,26 +54,28 @@ pub struct Judge {
 }
 
 impl Judge {
-    /// For one key. With safe point 0 everything stays.
+    /// Creates a classifier for one key. Safe point 0 keeps all records.
     pub fn new(safe_point: TimeStamp) -> Judge {
         Judge { safe_point, hides: false, hidden_from: TimeStamp::ZERO, horizon: Horizon::default() }
     }
 
-    /// What becomes of the next older record.
+    /// Classifies the next older record.
+    //RENAME judge classify
     pub fn judge(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> Verdict {
-        let verdict = self.verdict(commit_ts, record);
-        if verdict != Verdict::Stays {
+        let decision = self.verdict(commit_ts, record);
+        if decision != Verdict::Stays {
             let read_ts = if record.kind == WriteKind::Put { self.hidden_from.0 } else { 0 };
             self.horizon = self.horizon.join(Horizon { read_ts, write_ts: commit_ts.0.saturating_add(1) });
         }
-        verdict
+        decision
     }
 
-    /// The timestamps that are invalidated by removing the records judged so far.
+    /// Returns the timestamps that the removals so far invalidate.
     pub fn horizon(&self) -> Horizon {
         self.horizon
     }
 
+    //RENAME verdict decide
     fn verdict(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> Verdict {
         if self.safe_point.is_zero() || commit_ts > self.safe_point {
             return Verdict::Stays;
@@ -81,25 +87,24 @@ impl Judge {
         match record.kind {
             WriteKind::Lock | WriteKind::Rollback => Verdict::Goes,
             WriteKind::Put if record.passes_fence(self.safe_point) => Verdict::Stays,
-            // A fenced value was written again after it had been collected: to every reader it is a removal.
+            // A fenced Put was rewritten after GC had removed it. Readers treat it as a Delete.
             WriteKind::Put | WriteKind::Delete => Verdict::GoesLast,
         }
     }
 }
 
-/// What a sweep has looked at.
+/// The statistics of a sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SweepStats {
-    /// Entries of family `write`.
+    /// The number of entries read.
     pub records: u64,
     /// Bytes of their keys and values.
     pub bytes: u64,
-    /// Records that go.
+    /// The number of records to remove.
     pub garbage: u64,
 }
 
-/// A walk over a range that plans what to remove. It can stop anywhere and go on with another view, of another state
-/// too: it holds none.
+/// A scan that plans the removal of garbage in a range. It holds no view, and each step may use a newer one.
 #[derive(Clone, Debug)]
 pub struct Sweep {
     safe_point: TimeStamp,
@@ -114,19 +119,21 @@ pub struct Sweep {
     done: bool,
 }
 
-/// The key under way.
 #[derive(Clone, Debug)]
+//RENAME Swept CurrentKey
 struct Swept {
     encoded: Bytes,
+    //RENAME judge classifier
     judge: Judge,
-    /// The removals of its record that goes last.
+    /// The removals for the key's `RemoveLast` record.
+    //RENAME last deferred
     last: Vec<Modify>,
-    /// The commit timestamp of the last Put or Delete that stays.
+    /// The commit timestamp of the last Put or Delete that was kept.
     newer: Option<TimeStamp>,
 }
 
 impl Sweep {
-    /// Of the encoded keys `[lower, upper)`; an empty `upper` is infinity. With safe point 0 nothing goes.
+    /// Creates a sweep of the encoded range `[lower, upper)`; an empty `upper` is unbounded. Safe point 0 keeps all.
     pub fn new(safe_point: TimeStamp, lower: &[u8], upper: &[u8]) -> Sweep {
         Sweep {
             safe_point,
@@ -148,44 +155,45 @@ impl Sweep {
         Sweep { long_value_bytes, ..self }
     }
 
-    /// Looks at `entries` entries at most, one at least.
+    /// Reads between one and `entries` entries.
     ///
     /// # Errors
-    /// What the view said. What was planned before stays, and the next call goes on behind it.
+    /// If the view fails. The plan so far stays valid, and the next call resumes after it.
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> Result<Step, ReadError> {
         if self.done {
             return Ok(Step::Done);
         }
         let mut cursor = view.cursor(Cf::Write, &self.lower, &self.upper)?;
         for _ in 0..entries.max(1) {
-            let Some((place, stored)) = cursor.next_entry()? else {
+            let Some((stored_key, stored)) = cursor.next_entry()? else {
                 self.end_key();
                 self.done = true;
                 return Ok(Step::Done);
             };
             self.stats.records += 1;
-            self.stats.bytes += (place.len() + stored.len()) as u64;
+            self.stats.bytes += (stored_key.len() + stored.len()) as u64;
             self.lower.clear();
-            self.lower.extend_from_slice(&place);
+            self.lower.extend_from_slice(&stored_key);
             self.lower.push(0);
-            self.look(&place, &stored);
+            self.look(&stored_key, &stored);
         }
         Ok(Step::More)
     }
 
-    fn look(&mut self, place: &Bytes, stored: &Bytes) {
-        let Some((commit_ts, record)) = self.record(place, stored) else { return };
+    //RENAME look visit
+    fn look(&mut self, stored_key: &Bytes, stored: &Bytes) {
+        let Some((commit_ts, record)) = self.record(stored_key, stored) else { return };
         let Some(key) = &mut self.key else { return };
-        let verdict = key.judge.judge(commit_ts, &record);
+        let decision = key.judge.judge(commit_ts, &record);
         self.horizon = self.horizon.join(key.judge.horizon());
-        match verdict {
+        match decision {
             Verdict::Stays => {
                 let is_plain = record.kind == WriteKind::Put && record.passes_fence(TimeStamp::MAX);
                 if let Some(due) = if is_plain { key.newer } else { Some(commit_ts) } {
                     let value_bytes = if record.has_long_value() { self.long_value_bytes } else { 0 };
                     // A fenced value can stay below the safe point.
                     let due = due.0.max(self.safe_point.0.saturating_add(1));
-                    self.forecast.add(due, (place.len() + stored.len()) as u64 + value_bytes);
+                    self.forecast.add(due, (stored_key.len() + stored.len()) as u64 + value_bytes);
                 }
                 if record.kind.is_data() {
                     key.newer = Some(commit_ts);
@@ -193,24 +201,25 @@ impl Sweep {
             }
             Verdict::Goes => {
                 self.stats.garbage += 1;
-                self.removals.extend(removals(&key.encoded, place, &record));
+                self.removals.extend(removals(&key.encoded, stored_key, &record));
             }
             Verdict::GoesLast => {
                 self.stats.garbage += 1;
-                key.last = removals(&key.encoded, place, &record).collect();
+                key.last = removals(&key.encoded, stored_key, &record).collect();
             }
         }
     }
 
-    /// The record, with its key as the one under way; `None` for what no transaction wrote.
-    fn record(&mut self, place: &Bytes, stored: &Bytes) -> Option<(TimeStamp, WriteRecord)> {
-        let (encoded, commit_ts) = key::split(place).ok()?;
+    /// Decodes a record and makes its key the current one. Returns `None` for non-transactional entries.
+    //RENAME record decode_entry
+    fn record(&mut self, stored_key: &Bytes, stored: &Bytes) -> Option<(TimeStamp, WriteRecord)> {
+        let (encoded, commit_ts) = key::split(stored_key).ok()?;
         if self.key.as_ref().is_none_or(|key| key.encoded != encoded) {
-            // What is not ours may stand between two records of one key.
+            // A raw key may sort between two records of one key.
             key::decode(encoded).ok()?;
             self.end_key();
             self.key = Some(Swept {
-                encoded: place.slice_ref(encoded),
+                encoded: stored_key.slice_ref(encoded),
                 judge: Judge::new(self.safe_point),
                 last: Vec::new(),
                 newer: None,
@@ -219,14 +228,14 @@ impl Sweep {
         Some((commit_ts, WriteRecord::decode(stored).ok()?))
     }
 
-    /// All older records of the key under way are planned, so its last one may go.
+    /// Plans the deferred removals, after all older records of the current key.
+    //RENAME end_key finish_key
     fn end_key(&mut self) {
         let Some(key) = self.key.take() else { return };
         self.removals.extend(key.last);
     }
 
-    /// All records below this encoded key were looked at, and what goes of them is planned; `None` once all of the range
-    /// is done.
+    /// Returns the encoded key below which the plan is complete, or `None` when the whole range is done.
     pub fn frontier(&self) -> Option<&[u8]> {
         match &self.key {
             _ if self.done => None,
@@ -235,36 +244,37 @@ impl Sweep {
         }
     }
 
-    /// Takes out what was planned so far, to be carried out in this order.
+    /// Takes the removals planned so far, which must be applied in order.
     pub fn drain(&mut self) -> Vec<Modify> {
         std::mem::take(&mut self.removals)
     }
 
-    /// What it took so far.
+    /// Returns the statistics so far.
     pub fn stats(&self) -> SweepStats {
         self.stats
     }
 
-    /// Whether a later safe point finds garbage among the records seen so far.
+    /// Returns whether a later safe point will find garbage among the records seen so far.
+    //RENAME has_later has_future_garbage
     pub fn has_later(&self) -> bool {
         self.forecast.bytes_at(u64::MAX) > 0
     }
 
-    /// The garbage that later safe points find among the records seen so far.
+    /// Returns the garbage that later safe points will find among the records seen so far.
     pub fn forecast(&self) -> &GarbageForecast {
         &self.forecast
     }
 
-    /// The timestamps that the removals planned so far invalidate.
+    /// Returns the timestamps that the removals planned so far invalidate.
     pub fn horizon(&self) -> Horizon {
         self.horizon
     }
 }
 
-/// The value goes before its record, so that nothing is left behind if there is an end in between.
-fn removals(encoded: &Bytes, place: &Bytes, record: &WriteRecord) -> impl Iterator<Item = Modify> {
+/// Removes the value before its record, so that a crash in between leaves no orphan value.
+fn removals(encoded: &Bytes, stored_key: &Bytes, record: &WriteRecord) -> impl Iterator<Item = Modify> {
     let value = record
         .has_long_value()
         .then(|| Modify::Delete { cf: Cf::Default, key: key::versioned(encoded, record.start_ts) });
-    value.into_iter().chain([Modify::Delete { cf: Cf::Write, key: place.clone() }])
+    value.into_iter().chain([Modify::Delete { cf: Cf::Write, key: stored_key.clone() }])
 }

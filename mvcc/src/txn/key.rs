@@ -1,4 +1,4 @@
-//! How transactional keys stand in the families (`compat/5-formats.md`, 5.2).
+//! The stored format of transactional keys, which is the same as TiKV's.
 //!
 //! ```text
 //!  lock     memcomparable(key)
@@ -12,30 +12,30 @@ use bytes::Bytes;
 use super::TimeStamp;
 use crate::ReadError;
 
-/// Length of the timestamp behind a key that has versions.
+/// The length of a versioned key's timestamp suffix.
 pub const TS_BYTES: usize = 8;
 
-/// What is above every timestamp behind a key.
+/// A suffix that sorts after every timestamp.
 pub(super) const PAST_VERSIONS: [u8; TS_BYTES + 1] = [0xFF; TS_BYTES + 1];
 
-/// The encoded form of a client's key: what stands in family `lock`, and before the timestamp in the others.
+/// Encodes a user key. The result is the key in the lock CF, and the prefix of its versions in the other CFs.
 pub fn encode(user_key: &[u8]) -> Bytes {
     memcomparable(user_key).into()
 }
 
-/// The client's key behind its encoded form.
+/// Decodes a user key.
 ///
 /// # Errors
-/// [`ReadError::Failed`] if no encoder writes this.
+/// [`ReadError::Failed`] if the key is malformed.
 pub fn decode(encoded: &[u8]) -> Result<Bytes, ReadError> {
     let decoded = decode_memcomparable(encoded).and_then(|(key, used)| match used == encoded.len() {
         true => Ok(key.into()),
         false => Err(DecodeError::Malformed),
     });
-    decoded.map_err(|error| ReadError::Failed(format!("a transactional key of {} bytes: {error}", encoded.len())))
+    decoded.map_err(|error| ReadError::Failed(format!("invalid transactional key of {} bytes: {error}", encoded.len())))
 }
 
-/// The place of a version of an encoded key.
+/// Appends a timestamp to an encoded key.
 pub fn versioned(encoded: &[u8], ts: TimeStamp) -> Bytes {
     let mut out = Vec::with_capacity(encoded.len() + TS_BYTES);
     out.extend_from_slice(encoded);
@@ -43,18 +43,18 @@ pub fn versioned(encoded: &[u8], ts: TimeStamp) -> Bytes {
     out.into()
 }
 
-/// The encoded key and the timestamp of a place that [`versioned`] made.
+/// Splits a [`versioned`] key into the encoded key and the timestamp.
 ///
 /// # Errors
 /// [`ReadError::Failed`] if it is too short.
-pub fn split(place: &[u8]) -> Result<(&[u8], TimeStamp), ReadError> {
-    let short = || ReadError::Failed(format!("a versioned key of {} bytes has no timestamp", place.len()));
-    let at = place.len().checked_sub(TS_BYTES).ok_or_else(short)?;
-    let (encoded, ts) = place.split_at(at);
+pub fn split(stored_key: &[u8]) -> Result<(&[u8], TimeStamp), ReadError> {
+    let short = || ReadError::Failed(format!("a versioned key of {} bytes has no timestamp", stored_key.len()));
+    let key_len = stored_key.len().checked_sub(TS_BYTES).ok_or_else(short)?;
+    let (encoded, ts) = stored_key.split_at(key_len);
     Ok((encoded, TimeStamp(decode_u64_desc(ts).map_err(|_| short())?)))
 }
 
-/// The first place after all versions of an encoded key. No other key's versions begin with an encoded key.
+/// Returns a bound above all versions of an encoded key and below the versions of the next key.
 pub fn after(encoded: &[u8]) -> Vec<u8> {
     [encoded, &PAST_VERSIONS].concat()
 }
@@ -64,15 +64,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_commit_of_k_at_5_stands_where_tikv_puts_it() {
-        let place = versioned(&encode(b"k"), TimeStamp(5));
-        assert_eq!(place, b"\x6B\0\0\0\0\0\0\0\xF8\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFA".as_slice());
-        assert_eq!(split(&place), Ok((encode(b"k").as_ref(), TimeStamp(5))));
+    fn versioned_key_matches_tikv() {
+        let stored_key = versioned(&encode(b"k"), TimeStamp(5));
+        assert_eq!(stored_key, b"\x6B\0\0\0\0\0\0\0\xF8\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFA".as_slice());
+        assert_eq!(split(&stored_key), Ok((encode(b"k").as_ref(), TimeStamp(5))));
         assert_eq!(decode(&encode(b"k")), Ok(Bytes::from_static(b"k")));
     }
 
     #[test]
-    fn all_versions_of_a_key_come_before_its_end_and_those_of_the_next_key_after_it() {
+    fn after_separates_versions_of_adjacent_keys() {
         let end = after(&encode(b"k"));
         for ts in [0, 1, u64::MAX] {
             assert!(versioned(&encode(b"k"), TimeStamp(ts)) < end);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_encoder_writes_is_an_error() {
+    fn malformed_keys_are_rejected() {
         assert!(decode(b"k").is_err());
         assert!(decode(&versioned(&encode(b"k"), TimeStamp(1))).is_err());
         assert!(split(b"short").is_err());

@@ -1,7 +1,6 @@
-//! The lock of a key (`compat/5-formats.md`, 5.3): a transaction's intent, durable from prewrite to commit or rollback.
+//! Locks in TiKV's format. A lock is a transaction's intent to write a key, stored from prewrite to commit or rollback.
 //!
-//! TiKV stops reading at a tag that it does not know. We refuse such a lock: we would drop the unknown part when we write
-//! the lock again, as a heartbeat does.
+//! TiKV stops decoding at an unknown tag. Basalt rejects the lock, because a rewrite would drop the unknown field.
 
 use base::codec::DecodeError;
 use bytes::Bytes;
@@ -11,16 +10,16 @@ use super::codec::{LastChange, Parts, Writer};
 use super::{TimeStamp, WriteKind};
 use crate::ReadError;
 
-/// What the transaction is about to do with the key.
+/// The type of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockKind {
-    /// Write a value.
+    /// Writes a value.
     Put,
-    /// Remove it.
+    /// Deletes the key.
     Delete,
-    /// Only keep others from writing until it has committed.
+    /// Only blocks other writers until the commit.
     Lock,
-    /// Nothing yet: it was locked before the transaction knows what it will write.
+    /// A pessimistic lock, which a later prewrite replaces.
     Pessimistic,
 }
 
@@ -34,6 +33,7 @@ impl LockKind {
         }
     }
 
+    //RENAME of_tag from_tag
     fn of_tag(tag: u8) -> Result<LockKind, DecodeError> {
         match tag {
             b'P' => Ok(LockKind::Put),
@@ -44,7 +44,7 @@ impl LockKind {
         }
     }
 
-    /// As answers name it.
+    /// Returns the protocol's name for this kind.
     pub fn op(self) -> kv::Op {
         match self {
             LockKind::Put => kv::Op::Put,
@@ -54,7 +54,7 @@ impl LockKind {
         }
     }
 
-    /// The record that a commit makes of it; a pessimistic lock leaves none.
+    /// Returns the kind of record that a commit writes. A pessimistic lock leaves none.
     pub fn committed(self) -> Option<WriteKind> {
         match self {
             LockKind::Put => Some(WriteKind::Put),
@@ -65,47 +65,47 @@ impl LockKind {
     }
 }
 
-/// A lock. Timestamps of 0 and empty parts are left out of its encoding.
+/// A lock. Its encoding omits optional fields that are zero or empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lock {
-    /// What for.
+    /// The operation.
     pub kind: LockKind,
-    /// The client's key whose lock or record decides on the transaction.
+    /// The user key whose lock or record decides the transaction's outcome.
     pub primary: Bytes,
     /// The transaction.
     pub start_ts: TimeStamp,
-    /// How long it holds without a word of its owner, counted from `start_ts`.
+    /// The TTL, counted from the physical time of `start_ts`.
     pub ttl_ms: u64,
-    /// The value, if it is a [`LockKind::Put`] of a short one.
+    /// The value of a [`LockKind::Put`], if it is short.
     pub short_value: Option<Bytes>,
-    /// When a pessimistic transaction last looked at the key; 0 for an optimistic one.
+    /// The timestamp at which a pessimistic transaction last read the key; 0 for an optimistic one.
     pub for_update_ts: TimeStamp,
-    /// Keys of the transaction in the region, as its client counts.
+    /// The number of the transaction's keys in the region, as reported by the client.
     pub txn_size: u64,
-    /// The commit must not be below.
+    /// The lowest valid `commit_ts`.
     pub min_commit_ts: TimeStamp,
-    /// The transaction is committed once all its locks are there.
+    /// Whether the transaction is committed as soon as all its locks are written.
     pub use_async_commit: bool,
-    /// All other keys of the transaction, if this is its primary and it uses async commit.
+    /// All other keys of an async-commit transaction, if this is its primary lock.
     pub secondaries: Vec<Bytes>,
-    /// Other transactions that were rolled back on this key, whose rollback the commit may fall on.
+    /// Other transactions that were rolled back on this key, and whose rollback record the commit may overwrite.
     pub rollback_ts: Vec<TimeStamp>,
-    /// For records of kind [`WriteKind::Lock`].
+    /// Copied into a record of kind [`WriteKind::Lock`].
     pub last_change: LastChange,
-    /// Where the transaction came from, for change data capture.
+    /// The transaction's source, for CDC.
     pub txn_source: u64,
-    /// It was granted although a newer commit was there.
+    /// Whether the lock was granted despite a commit above the requested `for_update_ts`.
     pub is_locked_with_conflict: bool,
-    /// Counts the flushes of a pipelined transaction; 0 for any other.
+    /// The flush number of a pipelined transaction; 0 for any other.
     pub generation: u64,
-    /// It is about to become a record without ever being stored. Only in memory.
+    /// Whether the lock belongs to a 1PC write in flight. Such a lock is never stored.
     pub is_one_pc: bool,
-    /// It is one of a key's [`SharedLocks`](super::SharedLocks). Not part of its own encoding.
+    /// Whether the lock is one of a key's [`SharedLocks`](super::SharedLocks). Not part of the lock's own encoding.
     pub is_shared: bool,
 }
 
 impl Lock {
-    /// A lock with only its first four parts.
+    /// Creates a lock without optional fields.
     pub fn new(kind: LockKind, primary: Bytes, start_ts: TimeStamp, ttl_ms: u64) -> Lock {
         Lock {
             kind,
@@ -128,17 +128,17 @@ impl Lock {
         }
     }
 
-    /// Whether nothing is known yet of what it will write.
+    /// Returns whether the lock is pessimistic and not yet prewritten.
     pub fn is_pessimistic(&self) -> bool {
         self.kind == LockKind::Pessimistic
     }
 
-    /// Whether its owner was not heard of for its time to live. [`TimeStamp::MAX`] is later than any.
+    /// Returns whether the TTL has expired at `now`. Every lock has expired at [`TimeStamp::MAX`].
     pub fn has_expired(&self, now: TimeStamp) -> bool {
         self.start_ts.millis().saturating_add(self.ttl_ms) < now.millis() || now.is_max()
     }
 
-    /// Its stored form.
+    /// Returns the stored form.
     pub fn encode(&self) -> Bytes {
         let mut out = Writer(Vec::with_capacity(64 + self.primary.len()));
         out.byte(self.kind.tag()).compact(&self.primary).varint(self.start_ts.0).varint(self.ttl_ms);
@@ -179,16 +179,16 @@ impl Lock {
         out.finish()
     }
 
-    /// The lock behind its stored form.
+    /// Decodes a stored lock.
     ///
     /// # Errors
-    /// [`ReadError::Failed`] for what [`encode`](Self::encode) does not write, unknown parts included.
+    /// [`ReadError::Failed`] if the lock is malformed or has unknown fields.
     pub fn decode(stored: &Bytes) -> Result<Lock, ReadError> {
-        let error = |error| ReadError::Failed(format!("a lock of {} bytes: {error}", stored.len()));
+        let error = |error| ReadError::Failed(format!("invalid lock of {} bytes: {error}", stored.len()));
         decode(Parts(stored.clone())).map_err(error)
     }
 
-    /// What a client is told of it.
+    /// Converts the lock for a response.
     pub fn info(&self, user_key: &Bytes) -> kv::LockInfo {
         kv::LockInfo {
             primary_lock: self.primary.clone(),
@@ -206,28 +206,28 @@ impl Lock {
     }
 }
 
-pub(super) fn decode(mut parts: Parts) -> Result<Lock, DecodeError> {
-    let kind = LockKind::of_tag(parts.byte()?)?;
-    let primary = parts.compact()?;
-    let start_ts = TimeStamp(parts.varint()?);
-    // Very old locks have none.
-    let ttl_ms = if parts.is_empty() { 0 } else { parts.varint()? };
+pub(super) fn decode(mut decoder: Parts) -> Result<Lock, DecodeError> {
+    let kind = LockKind::of_tag(decoder.byte()?)?;
+    let primary = decoder.compact()?;
+    let start_ts = TimeStamp(decoder.varint()?);
+    // Very old locks have no TTL.
+    let ttl_ms = if decoder.is_empty() { 0 } else { decoder.varint()? };
     let mut lock = Lock::new(kind, primary, start_ts, ttl_ms);
-    while !parts.is_empty() {
-        match parts.byte()? {
-            b'v' => lock.short_value = Some(parts.short_value()?),
-            b'f' => lock.for_update_ts = parts.ts()?,
-            b't' => lock.txn_size = parts.fixed()?,
-            b'c' => lock.min_commit_ts = parts.ts()?,
+    while !decoder.is_empty() {
+        match decoder.byte()? {
+            b'v' => lock.short_value = Some(decoder.short_value()?),
+            b'f' => lock.for_update_ts = decoder.ts()?,
+            b't' => lock.txn_size = decoder.fixed()?,
+            b'c' => lock.min_commit_ts = decoder.ts()?,
             b'a' => {
                 lock.use_async_commit = true;
-                lock.secondaries = parts.list(Parts::compact)?;
+                lock.secondaries = decoder.list(Parts::compact)?;
             }
-            b'r' => lock.rollback_ts = parts.list(Parts::ts)?,
-            b'l' => lock.last_change = parts.last_change()?,
-            b's' => lock.txn_source = parts.varint()?,
+            b'r' => lock.rollback_ts = decoder.list(Parts::ts)?,
+            b'l' => lock.last_change = decoder.last_change()?,
+            b's' => lock.txn_source = decoder.varint()?,
             b'F' => lock.is_locked_with_conflict = true,
-            b'g' => lock.generation = parts.fixed()?,
+            b'g' => lock.generation = decoder.fixed()?,
             _ => return Err(DecodeError::Malformed),
         }
     }

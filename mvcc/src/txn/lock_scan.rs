@@ -1,4 +1,4 @@
-//! A search for locks that can stop anywhere and go on with another view of the same state.
+//! A resumable scan of the lock CF.
 
 use bytes::Bytes;
 
@@ -7,14 +7,16 @@ use super::{KeyLocks, Lock, PessimisticLocks, Reader, TimeStamp, key};
 use crate::raw::Step;
 use crate::{Cf, ReadError, ReadView};
 
-/// Whose locks.
+/// Selects the locks that a scan returns.
 #[derive(Clone, Debug)]
+//RENAME Whose LockFilter
 pub enum Whose {
-    /// Of all transactions that began at or before this.
+    /// Locks with a `start_ts` at or below this timestamp.
     UpTo(TimeStamp),
-    /// Of these transactions.
+    /// Locks of these transactions.
+    //RENAME Of OfTxns
     Of(Vec<TimeStamp>),
-    /// The pessimistic ones of this transaction.
+    /// Pessimistic locks of this transaction.
     PessimisticOf(TimeStamp),
 }
 
@@ -28,24 +30,26 @@ impl Whose {
     }
 }
 
-/// A search under way. It holds no view.
+/// A lock scan in progress. It holds no view, so it can resume on another view of the same engine snapshot.
 #[derive(Clone, Debug)]
 pub struct LockScan {
+    //RENAME whose filter
     whose: Whose,
     lower: Vec<u8>,
     upper: Vec<u8>,
     limit: usize,
     done: bool,
     locks: Vec<(Bytes, Lock)>,
-    /// Those that are in memory only.
+    /// Matching in-memory pessimistic locks.
+    //RENAME beside in_memory
     beside: Vec<(Bytes, Lock)>,
     stepped: u64,
 }
 
 impl LockScan {
-    /// At most `limit` locks (0: all) on the client's keys `[start, end)` within the region of encoded bounds.
+    /// Creates a scan of the user keys `[start, end)` within the region's encoded bounds. `limit` 0 is unlimited.
     pub fn new(
-        whose: Whose,
+        filter: Whose,
         start: &[u8],
         end: &[u8],
         region_start: &[u8],
@@ -55,13 +59,14 @@ impl LockScan {
         let (lower, upper) = clip(start, end, region_start, region_end);
         let done = !upper.is_empty() && lower >= upper;
         let limit = if limit == 0 { usize::MAX } else { limit };
-        LockScan { whose, lower, upper, limit, done, locks: Vec::new(), beside: Vec::new(), stepped: 0 }
+        LockScan { whose: filter, lower, upper, limit, done, locks: Vec::new(), beside: Vec::new(), stepped: 0 }
     }
 
-    /// Has locks that are in the leader's memory found, too. In the moment of the view, and before the first step.
+    /// Includes the in-memory pessimistic locks. Call it when taking the view, before the first step.
     ///
     /// # Errors
-    /// None, unless a key is no key.
+    /// If a key is malformed.
+    //RENAME look_beside include_memory_locks
     pub fn look_beside(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
         if !self.done && !in_memory.is_empty() {
             self.beside = in_memory.inside(&self.lower, &self.upper, &self.whose)?;
@@ -69,15 +74,15 @@ impl LockScan {
         Ok(())
     }
 
-    /// The encoded range that is left, for the locks in memory.
+    /// Returns the remaining encoded range, for checking memory locks.
     pub fn bounds(&self) -> (&[u8], &[u8]) {
         (&self.lower, &self.upper)
     }
 
-    /// Looks at `entries` locks at most, one at least.
+    /// Reads between one and `entries` entries.
     ///
     /// # Errors
-    /// What the view said. What was found before stays, and the next call goes on behind it.
+    /// If the view fails. Earlier results are kept, and the next call resumes after them.
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> Result<Step, ReadError> {
         if self.done {
             return Ok(Step::Done);
@@ -105,28 +110,29 @@ impl LockScan {
         Ok(Step::More)
     }
 
-    /// Entries that were looked at.
+    /// Returns the number of entries read.
     pub fn stepped(&self) -> u64 {
         self.stepped
     }
 
-    /// How many locks were found.
+    /// Returns the number of buffered stored locks.
+    //RENAME held buffered
     pub fn held(&self) -> usize {
         self.locks.len()
     }
 
-    /// Gives away the stored locks that were found so far. They count for the limit no more.
+    /// Takes the stored locks found so far. They no longer count toward the limit.
     pub fn drain(&mut self) -> impl Iterator<Item = Lock> {
         self.locks.drain(..).map(|(_, lock)| lock)
     }
 
-    /// What was found, by client's key and in order. Each holder of a shared lock is one entry, also for the limit.
+    /// Returns the locks, ordered by user key. Each holder of a shared lock is one entry, also for the limit.
     pub fn into_locks(self) -> Vec<(Bytes, Lock)> {
         if self.beside.is_empty() {
             return self.locks;
         }
         let mut all = self.beside;
-        // One that is on both sides has just been replaced by the stored one.
+        // If a key has both, the stored lock has just replaced the in-memory lock.
         all.retain(|(key, _)| self.locks.binary_search_by(|(stored, _)| stored.cmp(key)).is_err());
         all.extend(self.locks);
         all.sort_by(|a, b| a.0.cmp(&b.0));

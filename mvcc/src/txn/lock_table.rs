@@ -1,9 +1,9 @@
-//! What a leader must remember of reads, so that a transaction that picks its own commit timestamp does not commit below
-//! one (`compat/6-transactions.md`, 6.2).
+//! `max_ts` and the memory locks, as in TiKV's concurrency manager. They keep async commit and 1PC from committing at
+//! or below a read that has missed the transaction.
 //!
-//! A reader first raises `max_ts`, then looks at the locks here, then takes its snapshot. A writer takes its commit
-//! timestamp from `max_ts`, puts its locks here in the same moment, and removes them once they are applied. So a reader
-//! either meets the lock, or the writer commits above it.
+//! A reader raises `max_ts`, checks the memory locks, and then takes its snapshot. A writer derives its commit
+//! timestamp from `max_ts` and inserts its locks in one atomic step, and removes them once they are applied. Either the
+//! reader sees the lock, or the writer commits above the read.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{Lock, ReadOptions, TimeStamp, TxnError, key};
 
-/// One core's memory.
+/// The `max_ts` and memory locks of one core.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLocks {
     max_ts: TimeStamp,
@@ -19,44 +19,45 @@ pub struct MemoryLocks {
 }
 
 impl MemoryLocks {
-    /// The highest timestamp that anybody read at.
+    /// Returns the highest read timestamp.
     pub fn max_ts(&self) -> TimeStamp {
         self.max_ts
     }
 
-    /// Somebody reads at `ts`. [`TimeStamp::MAX`] raises nothing: such a read has no place in time.
+    /// Raises `max_ts` for a read at `ts`. Ignores [`TimeStamp::MAX`], which means "latest".
+    //RENAME read_at update_max_ts
     pub fn read_at(&mut self, ts: TimeStamp) {
         if !ts.is_max() {
             self.max_ts = self.max_ts.max(ts);
         }
     }
 
-    /// Puts locks here until they are [removed](Self::remove). Their keys are latched by whoever does.
+    /// Inserts locks until they are [removed](Self::remove). The caller must hold the latches of their keys.
     pub fn insert(&mut self, locks: &[(Bytes, Lock)]) {
         self.locks.extend(locks.iter().cloned());
     }
 
-    /// The locks are stored, or never will be.
+    /// Removes locks whose write was applied or has failed.
     pub fn remove<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) {
         for key in keys {
             self.locks.remove(key);
         }
     }
 
-    /// How many there are.
+    /// Returns the number of locks.
     pub fn len(&self) -> usize {
         self.locks.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.locks.is_empty()
     }
 
-    /// Whether a read of a key may go on.
+    /// Checks a point read against the memory locks.
     ///
     /// # Errors
-    /// As those of a read that meets the lock in the engine.
+    /// The errors of a read that meets the same lock in the engine.
     pub fn check(&self, user_key: &Bytes, options: &ReadOptions) -> Result<(), TxnError> {
         if self.locks.is_empty() {
             return Ok(());
@@ -64,10 +65,10 @@ impl MemoryLocks {
         self.locks.get(&key::encode(user_key)).map_or(Ok(()), |lock| options.check_memory(lock, user_key))
     }
 
-    /// Whether a read of the encoded keys `[start, end)` may go on; an empty end is infinity.
+    /// Checks a read of the encoded range `[start, end)`. An empty `end` is unbounded.
     ///
     /// # Errors
-    /// As [`check`](Self::check), for the first lock in the way.
+    /// As [`check`](Self::check), for the first blocking lock.
     pub fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<(), TxnError> {
         for (encoded, lock) in self.inside(start, end) {
             options.check_memory(lock, &key::decode(encoded)?)?;
@@ -75,7 +76,7 @@ impl MemoryLocks {
         Ok(())
     }
 
-    /// Whether a search for locks at or below `max_version` in `[start, end)` would miss one that is about to be stored.
+    /// Checks that a lock scan of `[start, end)` up to `max_version` misses no lock that is about to be stored.
     ///
     /// # Errors
     /// [`TxnError::KeyIsLocked`].
@@ -86,11 +87,13 @@ impl MemoryLocks {
         }
     }
 
-    /// When the oldest transaction began that has a lock here in the encoded keys `[start, end)`.
+    /// Returns the lowest `start_ts` of the locks in the encoded range `[start, end)`.
+    //RENAME oldest min_start_ts
     pub fn oldest(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
         self.inside(start, end).map(|(_, lock)| lock.start_ts).min()
     }
 
+    //RENAME inside in_range
     fn inside<'a>(&'a self, start: &[u8], end: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Lock)> {
         let from = Bytes::copy_from_slice(start);
         self.locks.range(from..).take_while(move |(key, _)| end.is_empty() || key.as_ref() < end)

@@ -1,4 +1,4 @@
-//! Percolator transactions over a read view: encodings, reads at a timestamp, and what each command changes.
+//! Percolator transactions over a read view: encodings, reads at a timestamp, and the commands.
 //!
 //! ```text
 //!                       ┌────────── commit ──▶ write: commit_ts ─▶ start_ts, value
@@ -7,9 +7,8 @@
 //!  pessimistic lock
 //! ```
 //!
-//! A transaction's fate hangs on one of its keys, the primary: once that has a commit record, the transaction has
-//! committed; once it has a rollback record, it never will. Source: Percolator (OSDI 2010), and TiKV's additions to it
-//! (`compat/6-transactions.md`).
+//! The primary key decides a transaction's outcome: a commit record on it means committed, and a rollback record means
+//! rolled back. The design is Percolator (OSDI 2010) with TiKV's extensions.
 
 mod codec;
 pub mod command;

@@ -1,13 +1,12 @@
-//! Pessimistic locks that only their leader's memory has (`compat/6-transactions.md`, 6.10).
+//! In-memory pessimistic locks, which only the leader has.
 //!
-//! Most of them live for milliseconds, until the prewrite comes. One that is not stored costs no entry in the log; one that is
-//! lost costs nothing more than a look at the key's records, since its transaction has not written yet: the prewrite finds that
-//! nobody else has written meanwhile, or fails.
+//! Most pessimistic locks live for milliseconds, until the prewrite. Keeping them in memory saves a Raft entry. Losing
+//! one is safe, because its transaction has not written yet: the prewrite checks the key's write records, and fails if
+//! another transaction has written meanwhile.
 //!
-//! A lock is here or stored, never both: it is put here only where the command that plans it met no stored lock, and whatever
-//! replaces it or removes it in the log is followed by [`PessimisticLocks::forget`]. Both happen under the latch of its key.
-//! So a command that reads its keys' locks here first, and stored ones where there is none, sees what it would see if all were
-//! stored.
+//! A lock is either in memory or stored, never both. It is inserted only if its command met no stored lock, and every
+//! Raft write that replaces or removes it is followed by [`PessimisticLocks::remove_all`]. Both happen under the key's
+//! latch. A command that checks memory first and then the engine therefore sees the same locks as if all were stored.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +15,13 @@ use bytes::Bytes;
 use super::{Lock, Whose, key};
 use crate::{Cf, Modify, ReadError};
 
-/// What a lock takes beside its keys.
+/// The estimated size of a lock, excluding its key and primary.
 const OVERHEAD_BYTES: usize = 256;
 
 /// Locks by encoded key, as a [`Reader`](super::Reader) takes them.
 pub type LocksByKey = BTreeMap<Bytes, Lock>;
 
-/// One region's.
+/// The in-memory pessimistic locks of one region.
 #[derive(Clone, Debug, Default)]
 pub struct PessimisticLocks {
     locks: LocksByKey,
@@ -30,22 +29,23 @@ pub struct PessimisticLocks {
 }
 
 impl PessimisticLocks {
-    /// How many there are.
+    /// Returns the number of locks.
     pub fn len(&self) -> usize {
         self.locks.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.locks.is_empty()
     }
 
-    /// What they take, about.
+    /// Returns the estimated memory usage.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Those of some encoded keys, for a command that holds their latches.
+    /// Returns the locks of these encoded keys, for a command that holds their latches.
+    //RENAME of get_all
     pub fn of<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> LocksByKey {
         if self.is_empty() {
             return LocksByKey::new();
@@ -53,41 +53,43 @@ impl PessimisticLocks {
         keys.into_iter().filter_map(|key| Some((key.clone(), self.locks.get(key)?.clone()))).collect()
     }
 
-    /// Those on encoded keys of `[start, end)`, an empty end is infinity, by the client's keys and in order.
+    /// Returns the matching locks in the encoded range `[start, end)` by user key. An empty `end` is unbounded.
     ///
     /// # Errors
-    /// None, unless a key is no key.
-    pub fn inside(&self, start: &[u8], end: &[u8], whose: &Whose) -> Result<Vec<(Bytes, Lock)>, ReadError> {
+    /// If a key is malformed.
+    //RENAME inside in_range
+    pub fn inside(&self, start: &[u8], end: &[u8], filter: &Whose) -> Result<Vec<(Bytes, Lock)>, ReadError> {
         let range = self.locks.range(Bytes::copy_from_slice(start)..);
         let range = range.take_while(|(key, _)| end.is_empty() || key.as_ref() < end);
         range
-            .filter(|(_, lock)| whose.includes(lock))
+            .filter(|(_, lock)| filter.includes(lock))
             .map(|(encoded, lock)| Ok((key::decode(encoded)?, lock.clone())))
             .collect()
     }
 
-    /// Takes a command's changes over, if they are about nothing but locks here and new pessimistic ones, and these grow by at
-    /// most `room` bytes. The command has met no stored lock. False: nothing is changed here, and the changes go into the log.
-    pub fn take(&mut self, changes: &[Modify], room: usize) -> bool {
+    /// Applies changes in memory if they only put pessimistic locks or delete locks, and add at most `quota` bytes. The
+    /// command must not have met a stored lock. On false nothing has changed, and the caller proposes them.
+    //RENAME take try_apply
+    pub fn take(&mut self, changes: &[Modify], quota: usize) -> bool {
         let mut growth = 0;
-        let mut news = Vec::with_capacity(changes.len());
+        let mut updates = Vec::with_capacity(changes.len());
         for change in changes {
             match change {
                 Modify::Put { cf: Cf::Lock, key, value } => match Lock::decode(value) {
                     Ok(lock) if lock.is_pessimistic() => {
                         growth += if self.locks.contains_key(key) { 0 } else { size_of(key, &lock) };
-                        news.push((key, Some(lock)));
+                        updates.push((key, Some(lock)));
                     }
                     _ => return false,
                 },
-                Modify::Delete { cf: Cf::Lock, key } => news.push((key, None)),
+                Modify::Delete { cf: Cf::Lock, key } => updates.push((key, None)),
                 _ => return false,
             }
         }
-        if growth > room {
+        if growth > quota {
             return false;
         }
-        for (key, lock) in news {
+        for (key, lock) in updates {
             self.remove(key);
             if let Some(lock) = lock {
                 self.bytes += size_of(key, &lock);
@@ -97,7 +99,7 @@ impl PessimisticLocks {
         true
     }
 
-    /// The keys whose locks here are void once `changes` are applied.
+    /// Returns the keys whose in-memory locks become invalid once `changes` are applied.
     pub fn replaced_by(&self, changes: &[Modify]) -> Vec<Bytes> {
         let mut out = Vec::new();
         if self.is_empty() {
@@ -116,12 +118,14 @@ impl PessimisticLocks {
         out
     }
 
-    /// Forgets the locks of these keys: from now on what is stored counts.
+    /// Removes the locks of these keys, so that commands see the stored locks.
+    //RENAME forget remove_all
     pub fn forget<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) {
         keys.into_iter().for_each(|key| self.remove(key));
     }
 
-    /// The first `limit` keys.
+    /// Returns the first `limit` keys.
+    //RENAME first first_keys
     pub fn first(&self, limit: usize) -> Vec<Bytes> {
         self.locks.keys().take(limit).cloned().collect()
     }
@@ -133,12 +137,14 @@ impl PessimisticLocks {
     }
 }
 
-/// The changes that store locks of [`PessimisticLocks::of`].
+/// Returns the changes that write `locks` to the lock CF.
+//RENAME to_store to_modifies
 pub fn to_store(locks: &LocksByKey) -> Vec<Modify> {
     let put = |(key, lock): (&Bytes, &Lock)| Modify::Put { cf: Cf::Lock, key: key.clone(), value: lock.encode() };
     locks.iter().map(put).collect()
 }
 
+//RENAME size_of lock_size
 fn size_of(key: &Bytes, lock: &Lock) -> usize {
     OVERHEAD_BYTES + key.len() + lock.primary.len()
 }

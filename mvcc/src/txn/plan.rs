@@ -1,38 +1,39 @@
-//! What a command wants to have changed.
+//! The output of a command: its changes and its response.
 
 use bytes::Bytes;
 
 use super::{KeyLocks, Lock, Reader, SharedLocks, TimeStamp, WriteRecord, key};
 use crate::{Cf, Modify, ReadError, ReadView};
 
-/// A lock that a command removes, for those who wait for it.
+/// A lock that a command releases. Used to wake its waiters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Released {
     /// The encoded key.
     pub key: Bytes,
-    /// Whose it was.
+    /// The transaction that held the lock.
     pub start_ts: TimeStamp,
-    /// When that committed; 0 if it did not.
+    /// Its `commit_ts`; 0 if it did not commit.
     pub commit_ts: TimeStamp,
 }
 
 /// Changes of one command, to be replicated as one entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The changes. Empty: there is nothing to replicate.
+    /// The changes. If empty, nothing is replicated.
     pub changes: Vec<Modify>,
-    /// Locks that are gone once the changes are applied.
+    /// Locks that are released once the changes are applied.
     pub released: Vec<Released>,
-    /// Locks that readers must meet from now until the changes are applied, by encoded key.
+    /// Memory locks, by encoded key. Readers must check them until the changes are applied.
     pub in_memory: Vec<(Bytes, Lock)>,
 }
 
-/// A command that can be carried out: its changes, and its answer once they are applied.
+/// A command's changes, and the response to send once they are applied.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Planned<A> {
     /// The changes.
     pub plan: Plan,
-    /// The answer, without a region error.
+    /// The response, without a region error.
+    //RENAME answer response
     pub answer: A,
 }
 
@@ -58,9 +59,9 @@ impl Plan {
             return Ok(());
         }
         // This plan may have removed other holders already.
-        let is_rest = |change: &mut Modify| matches!(change, Modify::Put { cf: Cf::Lock, key, .. } if key == encoded);
-        let rest = self.changes.extract_if(.., is_rest).next();
-        let locks = match rest {
+        let puts_key = |change: &mut Modify| matches!(change, Modify::Put { cf: Cf::Lock, key, .. } if key == encoded);
+        let planned_put = self.changes.extract_if(.., puts_key).next();
+        let locks = match planned_put {
             Some(Modify::Put { value, .. }) => Some(KeyLocks::decode(&value)?),
             _ if self.released.iter().any(|released| released.key == encoded) => None,
             _ => reader.locks(encoded)?,
@@ -75,7 +76,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Removes the key's entry in the lock column family.
+    /// Removes the key's entry in the lock CF.
     pub(super) fn unlock(&mut self, encoded: &Bytes, start_ts: TimeStamp, commit_ts: TimeStamp) {
         self.changes.push(Modify::Delete { cf: Cf::Lock, key: encoded.clone() });
         self.released.push(Released { key: encoded.clone(), start_ts, commit_ts });

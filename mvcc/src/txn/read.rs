@@ -1,4 +1,4 @@
-//! Reads at a timestamp: what a lock means to them, and a single key (`compat/6-transactions.md`, 6.1).
+//! Reads at a timestamp: lock checks and point gets.
 
 use std::sync::Arc;
 
@@ -10,46 +10,51 @@ use super::error::Conflict;
 use super::{Fate, Fates, Lock, LockKind, Reader, TimeStamp, TxnError, WriteKind, key};
 use crate::ReadView;
 
-/// What a read may see.
+/// The isolation level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// A snapshot: what was committed at or before its timestamp, and no lock of anybody who may still commit there.
+    /// Reads the versions committed at or before the timestamp, and fails on locks that may still commit there.
     #[default]
     Snapshot,
-    /// What was committed, whatever locks there are.
+    /// Reads committed versions and ignores locks.
     ReadCommitted,
-    /// As before, and an error if anything newer is there.
+    /// Like `ReadCommitted`, but fails if a newer version or a lock that changes data exists.
     ReadCommittedCheckTs,
 }
 
-/// How a read is done.
+/// The options of a transactional read.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOptions {
-    /// Its timestamp; [`TimeStamp::MAX`] is whatever is newest.
+    /// The read timestamp. [`TimeStamp::MAX`] reads the latest version.
     pub ts: TimeStamp,
-    /// What it may see.
+    /// The isolation level.
     pub isolation: Isolation,
-    /// Transactions that will not commit at or before `ts`: their locks are passed by.
+    /// Transactions that will not commit at or before `ts`. The read bypasses their locks.
     pub resolved_locks: Vec<u64>,
-    /// Transactions that have committed at or before `ts`: their locks count as records.
+    /// Transactions that have committed at or before `ts`. The read takes the values from their locks.
     pub committed_locks: Vec<u64>,
-    /// It may be done beside the leader.
+    /// Whether a follower or learner may serve the read.
+    //RENAME at_replica is_replica_read
     pub at_replica: bool,
-    /// What is known of transactions besides.
+    /// The transaction status cache.
+    //RENAME fates status_cache
     pub fates: Option<Arc<Fates>>,
 }
 
-/// What a lock means to a read.
+/// How a read treats a lock that does not block it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Meeting LockAction
 pub(super) enum Meeting {
-    /// Nothing.
+    /// Ignores the lock.
+    //RENAME PassedBy Bypass
     PassedBy,
-    /// It is the newest version.
+    /// Uses the lock as the newest version.
     ReadThrough,
 }
 
 impl ReadOptions {
-    /// The options of a request with this context.
+    /// Returns the options of a request with this context.
+    //RENAME of from_context
     pub fn of(context: &kv::Context, ts: u64) -> ReadOptions {
         ReadOptions {
             ts: TimeStamp(ts),
@@ -65,24 +70,25 @@ impl ReadOptions {
         }
     }
 
-    /// The same for a read that reports commit timestamps. A lock holds none, so the read does not take values from the locks of
-    /// committed transactions: it reports them, and the client resolves them.
+    /// Adapts the options for a read that reports commit timestamps. A lock has none, so the read does not take values
+    /// from the locks of committed transactions. It reports those locks, and the client resolves them.
     #[must_use]
     pub fn needing_commit_ts(self) -> ReadOptions {
         ReadOptions { committed_locks: Vec::new(), fates: None, ..self }
     }
 
-    /// What `lock` on `user_key` means to this read.
+    /// Checks `lock` on `user_key` against this read.
     ///
     /// # Errors
     /// [`TxnError::KeyIsLocked`], or with [`Isolation::ReadCommittedCheckTs`] [`TxnError::WriteConflict`].
+    //RENAME meet check_lock
     pub(super) fn meet(&self, lock: &Lock, user_key: &Bytes) -> Result<Meeting, TxnError> {
         let start_ts = lock.start_ts.0;
         match self.isolation {
             Isolation::ReadCommitted => return Ok(Meeting::PassedBy),
             Isolation::ReadCommittedCheckTs => {
-                let changes = matches!(lock.kind, LockKind::Put | LockKind::Delete);
-                if !changes || self.resolved_locks.contains(&start_ts) {
+                let changes_data = matches!(lock.kind, LockKind::Put | LockKind::Delete);
+                if !changes_data || self.resolved_locks.contains(&start_ts) {
                     return Ok(Meeting::PassedBy);
                 }
                 return Err(self.newer(user_key, lock.start_ts, TimeStamp::ZERO));
@@ -99,14 +105,14 @@ impl ReadOptions {
         if self.committed_locks.contains(&start_ts) {
             return Ok(Meeting::ReadThrough);
         }
-        match self.fates.as_ref().and_then(|fates| fates.of(lock.start_ts)) {
+        match self.fates.as_ref().and_then(|cache| cache.of(lock.start_ts)) {
             Some(Fate::RolledBack) => return Ok(Meeting::PassedBy),
             Some(Fate::Open(ts) | Fate::Committed(ts)) if ts > self.ts => return Ok(Meeting::PassedBy),
             Some(Fate::Committed(_)) => return Ok(Meeting::ReadThrough),
             Some(Fate::Open(_)) | None => {}
         }
-        // The newest version is older than a primary that may still choose its commit timestamp: nobody was told that
-        // it committed. With async commit or one phase the choice is made. TiKV stops reads at replicas all the same.
+        // A read of the latest version may bypass a 2PC primary lock: no client has been told of the commit yet. Async
+        // commit and 1PC may have committed already. As in TiKV, replica reads never bypass the lock.
         if self.ts.is_max()
             && !self.at_replica
             && lock.primary == *user_key
@@ -118,14 +124,14 @@ impl ReadOptions {
         Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key))))
     }
 
-    /// Whether a lock in memory, which is about to be stored, stops this read.
+    /// Checks a memory lock, which is about to be stored, against this read.
     ///
     /// # Errors
-    /// As those of a read that meets a stored one.
+    /// The errors of a read that meets a stored lock.
     pub fn check_memory(&self, lock: &Lock, user_key: &Bytes) -> Result<(), TxnError> {
         match self.meet(lock, user_key)? {
             Meeting::PassedBy => Ok(()),
-            // It is committed for sure, and not stored here yet.
+            // The transaction is committed, but its value is not in the engine yet.
             Meeting::ReadThrough => Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key)))),
         }
     }
@@ -134,6 +140,7 @@ impl ReadOptions {
         self.isolation == Isolation::ReadCommittedCheckTs
     }
 
+    //RENAME newer rc_check_conflict
     pub(super) fn newer(&self, user_key: &Bytes, conflict_ts: TimeStamp, conflict_commit_ts: TimeStamp) -> TxnError {
         TxnError::WriteConflict(Box::new(Conflict {
             start_ts: self.ts,
@@ -146,29 +153,29 @@ impl ReadOptions {
     }
 }
 
-/// What a read of one key has found.
+/// The result of a point get.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
     /// The value, or `None`.
     pub value: Option<Bytes>,
-    /// When the value was committed; 0 without a value, and for the value of a lock that was read through.
+    /// The value's `commit_ts`; 0 without a value, or if the value came from a lock.
     pub commit_ts: TimeStamp,
-    /// Every read at or after this timestamp finds this value, until something is written to the key's locks or records.
-    /// `None` if that is not known.
+    /// If known, reads at or after this timestamp return this value until the key's locks or records change.
+    //RENAME lasts_from valid_from
     pub lasts_from: Option<TimeStamp>,
 }
 
-/// The value of a key, or `None`.
+/// Reads a key, and returns its value with metadata.
 ///
-/// Cost: a point read of the lock, a seek of the record, another one if the newest is not for this read, and a point read
-/// of a long value.
+/// Cost: a point read of the lock CF, a seek of the write CF, a second seek if the newest record is above the read, and
+/// a point read for a long value.
 ///
 /// # Errors
 /// [`TxnError::KeyIsLocked`], [`TxnError::WriteConflict`] with [`Isolation::ReadCommittedCheckTs`], [`TxnError::Read`].
 pub fn find<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes, options: &ReadOptions) -> Result<Found, TxnError> {
     let encoded = key::encode(user_key);
-    let looks_at_locks = options.isolation != Isolation::ReadCommitted;
-    let lock = if looks_at_locks { reader.lock(&encoded)? } else { None };
+    let checks_locks = options.isolation != Isolation::ReadCommitted;
+    let lock = if checks_locks { reader.lock(&encoded)? } else { None };
     if let Some(lock) = &lock
         && options.meet(lock, user_key)? == Meeting::ReadThrough
     {
@@ -179,11 +186,11 @@ pub fn find<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes, options: &Rea
         return Ok(Found { value, ..Found::default() });
     }
     let found = committed(reader, user_key, &encoded, options)?;
-    let is_open = looks_at_locks && lock.is_none();
-    Ok(Found { lasts_from: found.lasts_from.filter(|_| is_open), ..found })
+    let is_unlocked = checks_locks && lock.is_none();
+    Ok(Found { lasts_from: found.lasts_from.filter(|_| is_unlocked), ..found })
 }
 
-/// The value of a key, as [`find`] finds it.
+/// Like [`find`], but returns only the value.
 ///
 /// # Errors
 /// As [`find`].
@@ -195,7 +202,8 @@ pub fn get<V: ReadView>(
     find(reader, user_key, options).map(|found| found.value)
 }
 
-/// The committed value of a key whose lock was looked at.
+/// Reads the committed value of a key. The caller has checked its lock.
+//RENAME committed read_committed_value
 pub(super) fn committed<V: ReadView>(
     reader: &Reader<'_, V>,
     user_key: &Bytes,

@@ -1,4 +1,4 @@
-//! Looks into one key's lock, records and values, and counts what it steps over.
+//! The MVCC reader: loads the locks, write records and values of a key, and counts its work.
 
 use std::cell::Cell;
 
@@ -9,46 +9,47 @@ use super::pessimistic_locks::LocksByKey;
 use super::{KeyLocks, Lock, TimeStamp, WriteKind, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
-/// Records to step over before a seek is cheaper.
+/// The number of steps after which a seek is cheaper.
 pub(super) const STEPS_BEFORE_SEEK: u64 = 8;
 
-/// What reading took.
+/// Read statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Seeks and point reads of the engine.
     pub seeks: u64,
-    /// Entries that were looked at, those of old versions and rollbacks included.
+    /// Entries read, including old versions and rollbacks.
     pub stepped: u64,
-    /// Bytes of keys and values of those that were answered.
+    /// Bytes of the returned keys and values.
     pub bytes: u64,
 }
 
-/// A view with the eyes of a transaction. Cheap to make; it holds no cursor.
+/// Transactional reads over a view. It holds no cursor and is cheap to create.
 pub struct Reader<'v, V> {
     view: &'v V,
     seeks: Cell<u64>,
     stepped: Cell<u64>,
     limit: u64,
-    /// Locks that are not in the view, but in the leader's memory.
+    /// In-memory pessimistic locks, which the view does not contain.
     in_memory: Option<&'v LocksByKey>,
     met_stored_lock: Cell<bool>,
+    //RENAME unseen unseen_commit_ts
     unseen: Cell<TimeStamp>,
 }
 
-/// What became of a transaction on a key.
+/// The outcome of a transaction on one key, according to the write CF.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnRecord {
-    /// It committed at `commit_ts`.
+    /// The transaction has committed.
     Committed {
-        /// When.
+        /// Its commit timestamp.
         commit_ts: TimeStamp,
     },
-    /// It was rolled back: a record of its own, or a mark in another one's.
+    /// The transaction has a rollback record or an overlapped rollback.
     RolledBack,
-    /// Nothing is known.
+    /// The transaction has no record.
     None {
-        /// The commit of another transaction at our `start_ts`, where a rollback would have to stand, and the next newer
-        /// commit of data, 0 if there is none.
+        /// Another transaction's commit record at this `start_ts`, which is where a rollback record would go, and the
+        /// `commit_ts` of the next newer Put or Delete (0 if none).
         overlapped: Option<(WriteRecord, TimeStamp)>,
     },
 }
@@ -61,40 +62,42 @@ pub struct Versions<'r, 'v, V: ReadView> {
 }
 
 impl<'v, V: ReadView> Reader<'v, V> {
-    /// A reader of `view`.
+    /// Creates a reader of `view`.
     pub fn new(view: &'v V) -> Reader<'v, V> {
         Reader::limited(view, u64::MAX)
     }
 
-    /// A reader of `view` that says [`ReadError::NotCached`] after `limit` steps: for a place where long work must not
-    /// be done though all of it is in memory.
+    /// Creates a reader that fails with [`ReadError::NotCached`] after `limit` steps, to keep long reads off a core.
     pub fn limited(view: &'v V, limit: u64) -> Reader<'v, V> {
         let (seeks, stepped, met_stored_lock) = (Cell::new(0), Cell::new(0), Cell::new(false));
         Reader { view, seeks, stepped, limit, in_memory: None, met_stored_lock, unseen: Cell::default() }
     }
 
-    /// The same, for which the locks of its keys that are in memory are as good as stored ones.
+    /// Makes the reader treat these in-memory locks like stored locks.
+    //RENAME beside with_memory_locks
     pub fn beside(self, in_memory: &'v LocksByKey) -> Reader<'v, V> {
         Reader { in_memory: Some(in_memory), ..self }
     }
 
-    /// Whether [`locks`](Self::locks) has found a stored one.
+    /// Returns whether [`locks`](Self::locks) has found a stored lock.
     pub fn met_stored_lock(&self) -> bool {
         self.met_stored_lock.get()
     }
 
-    /// The newest commit that a command goes on over though it is above what its transaction has looked at; 0: there is none. Such a
-    /// commit may have picked its timestamp itself, one above all that were given out: it must be given out before the command
-    /// is carried out. Else this transaction may be given the same, and its record take the other one's place.
+    /// Returns the newest commit above `for_update_ts` that the command overwrites, or 0. An async commit or 1PC may
+    /// use a timestamp that the TSO has not allocated yet. The caller must wait until it has, or this transaction could
+    /// get the same `commit_ts` and overwrite the other's record.
+    //RENAME unseen unseen_commit_ts
     pub fn unseen(&self) -> TimeStamp {
         self.unseen.get()
     }
 
+    //RENAME note_unseen record_unseen_commit
     pub(super) fn note_unseen(&self, commit_ts: TimeStamp) {
         self.unseen.set(self.unseen.get().max(commit_ts));
     }
 
-    /// What reading took so far. Bytes are for the caller to count.
+    /// Returns the statistics so far. The caller counts the bytes.
     pub fn stats(&self) -> Stats {
         Stats { seeks: self.seeks.get(), stepped: self.stepped.get(), bytes: 0 }
     }
@@ -107,22 +110,22 @@ impl<'v, V: ReadView> Reader<'v, V> {
         self.seeks.set(self.seeks.get() + 1);
     }
 
-    /// Counts an entry that is about to be looked at.
+    /// Counts an entry before it is read.
     pub(super) fn step(&self) -> Result<(), ReadError> {
         let stepped = self.stepped.get() + 1;
         self.stepped.set(stepped);
         if stepped > self.limit { Err(ReadError::NotCached) } else { Ok(()) }
     }
 
-    /// The exclusive lock of a key. Cost: as [`locks`](Self::locks).
+    /// Returns the exclusive lock of a key. Cost: as [`locks`](Self::locks).
     ///
     /// # Errors
-    /// What the view said.
+    /// If the view fails.
     pub fn lock(&self, encoded: &[u8]) -> Result<Option<Lock>, ReadError> {
         Ok(self.locks(encoded)?.and_then(KeyLocks::exclusive))
     }
 
-    /// The exclusive lock of a key, whichever transaction holds it, or the shared lock of transaction `start_ts`.
+    /// Returns the key's exclusive lock, regardless of its holder, or the shared lock of transaction `start_ts`.
     pub(super) fn lock_for(&self, encoded: &[u8], start_ts: TimeStamp) -> Result<Option<Lock>, ReadError> {
         Ok(match self.locks(encoded)? {
             Some(KeyLocks::Shared(shared)) => shared.get(start_ts).cloned(),
@@ -130,10 +133,10 @@ impl<'v, V: ReadView> Reader<'v, V> {
         })
     }
 
-    /// The locks of a key. Cost: one point read, unless its lock is in memory.
+    /// Returns the locks of a key. Cost: one point read, unless its lock is in memory.
     ///
     /// # Errors
-    /// What the view said.
+    /// If the view fails.
     pub fn locks(&self, encoded: &[u8]) -> Result<Option<KeyLocks>, ReadError> {
         if let Some(lock) = self.in_memory.and_then(|locks| locks.get(encoded)) {
             return Ok(Some(KeyLocks::Exclusive(lock.clone())));
@@ -144,39 +147,39 @@ impl<'v, V: ReadView> Reader<'v, V> {
         KeyLocks::decode(&stored).map(Some)
     }
 
-    /// The records of a key. Cost: one cursor.
+    /// Returns a cursor over the write records of a key.
     ///
     /// # Errors
-    /// What the view said.
+    /// If the view fails.
     pub fn versions<'r>(&'r self, encoded: &'r [u8]) -> Result<Versions<'r, 'v, V>, ReadError> {
         let cursor = self.view.versions(encoded)?;
         Ok(Versions { reader: self, cursor, encoded })
     }
 
-    /// The newest record at or before `ts`. Cost: one seek.
+    /// Returns the newest record at or before `ts`. Cost: one seek.
     ///
     /// # Errors
-    /// What the view said.
+    /// If the view fails.
     pub fn newest(&self, encoded: &[u8], ts: TimeStamp) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         let mut versions = self.versions(encoded)?;
         versions.seek(ts)?;
         versions.next()
     }
 
-    /// The newest commit of data at or before `ts`, a removal included, a collected version not.
+    /// Returns the newest Put or Delete at or before `ts`, unless its GC fence hides it.
     ///
     /// # Errors
-    /// What the view said.
+    /// If the view fails.
     pub fn data(&self, encoded: &[u8], ts: TimeStamp) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         let mut versions = self.versions(encoded)?;
         versions.seek(ts)?;
         versions.data(ts)
     }
 
-    /// The value that a transaction put. Cost: nothing for a short value, else one point read.
+    /// Returns the value that a transaction put. Cost: one point read for a long value.
     ///
     /// # Errors
-    /// What the view said; [`ReadError::Failed`] if a long value is missing.
+    /// If the view fails. A missing long value is [`ReadError::Failed`].
     pub fn value(&self, encoded: &[u8], short_value: Option<&Bytes>, start_ts: TimeStamp) -> Result<Bytes, ReadError> {
         if let Some(value) = short_value {
             return Ok(value.clone());
@@ -186,12 +189,12 @@ impl<'v, V: ReadView> Reader<'v, V> {
         value.ok_or_else(|| ReadError::Failed(format!("DefaultNotFound: no value of transaction {start_ts}")))
     }
 
-    /// What became of transaction `start_ts` on this key.
+    /// Returns the outcome of transaction `start_ts` on this key.
     ///
-    /// Cost: a step for each record from the newest down to `start_ts`: the commit may be anywhere in between.
+    /// Cost: one step per record from the newest down to `start_ts`, because the commit may be anywhere in between.
     ///
     /// # Errors
-    /// What the view said.
+    /// If the view fails.
     pub fn txn_record(&self, encoded: &[u8], start_ts: TimeStamp) -> Result<TxnRecord, ReadError> {
         let mut versions = self.versions(encoded)?;
         versions.seek(TimeStamp::MAX)?;
@@ -221,22 +224,22 @@ impl<'v, V: ReadView> Reader<'v, V> {
 }
 
 impl<V: ReadView> Versions<'_, '_, V> {
-    /// Goes to the newest record at or before `ts`.
+    /// Seeks to the newest record at or before `ts`.
     pub(super) fn seek(&mut self, ts: TimeStamp) -> Result<(), ReadError> {
         self.reader.count_seek();
         self.cursor.seek(&key::versioned(self.encoded, ts))
     }
 
-    /// The next older record, with the timestamp of its place.
+    /// Returns the next older record and its `commit_ts`.
     pub(super) fn next(&mut self) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         self.reader.step()?;
-        let Some((place, stored)) = self.cursor.next_entry()? else { return Ok(None) };
-        let (_, ts) = key::split(&place)?;
+        let Some((stored_key, stored)) = self.cursor.next_entry()? else { return Ok(None) };
+        let (_, ts) = key::split(&stored_key)?;
         Ok(Some((ts, WriteRecord::decode(&stored)?)))
     }
 
-    /// The newest commit of data at or before `ts`, and whether there is surely no newer one. Most reads are for the newest
-    /// record, so that is where it looks first.
+    /// Returns the newest Put or Delete at or before `ts`, and whether no newer one can exist. It tries the newest
+    /// record first, because most reads need that one.
     pub(super) fn newest_data(&mut self, ts: TimeStamp) -> Result<(Option<(TimeStamp, WriteRecord)>, bool), ReadError> {
         self.seek(TimeStamp::MAX)?;
         let newest = self.next()?;
@@ -247,7 +250,7 @@ impl<V: ReadView> Versions<'_, '_, V> {
         Ok((self.data_from(newest, ts)?, true))
     }
 
-    /// From here on, the first commit of data for a reader at `ts`.
+    /// Returns the next Put or Delete, unless its GC fence hides it from a read at `ts`.
     pub(super) fn data(&mut self, ts: TimeStamp) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         let next = self.next()?;
         self.data_from(next, ts)
@@ -273,7 +276,7 @@ impl<V: ReadView> Versions<'_, '_, V> {
     }
 }
 
-/// What a record means for [`Lock::last_change`] of a lock that is put on top of it.
+/// Returns [`Lock::last_change`] for a new lock on a key whose newest record is `newest`.
 pub(super) fn last_change_after(newest: Option<&(TimeStamp, WriteRecord)>) -> LastChange {
     match newest {
         None => LastChange::NotExist,

@@ -1,10 +1,11 @@
-//! How a transaction is rolled back on a key (`compat/6-transactions.md`, 6.5).
+//! The rollback of a transaction on one key.
 //!
-//! A rollback leaves a record at its `start_ts`, so that a prewrite that comes late finds it. Of the unprotected ones a
-//! key keeps the last only. Those that the decision on a transaction hangs on, as on its primary, are protected.
+//! A rollback writes a record at its `start_ts`, so that a late prewrite fails. A newer rollback collapses an
+//! unprotected record. Records that decide a transaction's outcome, such as the primary's, are protected.
 //!
-//! Where another transaction's commit has that place, its record notes the rollback; where one may come to have it, its lock does.
-//! TiKV does so for protected ones only: a late one-phase commit then goes through although its client was told of the rollback.
+//! If another transaction has committed at that timestamp, its record gets the overlapped rollback flag. If one may
+//! still commit there, its lock records the rollback. TiKV does this only for protected rollbacks, which lets a late
+//! 1PC succeed after its client was told of the rollback.
 
 use bytes::Bytes;
 
@@ -16,21 +17,24 @@ pub(super) struct Rollback<'a> {
     pub(super) start_ts: TimeStamp,
     pub(super) user_key: &'a Bytes,
     pub(super) encoded: &'a Bytes,
-    /// Whether the record that it leaves is protected in any case.
+    /// Whether to protect the record unconditionally.
     pub(super) protect: bool,
 }
 
-/// What was found of a transaction that has no lock.
+/// The status of a transaction that has no lock on the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Found MissingLockStatus
 pub(super) enum Found {
     Committed(TimeStamp),
     RolledBack,
-    /// Nothing; now it is rolled back.
+    /// The transaction had no record, so the plan rolls it back.
+    //RENAME Nothing NoRecord
     Nothing,
 }
 
 impl Rollback<'_> {
-    /// Removes the transaction's own lock and notes the rollback.
+    /// Removes the transaction's own lock and records the rollback.
+    //RENAME lock with_lock
     pub(super) fn lock<V: ReadView>(
         &self,
         reader: &Reader<'_, V>,
@@ -40,7 +44,7 @@ impl Rollback<'_> {
         let overlapped = match reader.txn_record(self.encoded, self.start_ts)? {
             TxnRecord::None { overlapped } => overlapped,
             TxnRecord::RolledBack => {
-                // A lock that came after its own rollback only goes.
+                // The rollback is already recorded; the lock comes from a late request.
                 return Ok(self.remove(reader, plan, lock)?);
             }
             TxnRecord::Committed { commit_ts } => {
@@ -62,7 +66,7 @@ impl Rollback<'_> {
         plan.release(reader, self.encoded, lock, TimeStamp::ZERO)
     }
 
-    /// Looks for what became of the transaction, which has no lock here; if nothing did, it is rolled back from now on.
+    /// Returns the status of the transaction, which has no lock on the key, and rolls it back if it has no record.
     /// `other` is another transaction's lock on the key.
     pub(super) fn without_lock<V: ReadView>(
         &self,
@@ -88,10 +92,11 @@ impl Rollback<'_> {
         }
     }
 
-    /// Another transaction's commit may fall on our place: its lock remembers to note the rollback then.
+    /// Records the rollback in another transaction's lock, if that transaction may commit at this `start_ts`.
+    //RENAME warn mark_other_lock
     fn warn(&self, plan: &mut Plan, lock: &Lock) {
-        let may_fall_on_us = lock.use_async_commit && lock.min_commit_ts <= self.start_ts;
-        if may_fall_on_us && !lock.rollback_ts.contains(&self.start_ts) {
+        let may_overlap = lock.use_async_commit && lock.min_commit_ts <= self.start_ts;
+        if may_overlap && !lock.rollback_ts.contains(&self.start_ts) {
             let mut lock = lock.clone();
             lock.rollback_ts.push(self.start_ts);
             plan.put_lock(self.encoded, &lock);
@@ -104,7 +109,7 @@ impl Rollback<'_> {
                 let record = WriteRecord::rollback(self.start_ts, protected);
                 plan.put_record(self.encoded, self.start_ts, &record);
             }
-            // The place is taken by a commit, which must not be lost.
+            // A commit record has this timestamp and must not be lost.
             Some((mut record, newer)) => {
                 record.has_overlapped_rollback = true;
                 record.gc_fence = Some(newer);
@@ -113,7 +118,7 @@ impl Rollback<'_> {
         }
     }
 
-    /// Removes the rollback before ours, unless it is protected.
+    /// Removes the preceding record if it is an unprotected rollback.
     fn collapse<V: ReadView>(&self, reader: &Reader<'_, V>, plan: &mut Plan) -> Result<(), ReadError> {
         if let Some((ts, record)) = reader.newest(self.encoded, self.start_ts)?
             && ts < self.start_ts

@@ -1,13 +1,13 @@
-//! Scans at a timestamp that can stop anywhere and go on with another view of the same state.
+//! Resumable scans at a timestamp.
 //!
 //! ```text
-//!  lock   ──●────────●──▶      the next key is the first one of either family;
-//!  write  ●●●●──●●●●●●●●▶      its older and newer versions are stepped over, many of them by a seek
+//!  lock   ──●────────●──▶      the next key is the lower one of the two CFs;
+//!  write  ●●●●──●●●●●●●●▶      its other versions are skipped, with a seek if there are many
 //! ```
 //!
-//! Every commit leaves a tombstone in the lock CF, and an iterator skips tombstones until it finds a live lock or its bound. So a
-//! step first reads write records alone, and then looks for locks only in the span of keys that it has covered. If there is one, the
-//! step reads that span again with both cursors.
+//! Every commit leaves a tombstone in the lock CF, and an iterator skips tombstones until it finds a live lock or its
+//! bound. A step therefore first reads only write records, and then checks for locks in the span that it has covered.
+//! If the span has a lock, the step reads it again with both cursors.
 
 use base::codec::decode_memcomparable;
 use bytes::Bytes;
@@ -23,43 +23,44 @@ use crate::pair_arena::Chunks;
 use crate::raw::Step;
 use crate::{Cf, Cursor, ReadError, ReadView};
 
-/// A step ends after this many bytes of keys and values, so that whoever counts memory is asked in time.
+/// A step ends after this many bytes of keys and values, so that the caller can charge its memory quota in time.
 const STEP_BYTES: u64 = 256 << 10;
 
-/// What a scan wants.
+/// The parameters of a scan.
 #[derive(Clone, Debug, Default)]
 pub struct ScanRequest {
-    /// First client's key, inclusive.
+    /// The start user key, inclusive.
     pub start: Bytes,
-    /// Last client's key, exclusive; empty is the end of the region.
+    /// The end user key, exclusive. Empty means the end of the region.
     pub end: Bytes,
-    /// From the end towards the start.
+    /// Scans in descending order.
     pub reverse: bool,
-    /// Leave the values out.
+    /// Omits the values.
     pub key_only: bool,
-    /// Pairs at most; a locked key counts as one.
+    /// The maximum number of pairs. A locked key counts as one.
     pub limit: usize,
-    /// Only every n-th pair; 0 and 1 are all.
+    /// Returns only every n-th pair; 0 and 1 return all.
     pub sample_step: usize,
 }
 
-/// A scan under way. It holds no view.
+/// A scan in progress. It holds no view, so it can resume on another view of the same engine snapshot.
 #[derive(Clone, Debug)]
 pub struct Scan {
     request: ScanRequest,
     options: ReadOptions,
-    /// Encoded bounds of what is left.
+    /// The remaining encoded range.
     lower: Vec<u8>,
     upper: Vec<u8>,
     done: bool,
     found: usize,
     pairs: Vec<kv::KvPair>,
+    //RENAME chunks arena
     chunks: Chunks,
     stats: Stats,
 }
 
 impl Scan {
-    /// A scan that the region `[region_start, region_end)` (encoded keys) limits.
+    /// Creates a scan, clipped to the region `[region_start, region_end)` (encoded keys).
     pub fn new(request: ScanRequest, options: ReadOptions, region_start: &[u8], region_end: &[u8]) -> Scan {
         let (lower, upper) = clip(&request.start, &request.end, region_start, region_end);
         let done = request.limit == 0 || (!upper.is_empty() && lower >= upper);
@@ -76,16 +77,16 @@ impl Scan {
         }
     }
 
-    /// The encoded range that is left, for the locks in memory.
+    /// Returns the remaining encoded range, for checking memory locks.
     pub fn bounds(&self) -> (&[u8], &[u8]) {
         (&self.lower, &self.upper)
     }
 
-    /// Goes on until `entries` entries of the engine were looked at, or a few more: a key is read to its end.
+    /// Reads about `entries` engine entries. It may exceed them to finish a key.
     ///
     /// # Errors
-    /// What the view said: what was found before stays, and the next call goes on behind it. Other errors than of the
-    /// view end the scan. A locked key is no error, but a pair.
+    /// If the view fails, earlier results are kept and the next call resumes after them. Any other error ends the scan.
+    /// A locked key is returned as a pair with an error.
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> Result<Step, TxnError> {
         if self.done {
             return Ok(Step::Done);
@@ -97,7 +98,7 @@ impl Scan {
         Ok(if self.done { Step::Done } else { Step::More })
     }
 
-    /// Reads write records, and keeps the result if the span that they cover has no lock. True if the scan is complete.
+    /// Reads write records, and keeps the result if their span has no lock. Returns true if the scan is complete.
     fn pass_and_check(&mut self, view: &impl ReadView, entries: u64) -> Result<bool, TxnError> {
         let before = self.checkpoint();
         let result = self.pass(view, entries, Locks::Ignore);
@@ -130,7 +131,7 @@ impl Scan {
         Ok(self.is_full() || (is_span_done && is_exhausted))
     }
 
-    /// Reads locks and write records in `[lower, upper)`, the next part of what is left. True if the span or the scan is complete.
+    /// Reads locks and write records in the next span, `[lower, upper)`. Returns true if the span or scan is complete.
     fn pass_within(
         &mut self,
         view: &impl ReadView,
@@ -162,19 +163,22 @@ impl Scan {
         self.pairs.truncate(pairs);
     }
 
-    /// Reads about `entries` entries. True if the limit or the bound is reached.
+    /// Reads about `entries` entries. Returns true if the limit or the bound is reached.
     fn pass(&mut self, view: &impl ReadView, entries: u64, locks: Locks) -> Result<bool, TxnError> {
         let reader = Reader::new(view);
-        let stop = Stop { stepped: entries.max(1), bytes: self.stats.bytes + STEP_BYTES };
+        let step_limit = Stop { stepped: entries.max(1), bytes: self.stats.bytes + STEP_BYTES };
         let locks = match locks {
             Locks::Ignore => None,
             Locks::Check => Some(Peeked::new(view.cursor(Cf::Lock, &self.lower, &self.upper)?)),
         };
-        let result =
-            if self.request.reverse { self.backward(&reader, locks, stop) } else { self.forward(&reader, locks, stop) };
-        let took = reader.stats();
-        self.stats.seeks += took.seeks;
-        self.stats.stepped += took.stepped;
+        let result = if self.request.reverse {
+            self.backward(&reader, locks, step_limit)
+        } else {
+            self.forward(&reader, locks, step_limit)
+        };
+        let stats = reader.stats();
+        self.stats.seeks += stats.seeks;
+        self.stats.stepped += stats.stepped;
         result
     }
 
@@ -182,7 +186,7 @@ impl Scan {
         &mut self,
         reader: &Reader<'_, V>,
         mut locks: Option<Peeked<V::Cursor>>,
-        stop: Stop,
+        step_limit: Stop,
     ) -> Result<bool, TxnError> {
         let mut writes = Peeked::new(reader.view().cursor(Cf::Write, &self.lower, &self.upper)?);
         if let Some(locks) = &mut locks {
@@ -197,40 +201,41 @@ impl Scan {
             };
             let Next { encoded, user_key, .. } = next;
             self.take(user_key, found)?;
-            // From here on the key is done, whatever a step to the next one meets.
+            // The key is done, even if advancing to the next key fails.
             self.lower = key::after(&encoded);
             if writes.is_at(&encoded) {
                 let locked = locks.as_ref().and_then(|locks| locks.entry.as_ref()).map(|(key, _)| &key[..]);
-                self.take_plain(reader, &mut writes, locked, stop)?;
+                self.take_plain(reader, &mut writes, locked, step_limit)?;
             }
             if self.is_full() {
                 return Ok(true);
             }
-            if stop.is_reached(reader, self.stats.bytes) {
+            if step_limit.is_reached(reader, self.stats.bytes) {
                 return Ok(false);
             }
         }
     }
 
-    /// Goes on from a record of a key that is done, and takes plain keys as the engine has them: those before the next `locked` one,
-    /// whose newest record is old enough and has their value. Unless the step is over then, `writes` stands at the first other key.
+    /// The fast path after a finished key. Reads *plain* keys: they precede the `locked` key, and their newest record
+    /// is a visible Put with a short value. Unless the step ends, it leaves `writes` at the first other key.
+    //RENAME take_plain scan_plain
     fn take_plain<V: ReadView>(
         &mut self,
         reader: &Reader<'_, V>,
         writes: &mut Peeked<V::Cursor>,
         locked: Option<&[u8]>,
-        stop: Stop,
+        step_limit: Stop,
     ) -> Result<(), ReadError> {
         let mut older = 0;
-        while !self.is_full() && !stop.is_reached(reader, self.stats.bytes) {
+        while !self.is_full() && !step_limit.is_reached(reader, self.stats.bytes) {
             if older == STEPS_BEFORE_SEEK {
                 return writes.seek(reader, &self.lower);
             }
             reader.step()?;
-            let other = writes.cursor.next_with(|place, stored| {
-                older = if *place < *self.lower { older + 1 } else { 0 };
-                let is_passed = older > 0 || self.take_if_plain(place, stored, locked).is_some();
-                (!is_passed).then(|| (Bytes::copy_from_slice(place), Bytes::copy_from_slice(stored)))
+            let other = writes.cursor.next_with(|stored_key, stored| {
+                older = if *stored_key < *self.lower { older + 1 } else { 0 };
+                let is_consumed = older > 0 || self.take_if_plain(stored_key, stored, locked).is_some();
+                (!is_consumed).then(|| (Bytes::copy_from_slice(stored_key), Bytes::copy_from_slice(stored)))
             })?;
             if other != Some(None) {
                 writes.entry = other.flatten();
@@ -240,9 +245,10 @@ impl Scan {
         Ok(())
     }
 
-    /// `None`, and nothing is changed, if the key of this newest record is not plain.
-    fn take_if_plain(&mut self, place: &[u8], stored: &[u8], locked: Option<&[u8]>) -> Option<()> {
-        let (encoded, commit_ts) = key::split(place).ok()?;
+    /// Adds the key of this newest record if it is plain. Otherwise returns `None` and changes nothing.
+    //RENAME take_if_plain add_if_plain
+    fn take_if_plain(&mut self, stored_key: &[u8], stored: &[u8], locked: Option<&[u8]>) -> Option<()> {
+        let (encoded, commit_ts) = key::split(stored_key).ok()?;
         if commit_ts > self.options.ts || locked.is_some_and(|locked| locked <= encoded) {
             return None;
         }
@@ -258,13 +264,13 @@ impl Scan {
         Some(())
     }
 
-    /// The keys come in descending order, but the versions of each from the oldest to the newest.
-    /// PERF: two seeks a key; stepping back over a few versions would be cheaper for keys with few.
+    /// A reverse cursor returns keys in descending order, but the versions of each key from oldest to newest.
+    /// PERF: two seeks per key. Stepping back would be cheaper for keys with few versions.
     fn backward<V: ReadView>(
         &mut self,
         reader: &Reader<'_, V>,
         mut locks: Option<Peeked<V::Cursor>>,
-        stop: Stop,
+        step_limit: Stop,
     ) -> Result<bool, TxnError> {
         if let Some(locks) = &mut locks {
             locks.back(reader)?;
@@ -284,14 +290,14 @@ impl Scan {
             if self.is_full() {
                 return Ok(true);
             }
-            if stop.is_reached(reader, self.stats.bytes) {
+            if step_limit.is_reached(reader, self.stats.bytes) {
                 return Ok(false);
             }
         }
     }
 
-    /// The key that comes next in the scan's direction, and its lock, which `locks` then goes past. `record` is one of
-    /// the next key that has any.
+    /// Returns the next key in scan order with its lock, and advances `locks`. `record` is the next write CF entry.
+    //RENAME next next_key
     fn next<V: ReadView>(
         &self,
         reader: &Reader<'_, V>,
@@ -299,7 +305,7 @@ impl Scan {
         record: Option<&(Bytes, Bytes)>,
     ) -> Result<Option<Next>, TxnError> {
         let written = match record {
-            Some((place, _)) => Some(place.slice_ref(key::split(place)?.0)),
+            Some((stored_key, _)) => Some(stored_key.slice_ref(key::split(stored_key)?.0)),
             None => None,
         };
         let locked = locks.as_ref().and_then(|locks| locks.entry.as_ref()).map(|(key, _)| key.clone());
@@ -326,7 +332,8 @@ impl Scan {
         Ok(Some(Next { encoded, user_key, lock, has_records }))
     }
 
-    /// What the lock says the value is; `None`: the records say.
+    /// Returns the value according to the key's lock, or `None` if the write records decide.
+    //RENAME locked value_from_lock
     fn locked<V: ReadView>(&self, reader: &Reader<'_, V>, next: &Next) -> Result<Option<Option<Bytes>>, TxnError> {
         let Some(lock) = &next.lock else { return Ok(None) };
         match self.options.meet(lock, &next.user_key)? {
@@ -351,7 +358,8 @@ impl Scan {
         Ok(Some(reader.value(encoded, short, start_ts)?))
     }
 
-    /// The value of the key whose newest record `writes` stands at.
+    /// Returns the value of the key whose newest record `writes` points to.
+    //RENAME newest value_from_records
     fn newest<V: ReadView>(
         &self,
         reader: &Reader<'_, V>,
@@ -372,7 +380,7 @@ impl Scan {
             }
             steps += 1;
             if steps >= STEPS_BEFORE_SEEK {
-                // Many versions: a seek for this key alone, which also knows how to pass over rollbacks.
+                // The key has many versions. A point get seeks, and can also skip runs of rollbacks.
                 let value = committed(reader, user_key, encoded, &self.options)?.value;
                 return Ok(if self.request.key_only { value.map(|_| Bytes::new()) } else { value });
             }
@@ -381,6 +389,7 @@ impl Scan {
         Ok(None)
     }
 
+    //RENAME take add_result
     fn take(&mut self, user_key: Bytes, found: Result<Option<Bytes>, TxnError>) -> Result<(), TxnError> {
         let pair = match found {
             Ok(None) => return Ok(()),
@@ -400,7 +409,7 @@ impl Scan {
         Ok(())
     }
 
-    /// Counts a key that has a value, and tells whether it is one for the answer.
+    /// Counts a key that has a value, and returns whether it is part of the sample.
     fn sample(&mut self) -> bool {
         self.found += 1;
         self.request.sample_step <= 1 || (self.found - 1).is_multiple_of(self.request.sample_step)
@@ -415,18 +424,18 @@ impl Scan {
         self.pairs.len() >= self.request.limit
     }
 
-    /// What it took so far.
+    /// Returns the statistics so far.
     pub fn stats(&self) -> Stats {
         self.stats
     }
 
-    /// What was found, in the order of the scan.
+    /// Returns the results in scan order.
     pub fn into_pairs(self) -> Vec<kv::KvPair> {
         self.pairs
     }
 }
 
-/// The encoded range of client's keys within a region of encoded bounds.
+/// Encodes a range of user keys and clips it to a region's encoded bounds.
 pub(super) fn clip(start: &[u8], end: &[u8], region_start: &[u8], region_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let lower = if start.is_empty() { Vec::new() } else { key::encode(start).to_vec() };
     let lower = lower.max(region_start.to_vec());
@@ -438,7 +447,7 @@ pub(super) fn clip(start: &[u8], end: &[u8], region_start: &[u8], region_end: &[
     (lower, upper)
 }
 
-/// Goes past the records of a key that are left.
+/// Skips the remaining records of a key.
 pub(super) fn skip<V: ReadView>(
     reader: &Reader<'_, V>,
     writes: &mut Peeked<V::Cursor>,
@@ -472,7 +481,7 @@ struct Checkpoint {
     bytes: u64,
 }
 
-/// The next key of a scan.
+//RENAME Next NextKey
 struct Next {
     encoded: Bytes,
     user_key: Bytes,
@@ -480,8 +489,8 @@ struct Next {
     has_records: bool,
 }
 
-/// When a step ends.
 #[derive(Clone, Copy)]
+//RENAME Stop StepLimit
 struct Stop {
     stepped: u64,
     bytes: u64,
@@ -493,7 +502,7 @@ impl Stop {
     }
 }
 
-/// A cursor and the entry that it stands on.
+/// A cursor and its current entry.
 pub(super) struct Peeked<C> {
     cursor: C,
     pub(super) entry: Option<(Bytes, Bytes)>,
@@ -504,9 +513,9 @@ impl<C: Cursor> Peeked<C> {
         Peeked { cursor, entry: None }
     }
 
-    pub(super) fn seek<V: ReadView>(&mut self, reader: &Reader<'_, V>, place: &[u8]) -> Result<(), ReadError> {
+    pub(super) fn seek<V: ReadView>(&mut self, reader: &Reader<'_, V>, stored_key: &[u8]) -> Result<(), ReadError> {
         reader.count_seek();
-        self.cursor.seek(place)?;
+        self.cursor.seek(stored_key)?;
         self.advance(reader)
     }
 
@@ -523,14 +532,14 @@ impl<C: Cursor> Peeked<C> {
     }
 
     fn is_at(&self, encoded: &[u8]) -> bool {
-        // An encoded key is no prefix of another one.
-        self.entry.as_ref().is_some_and(|(place, _)| place.starts_with(encoded))
+        // No encoded key is a prefix of another.
+        self.entry.as_ref().is_some_and(|(stored_key, _)| stored_key.starts_with(encoded))
     }
 
     fn record_of(&self, encoded: &[u8]) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         match &self.entry {
-            Some((place, stored)) if place.starts_with(encoded) => {
-                Ok(Some((key::split(place)?.1, WriteRecord::decode(stored)?)))
+            Some((stored_key, stored)) if stored_key.starts_with(encoded) => {
+                Ok(Some((key::split(stored_key)?.1, WriteRecord::decode(stored)?)))
             }
             _ => Ok(None),
         }

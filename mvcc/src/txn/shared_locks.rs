@@ -1,11 +1,11 @@
-//! Shared locks (`compat/5-formats.md`, 5.3): several pessimistic transactions hold one key, and none can write it.
+//! Shared locks in TiKV's format: several pessimistic transactions hold one key, and none can write it.
 //!
 //! ```text
 //!  'H'  ['i' flags]  'h' count  count × (length, lock of kind Pessimistic or Lock)
 //! ```
 //!
-//! An exclusive request that meets them makes them shrink-only. No transaction joins from then on, so the request cannot starve.
-//! They are always stored, never only in the leader's memory, and reads ignore them.
+//! An exclusive request that meets shared locks makes them shrink-only. No transaction can join after that, so the
+//! request cannot starve. Shared locks are always stored, never only in memory, and reads ignore them.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::ReadError;
 const TAG: u8 = b'H';
 const SHRINK_ONLY: u8 = 1;
 
-/// The shared locks of one key. When stored, there is at least one.
+/// The shared locks of one key. A stored entry has at least one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SharedLocks {
     /// No further transaction may join.
@@ -29,7 +29,7 @@ pub struct SharedLocks {
 }
 
 impl SharedLocks {
-    /// The lock of a transaction.
+    /// Returns the lock of a transaction.
     pub fn get(&self, start_ts: TimeStamp) -> Option<&Lock> {
         self.holders.get(&start_ts)
     }
@@ -47,7 +47,7 @@ impl SharedLocks {
         self.holders.is_empty()
     }
 
-    /// The stored form.
+    /// Returns the stored form.
     pub fn encode(&self) -> Bytes {
         let mut out = Writer(Vec::new());
         out.byte(TAG);
@@ -61,22 +61,22 @@ impl SharedLocks {
         out.finish()
     }
 
-    /// What a client is told of them.
+    /// Converts the locks for a response.
     pub fn info(&self, user_key: &Bytes) -> kv::LockInfo {
         shared_info(user_key, self.holders.values())
     }
 
-    /// Decodes what follows the tag.
-    fn decode(mut parts: Parts) -> Result<SharedLocks, DecodeError> {
+    /// Decodes the bytes after the tag.
+    fn decode(mut decoder: Parts) -> Result<SharedLocks, DecodeError> {
         let mut shared = SharedLocks::default();
-        while !parts.is_empty() {
-            match parts.byte()? {
-                b'i' => match parts.byte()? {
+        while !decoder.is_empty() {
+            match decoder.byte()? {
+                b'i' => match decoder.byte()? {
                     flags @ (0 | SHRINK_ONLY) => shared.is_shrink_only = flags == SHRINK_ONLY,
                     _ => return Err(DecodeError::Malformed),
                 },
                 b'h' => {
-                    for lock in parts.list(|parts| lock::decode(Parts(parts.compact()?)))? {
+                    for lock in decoder.list(|decoder| lock::decode(Parts(decoder.compact()?)))? {
                         if !matches!(lock.kind, LockKind::Pessimistic | LockKind::Lock) {
                             return Err(DecodeError::Malformed);
                         }
@@ -90,29 +90,29 @@ impl SharedLocks {
     }
 }
 
-/// An entry of the lock column family.
+/// An entry of the lock CF.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyLocks {
     /// One transaction holds the key.
     Exclusive(Lock),
-    /// One or more hold it in shared mode.
+    /// One or more transactions hold the key in shared mode.
     Shared(SharedLocks),
 }
 
 impl KeyLocks {
-    /// The locks behind their stored form.
+    /// Decodes an entry of the lock CF.
     ///
     /// # Errors
-    /// [`ReadError::Failed`] for a malformed entry, or one with unknown parts.
+    /// [`ReadError::Failed`] if the entry is malformed or has unknown fields.
     pub fn decode(stored: &Bytes) -> Result<KeyLocks, ReadError> {
         if stored.first() != Some(&TAG) {
             return Lock::decode(stored).map(KeyLocks::Exclusive);
         }
-        let error = |error| ReadError::Failed(format!("shared locks of {} bytes: {error}", stored.len()));
+        let error = |error| ReadError::Failed(format!("invalid shared locks of {} bytes: {error}", stored.len()));
         SharedLocks::decode(Parts(stored.slice(1..))).map(KeyLocks::Shared).map_err(error)
     }
 
-    /// The lock, unless it is shared.
+    /// Returns the lock, unless it is shared.
     pub fn exclusive(self) -> Option<Lock> {
         match self {
             KeyLocks::Exclusive(lock) => Some(lock),
@@ -120,7 +120,7 @@ impl KeyLocks {
         }
     }
 
-    /// The lock of each holder, by ascending `start_ts`.
+    /// Returns the lock of each holder, by ascending `start_ts`.
     pub fn into_locks(self) -> impl Iterator<Item = Lock> {
         let (exclusive, shared) = match self {
             KeyLocks::Exclusive(lock) => (Some(lock), BTreeMap::new()),
@@ -129,7 +129,7 @@ impl KeyLocks {
         exclusive.into_iter().chain(shared.into_values())
     }
 
-    /// The transactions that hold the key, ascending.
+    /// Returns the transactions that hold the key, in ascending order.
     pub fn holders(&self) -> Vec<TimeStamp> {
         match self {
             KeyLocks::Exclusive(lock) => vec![lock.start_ts],
@@ -137,7 +137,7 @@ impl KeyLocks {
         }
     }
 
-    /// What a client is told of them.
+    /// Converts the locks for a response.
     pub fn info(&self, user_key: &Bytes) -> kv::LockInfo {
         match self {
             KeyLocks::Exclusive(lock) => lock.info(user_key),
@@ -146,16 +146,16 @@ impl KeyLocks {
     }
 }
 
-/// What a client is told of the locks that a [`LockScan`](super::LockScan) has found: one entry for each key.
+/// Converts the result of a [`LockScan`](super::LockScan) for a response, with one entry per key.
 pub fn lock_infos(found: &[(Bytes, Lock)]) -> Vec<kv::LockInfo> {
-    let info = |of_key: &[(Bytes, Lock)]| match &of_key[0] {
-        (key, lock) if lock.is_shared => shared_info(key, of_key.iter().map(|(_, lock)| lock)),
+    let info = |key_locks: &[(Bytes, Lock)]| match &key_locks[0] {
+        (key, lock) if lock.is_shared => shared_info(key, key_locks.iter().map(|(_, lock)| lock)),
         (key, lock) => lock.info(key),
     };
     found.chunk_by(|a, b| a.0 == b.0).map(info).collect()
 }
 
-/// The lock of each transaction that `info` describes.
+/// Returns the lock of each transaction that `info` describes.
 pub fn holder_infos(info: &kv::LockInfo) -> &[kv::LockInfo] {
     if info.shared_lock_infos.is_empty() { std::slice::from_ref(info) } else { &info.shared_lock_infos }
 }

@@ -1,8 +1,7 @@
-//! What coordinators tell of their transactions before their locks are gone (`BroadcastTxnStatus`).
+//! The transaction status cache, which coordinators fill with `BroadcastTxnStatus`.
 //!
-//! A transaction with a million locks takes a while to remove them. Whoever reads meanwhile would ask the primary for each of
-//! them. What is noted here spares that. It is true for ever: a fate does not change, and a transaction that does not commit below
-//! a timestamp never will. So nothing has to be forgotten in time, only for lack of room.
+//! A large transaction takes a while to remove its locks. The cache saves readers a check of the primary for each. An
+//! outcome is final and `min_commit_ts` only rises, so entries never become wrong and are evicted only for capacity.
 
 use std::collections::BTreeMap;
 
@@ -10,43 +9,47 @@ use proto::kvrpcpb as kv;
 
 use super::TimeStamp;
 
-/// Transactions that are remembered. They are large, and few.
+/// The capacity. Only large transactions are broadcast, and they are few.
 const TRANSACTIONS_MAX: usize = 1000;
 
-/// What is known of a transaction.
+/// The known status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Fate TxnState
 pub enum Fate {
-    /// It goes on, and will not commit below this.
+    /// The transaction is running and will not commit below this timestamp.
+    //RENAME Open Ongoing
     Open(TimeStamp),
-    /// It has committed.
+    /// The transaction has committed at this timestamp.
     Committed(TimeStamp),
-    /// It was rolled back.
+    /// The transaction was rolled back.
     RolledBack,
 }
 
-/// Fates by `start_ts`.
+/// Transaction statuses by `start_ts`.
 #[derive(Clone, Debug, Default)]
+//RENAME Fates TxnStatusCache
 pub struct Fates(BTreeMap<TimeStamp, Fate>);
 
 impl Fates {
-    /// Notes what a coordinator tells. The oldest transactions make room.
+    /// Records a broadcast status. Evicts the oldest transaction if the cache is full.
+    //RENAME note update
     pub fn note(&mut self, status: &kv::TxnStatus) {
         let start_ts = TimeStamp(status.start_ts);
         if status.is_completed {
-            // It has no locks any more.
+            // The transaction has no locks left.
             self.0.remove(&start_ts);
             return;
         }
-        let told = match (status.rolled_back, status.commit_ts) {
+        let reported = match (status.rolled_back, status.commit_ts) {
             (true, _) => Fate::RolledBack,
             (false, 0) => Fate::Open(TimeStamp(status.min_commit_ts)),
             (false, ts) => Fate::Committed(TimeStamp(ts)),
         };
-        let known = self.0.entry(start_ts).or_insert(told);
-        // Words may overtake each other.
-        *known = match (*known, told) {
-            (Fate::Open(known), Fate::Open(told)) => Fate::Open(known.max(told)),
-            (Fate::Open(_), told) => told,
+        let known = self.0.entry(start_ts).or_insert(reported);
+        // Broadcasts may arrive out of order.
+        *known = match (*known, reported) {
+            (Fate::Open(known), Fate::Open(reported)) => Fate::Open(known.max(reported)),
+            (Fate::Open(_), reported) => reported,
             (known, _) => known,
         };
         if self.0.len() > TRANSACTIONS_MAX {
@@ -54,7 +57,8 @@ impl Fates {
         }
     }
 
-    /// What is known of a transaction, if anything is.
+    /// Returns the cached status of a transaction.
+    //RENAME of get
     pub fn of(&self, start_ts: TimeStamp) -> Option<Fate> {
         self.0.get(&start_ts).copied()
     }
@@ -69,27 +73,27 @@ mod tests {
     }
 
     #[test]
-    fn a_late_word_takes_nothing_back() {
-        let (mut fates, ts) = (Fates::default(), TimeStamp(10));
+    fn stale_broadcast_is_ignored() {
+        let (mut cache, ts) = (Fates::default(), TimeStamp(10));
         for (status, expected) in [
             (open(10, 20), Fate::Open(TimeStamp(20))),
             (open(10, 15), Fate::Open(TimeStamp(20))),
             (kv::TxnStatus { commit_ts: 30, ..open(10, 20) }, Fate::Committed(TimeStamp(30))),
             (open(10, 25), Fate::Committed(TimeStamp(30))),
         ] {
-            fates.note(&status);
-            assert_eq!(fates.of(ts), Some(expected));
+            cache.note(&status);
+            assert_eq!(cache.of(ts), Some(expected));
         }
-        fates.note(&kv::TxnStatus { is_completed: true, ..open(10, 0) });
-        assert_eq!(fates.of(ts), None);
+        cache.note(&kv::TxnStatus { is_completed: true, ..open(10, 0) });
+        assert_eq!(cache.of(ts), None);
     }
 
     #[test]
-    fn the_oldest_make_room() {
-        let mut fates = Fates::default();
+    fn oldest_transaction_is_evicted() {
+        let mut cache = Fates::default();
         for start_ts in 1..=TRANSACTIONS_MAX as u64 + 1 {
-            fates.note(&kv::TxnStatus { rolled_back: true, ..open(start_ts, 0) });
+            cache.note(&kv::TxnStatus { rolled_back: true, ..open(start_ts, 0) });
         }
-        assert_eq!((fates.of(TimeStamp(1)), fates.of(TimeStamp(2))), (None, Some(Fate::RolledBack)));
+        assert_eq!((cache.of(TimeStamp(1)), cache.of(TimeStamp(2))), (None, Some(Fate::RolledBack)));
     }
 }

@@ -2,47 +2,48 @@
 
 use std::fmt;
 
-/// Bits of a timestamp below its milliseconds.
+/// The width of the logical part.
 const LOGICAL_BITS: u32 = 18;
 
-/// A timestamp of the placement driver: milliseconds since the epoch, shifted left by 18 bits, and a counter.
+/// A TSO timestamp: the physical time in Unix milliseconds, shifted left by 18 bits, plus a logical counter.
 ///
-/// 0 stands for "none", and [`TimeStamp::MAX`] in a read for "whatever is newest".
+/// 0 means "none". In a read, [`TimeStamp::MAX`] means "latest".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TimeStamp(pub u64);
 
 impl TimeStamp {
-    /// None.
+    /// No timestamp.
     pub const ZERO: TimeStamp = TimeStamp(0);
-    /// Above all that the placement driver gives out.
+    /// Above every timestamp that PD allocates.
     pub const MAX: TimeStamp = TimeStamp(u64::MAX);
 
-    /// The timestamp of a millisecond since the epoch, with the lowest counter.
+    /// Returns the timestamp with this physical time and logical part 0.
+    //RENAME of_millis from_millis
     pub const fn of_millis(millis: u64) -> TimeStamp {
         TimeStamp(millis << LOGICAL_BITS)
     }
 
-    /// Milliseconds since the epoch.
+    /// Returns the physical time in Unix milliseconds.
     pub const fn millis(self) -> u64 {
         self.0 >> LOGICAL_BITS
     }
 
-    /// The next one; the last one has none above it and stays.
+    /// Returns the next timestamp, saturating at the maximum.
     pub const fn next(self) -> TimeStamp {
         TimeStamp(self.0.saturating_add(1))
     }
 
-    /// The one before; 0 stays.
+    /// Returns the previous timestamp, saturating at 0.
     pub const fn prev(self) -> TimeStamp {
         TimeStamp(self.0.saturating_sub(1))
     }
 
-    /// Whether it stands for "none".
+    /// Returns whether this is [`TimeStamp::ZERO`].
     pub const fn is_zero(self) -> bool {
         self.0 == 0
     }
 
-    /// Whether it stands for "whatever is newest".
+    /// Returns whether this is [`TimeStamp::MAX`].
     pub const fn is_max(self) -> bool {
         self.0 == u64::MAX
     }
@@ -65,14 +66,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn milliseconds_are_above_the_lowest_18_bits() {
+    fn physical_time_is_above_18_logical_bits() {
         let ts = TimeStamp(445_644_800_000_000_005);
         assert_eq!(ts.millis(), 1_700_000_000_000);
         assert_eq!(TimeStamp::of_millis(1_700_000_000_000).0 + 5, ts.0);
     }
 
     #[test]
-    fn the_ends_have_no_neighbours_beyond() {
+    fn next_and_prev_saturate() {
         assert_eq!((TimeStamp::MAX.next(), TimeStamp::ZERO.prev()), (TimeStamp::MAX, TimeStamp::ZERO));
         assert_eq!((TimeStamp(5).next(), TimeStamp(5).prev()), (TimeStamp(6), TimeStamp(4)));
     }

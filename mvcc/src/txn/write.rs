@@ -1,4 +1,4 @@
-//! The records of a key's commits and rollbacks (`compat/5-formats.md`, 5.4).
+//! Write records in TiKV's format: the commits and rollbacks of a key.
 
 use base::codec::{DecodeError, decode_varint};
 use bytes::Bytes;
@@ -8,19 +8,19 @@ use super::TimeStamp;
 use super::codec::{LastChange, Parts, Writer};
 use crate::ReadError;
 
-/// What stands in the short value of a rollback that no later one may remove.
+/// The short value that marks a protected rollback.
 const PROTECTED: &[u8] = b"p";
 
-/// What a record says.
+/// The type of a write record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteKind {
     /// A value was committed.
     Put,
-    /// A removal was committed.
+    /// A delete was committed.
     Delete,
-    /// A commit that left the data alone.
+    /// A commit that changed no data.
     Lock,
-    /// The transaction was rolled back; its place is its `start_ts`.
+    /// The transaction was rolled back. The record is stored at its `start_ts`.
     Rollback,
 }
 
@@ -34,6 +34,7 @@ impl WriteKind {
         }
     }
 
+    //RENAME of_tag from_tag
     fn of_tag(tag: u8) -> Result<WriteKind, DecodeError> {
         match tag {
             b'P' => Ok(WriteKind::Put),
@@ -44,7 +45,7 @@ impl WriteKind {
         }
     }
 
-    /// As answers name it.
+    /// Returns the protocol's name for this kind.
     pub fn op(self) -> kv::Op {
         match self {
             WriteKind::Put => kv::Op::Put,
@@ -54,34 +55,34 @@ impl WriteKind {
         }
     }
 
-    /// Whether the data are different after it.
+    /// Returns whether this is a Put or a Delete.
     pub fn is_data(self) -> bool {
         matches!(self, WriteKind::Put | WriteKind::Delete)
     }
 }
 
-/// A record. Its commit timestamp is in its key.
+/// A write record. Its commit timestamp is part of its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteRecord {
-    /// What it says.
+    /// The type of the record.
     pub kind: WriteKind,
     /// The transaction.
     pub start_ts: TimeStamp,
-    /// The value, if it is short; a mark in protected rollbacks.
+    /// The value if it is short, or the mark of a protected rollback.
     pub short_value: Option<Bytes>,
-    /// The transaction whose `start_ts` is this record's timestamp was rolled back.
+    /// Whether the transaction whose `start_ts` equals this record's `commit_ts` was rolled back.
     pub has_overlapped_rollback: bool,
-    /// Set when the rollback was noted in a record that had a place already: the commit of the next newer version, or 0
-    /// if there was none. A reader at or after it takes the record for collected garbage.
+    /// Set when an overlapped rollback rewrites an existing record: the `commit_ts` of the next newer version, or 0 if
+    /// none. Reads at or above a non-zero fence treat the record as removed by GC.
     pub gc_fence: Option<TimeStamp>,
     /// For [`WriteKind::Lock`] and [`WriteKind::Rollback`].
     pub last_change: LastChange,
-    /// Where the transaction came from, for change data capture.
+    /// The transaction's source, for CDC.
     pub txn_source: u64,
 }
 
 impl WriteRecord {
-    /// A record with only its first parts.
+    /// Creates a record without optional fields.
     pub fn new(kind: WriteKind, start_ts: TimeStamp, short_value: Option<Bytes>) -> WriteRecord {
         WriteRecord {
             kind,
@@ -94,34 +95,32 @@ impl WriteRecord {
         }
     }
 
-    /// A rollback, which a later one may remove unless it is `protected`.
+    /// Creates a rollback record. A later rollback may collapse it unless it is `protected`.
     pub fn rollback(start_ts: TimeStamp, protected: bool) -> WriteRecord {
         WriteRecord::new(WriteKind::Rollback, start_ts, protected.then(|| Bytes::from_static(PROTECTED)))
     }
 
-    /// Whether no later rollback may remove it.
+    /// Returns whether this is a protected rollback.
     pub fn is_protected(&self) -> bool {
         self.kind == WriteKind::Rollback && self.short_value.as_deref() == Some(PROTECTED)
     }
 
-    /// Whether its value stands in family `default`.
+    /// Returns whether the value is stored in the default CF.
     pub fn has_long_value(&self) -> bool {
         self.kind == WriteKind::Put && self.short_value.is_none()
     }
 
-    /// Whether it says, standing at `commit_ts`, that transaction `start_ts` was rolled back: as the rollback's own
-    /// record, or in another transaction's that has its place.
+    /// Returns whether this record at `commit_ts` is a rollback or an overlapped rollback of transaction `start_ts`.
     pub(super) fn rolls_back(&self, commit_ts: TimeStamp, start_ts: TimeStamp) -> bool {
         commit_ts == start_ts && (self.kind == WriteKind::Rollback || self.has_overlapped_rollback)
     }
 
-    /// Whether a read at `read_ts` that finds this as the newest data may take it: the next newer version has not been
-    /// collected below `read_ts`.
+    /// Returns whether a read at `read_ts` may use this as the newest version. If not, GC has removed a newer one.
     pub fn passes_fence(&self, read_ts: TimeStamp) -> bool {
         self.gc_fence.is_none_or(|fence| fence.is_zero() || fence > read_ts)
     }
 
-    /// Its stored form.
+    /// Returns the stored form.
     pub fn encode(&self) -> Bytes {
         let mut out = Writer(Vec::with_capacity(16 + self.short_value.as_ref().map_or(0, Bytes::len)));
         out.byte(self.kind.tag()).varint(self.start_ts.0);
@@ -141,17 +140,17 @@ impl WriteRecord {
         out.finish()
     }
 
-    /// The record behind its stored form.
+    /// Decodes a stored record.
     ///
     /// # Errors
-    /// [`ReadError::Failed`] for what [`encode`](Self::encode) does not write, unknown parts included.
+    /// [`ReadError::Failed`] if the record is malformed or has unknown fields.
     pub fn decode(stored: &Bytes) -> Result<WriteRecord, ReadError> {
-        let error = |error| ReadError::Failed(format!("a write record of {} bytes: {error}", stored.len()));
+        let error = |error| ReadError::Failed(format!("invalid write record of {} bytes: {error}", stored.len()));
         decode(Parts(stored.clone())).map_err(error)
     }
 }
 
-/// The value in a stored record that commits a short one and has no other part, as most have.
+/// Returns the value of a stored Put that has a short value and no other optional field, which is the common case.
 pub(super) fn plain_value(stored: &[u8]) -> Option<&[u8]> {
     let mut rest = stored.strip_prefix(&[WriteKind::Put.tag()])?;
     decode_varint(&mut rest).ok()?;
@@ -159,16 +158,16 @@ pub(super) fn plain_value(stored: &[u8]) -> Option<&[u8]> {
     (value.len() == usize::from(*len)).then_some(value)
 }
 
-fn decode(mut parts: Parts) -> Result<WriteRecord, DecodeError> {
-    let kind = WriteKind::of_tag(parts.byte()?)?;
-    let mut record = WriteRecord::new(kind, TimeStamp(parts.varint()?), None);
-    while !parts.is_empty() {
-        match parts.byte()? {
-            b'v' => record.short_value = Some(parts.short_value()?),
+fn decode(mut decoder: Parts) -> Result<WriteRecord, DecodeError> {
+    let kind = WriteKind::of_tag(decoder.byte()?)?;
+    let mut record = WriteRecord::new(kind, TimeStamp(decoder.varint()?), None);
+    while !decoder.is_empty() {
+        match decoder.byte()? {
+            b'v' => record.short_value = Some(decoder.short_value()?),
             b'R' => record.has_overlapped_rollback = true,
-            b'F' => record.gc_fence = Some(parts.ts()?),
-            b'l' => record.last_change = parts.last_change()?,
-            b'S' => record.txn_source = parts.varint()?,
+            b'F' => record.gc_fence = Some(decoder.ts()?),
+            b'l' => record.last_change = decoder.last_change()?,
+            b'S' => record.txn_source = decoder.varint()?,
             _ => return Err(DecodeError::Malformed),
         }
     }

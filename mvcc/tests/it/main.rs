@@ -1,4 +1,4 @@
-//! The integration tests of `mvcc`, in one program so that they are linked once.
+//! Integration tests of `mvcc`, in one binary so that they are linked once.
 
 mod raw_model;
 mod raw_reads;

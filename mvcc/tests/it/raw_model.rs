@@ -1,4 +1,4 @@
-//! Random raw keys, versions and expiries in every format, read in every way, against a naive twin.
+//! Checks gets and scans of random raw keys, versions and TTLs against a model, in every format.
 
 use crate::raw_support::{Twin, View, reader};
 use base::Prng;
@@ -9,29 +9,31 @@ use mvcc::{Cf, ReadError};
 const SEEDS: u64 = 300;
 const NOW: u64 = 1_000;
 
-/// Few and short, so that keys meet, with lengths around the memcomparable group of eight.
+/// Returns a key from a small alphabet, so that keys collide. Lengths surround the memcomparable group size of eight.
 fn key(prng: &mut Prng) -> Vec<u8> {
     let len = [0, 1, 1, 2, 2, 3, 7, 8, 9, 16][prng.below(10) as usize];
     (0..len).map(|_| [0, b'a', b'b', 0xFF][prng.below(4) as usize]).collect()
 }
 
+//RENAME fill random_model
 fn fill(prng: &mut Prng) -> Twin {
-    let mut twin = Twin::default();
+    let mut model = Twin::default();
     for _ in 0..prng.below(60) {
         let key = key(prng);
         if prng.one_in(5) {
-            twin.delete(&key);
+            model.delete(&key);
             continue;
         }
         let mut value = vec![0; prng.below(12) as usize];
         prng.fill(&mut value);
         let expires = [0, 0, 1, NOW - 1, NOW, NOW + 1, u64::MAX][prng.below(7) as usize];
-        twin.put(&key, &value, expires);
+        model.put(&key, &value, expires);
     }
-    twin
+    model
 }
 
-/// A scan in steps of random length, over views that miss the cache now and then; pairs are taken out at random.
+/// Scans in steps of random length, with random cache misses, and drains the results at random points.
+//RENAME scan_in_pieces scan_in_steps
 fn scan_in_pieces(
     prng: &mut Prng,
     view: &View,
@@ -64,20 +66,20 @@ fn scan_in_pieces(
 }
 
 #[test]
-fn reads_in_every_format_agree_with_the_twin() {
-    let (mut found, mut dead) = (0, 0);
+fn reads_match_model_in_every_format() {
+    let (mut found, mut missing) = (0, 0);
     for seed in 0..SEEDS {
         let mut prng = Prng::new(seed);
         let mode = [RawMode::V1, RawMode::V1Ttl, RawMode::V2][seed as usize % 3];
-        let twin = fill(&mut prng);
-        let view = twin.view(mode, Cf::Default);
+        let model = fill(&mut prng);
+        let view = model.view(mode, Cf::Default);
         for _ in 0..30 {
             let key = key(&mut prng);
-            let expected = twin.get(mode, NOW, &key);
+            let expected = model.get(mode, NOW, &key);
             if expected.is_some() {
                 found += 1;
             } else {
-                dead += 1;
+                missing += 1;
             }
             assert_eq!(get(&view, reader(mode, NOW), &key), Ok(expected.clone()), "seed {seed} {mode:?} {key:?}");
             let cold = get(&view.cold(prng.fork(), 2), reader(mode, NOW), &key);
@@ -101,9 +103,9 @@ fn reads_in_every_format_agree_with_the_twin() {
                 (false, true) => end,
                 (false, false) => end.min(high),
             };
-            let expected = twin.scan(mode, NOW, &from, &to, options);
+            let expected = model.scan(mode, NOW, &from, &to, options);
             assert_eq!(pairs, expected, "seed {seed} {mode:?} {options:?} {range:?} {region:?}");
         }
     }
-    assert!(found > 1_000 && dead > 1_000, "{found} {dead}");
+    assert!(found > 1_000 && missing > 1_000, "{found} {missing}");
 }

@@ -1,4 +1,4 @@
-//! What readers of raw keys do, one sentence a rule.
+//! Tests of raw gets, scans and checksums.
 
 use crate::raw_support::{BACKWARD, FORWARD, Twin, View, range, reader, scan, shown};
 use base::Prng;
@@ -11,11 +11,11 @@ const NOW: u64 = 1_000;
 
 /// Keys `a` to `e` with their upper-case values.
 fn letters() -> Twin {
-    let mut twin = Twin::default();
+    let mut model = Twin::default();
     for letter in b'a'..=b'e' {
-        twin.put(&[letter], &[letter.to_ascii_uppercase()], 0);
+        model.put(&[letter], &[letter.to_ascii_uppercase()], 0);
     }
-    twin
+    model
 }
 
 fn value(view: &View, mode: RawMode, now: u64, key: &str) -> Option<String> {
@@ -24,11 +24,11 @@ fn value(view: &View, mode: RawMode, now: u64, key: &str) -> Option<String> {
 }
 
 #[test]
-fn a_key_is_found_under_its_own_name_only() {
+fn get_matches_exact_key_only() {
     for mode in MODES {
-        let mut twin = letters();
-        twin.put(b"ab", b"longer", 0);
-        let view = twin.view(mode, Cf::Default);
+        let mut model = letters();
+        model.put(b"ab", b"longer", 0);
+        let view = model.view(mode, Cf::Default);
         assert_eq!(value(&view, mode, NOW, "a").as_deref(), Some("A"));
         assert_eq!(value(&view, mode, NOW, "ab").as_deref(), Some("longer"));
         for missing in ["", "abc", "f", "A"] {
@@ -38,38 +38,38 @@ fn a_key_is_found_under_its_own_name_only() {
 }
 
 #[test]
-fn a_key_may_be_empty_and_hold_any_bytes() {
-    let odd: [&[u8]; 6] =
+fn keys_may_be_empty_or_binary() {
+    let unusual: [&[u8]; 6] =
         [b"", b"\0", b"\0\0\0\0\0\0\0\0", b"\xff\xff\xff\xff\xff\xff\xff\xff\xff", b"12345678", b"123456789"];
     for mode in MODES {
-        let mut twin = Twin::default();
-        odd.iter().for_each(|key| twin.put(key, key, 0));
-        let view = twin.view(mode, Cf::Default);
-        for key in odd {
-            let found = get(&view, reader(mode, NOW), key).expect("readable").expect("there");
+        let mut model = Twin::default();
+        unusual.iter().for_each(|key| model.put(key, key, 0));
+        let view = model.view(mode, Cf::Default);
+        for key in unusual {
+            let found = get(&view, reader(mode, NOW), key).expect("readable").expect("the key exists");
             assert_eq!(found.value, key, "{mode:?}");
         }
         for options in [FORWARD, BACKWARD] {
             let pairs = scan(&view, reader(mode, NOW), options, &range("", ""));
-            assert_eq!(pairs, twin.scan(mode, NOW, b"", b"", options), "{mode:?}");
+            assert_eq!(pairs, model.scan(mode, NOW, b"", b"", options), "{mode:?}");
         }
     }
 }
 
 #[test]
-fn v1_knows_no_expiry() {
-    let mut twin = Twin::default();
-    twin.put(b"k", b"v", 1);
-    let view = twin.view(RawMode::V1, Cf::Default);
+fn v1_ignores_ttl() {
+    let mut model = Twin::default();
+    model.put(b"k", b"v", 1);
+    let view = model.view(RawMode::V1, Cf::Default);
     assert_eq!(value(&view, RawMode::V1, NOW, "k").as_deref(), Some("v"));
 }
 
 #[test]
-fn a_value_is_gone_from_the_second_of_its_expiry_on() {
+fn value_expires_at_its_expiry_second() {
     for mode in [RawMode::V1Ttl, RawMode::V2] {
-        let mut twin = Twin::default();
-        twin.put(b"k", b"v", NOW);
-        let view = twin.view(mode, Cf::Default);
+        let mut model = Twin::default();
+        model.put(b"k", b"v", NOW);
+        let view = model.view(mode, Cf::Default);
         for (now, found) in [(0, true), (NOW - 1, true), (NOW, false), (NOW + 1, false), (u64::MAX, false)] {
             assert_eq!(value(&view, mode, now, "k").is_some(), found, "{mode:?} at {now}");
             for options in [FORWARD, BACKWARD] {
@@ -81,7 +81,7 @@ fn a_value_is_gone_from_the_second_of_its_expiry_on() {
 }
 
 #[test]
-fn an_expiry_of_zero_is_never() {
+fn zero_expiry_never_expires() {
     for mode in [RawMode::V1Ttl, RawMode::V2] {
         let view = letters().view(mode, Cf::Default);
         assert_eq!(value(&view, mode, u64::MAX, "a").as_deref(), Some("A"));
@@ -89,23 +89,23 @@ fn an_expiry_of_zero_is_never() {
 }
 
 #[test]
-fn a_read_tells_when_the_value_expires() {
+fn get_returns_expiry_time() {
     for mode in [RawMode::V1Ttl, RawMode::V2] {
-        let mut twin = Twin::default();
-        twin.put(b"k", b"v", NOW + 7);
-        let view = twin.view(mode, Cf::Default);
+        let mut model = Twin::default();
+        model.put(b"k", b"v", NOW + 7);
+        let view = model.view(mode, Cf::Default);
         let found = get(&view, reader(mode, NOW), b"k").expect("readable").expect("alive");
         assert_eq!(found.expires, NOW + 7);
     }
 }
 
 #[test]
-fn in_v2_the_newest_version_is_the_value() {
-    let mut twin = Twin::default();
+fn v2_reads_newest_version() {
+    let mut model = Twin::default();
     for version in ["1", "2", "3"] {
-        twin.put(b"k", version.as_bytes(), 0);
+        model.put(b"k", version.as_bytes(), 0);
     }
-    let view = twin.view(RawMode::V2, Cf::Default);
+    let view = model.view(RawMode::V2, Cf::Default);
     assert_eq!(value(&view, RawMode::V2, NOW, "k").as_deref(), Some("3"));
     for options in [FORWARD, BACKWARD] {
         assert_eq!(shown(&scan(&view, reader(RawMode::V2, NOW), options, &range("", ""))), ["k=3"]);
@@ -113,16 +113,16 @@ fn in_v2_the_newest_version_is_the_value() {
 }
 
 #[test]
-fn in_v2_a_removal_or_an_expired_version_hides_the_older_ones() {
-    let mut twin = Twin::default();
-    twin.put(b"expired", b"old", 0);
-    twin.put(b"expired", b"new", NOW);
-    twin.put(b"removed", b"old", 0);
-    twin.delete(b"removed");
-    twin.put(b"revived", b"old", 0);
-    twin.delete(b"revived");
-    twin.put(b"revived", b"new", 0);
-    let view = twin.view(RawMode::V2, Cf::Default);
+fn v2_deleted_or_expired_version_hides_older_versions() {
+    let mut model = Twin::default();
+    model.put(b"expired", b"old", 0);
+    model.put(b"expired", b"new", NOW);
+    model.put(b"removed", b"old", 0);
+    model.delete(b"removed");
+    model.put(b"revived", b"old", 0);
+    model.delete(b"revived");
+    model.put(b"revived", b"new", 0);
+    let view = model.view(RawMode::V2, Cf::Default);
     for (key, found) in [("expired", None), ("removed", None), ("revived", Some("new"))] {
         assert_eq!(value(&view, RawMode::V2, NOW, key).as_deref(), found, "{key}");
     }
@@ -132,7 +132,7 @@ fn in_v2_a_removal_or_an_expired_version_hides_the_older_ones() {
 }
 
 #[test]
-fn a_scan_begins_with_its_start_and_ends_before_its_end_in_both_directions() {
+fn scan_includes_start_and_excludes_end_in_both_directions() {
     for mode in MODES {
         let view = letters().view(mode, Cf::Default);
         let table: [(&str, &str, &[&str]); 8] = [
@@ -156,29 +156,29 @@ fn a_scan_begins_with_its_start_and_ends_before_its_end_in_both_directions() {
 }
 
 #[test]
-fn a_scan_stays_within_its_region() {
+fn scan_stays_within_region() {
     for mode in MODES {
         let view = letters().view(mode, Cf::Default);
         let (start, end) = (mode.prefix(b"b"), mode.prefix(b"d"));
         for (options, expected) in [(FORWARD, ["b=B", "c=C"]), (BACKWARD, ["c=C", "b=B"])] {
-            for asked in [range("", ""), range("a", "e"), range("b", "d")] {
-                let mut state = ScanState::new(reader(mode, NOW), options, &asked, &start, &end);
+            for requested in [range("", ""), range("a", "e"), range("b", "d")] {
+                let mut state = ScanState::new(reader(mode, NOW), options, &requested, &start, &end);
                 assert_eq!(state.step(&view, usize::MAX), Ok(Step::Done));
-                assert_eq!(shown(&state.into_pairs()), expected, "{mode:?} {asked:?}");
+                assert_eq!(shown(&state.into_pairs()), expected, "{mode:?} {requested:?}");
             }
             let mut state = ScanState::new(reader(mode, NOW), options, &range("d", ""), &start, &end);
-            assert_eq!(state.step(&view, usize::MAX), Ok(Step::Done), "nothing of it is here");
+            assert_eq!(state.step(&view, usize::MAX), Ok(Step::Done), "the range is outside the region");
             assert_eq!((state.stepped(), state.into_pairs().len()), (0, 0));
         }
     }
 }
 
 #[test]
-fn a_limit_counts_living_pairs_and_zero_reads_nothing() {
+fn limit_counts_live_pairs_and_zero_reads_nothing() {
     for mode in [RawMode::V1Ttl, RawMode::V2] {
-        let mut twin = letters();
-        twin.put(b"b", b"dead", 1);
-        let view = twin.view(mode, Cf::Default);
+        let mut model = letters();
+        model.put(b"b", b"dead", 1);
+        let view = model.view(mode, Cf::Default);
         for (reverse, expected) in [(false, ["a=A", "c=C"]), (true, ["e=E", "d=D"])] {
             let options = ScanOptions { reverse, key_only: false, limit: 2 };
             assert_eq!(shown(&scan(&view, reader(mode, NOW), options, &range("", ""))), expected);
@@ -191,7 +191,7 @@ fn a_limit_counts_living_pairs_and_zero_reads_nothing() {
 }
 
 #[test]
-fn a_scan_for_keys_leaves_the_values_out() {
+fn key_only_scan_omits_values() {
     for mode in MODES {
         let view = letters().view(mode, Cf::Default);
         for reverse in [false, true] {
@@ -203,7 +203,7 @@ fn a_scan_for_keys_leaves_the_values_out() {
 }
 
 #[test]
-fn each_family_has_its_own_keys() {
+fn column_families_are_separate() {
     for mode in MODES {
         let view = letters().view(mode, Cf::Lock);
         for (cf, found) in [(Cf::Default, 0), (Cf::Lock, 5), (Cf::Write, 0)] {
@@ -215,7 +215,7 @@ fn each_family_has_its_own_keys() {
 }
 
 #[test]
-fn keys_of_another_format_are_passed_over_in_v2() {
+fn v2_scan_skips_keys_of_other_formats() {
     let foreign: [&'static [u8]; 4] = [b"a", b"short", b"long enough, but no name of eight", b"zz"];
     let mut entries: Vec<(Bytes, Bytes)> =
         foreign.map(|key| (Bytes::from_static(key), Bytes::from_static(b"\0"))).to_vec();
@@ -231,7 +231,7 @@ fn keys_of_another_format_are_passed_over_in_v2() {
 }
 
 #[test]
-fn a_malformed_value_is_a_failure_and_not_a_missing_key() {
+fn malformed_value_is_an_error() {
     let table: [(RawMode, &'static [u8]); 4] =
         [(RawMode::V1Ttl, b"1234567"), (RawMode::V2, b""), (RawMode::V2, b"\x01"), (RawMode::V2, b"v\x04")];
     for (mode, stored) in table {
@@ -246,12 +246,12 @@ fn a_malformed_value_is_a_failure_and_not_a_missing_key() {
 }
 
 #[test]
-fn a_step_looks_at_no_more_entries_than_it_may_however_many_versions_a_key_has() {
-    let mut twin = letters();
+fn step_respects_entry_limit_with_many_versions() {
+    let mut model = letters();
     for version in 0..50u8 {
-        twin.put(b"c", &[b'0' + version % 10], 0);
+        model.put(b"c", &[b'0' + version % 10], 0);
     }
-    let view = twin.view(RawMode::V2, Cf::Default);
+    let view = model.view(RawMode::V2, Cf::Default);
     for (options, expected) in
         [(FORWARD, ["a=A", "b=B", "c=9", "d=D", "e=E"]), (BACKWARD, ["e=E", "d=D", "c=9", "b=B", "a=A"])]
     {
@@ -265,7 +265,7 @@ fn a_step_looks_at_no_more_entries_than_it_may_however_many_versions_a_key_has()
                 if step == Step::Done {
                     break;
                 }
-                assert!(before < 1000, "it must come to an end");
+                assert!(before < 1000, "the scan does not end");
             }
             assert_eq!(shown(&state.into_pairs()), expected, "{entries}");
         }
@@ -273,7 +273,7 @@ fn a_step_looks_at_no_more_entries_than_it_may_however_many_versions_a_key_has()
 }
 
 #[test]
-fn a_scan_that_misses_the_cache_goes_on_where_it_stopped() {
+fn scan_resumes_after_cache_miss() {
     for mode in MODES {
         let warm = letters().view(mode, Cf::Default);
         for options in [FORWARD, BACKWARD] {
@@ -281,7 +281,7 @@ fn a_scan_that_misses_the_cache_goes_on_where_it_stopped() {
             for seed in 0..40 {
                 let cold = warm.cold(Prng::new(seed), 3);
                 let mut state = ScanState::new(reader(mode, NOW), options, &range("", ""), b"", b"");
-                // Once on each side, in turn, as between a core and its helper.
+                // Alternate between the views, like a core and the blocking pool.
                 let mut step = state.step(&cold, 100);
                 while step != Ok(Step::Done) {
                     assert!(matches!(step, Err(ReadError::NotCached) | Ok(Step::More)), "{step:?}");
@@ -297,7 +297,7 @@ fn a_scan_that_misses_the_cache_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn pairs_may_be_taken_out_on_the_way_and_count_against_the_limit() {
+fn drained_pairs_count_toward_limit() {
     for mode in MODES {
         let view = letters().view(mode, Cf::Default);
         for reverse in [false, true] {
@@ -309,26 +309,26 @@ fn pairs_may_be_taken_out_on_the_way_and_count_against_the_limit() {
             }
             pairs.extend(state.drain_pairs());
             assert_eq!(pairs, scan(&view, reader(mode, NOW), options, &range("", "")), "{mode:?}");
-            assert_eq!(state.step(&view, 2), Ok(Step::Done), "and it stays done");
+            assert_eq!(state.step(&view, 2), Ok(Step::Done), "a finished scan stays done");
         }
     }
 }
 
 #[test]
-fn ranges_of_a_batch_end_where_the_next_begins_if_they_say_no_end() {
+fn batch_range_without_end_stops_at_next_start() {
     let pair = |start: &'static str, end: &'static str| {
         (Bytes::from_static(start.as_bytes()), Bytes::from_static(end.as_bytes()))
     };
     let ranges = |pairs: &[(Bytes, Bytes)], reverse| batch_ranges(pairs, reverse);
     assert_eq!(ranges(&[pair("a", "b"), pair("c", "")], false), Ok(vec![range("a", "b"), range("c", "")]));
     assert_eq!(ranges(&[pair("a", ""), pair("c", "d")], false), Ok(vec![range("a", "c"), range("c", "d")]));
-    assert_eq!(ranges(&[pair("b", "a")], true), Ok(vec![range("a", "b")]), "backwards they begin at the top");
+    assert_eq!(ranges(&[pair("b", "a")], true), Ok(vec![range("a", "b")]), "a reverse range starts at its upper bound");
     for (pairs, reverse) in [([pair("b", "a")], false), ([pair("a", "a")], false), ([pair("a", "b")], true)] {
         assert_eq!(ranges(&pairs, reverse), Err("Invalid KeyRanges".into()), "{pairs:?} {reverse}");
     }
 }
 
-/// CRC-64/XZ, bit by bit.
+/// A bitwise CRC-64/XZ, as an independent reference.
 fn crc64(bytes: &[u8]) -> u64 {
     let mut crc = !0u64;
     for byte in bytes {
@@ -341,7 +341,7 @@ fn crc64(bytes: &[u8]) -> u64 {
 }
 
 #[test]
-fn a_checksum_is_the_same_in_any_order_and_that_of_key_and_value_together() {
+fn checksum_matches_reference_in_any_order() {
     let mut prng = Prng::new(1);
     let mut pairs: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     for _ in 0..100 {

@@ -1,4 +1,4 @@
-//! The cost of a scan follows the rows that it returns, whatever tombstones and old versions lie around them.
+//! A scan's cost depends on the rows that it returns, not on the tombstones and old versions around them.
 
 use std::cell::Cell;
 
@@ -33,7 +33,7 @@ impl ReadView for Committed {
 }
 
 #[test]
-fn a_scan_skips_only_the_lock_tombstones_of_its_rows() {
+fn scan_skips_only_lock_tombstones_of_returned_rows() {
     let tombstones: Vec<Bytes> = (0..1000u32).map(|number| key::encode(&number.to_be_bytes())).collect();
     let record = WriteRecord::new(WriteKind::Put, TimeStamp(2), Some("v".into())).encode();
     let view = View::of(Cf::Write, tombstones.iter().map(|name| (key::versioned(name, TimeStamp(3)), record.clone())));
@@ -50,17 +50,17 @@ fn a_scan_skips_only_the_lock_tombstones_of_its_rows() {
 }
 
 #[test]
-fn a_raw_scan_seeks_past_old_versions() {
-    // Around the number of versions at which the scan begins to seek, and far above it.
+fn raw_scan_seeks_past_old_versions() {
+    // Around the number of versions at which the scan starts to seek, and far above it.
     for versions in (1..20).chain([1000]) {
-        let mut twin = Twin::default();
+        let mut model = Twin::default();
         for name in [b"ra", b"rb", b"rc"] {
-            (1..=versions).for_each(|version| twin.put(name, version.to_string().as_bytes(), 0));
+            (1..=versions).for_each(|version| model.put(name, version.to_string().as_bytes(), 0));
         }
         for options in [FORWARD, BACKWARD] {
-            let view = twin.view(RawMode::V2, Cf::Default);
+            let view = model.view(RawMode::V2, Cf::Default);
             let pairs = scan(&view, reader(RawMode::V2, 0), options, &range("r", "s"));
-            assert_eq!(shown(&pairs), shown(&twin.scan(RawMode::V2, 0, b"r", b"s", options)));
+            assert_eq!(shown(&pairs), shown(&model.scan(RawMode::V2, 0, b"r", b"s", options)));
             assert!(view.reads() < 40, "{} reads for {versions} versions, {options:?}", view.reads());
         }
     }

@@ -1,4 +1,4 @@
-//! Shared locks: their stored form, and what each command does with them.
+//! Shared locks: their stored form, and how each command handles them.
 
 use std::collections::BTreeSet;
 
@@ -103,7 +103,7 @@ fn three_holders() -> Region {
 }
 
 #[test]
-fn the_stored_form_is_tikvs() {
+fn encoding_matches_tikv() {
     let mut shared = SharedLocks::default();
     shared.put(Lock::new(LockKind::Lock, PRIMARY, TimeStamp(1), 3));
     shared.put(Lock { for_update_ts: TimeStamp(5), ..Lock::new(LockKind::Pessimistic, PRIMARY, TimeStamp(2), 3) });
@@ -122,9 +122,9 @@ fn the_stored_form_is_tikvs() {
 }
 
 #[test]
-fn the_key_is_released_with_its_last_holder() {
+fn key_is_released_with_last_holder() {
     let mut region = three_holders();
-    assert_eq!(unlock(&mut region, 10), Plan::default(), "it is prewritten");
+    assert_eq!(unlock(&mut region, 10), Plan::default(), "the lock is prewritten");
     assert_eq!(commit(&mut region, 11, 21).released, []);
     assert_eq!(unlock(&mut region, 12).released, []);
     assert_eq!(commit(&mut region, 10, 20).released.len(), 1);
@@ -159,7 +159,7 @@ fn invalid_requests_change_nothing() {
 }
 
 #[test]
-fn reads_ignore_them_and_lock_searches_find_each_holder() {
+fn reads_ignore_shared_locks_and_lock_scans_find_each_holder() {
     let region = three_holders();
     let options = ReadOptions::of(&kv::Context::default(), 100);
     assert_eq!(region.run(None, |reader| get(reader, &KEY, &options)), Ok(None));
@@ -174,7 +174,7 @@ fn reads_ignore_them_and_lock_searches_find_each_holder() {
 }
 
 #[test]
-fn status_checks_concern_one_holder() {
+fn status_checks_affect_one_holder() {
     let mut region = three_holders();
     let status = |region: &mut Region, lock_ts| {
         let request = kv::CheckTxnStatusRequest { primary_key: KEY, lock_ts, ..Default::default() };
@@ -182,9 +182,12 @@ fn status_checks_concern_one_holder() {
     };
     assert!(matches!(status(&mut region, 10), Err(TxnError::PrimaryMismatch(_))));
     commit(&mut region, 10, 20);
-    assert_eq!(status(&mut region, 10), Ok(20), "the locks of others hide no commit");
-    let beat = kv::TxnHeartBeatRequest { primary_lock: KEY, start_version: 11, ..Default::default() };
-    assert!(matches!(run(&mut region, |reader| command::heart_beat(reader, &beat)), Err(TxnError::TxnNotFound { .. })));
+    assert_eq!(status(&mut region, 10), Ok(20), "other holders do not hide the commit");
+    let heartbeat = kv::TxnHeartBeatRequest { primary_lock: KEY, start_version: 11, ..Default::default() };
+    assert!(matches!(
+        run(&mut region, |reader| command::heart_beat(reader, &heartbeat)),
+        Err(TxnError::TxnNotFound { .. })
+    ));
     for (start_version, locks) in [(11, 1), (12, 0), (13, 0)] {
         let request = kv::CheckSecondaryLocksRequest { keys: vec![KEY], start_version, ..Default::default() };
         let planned = run(&mut region, |reader| command::check_secondary_locks(reader, &request)).expect("checked");
@@ -208,7 +211,7 @@ fn one_command_resolves_several_holders() {
 }
 
 #[test]
-fn a_flashback_rolls_all_holders_back() {
+fn flashback_rolls_back_all_holders() {
     let mut region = three_holders();
     let request = kv::PrepareFlashbackToVersionRequest { version: 5, start_ts: 30, ..Default::default() };
     let mut flashback = Flashback::prepare(&request).expect("valid");
@@ -217,7 +220,7 @@ fn a_flashback_rolls_all_holders_back() {
     assert_eq!((holders(&region), records(&region)), (vec![], [12, 11, 10].map(|ts| (ts, Op::Rollback)).to_vec()));
 }
 
-/// The model is a readers-writer lock that admits no reader once a writer has asked.
+/// The model is a readers-writer lock that admits no new reader after a writer's request.
 #[test]
 fn random_histories_follow_a_readers_writer_lock() {
     for seed in 0..200 {

@@ -1,12 +1,8 @@
-//! Locks and records stand in the engine byte for byte as TiKV writes them.
+//! Locks and write records are encoded byte for byte as in TiKV.
 
 use bytes::Bytes;
 use mvcc::ReadError;
 use mvcc::txn::{LastChange, Lock, LockKind, TimeStamp, WriteKind, WriteRecord};
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02X}")).collect()
-}
 
 fn lock(kind: LockKind, start_ts: u64, ttl_ms: u64) -> Lock {
     Lock::new(kind, Bytes::from_static(b"pk"), TimeStamp(start_ts), ttl_ms)
@@ -102,39 +98,39 @@ fn records() -> Vec<(WriteRecord, &'static str)> {
 }
 
 #[test]
-fn locks_agree_with_the_known_vectors() {
+fn locks_match_known_vectors() {
     for (lock, expected) in locks() {
         let stored = lock.encode();
-        assert_eq!(hex(&stored), expected);
+        assert_eq!(hex::encode_upper(&stored), expected);
         assert_eq!(Lock::decode(&stored), Ok(lock));
     }
 }
 
 #[test]
-fn records_agree_with_the_known_vectors() {
+fn records_match_known_vectors() {
     for (record, expected) in records() {
         let stored = record.encode();
-        assert_eq!(hex(&stored), expected);
+        assert_eq!(hex::encode_upper(&stored), expected);
         assert_eq!(WriteRecord::decode(&stored), Ok(record));
     }
 }
 
 #[test]
-fn protected_rollbacks_are_told_from_values() {
+fn protected_mark_applies_only_to_rollbacks() {
     assert!(WriteRecord::rollback(TimeStamp(9), true).is_protected());
     assert!(!WriteRecord::rollback(TimeStamp(9), false).is_protected());
     assert!(!WriteRecord::new(WriteKind::Put, TimeStamp(9), short("p")).is_protected());
 }
 
 #[test]
-fn an_empty_value_is_a_value() {
+fn empty_short_value_round_trips() {
     let empty = Lock { short_value: Some(Bytes::new()), ..lock(LockKind::Put, 1, 3000) };
     assert_eq!(Lock::decode(&empty.encode()), Ok(empty));
 }
 
-/// Whatever is cut off or put on, nothing is read that an encoder would write in another way.
+/// Truncated input fails or decodes to a prefix of the original. Unknown tags and kinds fail.
 #[test]
-fn what_is_damaged_is_an_error_or_reads_as_what_was_written() {
+fn corrupt_input_fails_or_decodes_to_a_prefix() {
     for (stored, is_lock) in locks()
         .iter()
         .map(|(lock, _)| (lock.encode(), true))
@@ -148,27 +144,31 @@ fn what_is_damaged_is_an_error_or_reads_as_what_was_written() {
             }
         };
         for len in 0..stored.len() {
-            if let Some(again) = read(stored[..len].to_vec()) {
-                assert!(stored.starts_with(&again[..len.min(again.len())]), "{}", hex(&stored[..len]));
+            if let Some(reencoded) = read(stored[..len].to_vec()) {
+                assert!(
+                    stored.starts_with(&reencoded[..len.min(reencoded.len())]),
+                    "{}",
+                    hex::encode_upper(&stored[..len])
+                );
             }
         }
         for tag in 0..=255u8 {
             let known: &[u8] = if is_lock { b"vftcarlsFg" } else { b"vRFlS" };
             let longer = [&stored[..], &[tag]].concat();
             if !known.contains(&tag) {
-                assert_eq!(read(longer), None, "tag {tag:#X} behind {}", hex(&stored));
+                assert_eq!(read(longer), None, "tag {tag:#X} after {}", hex::encode_upper(&stored));
             }
         }
     }
     for kind in [b'H', b'T', b'I', 0, 0xFF] {
         let mut stored = locks()[0].0.encode().to_vec();
         stored[0] = kind;
-        assert!(matches!(Lock::decode(&stored.into()), Err(ReadError::Failed(_))), "{kind:#X} is no lock that we know");
+        assert!(matches!(Lock::decode(&stored.into()), Err(ReadError::Failed(_))), "unknown lock kind {kind:#X}");
     }
 }
 
 #[test]
-fn an_absurd_count_is_refused_before_anything_is_made_of_it() {
+fn huge_count_is_rejected_before_allocation() {
     let stored = [locks()[3].0.encode()[..15].to_vec(), vec![b'a', 0xFF, 0xFF, 0xFF, 0xFF, 0x0F]].concat();
     assert!(matches!(Lock::decode(&stored.into()), Err(ReadError::Failed(_))));
 }

@@ -1,5 +1,5 @@
-//! Random histories of keys, collected at rising safe points, in pieces, with ends between any two removals, against a
-//! naive twin: who reads at or above the safe point sees the same before, meanwhile and after.
+//! Runs GC on random histories, at rising safe points, in steps, and interrupted between any two removals. Reads at or
+//! above the safe point must match a model before, during and after GC.
 
 use std::collections::BTreeMap;
 
@@ -16,24 +16,26 @@ use mvcc::{Cf, Modify};
 const SEEDS: u64 = 400;
 const KEYS: [&str; 4] = ["a", "b", "bb", "c"];
 
-/// What the twin knows of one record.
+/// A write record in the model.
 #[derive(Clone, Debug)]
 struct Version {
     kind: WriteKind,
     start_ts: u64,
     value: Option<Bytes>,
-    /// It was collected and written again by who did not know that, with the next newer commit of data then as its fence.
+    /// An overlapped rollback rewrote the record, with a GC fence, after GC had removed it.
+    //RENAME is_risen is_resurrected
     is_risen: bool,
 }
 
 #[derive(Default)]
 struct World {
     region: Region,
-    /// Of each key, by the timestamp of its place. Nothing is ever removed here but what was collected and has risen.
+    /// The records of each key by `commit_ts`. GC does not remove them from the model.
     history: BTreeMap<&'static str, BTreeMap<u64, Version>>,
     now: u64,
     removed: u64,
     interrupted: u64,
+    //RENAME risen resurrected
     risen: u64,
 }
 
@@ -75,12 +77,12 @@ impl World {
         versions.insert(commit_ts, Version { kind, start_ts, value, is_risen: false });
     }
 
-    /// A rollback of a transaction whose `start_ts` is the place of a commit marks that; it was planned before the commit
-    /// was collected, and is carried out only now.
+    /// Applies an overlapped rollback late: GC may have removed the commit record since the rollback was planned.
+    //RENAME mark_late late_overlapped_rollback
     fn mark_late(&mut self, name: &'static str, safe_point: u64, prng: &mut Prng) {
         let Some(versions) = self.history.get_mut(name) else { return };
-        let places: Vec<u64> = versions.range(..=safe_point).map(|(ts, _)| *ts).collect();
-        let Some(&at) = prng.pick(&places) else { return };
+        let timestamps: Vec<u64> = versions.range(..=safe_point).map(|(ts, _)| *ts).collect();
+        let Some(&at) = prng.pick(&timestamps) else { return };
         let newer = versions.range(at + 1..).find(|(_, version)| version.kind.is_data()).map_or(0, |(ts, _)| *ts);
         let version = versions.get_mut(&at).expect("just picked");
         if version.kind != WriteKind::Put {
@@ -92,13 +94,14 @@ impl World {
         let mut record = WriteRecord::new(WriteKind::Put, TimeStamp(version.start_ts), short);
         record.has_overlapped_rollback = true;
         record.gc_fence = Some(TimeStamp(newer));
-        let place = key::versioned(&encoded, TimeStamp(at));
-        version.is_risen |= !self.region.families()[Cf::Write.index()].contains_key(&place);
+        let stored_key = key::versioned(&encoded, TimeStamp(at));
+        version.is_risen |= !self.region.families()[Cf::Write.index()].contains_key(&stored_key);
         self.risen += u64::from(version.is_risen);
         self.region.change(&[put(Cf::Write, &encoded, at, record.encode())]);
     }
 
-    /// What a reader at `ts` is to see.
+    /// Returns the expected value for a read at `ts`.
+    //RENAME truth expected_value
     fn truth(&self, name: &str, ts: u64) -> Option<Bytes> {
         let versions = self.history.get(name)?;
         let newest = versions.range(..=ts).rev().find(|(_, version)| version.kind.is_data());
@@ -111,15 +114,15 @@ impl World {
         get(&Reader::new(&view), &Bytes::copy_from_slice(name.as_bytes()), &options).expect("readable")
     }
 
-    fn check_key(&self, name: &str, safe_point: u64, what: &str) {
+    fn check_key(&self, name: &str, safe_point: u64, context: &str) {
         let above = self.history.get(name).into_iter().flat_map(|versions| versions.range(safe_point..));
-        let places = above.flat_map(|(ts, _)| [ts - 1, *ts, ts + 1]).filter(|ts| *ts > safe_point);
-        for ts in places.chain([safe_point, u64::MAX]) {
-            assert_eq!(self.read(name, ts), self.truth(name, ts), "{what}: {name} at {ts}, safe point {safe_point}");
+        let timestamps = above.flat_map(|(ts, _)| [ts - 1, *ts, ts + 1]).filter(|ts| *ts > safe_point);
+        for ts in timestamps.chain([safe_point, u64::MAX]) {
+            assert_eq!(self.read(name, ts), self.truth(name, ts), "{context}: {name} at {ts}, safe point {safe_point}");
         }
     }
 
-    fn check_scans(&self, ts: u64, what: &str) {
+    fn check_scans(&self, ts: u64, context: &str) {
         for reverse in [false, true] {
             let request = ScanRequest { limit: usize::MAX, reverse, ..ScanRequest::default() };
             let options = ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() };
@@ -131,38 +134,38 @@ impl World {
             if reverse {
                 all.reverse();
             }
-            assert_eq!(found, all, "{what}: at {ts}, reverse {reverse}");
+            assert_eq!(found, all, "{context}: at {ts}, reverse {reverse}");
         }
     }
 
-    /// Collects in pieces of random size; after each removal all is as it was for readers. Ends early if `stops`.
-    fn collect(&mut self, safe_point: u64, prng: &mut Prng, stops: bool, what: &str) -> bool {
+    /// Runs GC in steps of random size, and checks reads after each removal. Returns false if it was interrupted.
+    fn collect(&mut self, safe_point: u64, prng: &mut Prng, may_interrupt: bool, context: &str) -> bool {
         let mut sweep = Sweep::new(TimeStamp(safe_point), b"", b"");
-        let mut held: Vec<Modify> = Vec::new();
+        let mut pending: Vec<Modify> = Vec::new();
         loop {
             let cold = self.region.view().cold(prng.fork(), 6);
             let is_done = match sweep.step(&cold, prng.range(1, 9)) {
                 Ok(step) => step == Step::Done,
                 Err(_) => sweep.step(&self.region.view(), prng.range(1, 9)).expect("readable") == Step::Done,
             };
-            held.append(&mut sweep.drain());
-            // What is planned may be carried out much later.
+            pending.append(&mut sweep.drain());
+            // The plan may be applied much later.
             if prng.one_in(2) || is_done {
-                for change in held.drain(..) {
-                    if stops && prng.one_in(12) {
+                for change in pending.drain(..) {
+                    if may_interrupt && prng.one_in(12) {
                         self.interrupted += 1;
                         return false;
                     }
                     self.region.change(std::slice::from_ref(&change));
                     self.removed += 1;
                     let name = name_of(&change);
-                    self.check_key(name, safe_point, what);
+                    self.check_key(name, safe_point, context);
                 }
             }
             if is_done {
                 return true;
             }
-            // Meanwhile others write.
+            // Concurrent writes.
             if prng.one_in(4) {
                 let name = KEYS[prng.below(4) as usize];
                 self.write(name, prng);
@@ -170,27 +173,27 @@ impl World {
         }
     }
 
-    /// What is left after a whole collection is what a naive one leaves: of each key all above the safe point, and the
-    /// newest data at or below it if that is a value.
-    fn check_left(&self, safe_point: u64, before: u64, what: &str) {
-        let families = self.region.families();
+    /// Checks that a complete GC leaves exactly the records above the safe point and the Put that is visible at it.
+    //RENAME check_left check_remaining
+    fn check_left(&self, safe_point: u64, before: u64, context: &str) {
+        let cfs = self.region.families();
         for (name, versions) in &self.history {
             let encoded = key::encode(name.as_bytes());
             let range = encoded.clone()..Bytes::from(key::after(&encoded));
-            let places = |cf: Cf| -> Vec<u64> {
-                let held = families[cf.index()].range(range.clone());
-                held.map(|(place, _)| key::split(place).expect("a place").1.0).collect()
+            let timestamps = |cf: Cf| -> Vec<u64> {
+                let entries = cfs[cf.index()].range(range.clone());
+                entries.map(|(stored_key, _)| key::split(stored_key).expect("a versioned key").1.0).collect()
             };
             let newest = versions.range(..=safe_point).rev().find(|(_, version)| version.kind.is_data());
             let kept = newest.filter(|(_, version)| version.kind == WriteKind::Put).map(|(ts, _)| *ts);
             let is_kept = |ts: &u64| *ts > safe_point || Some(*ts) == kept;
             let expected: Vec<u64> = versions.keys().rev().copied().filter(is_kept).collect();
-            let found = places(Cf::Write);
-            assert_eq!(found, expected, "{what}: records of {name}, safe point {safe_point} after {before}");
+            let found = timestamps(Cf::Write);
+            assert_eq!(found, expected, "{context}: records of {name}, safe point {safe_point} after {before}");
             let is_long = |version: &Version| version.value.as_ref().is_some_and(|value| value.len() > 255);
             let long = |ts: &u64| Some(&versions[ts]).filter(|version| is_long(version)).map(|it| it.start_ts);
             let values: Vec<u64> = expected.iter().filter_map(long).collect();
-            assert_eq!(places(Cf::Default), values, "{what}: values of {name}, safe point {safe_point}");
+            assert_eq!(timestamps(Cf::Default), values, "{context}: values of {name}, safe point {safe_point}");
         }
     }
 }
@@ -200,16 +203,16 @@ fn put(cf: Cf, encoded: &Bytes, ts: u64, value: Bytes) -> Modify {
 }
 
 fn name_of(change: &Modify) -> &'static str {
-    let Modify::Delete { key: place, .. } = change else { panic!("garbage is removed, not written") };
-    let user_key = key::decode(key::split(place).expect("a place").0).expect("a key");
-    KEYS.into_iter().find(|name| name.as_bytes() == user_key).expect("one of ours")
+    let Modify::Delete { key: stored_key, .. } = change else { panic!("GC must only delete") };
+    let user_key = key::decode(key::split(stored_key).expect("a versioned key").0).expect("a key");
+    KEYS.into_iter().find(|name| name.as_bytes() == user_key).expect("a test key")
 }
 
 #[test]
 fn readers_at_or_above_the_safe_point_see_no_difference() {
-    let (mut removed, mut interrupted, mut risen) = (0, 0, 0);
+    let (mut removed, mut interrupted, mut resurrected) = (0, 0, 0);
     for seed in 0..SEEDS {
-        let what = format!("seed {seed}");
+        let context = format!("seed {seed}");
         let mut prng = Prng::new(seed);
         let mut world = World { now: 10, ..World::default() };
         let mut safe_point = 0;
@@ -219,36 +222,35 @@ fn readers_at_or_above_the_safe_point_see_no_difference() {
             }
             let before = safe_point;
             safe_point = prng.range(safe_point, world.now + 1);
-            let stops = prng.one_in(2);
-            while !world.collect(safe_point, &mut prng, stops, &what) {
+            let may_interrupt = prng.one_in(2);
+            while !world.collect(safe_point, &mut prng, may_interrupt, &context) {
                 if prng.one_in(3) {
                     safe_point = prng.range(safe_point, world.now + 1);
                 }
             }
-            world.check_left(safe_point, before, &what);
+            world.check_left(safe_point, before, &context);
             for ts in [safe_point, safe_point + 3, world.now, u64::MAX] {
-                world.check_scans(ts, &what);
+                world.check_scans(ts, &context);
             }
             if prng.one_in(2) {
                 world.mark_late(KEYS[prng.below(4) as usize], safe_point, &mut prng);
-                KEYS.iter().for_each(|name| world.check_key(name, safe_point, &what));
-                while !world.collect(safe_point, &mut prng, true, &what) {}
-                world.check_left(safe_point, safe_point, &what);
+                KEYS.iter().for_each(|name| world.check_key(name, safe_point, &context));
+                while !world.collect(safe_point, &mut prng, true, &context) {}
+                world.check_left(safe_point, safe_point, &context);
             }
         }
         removed += world.removed;
         interrupted += world.interrupted;
-        risen += world.risen;
+        resurrected += world.risen;
     }
-    println!("{removed} removals, {interrupted} interruptions, {risen} records that rose again");
-    assert!(removed > 10_000 && interrupted > 300 && risen > 100);
+    println!("{removed} removals, {interrupted} interruptions, {resurrected} resurrected records");
+    assert!(removed > 10_000 && interrupted > 300 && resurrected > 100);
 }
 
-/// A judge that sees only some of a key's records, as one file of the engine may hold, never lets one go that one who sees
-/// all of them keeps.
+/// A classifier that sees only some of a key's records, as in one SST, never removes a record that a full scan keeps.
 #[test]
-fn who_sees_less_lets_less_go() {
-    let mut gone = 0;
+fn partial_history_never_removes_more() {
+    let mut removed = 0;
     for seed in 0..SEEDS {
         let mut prng = Prng::new(seed);
         let mut world = World { now: 10, ..World::default() };
@@ -256,28 +258,28 @@ fn who_sees_less_lets_less_go() {
             world.write("a", &mut prng);
         }
         let safe_point = TimeStamp(prng.range(0, world.now + 1));
-        let families = world.region.families();
-        let records: Vec<(TimeStamp, WriteRecord)> = families[Cf::Write.index()]
+        let cfs = world.region.families();
+        let records: Vec<(TimeStamp, WriteRecord)> = cfs[Cf::Write.index()]
             .iter()
-            .map(|(place, stored)| {
-                (key::split(place).expect("a place").1, WriteRecord::decode(stored).expect("a record"))
+            .map(|(stored_key, stored)| {
+                (key::split(stored_key).expect("a versioned key").1, WriteRecord::decode(stored).expect("a record"))
             })
             .collect();
         let (mut whole, mut part) = (Judge::new(safe_point), Judge::new(safe_point));
         for (ts, record) in &records {
-            let verdict = whole.judge(*ts, record);
+            let decision = whole.judge(*ts, record);
             if prng.one_in(2) {
                 continue;
             }
             let partial = part.judge(*ts, record);
-            gone += u64::from(partial == Verdict::Goes);
-            let is_right = match partial {
+            removed += u64::from(partial == Verdict::Goes);
+            let is_safe = match partial {
                 Verdict::Stays => true,
-                Verdict::Goes => verdict == Verdict::Goes,
-                Verdict::GoesLast => verdict != Verdict::Stays,
+                Verdict::Goes => decision == Verdict::Goes,
+                Verdict::GoesLast => decision != Verdict::Stays,
             };
-            assert!(is_right, "seed {seed}: {record:?} at {ts}: {partial:?}, of all {verdict:?}");
+            assert!(is_safe, "seed {seed}: {record:?} at {ts}: {partial:?}, full scan: {decision:?}");
         }
     }
-    assert!(gone > 500, "{gone}");
+    assert!(removed > 500, "{removed}");
 }

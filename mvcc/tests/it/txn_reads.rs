@@ -1,4 +1,4 @@
-//! What reading costs, and scans that stop anywhere against a naive twin.
+//! The cost of transactional reads, and resumable scans checked against a model.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use mvcc::txn::{TxnRecord, WriteKind, WriteRecord, find, get, key};
 use mvcc::{Cf, Modify, ReadError};
 
 fn put_record(region: &mut Region, name: &[u8], commit_ts: u64, record: &WriteRecord) {
-    let place = key::versioned(&key::encode(name), TimeStamp(commit_ts));
-    region.change(&[Modify::Put { cf: Cf::Write, key: place, value: record.encode() }]);
+    let stored_key = key::versioned(&key::encode(name), TimeStamp(commit_ts));
+    region.change(&[Modify::Put { cf: Cf::Write, key: stored_key, value: record.encode() }]);
 }
 
 fn value(text: &str) -> Option<Bytes> {
@@ -23,7 +23,7 @@ fn at(ts: u64) -> ReadOptions {
     ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() }
 }
 
-/// A key with a thousand versions, two a step apart.
+/// Returns a region with 1,000 versions of one key, two timestamps apart.
 fn many_versions() -> Region {
     let mut region = Region::default();
     for ts in 1..=1000 {
@@ -34,7 +34,7 @@ fn many_versions() -> Region {
 }
 
 #[test]
-fn a_read_does_not_step_over_versions() {
+fn get_seeks_instead_of_stepping() {
     let region = many_versions();
     let view = region.view();
     for ts in [3, 1000, 2001, u64::MAX] {
@@ -42,26 +42,26 @@ fn a_read_does_not_step_over_versions() {
         let expected = ((ts - 1) / 2).min(1000).to_string();
         assert_eq!(get(&reader, &Bytes::from_static(b"k"), &at(ts)), Ok(value(&expected)));
         let stats = reader.stats();
-        // The lock, and the newest record; a read of the past goes on to its own.
-        let looks = if ts < 2001 { 2 } else { 1 };
-        assert!(stats.stepped <= looks && stats.seeks <= looks + 1, "at {ts}: {stats:?}");
+        // One read for the lock and one for the newest record. A read of an older version needs another seek.
+        let records = if ts < 2001 { 2 } else { 1 };
+        assert!(stats.stepped <= records && stats.seeks <= records + 1, "at {ts}: {stats:?}");
     }
 }
 
 #[test]
-fn a_limited_reader_leaves_long_work_to_others() {
+fn limited_reader_fails_long_reads_with_not_cached() {
     let region = many_versions();
     let view = region.view();
     let encoded = key::encode(b"k");
-    let look = |reader: &Reader<'_, _>| reader.txn_record(&encoded, TimeStamp(2));
-    assert_eq!(look(&Reader::limited(&view, 500)), Err(ReadError::NotCached));
-    assert_eq!(look(&Reader::new(&view)), Ok(TxnRecord::Committed { commit_ts: TimeStamp(3) }));
+    let txn_record = |reader: &Reader<'_, _>| reader.txn_record(&encoded, TimeStamp(2));
+    assert_eq!(txn_record(&Reader::limited(&view, 500)), Err(ReadError::NotCached));
+    assert_eq!(txn_record(&Reader::new(&view)), Ok(TxnRecord::Committed { commit_ts: TimeStamp(3) }));
     let quick = Reader::limited(&view, 500);
     assert_eq!(get(&quick, &Bytes::from_static(b"k"), &at(1000)), Ok(value("499")));
 }
 
 #[test]
-fn a_scan_steps_over_few_versions_and_then_seeks() {
+fn scan_seeks_after_few_versions() {
     let mut region = many_versions();
     put_record(&mut region, b"l", 3, &WriteRecord::new(WriteKind::Put, TimeStamp(2), value("next")));
     for reverse in [false, true] {
@@ -75,7 +75,7 @@ fn a_scan_steps_over_few_versions_and_then_seeks() {
 }
 
 #[test]
-fn a_read_skips_to_the_last_change() {
+fn get_seeks_to_last_change() {
     let mut region = Region::default();
     put_record(&mut region, b"k", 3, &WriteRecord::new(WriteKind::Put, TimeStamp(2), value("v")));
     for i in 0..500 {
@@ -90,7 +90,7 @@ fn a_read_skips_to_the_last_change() {
 }
 
 #[test]
-fn a_step_ends_after_its_entries() {
+fn scan_step_respects_entry_limit() {
     let mut region = Region::default();
     for i in 0..100u8 {
         put_record(&mut region, &[b'a', i], 3, &WriteRecord::new(WriteKind::Put, TimeStamp(2), value("v")));
@@ -109,7 +109,7 @@ fn a_step_ends_after_its_entries() {
 }
 
 #[test]
-fn a_scan_stays_within_its_region() {
+fn scan_stays_within_region() {
     let mut region = Region::default();
     for name in [b"a", b"b", b"c", b"d"] {
         put_record(&mut region, name, 3, &WriteRecord::new(WriteKind::Put, TimeStamp(2), value("v")));
@@ -125,15 +125,16 @@ fn a_scan_stays_within_its_region() {
     }
 }
 
-/// One key of the twin: its committed versions, newest last, and perhaps a lock.
+/// The model of one key: its write records by `commit_ts`, and an optional lock.
 #[derive(Default)]
+//RENAME Naive KeyModel
 struct Naive {
     versions: BTreeMap<u64, (WriteKind, Bytes)>,
     lock: Option<(LockKind, u64)>,
 }
 
 impl Naive {
-    /// `Err` for a lock in the way.
+    /// Returns `Err` with the `start_ts` of a blocking lock.
     fn get(&self, ts: u64) -> Result<Option<Bytes>, u64> {
         if let Some((LockKind::Put | LockKind::Delete, start_ts)) = self.lock
             && start_ts <= ts
@@ -146,14 +147,14 @@ impl Naive {
 }
 
 fn random_region(prng: &mut Prng) -> (Region, BTreeMap<Vec<u8>, Naive>) {
-    let (mut region, mut twin) = (Region::default(), BTreeMap::new());
+    let (mut region, mut model) = (Region::default(), BTreeMap::new());
     for _ in 0..prng.below(40) {
         let len = [0, 1, 2, 7, 8, 9][prng.below(6) as usize];
         let name: Vec<u8> = (0..len).map(|_| [0, b'a', 0xFF][prng.below(3) as usize]).collect();
-        if twin.contains_key(&name) {
+        if model.contains_key(&name) {
             continue;
         }
-        let mut naive = Naive::default();
+        let mut key_model = Naive::default();
         let mut ts = 1;
         for _ in 0..prng.below(25) {
             let start_ts = ts + prng.below(3);
@@ -168,35 +169,35 @@ fn random_region(prng: &mut Prng) -> (Region, BTreeMap<Vec<u8>, Naive>) {
             let short = (kind == WriteKind::Put && !is_long).then(|| Bytes::from(text.clone()));
             put_record(&mut region, &name, commit_ts, &WriteRecord::new(kind, TimeStamp(start_ts), short));
             if kind == WriteKind::Put && is_long {
-                let place = key::versioned(&key::encode(&name), TimeStamp(start_ts));
-                region.change(&[Modify::Put { cf: Cf::Default, key: place, value: text.clone().into() }]);
+                let stored_key = key::versioned(&key::encode(&name), TimeStamp(start_ts));
+                region.change(&[Modify::Put { cf: Cf::Default, key: stored_key, value: text.clone().into() }]);
             }
-            naive.versions.insert(commit_ts, (kind, text.into()));
+            key_model.versions.insert(commit_ts, (kind, text.into()));
             ts = commit_ts + 1;
         }
         if prng.one_in(3) {
             let kind = [LockKind::Put, LockKind::Delete, LockKind::Lock, LockKind::Pessimistic][prng.below(4) as usize];
             let lock = Lock::new(kind, Bytes::from_static(b"elsewhere"), TimeStamp(ts), 3000);
             region.change(&[Modify::Put { cf: Cf::Lock, key: key::encode(&name), value: lock.encode() }]);
-            naive.lock = Some((kind, ts));
+            key_model.lock = Some((kind, ts));
         }
-        twin.insert(name, naive);
+        model.insert(name, key_model);
     }
-    (region, twin)
+    (region, model)
 }
 
 #[test]
-fn reads_and_scans_in_pieces_agree_with_a_naive_twin() {
+fn gets_and_resumed_scans_match_model() {
     let (mut found, mut locked, mut long_scans) = (0, 0, 0);
     for seed in 0..400 {
         let prng = &mut Prng::new(seed);
-        let (region, twin) = random_region(prng);
+        let (region, model) = random_region(prng);
         let view = region.view();
         for _ in 0..12 {
             let ts = prng.below(60);
-            for (name, naive) in &twin {
+            for (name, key_model) in &model {
                 let name = Bytes::copy_from_slice(name);
-                match (get(&Reader::new(&view), &name, &at(ts)), naive.get(ts)) {
+                match (get(&Reader::new(&view), &name, &at(ts)), key_model.get(ts)) {
                     (Ok(got), Ok(expected)) => {
                         assert_eq!(got, expected, "seed {seed} {name:?} at {ts}");
                         found += usize::from(got.is_some());
@@ -215,9 +216,9 @@ fn reads_and_scans_in_pieces_agree_with_a_naive_twin() {
             };
             let expected: Vec<_> = {
                 let inside = |name: &[u8]| base::keys::contains(&request.start, &request.end, name);
-                let all = twin.iter().filter(|(name, _)| inside(name));
+                let all = model.iter().filter(|(name, _)| inside(name));
                 let mut all: Vec<_> = all
-                    .filter_map(|(name, naive)| match naive.get(ts) {
+                    .filter_map(|(name, key_model)| match key_model.get(ts) {
                         Ok(None) => None,
                         Ok(Some(value)) => {
                             Some(Ok((name.clone(), if request.key_only { Bytes::new() } else { value })))
@@ -259,7 +260,7 @@ fn reads_and_scans_in_pieces_agree_with_a_naive_twin() {
 }
 
 #[test]
-fn a_read_knows_how_long_its_answer_lasts() {
+fn find_reports_validity_only_for_newest_unfenced_version() {
     let mut region = Region::default();
     put_record(&mut region, b"k", 11, &WriteRecord::new(WriteKind::Put, TimeStamp(10), value("old")));
     put_record(&mut region, b"k", 21, &WriteRecord::new(WriteKind::Put, TimeStamp(20), value("new")));
@@ -267,20 +268,20 @@ fn a_read_knows_how_long_its_answer_lasts() {
     fenced.gc_fence = Some(TimeStamp(30));
     put_record(&mut region, b"f", 11, &fenced);
     let view = region.view();
-    let lasts = |key: &'static [u8], options: &ReadOptions| {
+    let validity = |key: &'static [u8], options: &ReadOptions| {
         let found = find(&Reader::new(&view), &Bytes::from_static(key), options).expect("readable");
         (found.value, found.lasts_from.map(|ts| ts.0))
     };
-    assert_eq!(lasts(b"k", &at(21)), (value("new"), Some(21)));
-    assert_eq!(lasts(b"k", &at(20)), (value("old"), None));
-    assert_eq!(lasts(b"f", &at(20)), (value("fenced"), None));
-    assert_eq!(lasts(b"l", &at(20)), (None, None));
-    let blind = ReadOptions { isolation: Isolation::ReadCommitted, ..at(21) };
-    assert_eq!(lasts(b"k", &blind), (value("new"), None));
+    assert_eq!(validity(b"k", &at(21)), (value("new"), Some(21)));
+    assert_eq!(validity(b"k", &at(20)), (value("old"), None));
+    assert_eq!(validity(b"f", &at(20)), (value("fenced"), None));
+    assert_eq!(validity(b"l", &at(20)), (None, None));
+    let read_committed = ReadOptions { isolation: Isolation::ReadCommitted, ..at(21) };
+    assert_eq!(validity(b"k", &read_committed), (value("new"), None));
 }
 
 #[test]
-fn a_fence_counts_among_plain_rows() {
+fn scan_fast_path_respects_gc_fence() {
     let mut region = Region::default();
     for (name, fence) in [("a", None), ("b", None), ("c", Some(8)), ("d", None), ("e", Some(12))] {
         let put = WriteRecord::new(WriteKind::Put, TimeStamp(1), value(name));

@@ -1,33 +1,34 @@
-//! Runs a folder of scripts: each is one behaviour of a pure crate, named as a sentence.
+//! Runs data-driven tests: a directory of scripts, each of which checks one behaviour of a pure crate.
 //!
-//! A script is a list of blocks, separated by empty lines: commands, `---`, and what they print. What stands behind a `#`
-//! is for the reader. All blocks of a script run in one world, each script in a world of its own.
+//! A script is a list of blocks separated by empty lines. A block has commands, `---`, and their expected output. `#`
+//! starts a comment. The blocks of a script share one [`World`], and each script gets a new one.
 //!
-//! `REWRITE=1` writes what was printed into the files; read the difference before you keep it.
+//! `REWRITE=1` writes the actual output into the files. Review the diff before committing it.
 
 use std::fmt::Write;
 use std::path::Path;
 
-/// What a script's commands act on.
+/// The state that a script's commands operate on.
 pub trait World: Default {
-    /// Carries out one command, a line without its remark, and prints what it comes to, in whole lines.
+    /// Runs the command `line`, which has no comment, and appends its output to `out` in whole lines.
     ///
     /// # Panics
-    /// If there is no such command: a script that says nonsense fails.
+    /// If the command is unknown.
     fn command(&mut self, line: &str, out: &mut String);
 }
 
-/// Runs all scripts of `folder`, in the order of their names.
+/// Runs all scripts in `dir`, sorted by name.
 ///
 /// # Panics
-/// With the first line of each script that prints something else, or if there are fewer than `at_least`.
-pub fn run_folder<W: World>(folder: impl AsRef<Path>, at_least: usize) {
-    let mut files: Vec<_> = std::fs::read_dir(folder)
-        .expect("the folder of scripts")
-        .map(|file| file.expect("a readable folder").path())
+/// If any output differs, with the first differing line of each script, or if there are fewer than `min_scripts`.
+//RENAME run_folder run_dir
+pub fn run_folder<W: World>(dir: impl AsRef<Path>, min_scripts: usize) {
+    let mut files: Vec<_> = std::fs::read_dir(dir)
+        .expect("the script directory")
+        .map(|file| file.expect("a readable directory").path())
         .collect();
     files.sort();
-    assert!(files.len() >= at_least, "scripts are missing: {} are here", files.len());
+    assert!(files.len() >= min_scripts, "scripts are missing: found only {}", files.len());
     let rewrite = std::env::var_os("REWRITE").is_some();
     let mut failures = String::new();
     for file in files {
@@ -42,21 +43,21 @@ pub fn run_folder<W: World>(folder: impl AsRef<Path>, at_least: usize) {
     assert!(failures.is_empty(), "{failures}");
 }
 
-/// The script again, with what its commands print now.
+/// Returns the script with the actual output of its commands.
 fn run<W: World>(script: &str) -> String {
     let mut world = W::default();
     let blocks = script.trim_end().split("\n\n").map(|block| {
         let commands = block.split("---").next().expect("at least one part").trim_end();
         let mut out = String::new();
-        let mut any = false;
+        let mut has_commands = false;
         for line in commands.lines() {
             let line = line.split('#').next().expect("at least one part").trim();
             if !line.is_empty() {
-                any = true;
+                has_commands = true;
                 world.command(line, &mut out);
             }
         }
-        match any {
+        match has_commands {
             true => format!("{commands}\n---\n{}", if out.is_empty() { "(nothing)\n" } else { &out }),
             false => format!("{commands}\n"),
         }
@@ -64,18 +65,18 @@ fn run<W: World>(script: &str) -> String {
     blocks.collect::<Vec<_>>().join("\n")
 }
 
-/// The first line that differs.
+/// Describes the first line that differs.
 fn difference(expected: &str, printed: &str) -> String {
     let (mut expected, mut printed) = (expected.lines(), printed.lines());
-    let mut at = 0;
+    let mut line = 0;
     loop {
-        at += 1;
+        line += 1;
         match (expected.next(), printed.next()) {
-            (None, None) => return "they differ in blank space".to_string(),
+            (None, None) => return "the outputs differ in whitespace".to_string(),
             (a, b) if a == b => {}
             (a, b) => {
                 let (a, b) = (a.unwrap_or("(the end)"), b.unwrap_or("(the end)"));
-                return format!("  line {at}: expected {a}\n           printed {b}");
+                return format!("  line {line}: expected {a}\n           printed {b}");
             }
         }
     }
@@ -100,13 +101,13 @@ mod tests {
     }
 
     #[test]
-    fn blocks_share_a_world_and_show_what_they_print() {
+    fn blocks_share_state_and_record_output() {
         let script = "# Sums.\n\nadd 1 # one\nshow\n---\n1\n\nadd 2\n---\n(nothing)\n\nshow\n---\n3\n";
         assert_eq!(run::<Sum>(script), script);
     }
 
     #[test]
-    fn a_script_that_prints_something_else_is_told_where() {
+    fn mismatch_reports_line_number() {
         let script = "add 1\nshow\n---\n2\n";
         assert_eq!(difference(script, &run::<Sum>(script)), "  line 4: expected 2\n           printed 1");
     }

@@ -1,5 +1,5 @@
-//! `KvCheckSecondaryLocks` (`compat/6-transactions.md`, 6.7): whether a transaction with async commit has all its locks.
-//! A missing one is kept from coming late.
+//! `KvCheckSecondaryLocks`: checks whether an async-commit transaction has all its locks. A missing lock gets a
+//! rollback record, so that a late prewrite fails.
 
 use proto::kvrpcpb as kv;
 
@@ -7,7 +7,7 @@ use crate::ReadView;
 use crate::txn::rollback::{Found, Rollback};
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, TxnRecord, key};
 
-/// Looks at the secondaries one after the other, up to the first one that decides: a commit or a rollback.
+/// Checks the secondaries in order, and stops at the first one that is committed or rolled back.
 ///
 /// # Errors
 /// [`TxnError::Read`].
@@ -21,7 +21,7 @@ pub fn check_secondary_locks<V: ReadView>(
     for user_key in &request.keys {
         let encoded = key::encode(user_key);
         let rollback = Rollback { start_ts, user_key, encoded: &encoded, protect: true };
-        let found = match reader.lock_for(&encoded, start_ts)? {
+        let status = match reader.lock_for(&encoded, start_ts)? {
             Some(lock) if lock.start_ts == start_ts && !lock.is_pessimistic() => {
                 locks.push(lock.info(user_key));
                 continue;
@@ -38,12 +38,12 @@ pub fn check_secondary_locks<V: ReadView>(
             },
             other => rollback.without_lock(reader, &mut plan, other.as_ref())?,
         };
-        let commit_ts = match found {
+        let commit_ts = match status {
             Found::Committed(commit_ts) => commit_ts.0,
             Found::RolledBack | Found::Nothing => 0,
         };
-        let answer = kv::CheckSecondaryLocksResponse { commit_ts, ..Default::default() };
-        return Ok(Planned { plan, answer });
+        let response = kv::CheckSecondaryLocksResponse { commit_ts, ..Default::default() };
+        return Ok(Planned { plan, answer: response });
     }
     Ok(Planned { plan, answer: kv::CheckSecondaryLocksResponse { locks, ..Default::default() } })
 }

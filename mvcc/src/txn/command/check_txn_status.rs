@@ -1,5 +1,5 @@
-//! `KvCheckTxnStatus` (`compat/6-transactions.md`, 6.6): what became of a transaction, by its primary. Who asks may push
-//! it: beyond the reader's timestamp, or into its rollback once it has been silent for too long.
+//! `KvCheckTxnStatus`: reads a transaction's status from its primary key. It may push `min_commit_ts` above the
+//! caller's timestamp, or roll the transaction back if its TTL has expired.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -8,13 +8,14 @@ use crate::ReadView;
 use crate::txn::rollback::{Found, Rollback};
 use crate::txn::{Lock, Plan, Planned, Reader, TimeStamp, TxnError, TxnRecord, key};
 
-/// The timestamps that the request raises `max_ts` to.
+/// Returns the timestamp that the request raises `max_ts` to.
+//RENAME check_txn_status_reads_at check_txn_status_read_ts
 pub fn check_txn_status_reads_at(request: &kv::CheckTxnStatusRequest) -> TimeStamp {
     let all = [request.lock_ts, request.current_ts, request.caller_start_ts].map(TimeStamp);
     all.into_iter().filter(|ts| !ts.is_max()).max().unwrap_or_default()
 }
 
-/// Looks at the primary of a transaction.
+/// Checks the primary key of a transaction.
 ///
 /// # Errors
 /// [`TxnError::TxnNotFound`], [`TxnError::PrimaryMismatch`], [`TxnError::Read`].
@@ -26,13 +27,13 @@ pub fn check_txn_status<V: ReadView>(
     let check =
         Check { reader, request, start_ts: TimeStamp(request.lock_ts), user_key: &request.primary_key, encoded };
     let mut plan = Plan::default();
-    let answer = match reader.lock_for(&check.encoded, check.start_ts)? {
+    let response = match reader.lock_for(&check.encoded, check.start_ts)? {
         // A transaction never holds its primary in shared mode.
         Some(lock) if lock.is_shared => return Err(TxnError::PrimaryMismatch(Box::new(lock.info(check.user_key)))),
         Some(lock) if lock.start_ts == check.start_ts => check.with_lock(&mut plan, lock)?,
         other => check.without_lock(&mut plan, other.as_ref())?,
     };
-    Ok(Planned { plan, answer })
+    Ok(Planned { plan, answer: response })
 }
 
 struct Check<'r, 'v, V> {
@@ -43,8 +44,10 @@ struct Check<'r, 'v, V> {
     encoded: Bytes,
 }
 
+//RENAME Answer Response
 type Answer = kv::CheckTxnStatusResponse;
 
+//RENAME acted response_with
 fn acted(action: kv::Action) -> Answer {
     Answer { action: action as i32, ..Default::default() }
 }
@@ -55,23 +58,23 @@ impl<V: ReadView> Check<'_, '_, V> {
             if self.request.resolving_pessimistic_lock || !lock.is_pessimistic() {
                 return Err(TxnError::PrimaryMismatch(Box::new(lock.info(self.user_key))));
             }
-            // Who asks has met a prewritten lock, whose primary does not change any more. So this one is a left-over from before
-            // the transaction chose it, and says nothing.
-            let answer = self.without_lock(plan, None)?;
+            // The caller met a prewritten lock, whose primary is final. This lock is therefore stale: it dates from
+            // before the transaction chose that primary.
+            let response = self.without_lock(plan, None)?;
             plan.unlock(&self.encoded, self.start_ts, TimeStamp::ZERO);
-            return Ok(answer);
+            return Ok(response);
         }
         if lock.use_async_commit && !self.request.force_sync_commit {
-            // Its secondaries decide, however silent it is.
+            // The secondaries decide the outcome, even if the TTL has expired.
             return Ok(self.alive(&lock, false));
         }
         if lock.is_pessimistic()
             && lock.is_locked_with_conflict
-            && let Some(decided) = self.decided()?
+            && let Some(finished) = self.decided()?
         {
             // The lock was granted to a late request.
             plan.unlock(&self.encoded, self.start_ts, TimeStamp::ZERO);
-            return Ok(decided);
+            return Ok(finished);
         }
         if lock.has_expired(TimeStamp(self.request.current_ts)) {
             return self.expire(plan, &lock);
@@ -88,7 +91,8 @@ impl<V: ReadView> Check<'_, '_, V> {
         Ok(acted(kv::Action::TtlExpireRollback))
     }
 
-    /// The caller waits for a transaction that lives; unless it may commit beyond the caller, who then need not wait.
+    /// Pushes `min_commit_ts` of a live transaction above the caller if possible, so that the caller need not wait.
+    //RENAME push push_min_commit_ts
     fn push(&self, plan: &mut Plan, mut lock: Lock) -> Result<Answer, TxnError> {
         let caller = TimeStamp(self.request.caller_start_ts);
         if !lock.min_commit_ts.is_zero() && !caller.is_max() && caller >= lock.min_commit_ts {
@@ -99,14 +103,15 @@ impl<V: ReadView> Check<'_, '_, V> {
         Ok(self.alive(&lock, is_pushed))
     }
 
+    //RENAME alive locked_response
     fn alive(&self, lock: &Lock, is_pushed: bool) -> Answer {
         let action = if is_pushed { kv::Action::MinCommitTsPushed } else { kv::Action::NoAction };
         Answer { lock_ttl: lock.ttl_ms, lock_info: Some(lock.info(self.user_key)), ..acted(action) }
     }
 
     fn without_lock(&self, plan: &mut Plan, other: Option<&Lock>) -> Result<Answer, TxnError> {
-        if let Some(decided) = self.decided()? {
-            return Ok(decided);
+        if let Some(finished) = self.decided()? {
+            return Ok(finished);
         }
         if !self.request.rollback_if_not_exist {
             return Err(TxnError::TxnNotFound { start_ts: self.start_ts, key: self.user_key.clone() });
@@ -115,11 +120,12 @@ impl<V: ReadView> Check<'_, '_, V> {
             return Ok(acted(kv::Action::LockNotExistDoNothing));
         }
         let found = self.rollback().without_lock(self.reader, plan, other)?;
-        debug_assert_eq!(found, Found::Nothing, "it was looked at just before");
+        debug_assert_eq!(found, Found::Nothing, "the write records were just checked");
         Ok(acted(kv::Action::LockNotExistRollback))
     }
 
-    /// The answer if the transaction has committed or was rolled back.
+    /// Returns the response if the transaction is committed or rolled back.
+    //RENAME decided finished_response
     fn decided(&self) -> Result<Option<Answer>, TxnError> {
         Ok(match self.reader.txn_record(&self.encoded, self.start_ts)? {
             TxnRecord::Committed { commit_ts } => {

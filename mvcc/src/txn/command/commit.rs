@@ -1,4 +1,4 @@
-//! `KvCommit` (`compat/6-transactions.md`, 6.4).
+//! `KvCommit`.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -6,9 +6,9 @@ use proto::kvrpcpb as kv;
 use crate::ReadView;
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, TxnRecord, WriteRecord, key};
 
-/// Commits the keys of a transaction: all of them or none.
+/// Commits the keys of a transaction atomically.
 ///
-/// Cost: a point read a key; without a lock, its records down to `start_ts`.
+/// Cost: one point read per key. A key without a lock needs a scan of its write records down to `start_ts`.
 ///
 /// # Errors
 /// [`TxnError::InvalidTxnTso`], [`TxnError::CommitTsExpired`], [`TxnError::TxnLockNotFound`], [`TxnError::Read`].
@@ -22,8 +22,8 @@ pub fn commit<V: ReadView>(
     for key in &request.keys {
         commit_key(reader, &mut plan, key, start_ts, commit_ts)?;
     }
-    let answer = kv::CommitResponse { commit_version: commit_ts.0, ..Default::default() };
-    Ok(Planned { plan, answer })
+    let response = kv::CommitResponse { commit_version: commit_ts.0, ..Default::default() };
+    Ok(Planned { plan, answer: response })
 }
 
 pub(super) fn check_order(start_ts: TimeStamp, commit_ts: TimeStamp) -> Result<(), TxnError> {
@@ -59,7 +59,7 @@ pub(super) fn commit_key<V: ReadView>(
         if !kind.is_data() {
             record.last_change = lock.last_change;
         }
-        // Nothing is newer than a key's lock but what came with a smaller timestamp: the fence is open.
+        // The locked key has no newer version, so the record needs no GC fence.
         if lock.rollback_ts.contains(&commit_ts) {
             record.has_overlapped_rollback = true;
         }

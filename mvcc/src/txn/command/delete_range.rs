@@ -1,4 +1,4 @@
-//! `KvDeleteRange` (`compat/4-store.md`, 4.10): removes a range without a trace, locks and history included.
+//! `KvDeleteRange`: removes a range from all data CFs, including locks and old versions.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -6,7 +6,7 @@ use proto::kvrpcpb as kv;
 use crate::txn::key;
 use crate::{Cf, Modify};
 
-/// The changes. An empty end is the end of the region.
+/// Returns the changes that delete the range. An empty end key means the end of the region.
 pub fn delete_range(request: &kv::DeleteRangeRequest) -> Vec<Modify> {
     let is_empty = !request.end_key.is_empty() && request.start_key >= request.end_key;
     if request.notify_only || is_empty {

@@ -1,16 +1,15 @@
-//! `KvPrepareFlashbackToVersion` and `KvFlashbackToVersion` (`compat/6-transactions.md`, 6.12): the keys of a range become
-//! again what they were at an earlier timestamp, the *version*.
+//! `KvPrepareFlashbackToVersion` and `KvFlashbackToVersion`: restore a range to an earlier timestamp, the *version*.
 //!
 //! ```text
-//!  prepare:     Lock@95                   ─▶  Rollback@95                          nobody goes on from before
+//!  prepare:     Lock@95                   ─▶  Rollback@95                          open transactions are aborted
 //!  flash back:  Put@50 "b"  Put@10 "a"    ─▶  Put@100 "a"  Put@50 "b"  Put@10 "a"  to version 20, committed at 100
 //! ```
 //!
-//! Nothing that was committed is removed: who reads before the flashback finds what was there. How far it has come is in the
-//! data alone, so whoever begins anew plans what is left to do, and nothing if that was all.
+//! No committed version is removed, so reads below the flashback are unaffected. The data alone records the progress: a
+//! restarted flashback plans only the remaining work.
 //!
-//! The caller sees to it that nobody else writes from the first lock on until all is done. As TiKV's, it trusts the client that
-//! nothing which was visible at the version has been collected, and that what was committed by then has no locks any more.
+//! The caller must block other writes for the whole flashback. Like TiKV, it trusts the client that GC has removed
+//! nothing that was visible at the version, and that transactions committed by then have no locks left.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -22,13 +21,13 @@ use crate::txn::scan::{Peeked, skip};
 use crate::txn::{KeyLocks, Plan, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
 use crate::{Cf, Modify, ReadError, ReadView};
 
-/// Planned changes have so many bytes before they are to be carried out, or a few more: a key is planned to its end.
+/// A slice ends after this many bytes of changes. It may exceed them to finish a key.
 const SLICE_BYTES: usize = 128 << 10;
 
-/// A walk over a range that plans, a slice at a time, what a flashback changes. It holds no view; each slice is planned on
-/// one that has those before.
+/// Plans a flashback in slices. It holds no view; each slice's view must include the changes of earlier slices.
 #[derive(Clone, Debug)]
 pub struct Flashback {
+    //RENAME goal phase
     goal: Goal,
     lower: Vec<u8>,
     upper: Vec<u8>,
@@ -38,15 +37,21 @@ pub struct Flashback {
 }
 
 #[derive(Clone, Copy, Debug)]
+//RENAME Goal Phase
 enum Goal {
-    /// There are no locks.
+    //RENAME Unlocked RollBackLocks
     Unlocked,
-    /// Each key is at `commit_ts` what it was at `version`; `start_ts` is the flashback's own.
-    Restored { version: TimeStamp, start_ts: TimeStamp, commit_ts: TimeStamp },
+    /// Commits each key's value at `version` again at `commit_ts`. `start_ts` is the flashback's own.
+    //RENAME Restored Restore
+    Restored {
+        version: TimeStamp,
+        start_ts: TimeStamp,
+        commit_ts: TimeStamp,
+    },
 }
 
 impl Flashback {
-    /// Rolls back all locks.
+    /// Creates the prepare phase, which rolls back all locks.
     ///
     /// # Errors
     /// [`TxnError::Invalid`] if the version is not before the flashback.
@@ -55,7 +60,7 @@ impl Flashback {
         Ok(Flashback::new(Goal::Unlocked, &request.start_key, &request.end_key))
     }
 
-    /// Commits what was there at the version.
+    /// Creates the second phase, which commits the values of the version again.
     ///
     /// # Errors
     /// [`TxnError::InvalidTxnTso`], [`TxnError::Invalid`] if the version is not before the flashback.
@@ -63,20 +68,20 @@ impl Flashback {
         check_version(request.version, request.start_ts)?;
         let [version, start_ts, commit_ts] = [request.version, request.start_ts, request.commit_ts].map(TimeStamp);
         check_order(start_ts, commit_ts)?;
-        let goal = Goal::Restored { version, start_ts, commit_ts };
-        Ok(Flashback::new(goal, &request.start_key, &request.end_key))
+        let phase = Goal::Restored { version, start_ts, commit_ts };
+        Ok(Flashback::new(phase, &request.start_key, &request.end_key))
     }
 
-    fn new(goal: Goal, start: &Bytes, end: &Bytes) -> Flashback {
+    fn new(phase: Goal, start: &Bytes, end: &Bytes) -> Flashback {
         let [lower, upper] =
             [start, end].map(|bound| if bound.is_empty() { Vec::new() } else { key::encode(bound).to_vec() });
-        Flashback { goal, lower, upper, changes: Vec::new(), bytes: 0, stepped: 0 }
+        Flashback { goal: phase, lower, upper, changes: Vec::new(), bytes: 0, stepped: 0 }
     }
 
-    /// Looks at `entries` entries, or a few more. Done: all of the slice is planned.
+    /// Reads about `entries` entries. Returns [`Step::Done`] when the slice is complete.
     ///
     /// # Errors
-    /// What the view said. What was planned before stays, and the next call goes on behind it.
+    /// If the view fails. Earlier changes are kept, and the next call resumes after them.
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> Result<Step, ReadError> {
         let reader = Reader::new(view);
         let result = self.walk(&reader, entries);
@@ -84,21 +89,22 @@ impl Flashback {
         result
     }
 
+    //RENAME walk plan_slice
     fn walk<V: ReadView>(&mut self, reader: &Reader<'_, V>, entries: u64) -> Result<Step, ReadError> {
         let cf = if matches!(self.goal, Goal::Unlocked) { Cf::Lock } else { Cf::Write };
         let mut cursor = Peeked::new(reader.view().cursor(cf, &self.lower, &self.upper)?);
         cursor.seek(reader, &self.lower)?;
         while self.bytes < SLICE_BYTES {
-            let Some((place, stored)) = cursor.entry.clone() else { return Ok(Step::Done) };
+            let Some((stored_key, stored)) = cursor.entry.clone() else { return Ok(Step::Done) };
             let (encoded, changes) = match self.goal {
                 Goal::Unlocked => {
-                    let changes = unlocked(reader, &place, KeyLocks::decode(&stored)?)?;
-                    (place, changes)
+                    let changes = unlocked(reader, &stored_key, KeyLocks::decode(&stored)?)?;
+                    (stored_key, changes)
                 }
                 Goal::Restored { version, start_ts, commit_ts } => {
-                    let (encoded, newest) = key::split(&place)?;
-                    let encoded = place.slice_ref(encoded);
-                    // Most keys have not been touched since.
+                    let (encoded, newest) = key::split(&stored_key)?;
+                    let encoded = stored_key.slice_ref(encoded);
+                    // Most keys are unchanged since the version.
                     let is_touched = newest > version;
                     let changes =
                         if is_touched { restored(reader, &encoded, version, start_ts, commit_ts)? } else { Vec::new() };
@@ -116,19 +122,18 @@ impl Flashback {
         Ok(Step::Done)
     }
 
-    /// Takes out what was planned, to be carried out in this order before the next step. A slice that is done and has nothing is
-    /// the last one.
+    /// Takes the changes, which must be applied in order before the next step. An empty, complete slice is the last.
     pub fn drain(&mut self) -> Vec<Modify> {
         (self.bytes, self.stepped) = (0, 0);
         std::mem::take(&mut self.changes)
     }
 
-    /// Bytes of what is planned.
+    /// Returns the size of the planned changes.
     pub fn bytes(&self) -> u64 {
         self.bytes as u64
     }
 
-    /// Entries that were looked at for this slice.
+    /// Returns the number of entries read for this slice.
     pub fn stepped(&self) -> u64 {
         self.stepped
     }
@@ -138,10 +143,11 @@ fn check_version(version: u64, start_ts: u64) -> Result<(), TxnError> {
     if version < start_ts {
         return Ok(());
     }
-    Err(TxnError::Invalid(format!("a flashback that begins at {start_ts} cannot lead to {version}")))
+    Err(TxnError::Invalid(format!("flashback version {version} must be less than start_ts {start_ts}")))
 }
 
 /// Rolls back the transactions that hold a key.
+//RENAME unlocked roll_back_locks
 fn unlocked<V: ReadView>(reader: &Reader<'_, V>, encoded: &Bytes, locks: KeyLocks) -> Result<Vec<Modify>, ReadError> {
     let user_key = key::decode(encoded)?;
     let mut plan = Plan::default();
@@ -150,14 +156,15 @@ fn unlocked<V: ReadView>(reader: &Reader<'_, V>, encoded: &Bytes, locks: KeyLock
         match rollback.lock(reader, &mut plan, &lock) {
             Ok(()) => {}
             Err(TxnError::Read(error)) => return Err(error),
-            // It has committed here, and locked the key once more by a request that came late.
+            // The transaction has committed this key. The lock comes from a late request.
             Err(_) => plan.release(reader, encoded, &lock, TimeStamp::ZERO)?,
         }
     }
     Ok(plan.changes)
 }
 
-/// Commits at `commit_ts` what a key was at `version`, unless it is that.
+/// Commits a key's value at `version` again at `commit_ts`, unless the key already has that value.
+//RENAME restored restore_key
 fn restored<V: ReadView>(
     reader: &Reader<'_, V>,
     encoded: &Bytes,
@@ -170,19 +177,19 @@ fn restored<V: ReadView>(
         versions.seek(ts)?;
         Ok(versions.data(ts)?.filter(|(_, record)| record.kind == WriteKind::Put))
     };
-    let (now, then) = (value_at(commit_ts)?, value_at(version)?);
+    let (current, target) = (value_at(commit_ts)?, value_at(version)?);
     let committed = |found: &Option<(TimeStamp, WriteRecord)>| found.as_ref().map(|(ts, _)| *ts);
-    if committed(&now) == committed(&then) || committed(&now) == Some(commit_ts) {
+    if committed(&current) == committed(&target) || committed(&current) == Some(commit_ts) {
         return Ok(Vec::new());
     }
     let mut plan = Plan::default();
-    let record = match then {
+    let record = match target {
         None => WriteRecord::new(WriteKind::Delete, start_ts, None),
-        Some((_, then)) => {
-            if then.has_long_value() {
-                plan.put_value(encoded, start_ts, reader.value(encoded, None, then.start_ts)?);
+        Some((_, target)) => {
+            if target.has_long_value() {
+                plan.put_value(encoded, start_ts, reader.value(encoded, None, target.start_ts)?);
             }
-            WriteRecord::new(WriteKind::Put, start_ts, then.short_value)
+            WriteRecord::new(WriteKind::Put, start_ts, target.short_value)
         }
     };
     plan.put_record(encoded, commit_ts, &record);

@@ -1,8 +1,8 @@
-//! `KvFlush` and `KvBufferBatchGet` (`compat/6-transactions.md`, 6.12): transactions that are too large for their client.
+//! `KvFlush` and `KvBufferBatchGet`: pipelined transactions, which are too large for the client's memory.
 //!
-//! Such a client, when its memory is full, writes what it has as locks, and goes on: the same key may come again with a later
-//! flush. Flushes are counted, so that one that arrives late does not undo a later one. What was flushed is read back from the
-//! locks. In the end the transaction commits as any other.
+//! The client flushes its write buffer as locks whenever it is full, and reads flushed keys back from the locks. A key
+//! may appear in several flushes. Each flush has a generation, so that a late one does not undo a newer one. The
+//! transaction finally commits like any other.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -11,16 +11,17 @@ use super::prewrite::{must_not_exist, prewrite_generation};
 use crate::txn::{LockKind, Planned, Reader, TimeStamp, TxnError, key};
 use crate::{ReadError, ReadView};
 
-/// The highest timestamp that the request reads at, for `max_ts`.
+/// Returns the timestamp that the request raises `max_ts` to.
+//RENAME flush_reads_at flush_read_ts
 pub fn flush_reads_at(request: &kv::FlushRequest) -> TimeStamp {
-    let expects_nothing = request.mutations.iter().any(|mutation| must_not_exist(mutation.op()));
-    if expects_nothing { TimeStamp(request.start_ts) } else { TimeStamp::ZERO }
+    let checks_absence = request.mutations.iter().any(|mutation| must_not_exist(mutation.op()));
+    if checks_absence { TimeStamp(request.start_ts) } else { TimeStamp::ZERO }
 }
 
-/// Writes the locks of one flush: all of them or none. Keys that a later one has written stay as they are.
+/// Writes the locks of one flush atomically. Keys that a later generation has written stay unchanged.
 ///
 /// # Errors
-/// [`TxnError::Invalid`] without a number, [`TxnError::Read`]. What is wrong with the keys is in the answer, as for a prewrite.
+/// [`TxnError::Invalid`] for generation 0, [`TxnError::Read`]. Key errors are in the response, as for a prewrite.
 pub fn flush<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::FlushRequest,
@@ -34,23 +35,25 @@ pub fn flush<V: ReadView>(
         primary_lock: request.primary_key.clone(),
         start_version: request.start_ts,
         lock_ttl: request.lock_ttl,
-        // Nobody knows, and whoever resolves one of its locks is to look at the whole region.
+        // The size is unknown. The maximum makes lock resolution scan the whole region.
         txn_size: u64::MAX,
-        // Readers may push it.
+        // A non-zero value lets readers push it.
         min_commit_ts: request.min_commit_ts.max(TimeStamp(request.start_ts).next().0),
         assertion_level: request.assertion_level,
         ..Default::default()
     };
-    let Planned { plan, answer } = prewrite_generation(reader, &prewrite, request.generation)?.finish(TimeStamp::ZERO);
-    Ok(Planned { plan, answer: kv::FlushResponse { errors: answer.errors, ..Default::default() } })
+    let Planned { plan, answer: response } =
+        prewrite_generation(reader, &prewrite, request.generation)?.finish(TimeStamp::ZERO);
+    Ok(Planned { plan, answer: kv::FlushResponse { errors: response.errors, ..Default::default() } })
 }
 
-/// What a transaction has flushed on a key: a value, an empty one for a removal, or nothing.
+/// Returns the value that a transaction has flushed for a key. A delete is an empty value.
 ///
 /// Cost: a point read, and one more for a long value.
 ///
 /// # Errors
-/// What the view said.
+/// If the view fails.
+//RENAME buffered buffer_get
 pub fn buffered<V: ReadView>(
     reader: &Reader<'_, V>,
     user_key: &Bytes,

@@ -1,11 +1,11 @@
-//! `KvTxnHeartBeat` (`compat/6-transactions.md`, 6.11).
+//! `KvTxnHeartBeat`.
 
 use proto::kvrpcpb as kv;
 
 use crate::ReadView;
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, key};
 
-/// Has the primary's lock hold longer; never shorter.
+/// Extends the TTL of the primary lock. Never shortens it.
 ///
 /// # Errors
 /// [`TxnError::TxnNotFound`] without a lock of the transaction, [`TxnError::Read`].

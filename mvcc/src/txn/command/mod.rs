@@ -1,6 +1,5 @@
-//! The commands of `tikvpb.Tikv` as functions: what they read comes from a view, what they write is a
-//! [`Plan`](super::Plan). Whoever runs one holds the latches of its keys from before the view is taken until the plan is
-//! applied, so that nothing comes in between.
+//! The transaction commands of `tikvpb.Tikv`, as functions from a view and a request to a [`Plan`](super::Plan). The
+//! caller must hold the latches of the keys from before it takes the view until the plan is applied.
 
 mod check_secondary_locks;
 mod check_txn_status;

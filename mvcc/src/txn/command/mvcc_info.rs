@@ -1,4 +1,4 @@
-//! `MvccGetByKey` and `MvccGetByStartTs`: all that is stored of a key, for people who look for mistakes.
+//! `MvccGetByKey` and `MvccGetByStartTs`: return everything that is stored for a key, for debugging.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -8,15 +8,15 @@ use crate::txn::scan::Peeked;
 use crate::txn::{KeyLocks, Lock, PessimisticLocks, Reader, TimeStamp, Whose, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
-/// The lock, all records and all long values of a key, newest first.
+/// Returns the lock, all write records and all long values of a key, newest first.
 ///
-/// Cost: a step for each.
+/// Cost: one step per entry.
 ///
 /// # Errors
-/// What the view said.
+/// If the view fails.
 pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Result<kv::MvccInfo, ReadError> {
     let encoded = key::encode(user_key);
-    // The response holds one lock: of shared locks, the oldest.
+    // The response holds one lock. For shared locks it is the oldest.
     let lock = reader.locks(&encoded)?.and_then(|locks| locks.into_locks().next());
     let mut info = kv::MvccInfo { lock: lock.as_ref().map(show_lock), ..Default::default() };
     let mut versions = reader.versions(&encoded)?;
@@ -26,13 +26,14 @@ pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Res
     }
     let mut cursor = reader.view().cursor(Cf::Default, &encoded, &key::after(&encoded))?;
     reader.count_seek();
-    while let Some((place, value)) = cursor.next_entry()? {
+    while let Some((stored_key, value)) = cursor.next_entry()? {
         reader.step()?;
-        info.values.push(kv::MvccValue { start_ts: key::split(&place)?.1.0, value });
+        info.values.push(kv::MvccValue { start_ts: key::split(&stored_key)?.1.0, value });
     }
     Ok(info)
 }
 
+//RENAME show_lock to_mvcc_lock
 fn show_lock(lock: &Lock) -> kv::MvccLock {
     let (last_change_ts, versions_to_last_change) = lock.last_change.to_parts();
     kv::MvccLock {
@@ -51,6 +52,7 @@ fn show_lock(lock: &Lock) -> kv::MvccLock {
     }
 }
 
+//RENAME show_record to_mvcc_write
 fn show_record(commit_ts: TimeStamp, record: WriteRecord) -> kv::MvccWrite {
     let (last_change_ts, versions_to_last_change) = record.last_change.to_parts();
     kv::MvccWrite {
@@ -66,7 +68,7 @@ fn show_record(commit_ts: TimeStamp, record: WriteRecord) -> kv::MvccWrite {
     }
 }
 
-/// A search of a region for a key that a transaction has touched. It holds no view.
+/// A resumable search of a region for a key that a transaction has locked or written. It holds no view.
 #[derive(Clone, Debug)]
 pub struct StartTsSearch {
     start_ts: TimeStamp,
@@ -77,27 +79,28 @@ pub struct StartTsSearch {
 }
 
 impl StartTsSearch {
-    /// A search of the region with these encoded bounds.
+    /// Creates a search of the region with these encoded bounds.
     pub fn new(start_ts: TimeStamp, region_start: &[u8], region_end: &[u8]) -> StartTsSearch {
         let region = (region_start.to_vec(), region_end.to_vec());
         StartTsSearch { start_ts, cf: Cf::Lock, lower: region.0.clone(), region, found: None }
     }
 
-    /// Looks at the locks that are in the leader's memory only. In the moment of the view, and before the first step.
+    /// Includes the in-memory pessimistic locks. Call it when taking the view, before the first step.
     ///
     /// # Errors
-    /// None, unless a key is no key.
+    /// If a key is malformed.
+    //RENAME look_beside include_memory_locks
     pub fn look_beside(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
-        let whose = Whose::Of(vec![self.start_ts]);
-        let locks = in_memory.inside(&self.region.0, &self.region.1, &whose)?;
+        let filter = Whose::Of(vec![self.start_ts]);
+        let locks = in_memory.inside(&self.region.0, &self.region.1, &filter)?;
         self.found = locks.into_iter().next().map(|(key, _)| key);
         Ok(())
     }
 
-    /// Looks at `entries` locks or records at most, one at least.
+    /// Reads between one and `entries` locks or write records.
     ///
     /// # Errors
-    /// What the view said. The next call goes on.
+    /// If the view fails. The next call resumes the search.
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> Result<Step, ReadError> {
         if self.found.is_some() || self.cf == Cf::Default {
             return Ok(Step::Done);
@@ -106,26 +109,26 @@ impl StartTsSearch {
         let mut cursor = Peeked::new(view.cursor(self.cf, &self.lower, &self.region.1)?);
         cursor.seek(&reader, &self.lower)?;
         for _ in 0..entries.max(1) {
-            let Some((place, stored)) = cursor.entry.take() else {
+            let Some((stored_key, stored)) = cursor.entry.take() else {
                 self.lower.clone_from(&self.region.0);
                 self.cf = if self.cf == Cf::Lock { Cf::Write } else { Cf::Default };
                 return Ok(if self.cf == Cf::Default { Step::Done } else { Step::More });
             };
             let (encoded, is_match) = match self.cf {
-                Cf::Lock => (&place[..], KeyLocks::decode(&stored)?.holders().contains(&self.start_ts)),
-                _ => (key::split(&place)?.0, WriteRecord::decode(&stored)?.start_ts == self.start_ts),
+                Cf::Lock => (&stored_key[..], KeyLocks::decode(&stored)?.holders().contains(&self.start_ts)),
+                _ => (key::split(&stored_key)?.0, WriteRecord::decode(&stored)?.start_ts == self.start_ts),
             };
             if is_match {
                 self.found = Some(key::decode(encoded)?);
                 return Ok(Step::Done);
             }
-            self.lower = [&place[..], &[0]].concat();
+            self.lower = [&stored_key[..], &[0]].concat();
             cursor.advance(&reader)?;
         }
         Ok(Step::More)
     }
 
-    /// The client's key.
+    /// Returns the user key that was found.
     pub fn into_key(self) -> Option<Bytes> {
         self.found
     }

@@ -1,4 +1,4 @@
-//! `KvPessimisticLock` without its waiting (`compat/6-transactions.md`, 6.10).
+//! `KvPessimisticLock`. The caller implements lock waiting.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -12,44 +12,45 @@ use crate::txn::{
     WriteRecord, key,
 };
 
-/// The highest timestamp that the request reads at, for `max_ts`.
+/// Returns the timestamp that the request raises `max_ts` to.
+//RENAME pessimistic_lock_reads_at pessimistic_lock_read_ts
 pub fn pessimistic_lock_reads_at(request: &kv::PessimisticLockRequest) -> TimeStamp {
-    let claims = request.mutations.iter().any(|mutation| mutation.assertion() == kv::Assertion::NotExist);
-    if request.return_values || request.check_existence || claims {
+    let checks_absence = request.mutations.iter().any(|mutation| mutation.assertion() == kv::Assertion::NotExist);
+    if request.return_values || request.check_existence || checks_absence {
         TimeStamp(request.for_update_ts)
     } else {
         TimeStamp::ZERO
     }
 }
 
-/// Locks keys before the transaction knows what it will write: all of them or none.
+/// Acquires pessimistic locks on all keys, or on none.
 ///
-/// The first exclusive request that meets shared locks makes them shrink-only. It does not wait: its plan stores that, and its
-/// answer reports them.
+/// The first exclusive request that meets shared locks makes them shrink-only. It does not wait: its plan stores the
+/// flag, and its response reports the locks.
 ///
 /// # Errors
-/// [`TxnError::KeyIsLocked`] for the first key that another transaction holds: whoever may wait does.
+/// [`TxnError::KeyIsLocked`] for the first key that another transaction holds; the caller may then wait.
 /// [`TxnError::WriteConflict`], [`TxnError::PessimisticLockRolledBack`], [`TxnError::LockTypeNotMatch`],
 /// [`TxnError::AlreadyExist`], [`TxnError::Invalid`], [`TxnError::Read`].
 pub fn pessimistic_lock<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::PessimisticLockRequest,
 ) -> Result<Planned<kv::PessimisticLockResponse>, TxnError> {
-    let locking = Locking {
+    let acquirer = Locking {
         reader,
         request,
         start_ts: TimeStamp(request.start_version),
         for_update_ts: TimeStamp(request.for_update_ts),
         allows_conflict: request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock,
     };
-    if locking.allows_conflict && request.mutations.len() > 1 {
-        return Err(TxnError::Invalid("a lock with conflict is for one key only".into()));
+    if acquirer.allows_conflict && request.mutations.len() > 1 {
+        return Err(TxnError::Invalid("a lock with conflict supports only one key".into()));
     }
     if request.lock_only_if_exists && !request.return_values {
         return Err(TxnError::Invalid("LockIfExistsFailed: lock_only_if_exists needs return_values".into()));
     }
     let mut plan = Plan::default();
-    let mut answer = kv::PessimisticLockResponse::default();
+    let mut response = kv::PessimisticLockResponse::default();
     for mutation in &request.mutations {
         let is_shared = match mutation.op() {
             kv::Op::PessimisticLock => false,
@@ -57,29 +58,29 @@ pub fn pessimistic_lock<V: ReadView>(
                 return Err(TxnError::shared_primary());
             }
             kv::Op::SharedPessimisticLock => true,
-            op => return Err(TxnError::Invalid(format!("{} is no pessimistic lock", op.as_str_name()))),
+            op => return Err(TxnError::Invalid(format!("{} is not a pessimistic lock", op.as_str_name()))),
         };
         let encoded = key::encode(&mutation.key);
         let (granted, lock, shared) = match reader.locks(&encoded)? {
             None => {
-                let (granted, lock) = locking.first(mutation, &encoded)?;
+                let (granted, lock) = acquirer.first(mutation, &encoded)?;
                 (granted, lock, is_shared.then(SharedLocks::default))
             }
-            // It also satisfies a shared request.
-            Some(KeyLocks::Exclusive(lock)) if lock.start_ts == locking.start_ts => {
-                let (granted, lock) = locking.again(mutation, &encoded, lock)?;
+            // An exclusive lock also satisfies a shared request.
+            Some(KeyLocks::Exclusive(lock)) if lock.start_ts == acquirer.start_ts => {
+                let (granted, lock) = acquirer.again(mutation, &encoded, lock)?;
                 (granted, lock, None)
             }
             Some(KeyLocks::Exclusive(lock)) => return Err(TxnError::KeyIsLocked(Box::new(lock.info(&mutation.key)))),
             Some(KeyLocks::Shared(shared)) => {
-                let (granted, lock) = match shared.get(locking.start_ts) {
-                    Some(own) if is_shared => locking.again(mutation, &encoded, own.clone())?,
-                    Some(_) => return Err(TxnError::lock_upgrade(locking.start_ts)),
+                let (granted, lock) = match shared.get(acquirer.start_ts) {
+                    Some(own) if is_shared => acquirer.again(mutation, &encoded, own.clone())?,
+                    Some(_) => return Err(TxnError::lock_upgrade(acquirer.start_ts)),
                     None if shared.is_shrink_only => {
                         return Err(TxnError::KeyIsLocked(Box::new(shared.info(&mutation.key))));
                     }
-                    None if is_shared => locking.first(mutation, &encoded)?,
-                    None => return Ok(locking.shrink(&mutation.key, &encoded, shared)),
+                    None if is_shared => acquirer.first(mutation, &encoded)?,
+                    None => return Ok(acquirer.shrink(&mutation.key, &encoded, shared)),
                 };
                 (granted, lock, Some(shared))
             }
@@ -92,11 +93,12 @@ pub fn pessimistic_lock<V: ReadView>(
             (Some(lock), None) => plan.put_lock(&encoded, &lock),
             (None, _) => {}
         }
-        locking.tell(granted, &mut answer);
+        acquirer.tell(granted, &mut response);
     }
-    Ok(Planned { plan, answer })
+    Ok(Planned { plan, answer: response })
 }
 
+//RENAME Locking Acquirer
 struct Locking<'r, 'v, V> {
     reader: &'r Reader<'v, V>,
     request: &'r kv::PessimisticLockRequest,
@@ -105,10 +107,10 @@ struct Locking<'r, 'v, V> {
     allows_conflict: bool,
 }
 
-/// A key that is locked, or need not be.
+/// The result for a key that is locked or needs no lock.
 struct Granted {
     value: Option<Bytes>,
-    /// The newest commit, if it is above what the transaction had seen.
+    /// The newest `commit_ts` if it is above `for_update_ts`, else 0.
     conflict_ts: TimeStamp,
 }
 
@@ -124,15 +126,16 @@ impl<V: ReadView> Locking<'_, '_, V> {
         let mut plan = Plan::default();
         plan.put_shared(encoded, &shared);
         let error = TxnError::KeyIsLocked(Box::new(shared.info(user_key))).key_error();
-        let mut answer = kv::PessimisticLockResponse { errors: vec![error], ..Default::default() };
+        let mut response = kv::PessimisticLockResponse { errors: vec![error], ..Default::default() };
         if self.allows_conflict {
             let kind = kv::PessimisticLockKeyResultType::LockResultFailed;
-            answer.results.push(kv::PessimisticLockKeyResult { r#type: kind as i32, ..Default::default() });
+            response.results.push(kv::PessimisticLockKeyResult { r#type: kind as i32, ..Default::default() });
         }
-        Planned { plan, answer }
+        Planned { plan, answer: response }
     }
 
-    /// The transaction's lock is there. Returns it too, if it has changed.
+    /// Handles a key that the transaction has already locked. Also returns the lock if it has changed.
+    //RENAME again reacquire
     fn again(
         &self,
         mutation: &kv::Mutation,
@@ -146,9 +149,9 @@ impl<V: ReadView> Locking<'_, '_, V> {
                 is_pessimistic: false,
             });
         }
-        let held = lock.for_update_ts;
-        let has_conflict = self.allows_conflict && self.for_update_ts < held;
-        let conflict_ts = if has_conflict { held } else { TimeStamp::ZERO };
+        let held_for_update_ts = lock.for_update_ts;
+        let has_conflict = self.allows_conflict && self.for_update_ts < held_for_update_ts;
+        let conflict_ts = if has_conflict { held_for_update_ts } else { TimeStamp::ZERO };
         let ts = self.for_update_ts.max(conflict_ts);
         if let Some((commit_ts, record)) = self.unexpected(mutation, encoded, ts)? {
             return Err(match commit_ts > self.for_update_ts {
@@ -156,9 +159,9 @@ impl<V: ReadView> Locking<'_, '_, V> {
                 false => TxnError::AlreadyExist { key: mutation.key.clone() },
             });
         }
-        let is_newer = self.for_update_ts > held;
+        let is_newer = self.for_update_ts > held_for_update_ts;
         if is_newer {
-            // A statement that is tried again may have chosen another primary; the old one may be unlocked already.
+            // A retried statement may have chosen another primary, and the old one may be unlocked already.
             lock.primary = self.request.primary_lock.clone();
             lock.for_update_ts = self.for_update_ts;
             lock.ttl_ms = lock.ttl_ms.max(self.request.lock_ttl);
@@ -167,7 +170,8 @@ impl<V: ReadView> Locking<'_, '_, V> {
         Ok((Granted { value: self.value_at(encoded, ts, has_conflict)?, conflict_ts }, is_newer.then_some(lock)))
     }
 
-    /// The transaction has no lock on the key. Returns the one to write, if any.
+    /// Handles a key that the transaction has not locked yet. Also returns the lock to write, if any.
+    //RENAME first acquire
     fn first(&self, mutation: &kv::Mutation, encoded: &Bytes) -> Result<(Granted, Option<Lock>), TxnError> {
         let user_key = &mutation.key;
         let newest = self.reader.newest(encoded, TimeStamp::MAX)?;
@@ -187,7 +191,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
         }
         let value = self.value_at(encoded, TimeStamp::MAX, conflict.is_some())?;
         if self.request.lock_only_if_exists && value.is_none() {
-            // Without a lock nothing holds the transaction to what it is told here: it is to look again.
+            // No lock would protect the newer result, so the transaction must retry.
             return conflict.map_or(Ok((Granted { value, conflict_ts }, None)), Err);
         }
         let mut lock =
@@ -200,7 +204,8 @@ impl<V: ReadView> Locking<'_, '_, V> {
         Ok((Granted { value, conflict_ts }, Some(lock)))
     }
 
-    /// The value at `ts` of a key that is claimed to have none.
+    /// Returns the Put that violates a `NotExist` assertion at `ts`, if any.
+    //RENAME unexpected violating_put
     fn unexpected(
         &self,
         mutation: &kv::Mutation,
@@ -213,10 +218,11 @@ impl<V: ReadView> Locking<'_, '_, V> {
         Ok(self.reader.data(encoded, ts)?.filter(|(_, record)| record.kind == WriteKind::Put))
     }
 
-    /// A transaction that has ended locks nothing any more. Its record cannot be below a newest one that is older than it.
+    /// Fails if the transaction has finished on this key. `record` is the key's newest; if it is older than the
+    /// transaction, no search is needed.
     ///
-    /// With conflicts allowed, a late request of a committed one would be granted over its own commit, and a late prewrite
-    /// after it would commit the key once more.
+    /// Otherwise a late force lock would be granted over its own commit, and a late prewrite would commit again.
+    //RENAME check_ended check_not_finished
     fn check_ended(
         &self,
         user_key: &Bytes,
@@ -249,7 +255,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
         }))
     }
 
-    /// The newest value at or before `ts`, as far as the client asked for it. With a conflict it is told in any case.
+    /// Returns the newest value at or before `ts` if the client requested it or the lock has a conflict.
     fn value_at(&self, encoded: &[u8], ts: TimeStamp, has_conflict: bool) -> Result<Option<Bytes>, TxnError> {
         if !(self.request.return_values || self.request.check_existence || has_conflict) {
             return Ok(None);
@@ -265,7 +271,8 @@ impl<V: ReadView> Locking<'_, '_, V> {
         }
     }
 
-    fn tell(&self, granted: Granted, answer: &mut kv::PessimisticLockResponse) {
+    //RENAME tell add_result
+    fn tell(&self, granted: Granted, response: &mut kv::PessimisticLockResponse) {
         let Granted { value, conflict_ts } = granted;
         let existence = value.is_some();
         let value = value.unwrap_or_default();
@@ -274,7 +281,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
                 true => kv::PessimisticLockKeyResultType::LockResultNormal,
                 false => kv::PessimisticLockKeyResultType::LockResultLockedWithConflict,
             };
-            answer.results.push(kv::PessimisticLockKeyResult {
+            response.results.push(kv::PessimisticLockKeyResult {
                 r#type: kind as i32,
                 value,
                 existence,
@@ -284,10 +291,10 @@ impl<V: ReadView> Locking<'_, '_, V> {
             return;
         }
         if self.request.return_values {
-            answer.values.push(value);
+            response.values.push(value);
         }
         if self.request.return_values || self.request.check_existence {
-            answer.not_founds.push(!existence);
+            response.not_founds.push(!existence);
         }
     }
 }

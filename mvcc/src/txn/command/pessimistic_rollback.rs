@@ -1,15 +1,15 @@
-//! `KVPessimisticRollback` (`compat/6-transactions.md`, 6.11).
+//! `KVPessimisticRollback`.
 
 use proto::kvrpcpb as kv;
 
 use crate::ReadView;
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, key};
 
-/// Removes a transaction's pessimistic locks that were taken at or before `for_update_ts`. Without keys the caller looks
-/// for them ([`Whose::PessimisticOf`](crate::txn::Whose::PessimisticOf)) and asks for each part of them.
+/// Removes a transaction's pessimistic locks that were taken at or before `for_update_ts`. If the request has no keys,
+/// the caller scans for them with a [`LockScan`](crate::txn::LockScan) and calls this for each batch.
 ///
 /// # Errors
-/// [`TxnError::Read`]. A lock that is not there is no error.
+/// [`TxnError::Read`]. A missing lock is not an error.
 pub fn pessimistic_rollback<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::PessimisticRollbackRequest,

@@ -1,6 +1,5 @@
-//! `KvPrewrite` (`compat/6-transactions.md`, 6.3), in two parts: [`prewrite`] looks at the data and may do so on a
-//! helper; [`Prewritten::finish`] picks the timestamps of async commit and one-phase commit and reads nothing, so that no
-//! reader comes in between.
+//! `KvPrewrite`, in two parts. [`prewrite`] checks the data and may run on the blocking pool. [`Prewritten::finish`]
+//! picks the timestamps of async commit and 1PC. It reads nothing, so no reader can interleave with it.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -16,44 +15,50 @@ use crate::txn::{
 };
 use crate::{Cf, Cursor, ReadError, ReadView};
 
-/// Mutations above which it pays to ask whether there is any record at all in their range.
+/// Above this many mutations, it pays to check first whether their range has any write record.
+//RENAME MUTATIONS_WORTH_A_LOOK EMPTY_RANGE_CHECK_THRESHOLD
 const MUTATIONS_WORTH_A_LOOK: usize = 12;
 
-/// The highest timestamp that the request reads at, for `max_ts`: what it says not to exist must not come to be below.
+/// Returns the timestamp that the request raises `max_ts` to. A key that must not exist may not get a commit below it.
+//RENAME prewrite_reads_at prewrite_read_ts
 pub fn prewrite_reads_at(request: &kv::PrewriteRequest) -> TimeStamp {
-    let expects_nothing = request.mutations.iter().any(|mutation| must_not_exist(mutation.op()));
-    if expects_nothing { TimeStamp(request.start_version) } else { TimeStamp::ZERO }
+    let checks_absence = request.mutations.iter().any(|mutation| must_not_exist(mutation.op()));
+    if checks_absence { TimeStamp(request.start_version) } else { TimeStamp::ZERO }
 }
 
 pub(super) fn must_not_exist(op: kv::Op) -> bool {
     matches!(op, kv::Op::Insert | kv::Op::CheckNotExists)
 }
 
-/// A prewrite whose keys were looked at.
+/// A prewrite whose keys have been checked.
 #[derive(Clone, Debug)]
 pub struct Prewritten {
     outcome: Outcome,
     start_ts: TimeStamp,
     max_commit_ts: TimeStamp,
+    //RENAME commits mode
     commits: Commits,
 }
 
-/// When the transaction is to commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Commits CommitMode
 enum Commits {
-    /// When it is told.
+    /// By a later commit request.
+    //RENAME Later TwoPc
     Later,
-    /// Once all its locks are there.
+    /// As soon as all locks are written.
     Async,
-    /// Now.
+    /// With this prewrite.
+    //RENAME AtOnce OnePc
     AtOnce,
 }
 
 #[derive(Clone, Debug)]
 enum Outcome {
-    /// All errors of locked keys, or one of another kind.
+    /// All `KeyIsLocked` errors, or one error of another kind.
+    //RENAME Refused Failed
     Refused(Vec<TxnError>),
-    /// The transaction has committed before; this request is late.
+    /// The request is late: the transaction has already committed.
     CommittedAt(TimeStamp),
     Locks(Vec<KeyLock>, Dues),
 }
@@ -64,56 +69,58 @@ struct KeyLock {
     lock: Lock,
     /// A value too long for the lock.
     value: Option<Bytes>,
-    /// There is a lock of the transaction, which this one replaces.
+    /// The lock replaces an earlier lock of the transaction.
     was_locked: bool,
-    /// That has a value apart, and this one has none.
+    /// The replaced lock has a long value, and the new lock has none.
     drops_value: bool,
-    /// Up to here a pessimistic transaction has looked at the key, or writes over what is there: its commit comes above.
+    /// The commit must be above this: `for_update_ts`, or a newer record's timestamp on a key that was never locked.
+    //RENAME over floor_ts
     over: TimeStamp,
     /// The shared locks of the key, if the lock is one of them.
     shared: Option<SharedLocks>,
 }
 
-/// What keys without a new lock say about the commit.
+/// Constraints on the commit from keys that get no new lock.
 #[derive(Clone, Copy, Debug, Default)]
+//RENAME Dues CommitConstraints
 struct Dues {
     /// Their highest `min_commit_ts`.
     min_commit_ts: TimeStamp,
-    /// One of them has a lock that waits for a commit, so all have to.
+    /// One of them has a lock that needs a commit request, so the transaction falls back to 2PC.
     falls_back: bool,
 }
 
-/// What one mutation comes to.
+//RENAME Step MutationResult
 enum Step {
     New(Box<KeyLock>),
-    /// Its lock is there from an earlier request.
+    /// An earlier request has written the lock.
     Duplicate(Lock),
-    /// It was only looked at.
+    /// The mutation is a check and writes no lock.
     Checked,
 }
 
-/// Looks at the data for a prewrite. Lock errors are collected, all others end it.
+/// Checks the keys of a prewrite. Collects `KeyIsLocked` errors, and stops at any other error.
 ///
-/// Cost: a point read of the lock and a seek of the records for each key.
+/// Cost: one point read of the lock CF and one seek of the write CF per key.
 ///
 /// # Errors
-/// What the view said. What is wrong with the keys is in the result.
+/// If the view fails. Key errors are in the result.
 pub fn prewrite<V: ReadView>(reader: &Reader<'_, V>, request: &kv::PrewriteRequest) -> Result<Prewritten, ReadError> {
     prewrite_generation(reader, request, 0)
 }
 
-/// The same for one of the flushes of a pipelined transaction, which are counted; 0 is for any other.
+/// Like [`prewrite`], for a flush of a pipelined transaction. Other transactions use `generation` 0.
 pub(super) fn prewrite_generation<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::PrewriteRequest,
     generation: u64,
 ) -> Result<Prewritten, ReadError> {
-    let commits = match (request.try_one_pc, request.use_async_commit) {
+    let mode = match (request.try_one_pc, request.use_async_commit) {
         (true, _) => Commits::AtOnce,
         (false, true) => Commits::Async,
         (false, false) => Commits::Later,
     };
-    let outcome = match Checker::new(reader, request, commits, generation)?.check_all() {
+    let outcome = match Checker::new(reader, request, mode, generation)?.check_all() {
         Ok(outcome) => outcome,
         Err(TxnError::Read(error)) => return Err(error),
         Err(error) => Outcome::Refused(vec![error]),
@@ -122,13 +129,14 @@ pub(super) fn prewrite_generation<V: ReadView>(
         outcome,
         start_ts: TimeStamp(request.start_version),
         max_commit_ts: TimeStamp(request.max_commit_ts),
-        commits,
+        commits: mode,
     })
 }
 
 struct Checker<'r, 'v, V> {
     reader: &'r Reader<'v, V>,
     request: &'r kv::PrewriteRequest,
+    //RENAME commits mode
     commits: Commits,
     start_ts: TimeStamp,
     for_update_ts: TimeStamp,
@@ -144,7 +152,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
     fn new(
         reader: &'r Reader<'v, V>,
         request: &'r kv::PrewriteRequest,
-        commits: Commits,
+        mode: Commits,
         generation: u64,
     ) -> Result<Checker<'r, 'v, V>, ReadError> {
         let is_optimistic = request.for_update_ts == 0;
@@ -153,7 +161,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(Checker {
             reader,
             request,
-            commits,
+            commits: mode,
             start_ts: TimeStamp(request.start_version),
             for_update_ts: TimeStamp(request.for_update_ts),
             skips_constraints: skips,
@@ -172,19 +180,19 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         let mut locked = Vec::new();
         let mut assertion = None;
         let mut locks = Vec::new();
-        let mut dues = Dues::default();
+        let mut constraints = Dues::default();
         for (i, mutation) in self.request.mutations.iter().enumerate() {
             match self.mutation(i, mutation, &mut assertion) {
                 Ok(Step::New(lock)) => locks.push(*lock),
                 Ok(Step::Duplicate(lock)) => {
-                    let waits = !lock.use_async_commit;
-                    // A lock that is stored cannot become a record of this request any more.
-                    dues.falls_back |= waits || self.commits == Commits::AtOnce;
-                    dues.min_commit_ts = dues.min_commit_ts.max(lock.min_commit_ts);
+                    let needs_commit = !lock.use_async_commit;
+                    // A stored lock can no longer be committed by 1PC.
+                    constraints.falls_back |= needs_commit || self.commits == Commits::AtOnce;
+                    constraints.min_commit_ts = constraints.min_commit_ts.max(lock.min_commit_ts);
                 }
                 Ok(Step::Checked) => {
-                    let least = TimeStamp(self.request.min_commit_ts).max(self.start_ts.next());
-                    dues.min_commit_ts = dues.min_commit_ts.max(least);
+                    let lower_bound = TimeStamp(self.request.min_commit_ts).max(self.start_ts.next());
+                    constraints.min_commit_ts = constraints.min_commit_ts.max(lower_bound);
                 }
                 Err(error) => {
                     if self.may_be_late(&error)
@@ -202,11 +210,11 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(match (locked.is_empty(), assertion) {
             (false, _) => Outcome::Refused(locked),
             (true, Some(failed)) => Outcome::Refused(vec![failed]),
-            (true, None) => Outcome::Locks(locks, dues),
+            (true, None) => Outcome::Locks(locks, constraints),
         })
     }
 
-    /// Whether the error may only say that the transaction has committed meanwhile.
+    /// Returns whether the transaction's own earlier commit could have caused the error.
     fn may_be_late(&self, error: &TxnError) -> bool {
         match error {
             TxnError::WriteConflict(conflict) => conflict.conflict_commit_ts > self.start_ts,
@@ -215,12 +223,12 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         }
     }
 
-    /// When the transaction has committed, by its record on the key where the request `failed`. A key that is only looked at has
-    /// none: there, by its record on any that the request writes.
+    /// Returns the transaction's `commit_ts` from the key of the `failed` mutation. A `CheckNotExists` key has no
+    /// record, so in that case it searches all keys that the request writes.
     fn committed_at(&self, failed: &kv::Mutation) -> Result<Option<TimeStamp>, ReadError> {
         let is_written = |mutation: &&kv::Mutation| mutation.op() != kv::Op::CheckNotExists;
-        let asked = if is_written(&failed) { std::slice::from_ref(failed) } else { &self.request.mutations[..] };
-        for mutation in asked.iter().filter(is_written) {
+        let candidates = if is_written(&failed) { std::slice::from_ref(failed) } else { &self.request.mutations[..] };
+        for mutation in candidates.iter().filter(is_written) {
             let record = self.reader.txn_record(&key::encode(&mutation.key), self.start_ts)?;
             if let TxnRecord::Committed { commit_ts } = record {
                 return Ok(Some(commit_ts));
@@ -229,16 +237,22 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(None)
     }
 
-    fn mutation(&self, at: usize, mutation: &kv::Mutation, assertion: &mut Option<TxnError>) -> Result<Step, TxnError> {
+    //RENAME mutation check_mutation
+    fn mutation(
+        &self,
+        index: usize,
+        mutation: &kv::Mutation,
+        assertion: &mut Option<TxnError>,
+    ) -> Result<Step, TxnError> {
         let action = match self.is_pessimistic() {
-            // Actions that are missing are those of old clients: nothing was locked before.
-            true => self.request.pessimistic_actions.get(at).copied().unwrap_or_default(),
+            // Old clients send no actions, which means that the key was not locked.
+            true => self.request.pessimistic_actions.get(index).copied().unwrap_or_default(),
             false => PessimisticAction::SkipPessimisticCheck as i32,
         };
         let action = PessimisticAction::try_from(action).unwrap_or(PessimisticAction::SkipPessimisticCheck);
-        // `mutation.op()` takes what it does not know for a Put, which would write an empty value.
+        // `mutation.op()` maps unknown kinds to Put, which would write an empty value.
         let op = kv::Op::try_from(mutation.op)
-            .map_err(|_| TxnError::Invalid(format!("mutations of kind {} are not known", mutation.op)))?;
+            .map_err(|_| TxnError::Invalid(format!("unknown mutation kind {}", mutation.op)))?;
         let kind = match op {
             kv::Op::Put | kv::Op::Insert => Some(LockKind::Put),
             kv::Op::Del => Some(LockKind::Delete),
@@ -247,7 +261,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 return Err(TxnError::Invalid("CheckNotExists is for optimistic transactions only".into()));
             }
             kv::Op::CheckNotExists => None,
-            kv::Op::SharedLock => return self.shared(at, mutation, assertion),
+            kv::Op::SharedLock => return self.shared(index, mutation, assertion),
             kv::Op::Rollback | kv::Op::PessimisticLock | kv::Op::SharedPessimisticLock => {
                 return Err(TxnError::Invalid(format!("{} cannot be prewritten", op.as_str_name())));
             }
@@ -256,7 +270,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         let encoded = key::encode(user_key);
         let must_lock = self.is_pessimistic() && action == PessimisticAction::DoPessimisticCheck;
         let mut amended = None;
-        let held = match self.reader.locks(&encoded)? {
+        let own_lock = match self.reader.locks(&encoded)? {
             None if must_lock => {
                 amended = Some(self.amend(user_key, &encoded)?);
                 None
@@ -271,7 +285,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                     None => TxnError::KeyIsLocked(Box::new(shared.info(user_key))),
                 });
             }
-            Some(KeyLocks::Exclusive(lock)) => match self.meet(at, user_key, lock, must_lock)? {
+            Some(KeyLocks::Exclusive(lock)) => match self.meet(index, user_key, lock, must_lock)? {
                 Held::Prewritten(lock) if lock.generation < self.generation => {
                     return self.replace(mutation, encoded, kind, lock);
                 }
@@ -279,8 +293,9 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 Held::Pessimistic(lock) => Some(lock),
             },
         };
-        let is_unlocked = held.is_none() && self.is_pessimistic() && action == PessimisticAction::SkipPessimisticCheck;
-        let over = if is_unlocked { self.check_unlocked(mutation, &encoded)? } else { TimeStamp::ZERO };
+        let is_unlocked =
+            own_lock.is_none() && self.is_pessimistic() && action == PessimisticAction::SkipPessimisticCheck;
+        let floor_ts = if is_unlocked { self.check_unlocked(mutation, &encoded)? } else { TimeStamp::ZERO };
         let skips = match (self.is_pessimistic(), action) {
             (false, _) => self.skips_constraints,
             (true, PessimisticAction::DoConstraintCheck) => false,
@@ -288,30 +303,36 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             (true, PessimisticAction::SkipPessimisticCheck) => !self.is_retry,
         };
         let newest = if skips { None } else { Some(self.check_constraints(mutation, &encoded, action)?) };
-        // The level Fast checks an assertion wherever the newest record is known without another read.
+        // Level Fast checks an assertion only if the newest record is known without another read.
         let known = newest.as_ref().or(amended.as_ref()).map(Option::as_ref).or(self.is_empty_flush.then_some(None));
         if let Some(failed) = self.check_assertion(mutation, &encoded, known)? {
             if skips {
-                // Another transaction's commit is the better reason.
+                // A write conflict takes precedence over a failed assertion.
                 self.check_constraints(mutation, &encoded, action)?;
             }
             assertion.get_or_insert(failed);
         }
         let Some(kind) = kind else { return Ok(Step::Checked) };
-        if over > self.for_update_ts {
-            self.reader.note_unseen(over);
+        if floor_ts > self.for_update_ts {
+            self.reader.note_unseen(floor_ts);
         }
-        let last_change = match (&held, &newest) {
+        let last_change = match (&own_lock, &newest) {
             _ if kind != LockKind::Lock => LastChange::Unknown,
             (_, Some(newest)) => last_change_after(newest.as_ref()),
-            (Some(held), None) => held.last_change,
+            (Some(own_lock), None) => own_lock.last_change,
             (None, None) => LastChange::Unknown,
         };
-        Ok(Step::New(Box::new(self.lock(mutation, encoded, kind, held, last_change, over))))
+        Ok(Step::New(Box::new(self.lock(mutation, encoded, kind, own_lock, last_change, floor_ts))))
     }
 
     /// Prewrites a shared pessimistic lock. It was stored when it was granted, so a missing one is never amended.
-    fn shared(&self, at: usize, mutation: &kv::Mutation, assertion: &mut Option<TxnError>) -> Result<Step, TxnError> {
+    //RENAME shared check_shared
+    fn shared(
+        &self,
+        index: usize,
+        mutation: &kv::Mutation,
+        assertion: &mut Option<TxnError>,
+    ) -> Result<Step, TxnError> {
         if !self.is_pessimistic() || self.commits != Commits::Later {
             let text = "a shared lock needs a pessimistic transaction without async commit and one-phase commit";
             return Err(TxnError::Invalid(text.into()));
@@ -325,19 +346,20 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             other => (other.and_then(KeyLocks::exclusive), None),
         };
         let lost = || TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: mutation.key.clone() };
-        let held = match self.meet(at, &mutation.key, lock.ok_or_else(lost)?, true)? {
+        let own_lock = match self.meet(index, &mutation.key, lock.ok_or_else(lost)?, true)? {
             Held::Prewritten(lock) => return Ok(Step::Duplicate(lock)),
             Held::Pessimistic(lock) => lock,
         };
         if let Some(failed) = self.check_assertion(mutation, &encoded, None)? {
             assertion.get_or_insert(failed);
         }
-        let last_change = held.last_change;
-        let lock = self.lock(mutation, encoded, LockKind::Lock, Some(held), last_change, TimeStamp::ZERO);
+        let last_change = own_lock.last_change;
+        let lock = self.lock(mutation, encoded, LockKind::Lock, Some(own_lock), last_change, TimeStamp::ZERO);
         Ok(Step::New(Box::new(KeyLock { shared, ..lock })))
     }
 
-    fn meet(&self, at: usize, user_key: &Bytes, lock: Lock, must_lock: bool) -> Result<Held, TxnError> {
+    //RENAME meet check_lock
+    fn meet(&self, index: usize, user_key: &Bytes, lock: Lock, must_lock: bool) -> Result<Held, TxnError> {
         let lost = || TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: user_key.clone() };
         if lock.start_ts != self.start_ts {
             if must_lock {
@@ -345,7 +367,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             }
             let mut info = lock.info(user_key);
             if self.is_pessimistic() {
-                // The lock can only be a left-over: the client resolves it without waiting for its time to live.
+                // The lock can only be stale, so the client may resolve it without waiting for its TTL.
                 info.lock_ttl = 0;
             }
             return Err(TxnError::KeyIsLocked(Box::new(info)));
@@ -360,14 +382,15 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 is_pessimistic: true,
             });
         }
-        let expected = self.request.for_update_ts_constraints.iter().find(|one| one.index as usize == at);
-        if expected.is_some_and(|one| one.expected_for_update_ts != lock.for_update_ts.0) {
+        let expected =
+            self.request.for_update_ts_constraints.iter().find(|constraint| constraint.index as usize == index);
+        if expected.is_some_and(|constraint| constraint.expected_for_update_ts != lock.for_update_ts.0) {
             return Err(lost());
         }
         Ok(Held::Pessimistic(lock))
     }
 
-    /// A later flush changes what an earlier one has written. That one has looked at the records.
+    /// Replaces the lock of an earlier flush, which has already checked the write records.
     fn replace(
         &self,
         mutation: &kv::Mutation,
@@ -383,9 +406,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(Step::New(Box::new(self.lock(mutation, encoded, kind, Some(flushed), last_change, TimeStamp::ZERO))))
     }
 
-    /// A pessimistic lock that was only in some leader's memory is gone. If nobody has written since, nothing was lost.
-    ///
-    /// Returns the newest record.
+    /// Amends a lost in-memory pessimistic lock if the key has no write since `start_ts`. Returns the newest record.
     fn amend(&self, user_key: &Bytes, encoded: &[u8]) -> Result<Option<(TimeStamp, WriteRecord)>, TxnError> {
         match self.reader.newest(encoded, TimeStamp::MAX)? {
             Some((commit_ts, _)) if commit_ts >= self.start_ts => {
@@ -395,11 +416,10 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         }
     }
 
-    /// The newest record's timestamp, for a key that was never locked.
+    /// Returns the newest record's timestamp for a key that was never locked. Fails if the transaction has finished.
     ///
-    /// It says nothing of a request that is late. That would lock a key of a transaction that has ended: one that picks its commit
-    /// timestamp above its end, for good; any other with a value that newer ones have replaced since, which whoever knows of the
-    /// commit reads through the lock.
+    /// Otherwise a late request would lock the key again. An async-commit lock above the commit would stay forever. Any
+    /// other lock would give an outdated value to readers that know of the commit and read through it.
     fn check_unlocked(&self, mutation: &kv::Mutation, encoded: &[u8]) -> Result<TimeStamp, TxnError> {
         let newest = self.reader.newest(encoded, TimeStamp::MAX)?.map_or(TimeStamp::ZERO, |(commit_ts, _)| commit_ts);
         if self.is_retry || newest < self.start_ts {
@@ -421,7 +441,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         }
     }
 
-    /// The newest record, if the transaction may write over it.
+    /// Checks for write conflicts and existing keys. Returns the newest record.
     fn check_constraints(
         &self,
         mutation: &kv::Mutation,
@@ -472,20 +492,20 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(None)
     }
 
-    /// The error of a claim that does not hold. `newest` is the newest record, if it was looked at.
+    /// Returns the error if the mutation's assertion fails. `newest` is the newest record, if it has been read.
     fn check_assertion(
         &self,
         mutation: &kv::Mutation,
         encoded: &[u8],
         newest: Option<Option<&(TimeStamp, WriteRecord)>>,
     ) -> Result<Option<TxnError>, ReadError> {
-        let claim = mutation.assertion();
+        let expected = mutation.assertion();
         let is_strict = match self.request.assertion_level() {
             kv::AssertionLevel::Off => return Ok(None),
             kv::AssertionLevel::Fast => false,
             kv::AssertionLevel::Strict => true,
         };
-        if claim == kv::Assertion::None || (newest.is_none() && !is_strict) {
+        if expected == kv::Assertion::None || (newest.is_none() && !is_strict) {
             return Ok(None);
         }
         let data = match newest {
@@ -494,25 +514,26 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             Some(Some(_)) | None => self.reader.data(encoded, TimeStamp::MAX)?,
         };
         let exists = data.as_ref().is_some_and(|(_, record)| record.kind == WriteKind::Put);
-        if exists == (claim == kv::Assertion::Exist) {
+        if exists == (expected == kv::Assertion::Exist) {
             return Ok(None);
         }
         let (start_ts, commit_ts) = data.map_or_else(Default::default, |(ts, record)| (record.start_ts, ts));
         Ok(Some(TxnError::AssertionFailed {
             start_ts: self.start_ts,
             key: mutation.key.clone(),
-            failed: FailedAssertion { assertion: claim, existing_start_ts: start_ts, existing_commit_ts: commit_ts },
+            failed: FailedAssertion { assertion: expected, existing_start_ts: start_ts, existing_commit_ts: commit_ts },
         }))
     }
 
+    //RENAME lock build_lock
     fn lock(
         &self,
         mutation: &kv::Mutation,
         encoded: Bytes,
         kind: LockKind,
-        held: Option<Lock>,
+        own_lock: Option<Lock>,
         last_change: LastChange,
-        over: TimeStamp,
+        floor_ts: TimeStamp,
     ) -> KeyLock {
         let request = self.request;
         let mut lock = Lock::new(kind, request.primary_lock.clone(), self.start_ts, request.lock_ttl);
@@ -522,10 +543,10 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         lock.txn_source = self.txn_source;
         lock.last_change = last_change;
         lock.generation = self.generation;
-        if let Some(held) = &held {
-            lock.ttl_ms = lock.ttl_ms.max(held.ttl_ms);
-            lock.min_commit_ts = lock.min_commit_ts.max(held.min_commit_ts);
-            lock.for_update_ts = lock.for_update_ts.max(held.for_update_ts);
+        if let Some(own_lock) = &own_lock {
+            lock.ttl_ms = lock.ttl_ms.max(own_lock.ttl_ms);
+            lock.min_commit_ts = lock.min_commit_ts.max(own_lock.min_commit_ts);
+            lock.for_update_ts = lock.for_update_ts.max(own_lock.for_update_ts);
         }
         if self.commits == Commits::Async {
             lock.use_async_commit = true;
@@ -541,20 +562,23 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 false => value = Some(mutation.value.clone()),
             }
         }
-        let had_value = held.as_ref().is_some_and(|held| held.kind == LockKind::Put && held.short_value.is_none());
+        let had_value =
+            own_lock.as_ref().is_some_and(|own_lock| own_lock.kind == LockKind::Put && own_lock.short_value.is_none());
         let drops_value = had_value && value.is_none();
-        let over = over.max(lock.for_update_ts);
-        KeyLock { encoded, lock, value, was_locked: held.is_some(), drops_value, over, shared: None }
+        let floor_ts = floor_ts.max(lock.for_update_ts);
+        KeyLock { encoded, lock, value, was_locked: own_lock.is_some(), drops_value, over: floor_ts, shared: None }
     }
 }
 
 /// The transaction's own lock on a key.
+//RENAME Held OwnLock
 enum Held {
     Prewritten(Lock),
     Pessimistic(Lock),
 }
 
-/// Whether no record at all is in the range of many mutations.
+/// Returns whether the request is large and its key range has no write record.
+//RENAME is_fresh_range is_empty_range
 fn is_fresh_range<V: ReadView>(reader: &Reader<'_, V>, request: &kv::PrewriteRequest) -> Result<bool, ReadError> {
     if request.mutations.len() <= MUTATIONS_WORTH_A_LOOK {
         return Ok(false);
@@ -568,54 +592,55 @@ fn is_fresh_range<V: ReadView>(reader: &Reader<'_, V>, request: &kv::PrewriteReq
 }
 
 impl Prewritten {
-    /// The changes and the answer. `max_ts` is the highest timestamp that anybody has read at: no commit of this
-    /// transaction that is decided here comes to lie below. From now on readers must meet [`Plan::in_memory`].
+    /// Returns the changes and the response. An async commit or 1PC gets a timestamp above `max_ts`, the highest read
+    /// timestamp. From this call on, readers must check [`Plan::in_memory`].
     pub fn finish(self, max_ts: TimeStamp) -> Planned<kv::PrewriteResponse> {
-        let Prewritten { outcome, start_ts, max_commit_ts, commits } = self;
-        let answer = kv::PrewriteResponse::default();
-        let (mut locks, dues) = match outcome {
+        let Prewritten { outcome, start_ts, max_commit_ts, commits: mode } = self;
+        let response = kv::PrewriteResponse::default();
+        let (mut locks, constraints) = match outcome {
             Outcome::Refused(errors) => {
                 let errors = errors.iter().map(TxnError::key_error).collect();
-                return Planned { plan: Plan::default(), answer: kv::PrewriteResponse { errors, ..answer } };
+                return Planned { plan: Plan::default(), answer: kv::PrewriteResponse { errors, ..response } };
             }
             Outcome::CommittedAt(commit_ts) => {
-                let answer = match commits {
-                    Commits::Later => answer,
-                    Commits::Async => kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..answer },
-                    Commits::AtOnce => kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..answer },
+                let response = match mode {
+                    Commits::Later => response,
+                    Commits::Async => kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..response },
+                    Commits::AtOnce => kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..response },
                 };
-                return Planned { plan: Plan::default(), answer };
+                return Planned { plan: Plan::default(), answer: response };
             }
-            Outcome::Locks(locks, dues) => (locks, dues),
+            Outcome::Locks(locks, constraints) => (locks, constraints),
         };
-        if commits == Commits::Later {
-            return Planned { plan: store(locks), answer };
+        if mode == Commits::Later {
+            return Planned { plan: store(locks), answer: response };
         }
-        let raised = |key: &KeyLock| key.lock.min_commit_ts.max(max_ts.max(start_ts).max(key.over).next());
-        let commit_ts = locks.iter().map(raised).fold(dues.min_commit_ts, TimeStamp::max);
-        let is_too_late = !max_commit_ts.is_zero() && commit_ts > max_commit_ts;
-        if dues.falls_back || is_too_late {
+        let min_commit_ts_of = |key: &KeyLock| key.lock.min_commit_ts.max(max_ts.max(start_ts).max(key.over).next());
+        let commit_ts = locks.iter().map(min_commit_ts_of).fold(constraints.min_commit_ts, TimeStamp::max);
+        let exceeds_max_commit_ts = !max_commit_ts.is_zero() && commit_ts > max_commit_ts;
+        if constraints.falls_back || exceeds_max_commit_ts {
             for KeyLock { lock, .. } in &mut locks {
                 lock.use_async_commit = false;
                 lock.is_one_pc = false;
                 lock.secondaries.clear();
             }
-            return Planned { plan: store(locks), answer };
+            return Planned { plan: store(locks), answer: response };
         }
         for key in &mut locks {
-            key.lock.min_commit_ts = raised(key);
+            key.lock.min_commit_ts = min_commit_ts_of(key);
         }
         let in_memory = locks.iter().map(|key| (key.encoded.clone(), key.lock.clone())).collect();
-        let (plan, answer) = match commits {
+        let (plan, response) = match mode {
             Commits::AtOnce => {
-                (commit_at_once(locks, commit_ts), kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..answer })
+                (commit_at_once(locks, commit_ts), kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..response })
             }
-            _ => (store(locks), kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..answer }),
+            _ => (store(locks), kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..response }),
         };
-        Planned { plan: Plan { in_memory, ..plan }, answer }
+        Planned { plan: Plan { in_memory, ..plan }, answer: response }
     }
 }
 
+//RENAME store write_locks
 fn store(locks: Vec<KeyLock>) -> Plan {
     let mut plan = Plan::default();
     for KeyLock { encoded, lock, value, drops_value, shared, .. } in locks {
@@ -636,6 +661,7 @@ fn store(locks: Vec<KeyLock>) -> Plan {
     plan
 }
 
+//RENAME commit_at_once commit_one_pc
 fn commit_at_once(locks: Vec<KeyLock>, commit_ts: TimeStamp) -> Plan {
     let mut plan = Plan::default();
     for KeyLock { encoded, lock, value, was_locked, .. } in locks {

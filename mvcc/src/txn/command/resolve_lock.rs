@@ -1,7 +1,7 @@
-//! `KvResolveLock` (`compat/6-transactions.md`, 6.8): carries the decision on a transaction from its primary to its locks.
+//! `KvResolveLock`: commits or rolls back the locks of a transaction whose outcome is known from its primary.
 //!
-//! With keys it is one command. Without, the caller looks for the locks of the region with a
-//! [`LockScan`](crate::txn::LockScan), some at a time, and has [`resolve_found`] carry the decisions out under their latches.
+//! A request with keys is one command. Otherwise the caller finds the region's locks in batches with a
+//! [`LockScan`](crate::txn::LockScan), and calls [`resolve_scanned`] for each batch under its latches.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use super::rollback::rollback_key;
 use crate::ReadView;
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, key};
 
-/// Decisions by transaction: when it committed, or 0 for its rollback.
+/// The `commit_ts` by `start_ts`; 0 means rollback.
 pub type Decisions = BTreeMap<TimeStamp, TimeStamp>;
 
-/// The decisions that a request carries.
+/// Returns the decisions in a request.
 ///
 /// # Errors
-/// [`TxnError::InvalidTxnTso`] for a commit before its beginning.
+/// [`TxnError::InvalidTxnTso`] if a `commit_ts` is not above its `start_ts`.
 pub fn decisions(request: &kv::ResolveLockRequest) -> Result<Decisions, TxnError> {
     let mut out = Decisions::new();
     if request.txn_infos.is_empty() {
@@ -37,7 +37,7 @@ pub fn decisions(request: &kv::ResolveLockRequest) -> Result<Decisions, TxnError
 /// Resolves the keys that the request names.
 ///
 /// # Errors
-/// Those of a commit or a rollback, [`TxnError::TxnLockNotFound`] among them.
+/// The errors of a commit or a rollback, including [`TxnError::TxnLockNotFound`].
 pub fn resolve_keys<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::ResolveLockRequest,
@@ -56,10 +56,11 @@ pub fn resolve_keys<V: ReadView>(
     Ok(Planned { plan, answer: kv::ResolveLockResponse::default() })
 }
 
-/// Resolves keys on which locks of decided transactions were found. Those that are gone since are left alone.
+/// Resolves the keys that a lock scan has found. Skips locks that have been removed since.
 ///
 /// # Errors
-/// Those of a commit or a rollback.
+/// The errors of a commit or a rollback.
+//RENAME resolve_found resolve_scanned
 pub fn resolve_found<V: ReadView>(
     reader: &Reader<'_, V>,
     decisions: &Decisions,

@@ -1,4 +1,4 @@
-//! `KvBatchRollback` and `KvCleanup` (`compat/6-transactions.md`, 6.5).
+//! `KvBatchRollback` and `KvCleanup`.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -7,7 +7,7 @@ use crate::ReadView;
 use crate::txn::rollback::{Found, Rollback};
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, key};
 
-/// Rolls back the keys of a transaction: all of them or none.
+/// Rolls back the keys of a transaction atomically.
 ///
 /// # Errors
 /// [`TxnError::Committed`], [`TxnError::Read`].
@@ -22,10 +22,10 @@ pub fn batch_rollback<V: ReadView>(
     Ok(Planned { plan, answer: kv::BatchRollbackResponse::default() })
 }
 
-/// Rolls back one key whose transaction has been silent for too long; with a `current_ts` of 0, in any case.
+/// Rolls back one key if its lock has expired, or unconditionally if `current_ts` is 0.
 ///
 /// # Errors
-/// [`TxnError::KeyIsLocked`] while its lock may live, [`TxnError::Read`]. A commit is an answer.
+/// [`TxnError::KeyIsLocked`] if the lock has not expired, [`TxnError::Read`]. A commit is reported in the response.
 pub fn cleanup<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::CleanupRequest,
@@ -35,8 +35,8 @@ pub fn cleanup<V: ReadView>(
     match rollback_key(reader, &mut plan, &request.key, start_ts, now, true) {
         Ok(()) => Ok(Planned { plan, answer: kv::CleanupResponse::default() }),
         Err(TxnError::Committed { commit_ts, .. }) => {
-            let answer = kv::CleanupResponse { commit_version: commit_ts.0, ..Default::default() };
-            Ok(Planned { plan: Plan::default(), answer })
+            let response = kv::CleanupResponse { commit_version: commit_ts.0, ..Default::default() };
+            Ok(Planned { plan: Plan::default(), answer: response })
         }
         Err(error) => Err(error),
     }

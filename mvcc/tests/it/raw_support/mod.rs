@@ -1,5 +1,5 @@
-//! A read view over maps, which says `NotCached` when it is told to, and a naive twin of raw keys with their versions.
-#![allow(unreachable_pub, reason = "a test program exports nothing")]
+//! An in-memory read view with injected cache misses, and a model of versioned raw keys.
+#![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,9 +10,10 @@ use bytes::Bytes;
 use mvcc::raw::{RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step};
 use mvcc::{Cf, Cursor, ReadError, ReadView};
 
-/// Entries of each family, and how reading them goes wrong.
+/// The entries of each CF, and optional fault injection.
 #[derive(Clone, Default)]
 pub struct View {
+    //RENAME families cfs
     families: [Rc<BTreeMap<Bytes, Bytes>>; 4],
     faults: Option<Rc<Faults>>,
     reads: Rc<Cell<u64>>,
@@ -30,17 +31,17 @@ impl View {
         view
     }
 
-    /// All families, in the order of [`Cf::ALL`].
-    pub fn of_all(families: &[Rc<BTreeMap<Bytes, Bytes>>; 4]) -> View {
-        View { families: families.clone(), ..View::default() }
+    /// Creates a view of all CFs, given in the order of [`Cf::ALL`].
+    pub fn of_all(cfs: &[Rc<BTreeMap<Bytes, Bytes>>; 4]) -> View {
+        View { families: cfs.clone(), ..View::default() }
     }
 
-    /// The same data, where one in `one_in` reads is `NotCached`.
+    /// Returns a view of the same data on which one in `one_in` reads fails with `NotCached`.
     pub fn cold(&self, prng: Prng, one_in: u64) -> View {
         View { faults: Some(Rc::new(Faults { prng: RefCell::new(prng), one_in })), ..self.clone() }
     }
 
-    /// Entries and values that were read so far.
+    /// Returns the number of seeks, steps and gets so far.
     pub fn reads(&self) -> u64 {
         self.reads.get()
     }
@@ -64,32 +65,38 @@ impl ReadView for View {
 
     fn cursor(&self, cf: Cf, lower: &[u8], upper: &[u8]) -> Result<MapCursor, ReadError> {
         let inside = |key: &[u8]| key >= lower && (upper.is_empty() || key < upper);
-        let family = self.families[cf.index()].iter().filter(|(key, _)| inside(key));
-        let entries = family.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let in_bounds = self.families[cf.index()].iter().filter(|(key, _)| inside(key));
+        let entries = in_bounds.map(|(key, value)| (key.clone(), value.clone())).collect();
         Ok(MapCursor { view: self.clone(), entries, place: Place::Fresh })
     }
 }
 
-/// See [`Cursor`], to the letter.
+/// Implements the [`Cursor`] contract strictly.
 pub struct MapCursor {
     view: View,
     entries: Vec<(Bytes, Bytes)>,
+    //RENAME place position
     place: Place,
 }
 
 #[derive(Clone, Copy)]
+//RENAME Place Position
 enum Place {
     Fresh,
-    /// At the entry with this number, not given yet.
+    /// A seek found this entry, and no step has returned it yet.
+    //RENAME At Sought
     At(usize),
-    /// On the entry with this number.
+    /// The last step returned this entry.
+    //RENAME On Returned
     On(usize),
     End,
-    /// Only a seek helps.
+    /// A read failed, so the cursor needs a seek.
+    //RENAME Lost Invalid
     Lost,
 }
 
 impl MapCursor {
+    //RENAME go seek_to
     fn go(&mut self, found: Option<usize>) -> Result<(), ReadError> {
         self.place = Place::Lost;
         self.view.read()?;
@@ -97,6 +104,7 @@ impl MapCursor {
         Ok(())
     }
 
+    //RENAME give step_to
     fn give(&mut self, next: Option<usize>) -> Result<Option<(Bytes, Bytes)>, ReadError> {
         let Some(next) = next.filter(|next| *next < self.entries.len()) else {
             self.place = Place::End;
@@ -111,38 +119,39 @@ impl MapCursor {
 
 impl Cursor for MapCursor {
     fn seek(&mut self, key: &[u8]) -> Result<(), ReadError> {
-        let found = self.entries.iter().position(|(held, _)| held >= key);
+        let found = self.entries.iter().position(|(stored_key, _)| stored_key >= key);
         self.go(found)
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), ReadError> {
-        let found = self.entries.iter().rposition(|(held, _)| held <= key);
+        let found = self.entries.iter().rposition(|(stored_key, _)| stored_key <= key);
         self.go(found)
     }
 
     fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
         match self.place {
             Place::Fresh => self.give(Some(0)),
-            Place::At(at) => self.give(Some(at)),
-            Place::On(at) => self.give(Some(at + 1)),
+            Place::At(index) => self.give(Some(index)),
+            Place::On(index) => self.give(Some(index + 1)),
             Place::End => Ok(None),
-            Place::Lost => panic!("stepped on after NotCached without a seek"),
+            Place::Lost => panic!("stepped after NotCached without a seek"),
         }
     }
 
     fn prev_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
         match self.place {
             Place::Fresh => self.give(self.entries.len().checked_sub(1)),
-            Place::At(at) => self.give(Some(at)),
-            Place::On(at) => self.give(at.checked_sub(1)),
+            Place::At(index) => self.give(Some(index)),
+            Place::On(index) => self.give(index.checked_sub(1)),
             Place::End => Ok(None),
-            Place::Lost => panic!("stepped on after NotCached without a seek"),
+            Place::Lost => panic!("stepped after NotCached without a seek"),
         }
     }
 }
 
-/// Raw keys with all their versions, as maps.
+/// A model of raw keys with all their versions.
 #[derive(Clone, Debug, Default)]
+//RENAME Twin RawModel
 pub struct Twin {
     keys: BTreeMap<Vec<u8>, Vec<RawValue>>,
 }
@@ -160,7 +169,7 @@ impl Twin {
         self.keys.entry(key.to_vec()).or_default().push(value);
     }
 
-    /// What the engine holds of all this in `mode`: with V2 every version, else the newest one.
+    /// Returns the engine's contents in `mode`: every version for V2, otherwise only the newest.
     pub fn view(&self, mode: RawMode, cf: Cf) -> View {
         let mut entries = Vec::new();
         for (key, versions) in &self.keys {
@@ -186,7 +195,7 @@ impl Twin {
         (!dead).then(|| RawValue { expires, ..newest.clone() })
     }
 
-    /// Living pairs with `start <= key < end`, in order; an empty end is infinity.
+    /// Returns the live pairs in `[start, end)` in scan order. An empty `end` is unbounded.
     pub fn scan(
         &self,
         mode: RawMode,
@@ -196,14 +205,14 @@ impl Twin {
         options: ScanOptions,
     ) -> Vec<(Bytes, RawValue)> {
         let inside = |key: &&Vec<u8>| key.as_slice() >= start && (end.is_empty() || key.as_slice() < end);
-        let living = self.keys.keys().filter(inside).filter_map(|key| {
+        let live = self.keys.keys().filter(inside).filter_map(|key| {
             let mut value = self.get(mode, now, key)?;
             if options.key_only {
                 value.value = Bytes::new();
             }
             Some((Bytes::copy_from_slice(key), value))
         });
-        let mut pairs: Vec<(Bytes, RawValue)> = living.collect();
+        let mut pairs: Vec<(Bytes, RawValue)> = live.collect();
         if options.reverse {
             pairs.reverse();
         }
@@ -212,7 +221,7 @@ impl Twin {
     }
 }
 
-/// A reader of family `default`.
+/// Returns a reader of the default CF.
 pub fn reader(mode: RawMode, now: u64) -> RawReader {
     RawReader { mode, cf: Cf::Default, now }
 }
@@ -224,14 +233,15 @@ pub fn range(start: &str, end: &str) -> RawRange {
 pub const FORWARD: ScanOptions = ScanOptions { reverse: false, key_only: false, limit: usize::MAX };
 pub const BACKWARD: ScanOptions = ScanOptions { reverse: true, key_only: false, limit: usize::MAX };
 
-/// All of a scan of a whole region, in one step.
+/// Runs a scan in one step, in a region without bounds.
 pub fn scan(view: &View, reader: RawReader, options: ScanOptions, range: &RawRange) -> Vec<(Bytes, RawValue)> {
     let mut state = ScanState::new(reader, options, range, b"", b"");
     assert_eq!(state.step(view, usize::MAX), Ok(Step::Done));
     state.into_pairs()
 }
 
-/// `key=value` of each pair.
+/// Formats each pair as `key=value`.
+//RENAME shown format_pairs
 pub fn shown(pairs: &[(Bytes, RawValue)]) -> Vec<String> {
     pairs.iter().map(|(key, value)| format!("{}={}", key.escape_ascii(), value.value.escape_ascii())).collect()
 }

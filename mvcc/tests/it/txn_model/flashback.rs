@@ -1,5 +1,5 @@
-//! A flashback at the end of a history, in slices and with ends in between: from then on everybody reads what was there at
-//! the version, and before it what there was.
+//! Runs a flashback at the end of a history, in slices and with restarts. Later reads must return the values of the
+//! version, and earlier reads must be unaffected.
 
 use bytes::Bytes;
 use mvcc::raw::Step;
@@ -16,44 +16,45 @@ impl World {
         let prepare = kv::PrepareFlashbackToVersionRequest { start_ts, version, ..Default::default() };
         let to_version = kv::FlashbackToVersionRequest { start_ts, commit_ts, version, ..Default::default() };
         self.region.store_all();
-        self.carry_out(&Flashback::prepare(&prepare).expect("it leads back"));
-        let whose = Whose::UpTo(TimeStamp::MAX);
-        let locks = self.region.find(LockScan::new(whose, b"", b"", b"", b"", 0));
+        self.carry_out(&Flashback::prepare(&prepare).expect("valid timestamps"));
+        let filter = Whose::UpTo(TimeStamp::MAX);
+        let locks = self.region.find(LockScan::new(filter, b"", b"", b"", b"", 0));
         assert!(locks.is_empty(), "seed {}: {locks:?} stay after a flashback", self.seed);
-        self.carry_out(&Flashback::to_version(&to_version).expect("it leads back"));
+        self.carry_out(&Flashback::to_version(&to_version).expect("valid timestamps"));
         for key in KEYS.map(|key| Bytes::from_static(key.as_bytes())) {
             let before = self.prng.range(1, commit_ts);
-            for (read_ts, then) in [(u64::MAX, version), (commit_ts, version), (before, before)] {
+            for (read_ts, expected_ts) in [(u64::MAX, version), (commit_ts, version), (before, before)] {
                 let options = ReadOptions { ts: TimeStamp(read_ts), ..ReadOptions::default() };
                 let found = self.region.run(None, |reader| get(reader, &key, &options));
-                assert_eq!(found, Ok(self.truth(&key, then)), "seed {}: {key:?} at {read_ts}", self.seed);
+                assert_eq!(found, Ok(self.truth(&key, expected_ts)), "seed {}: {key:?} at {read_ts}", self.seed);
             }
         }
         self.counts.flashed_back += 1;
     }
 
-    /// Carries `work` out to its end. Now and then it begins anew, before or after what was planned is written.
+    /// Runs `work` to completion. Restarts it at random, before or after a slice is applied.
+    //RENAME carry_out run_flashback
     fn carry_out(&mut self, work: &Flashback) {
-        let mut left = work.clone();
+        let mut current = work.clone();
         loop {
-            let step = left.step(&self.region.view(), self.prng.range(1, 6)).expect("readable");
+            let step = current.step(&self.region.view(), self.prng.range(1, 6)).expect("readable");
             if step == Step::More && !self.prng.one_in(3) {
                 continue;
             }
-            let changes = left.drain();
+            let changes = current.drain();
             if step == Step::Done && changes.is_empty() {
                 break;
             }
-            let ends_early = self.prng.one_in(8);
-            if !ends_early {
+            let is_interrupted = self.prng.one_in(8);
+            if !is_interrupted {
                 self.region.change(&changes);
             }
-            if ends_early || self.prng.one_in(8) {
-                left = work.clone();
+            if is_interrupted || self.prng.one_in(8) {
+                current = work.clone();
             }
         }
         let mut again = work.clone();
         while again.step(&self.region.view(), 9).expect("readable") == Step::More {}
-        assert_eq!(again.drain(), [], "seed {}: a flashback that comes again changes more", self.seed);
+        assert_eq!(again.drain(), [], "seed {}: a repeated flashback is not idempotent", self.seed);
     }
 }

@@ -1,4 +1,4 @@
-//! What holds of answers and stored data whatever came before, written down once more and as plainly as can be.
+//! Invariants of responses and stored data, implemented naively and independently of the commands.
 
 use bytes::Bytes;
 use mvcc::txn::{Lock, LockKind, Plan, ReadOptions, Reader, TimeStamp, TxnRecord, command, key};
@@ -12,58 +12,63 @@ fn lock_of(region: &Region, user_key: &Bytes) -> Option<Lock> {
     Reader::new(&view).lock(&key::encode(user_key)).expect("readable")
 }
 
-/// Whether a read of `user_key` may answer although the lock that is stored there is (`compat/6-transactions.md`, 6.1,
-/// step 4).
+/// Returns whether a read of `user_key` may return a result despite the stored lock.
+//RENAME may_answer may_read
 pub(crate) fn may_answer(region: &Region, user_key: &Bytes, options: &ReadOptions) -> bool {
     let Some(lock) = lock_of(region, user_key) else { return true };
     let writes_data = lock.kind == LockKind::Put || lock.kind == LockKind::Delete;
     let commits_later = lock.start_ts > options.ts || lock.min_commit_ts > options.ts;
     let is_known =
-        [&options.resolved_locks, &options.committed_locks].iter().any(|them| them.contains(&lock.start_ts.0));
-    let may_still_choose = lock.primary == *user_key && !lock.use_async_commit && !lock.is_one_pc;
-    !writes_data || commits_later || is_known || (options.ts.is_max() && may_still_choose)
+        [&options.resolved_locks, &options.committed_locks].iter().any(|txns| txns.contains(&lock.start_ts.0));
+    let is_two_pc_primary = lock.primary == *user_key && !lock.use_async_commit && !lock.is_one_pc;
+    !writes_data || commits_later || is_known || (options.ts.is_max() && is_two_pc_primary)
 }
 
-/// What the answer to a prewrite says of the commit goes for every key of the request (6.3, steps 3 g and h).
+/// Checks that the commit timestamp in a prewrite response is valid for every key of the request.
 ///
 /// # Panics
-/// With `what`, if it does not.
+/// With `context`, if it is not.
+//RENAME check_promise check_prewrite_response
 pub(crate) fn check_promise(
     region: &Region,
     request: &kv::PrewriteRequest,
     plan: &Plan,
-    answer: &kv::PrewriteResponse,
-    what: &str,
+    response: &kv::PrewriteResponse,
+    context: &str,
 ) {
-    let promised = answer.min_commit_ts.max(answer.one_pc_commit_ts);
-    if promised == 0 {
+    let commit_ts = response.min_commit_ts.max(response.one_pc_commit_ts);
+    if commit_ts == 0 {
         for change in &plan.changes {
             if let Modify::Put { cf: Cf::Lock, value, .. } = change {
                 let lock = Lock::decode(value).expect("a lock");
-                assert!(!lock.use_async_commit && !lock.is_one_pc, "{what}: it falls back, but for {lock:?}");
+                assert!(!lock.use_async_commit && !lock.is_one_pc, "{context}: the fallback to 2PC missed {lock:?}");
             }
         }
         return;
     }
     let bound = request.max_commit_ts;
-    assert!(bound == 0 || promised <= bound, "{what}: {promised} is promised, {bound} is the bound");
+    assert!(bound == 0 || commit_ts <= bound, "{context}: commit_ts {commit_ts} exceeds max_commit_ts {bound}");
     for mutation in &request.mutations {
         let lock = lock_of(region, &mutation.key).filter(|lock| lock.start_ts.0 == request.start_version);
         let Some(lock) = lock else { continue };
-        assert_eq!(answer.one_pc_commit_ts, 0, "{what}: it has committed in one phase, but for {lock:?}");
-        assert!(lock.use_async_commit, "{what}: it commits by its locks, but {lock:?} waits for a commit");
-        assert!(lock.min_commit_ts.0 <= promised, "{what}: {promised} is promised below {lock:?}");
+        assert_eq!(response.one_pc_commit_ts, 0, "{context}: 1PC left {lock:?}");
+        assert!(lock.use_async_commit, "{context}: async commit left the 2PC lock {lock:?}");
+        assert!(
+            lock.min_commit_ts.0 <= commit_ts,
+            "{context}: commit_ts {commit_ts} is below min_commit_ts of {lock:?}"
+        );
     }
 }
 
-/// Whether the primary says for ever that the transaction was rolled back (6.17, rule 2).
+/// Returns whether the primary key records the transaction's rollback.
 pub(crate) fn is_rolled_back(region: &Region, primary: &Bytes, start_ts: u64) -> bool {
     let view = region.view();
     let record = Reader::new(&view).txn_record(&key::encode(primary), TimeStamp(start_ts));
     record.expect("readable") == TxnRecord::RolledBack
 }
 
-/// Transactions whose long value on `user_key` belongs to neither a lock nor a commit: nothing will ever remove it.
+/// Returns the transactions whose long value on `user_key` has neither a lock nor a commit, so GC never removes it.
+//RENAME left_over_values orphan_values
 pub(crate) fn left_over_values(region: &Region, user_key: &Bytes) -> Vec<u64> {
     let view = region.view();
     let info = command::mvcc_by_key(&Reader::new(&view), user_key).expect("readable");

@@ -1,16 +1,14 @@
-//! Random histories of transactions over one region, with clients that die, repeat themselves and come late, against
-//! what every client may rely on (`compat/6-transactions.md`, 6.17).
+//! Checks transaction guarantees on random histories in one region, with dying clients and duplicate or late requests.
 //!
-//! The truth of the model is what clients were told: a transaction whose primary was committed, or whose async commit had
-//! all its locks, has committed, for ever; one whose primary was rolled back never will.
+//! The model follows the responses to clients. A transaction is committed once its primary is, or once an async commit
+//! has all its locks. It is rolled back once its primary is. Both outcomes are final.
 //!
-//! Besides that, each step is held against laws that are written down a second time (`txn_support/laws.rs`). They find
-//! what no client of these histories can tell from luck: a protected rollback that a later one removes, a read that passes
-//! a lock at the lock's own timestamps, a long value that stays after its rollback, and an async or one-phase commit that
-//! does not fall back when it must. Each of the four was planted by hand, and found.
+//! Each step is also checked against [`invariants`], which catch bugs that clients would rarely notice: a collapsed
+//! protected rollback, a read that bypasses a lock at the lock's own timestamps, an orphan long value after a rollback,
+//! and an async commit or 1PC that fails to fall back.
 //!
-//! In two of three histories pessimistic locks stay in their leader's memory while there is room, and are lost now and then. Each
-//! command is run over a twin as well that has all of them stored: nobody can tell the difference.
+//! In two of three histories, pessimistic locks stay in memory within a quota and are lost at random. Each command also
+//! runs on a copy of the region with all locks stored, and must give the same result.
 
 mod flashback;
 mod invariants;
@@ -31,18 +29,22 @@ use proto::kvrpcpb::prewrite_request::PessimisticAction;
 
 const SEEDS: u64 = 3000;
 const STEPS: u64 = 250;
-/// How far above all timestamps that were given out a commit may pick its own.
+/// How far above the last allocated timestamp an async commit or 1PC may commit.
 const AHEAD_MAX: u64 = 40;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Style CommitMode
 enum Style {
+    //RENAME TwoPhases TwoPc
     TwoPhases,
     Async,
+    //RENAME OnePhase OnePc
     OnePhase,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Fate Outcome
 enum Fate {
     Open,
     Committed(u64),
@@ -53,35 +55,39 @@ enum Fate {
 #[derive(Clone, Debug)]
 struct Txn {
     start_ts: u64,
-    /// The first one is the primary.
+    /// The first key is the primary.
     writes: Vec<(Bytes, Option<Bytes>)>,
+    //RENAME style mode
     style: Style,
-    /// When a pessimistic one looked last; 0 for an optimistic one.
+    /// 0 for an optimistic transaction.
     for_update_ts: u64,
     /// Keys that were locked pessimistically.
     locked: BTreeSet<usize>,
     prewritten: BTreeSet<usize>,
     min_commit_ts: u64,
-    /// Beyond it an async or one-phase commit is an ordinary one; 0: no bound.
+    /// Above it, async commit and 1PC fall back to 2PC. 0 means no bound.
     max_commit_ts: u64,
     pushable: bool,
-    /// So far above the newest timestamp it picks its own at least.
+    /// How far its requested `min_commit_ts` is above the last allocated timestamp.
     ahead: u64,
-    /// Async commit or one phase was refused: it commits as any other.
+    /// Async commit or 1PC has fallen back to 2PC.
     falls_back: bool,
     commit_ts: u64,
+    //RENAME fate outcome
     fate: Fate,
-    /// It was rolled back by its own client where it had no lock. That leaves an unprotected record, which goes with the next one.
+    /// Its client rolled it back without a lock. The record is unprotected, so the next rollback may collapse it.
     is_unprotected: bool,
 }
 
-/// What came of a reader's trouble with a lock.
+/// The result of resolving a lock that blocks a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Way Resolution
 enum Way {
     Wait,
-    /// It will commit above the reader.
+    /// The transaction will commit above the read.
+    //RENAME Passed Pushed
     Passed,
-    /// It has committed below the reader, who need not carry that out.
+    /// The transaction has committed at or below the read, which can read through the lock.
     Committed,
     Resolved,
 }
@@ -98,6 +104,7 @@ struct Counts {
     resolved: u64,
     late: u64,
     fell_back: u64,
+    //RENAME at_somebodys boundary_reads
     at_somebodys: u64,
     lost: u64,
     flashed_back: u64,
@@ -110,20 +117,20 @@ struct World {
     now: u64,
     region: Region,
     txns: Vec<Txn>,
-    /// What was read where.
+    /// The key, timestamp and result of each read.
     reads: Vec<(Bytes, u64, Option<Bytes>)>,
     counts: Counts,
 }
 
 impl World {
     fn new(seed: u64) -> World {
-        // For none, for two or three, for all.
-        let room = [0, 900, 1 << 20][seed as usize % 3];
+        // A quota for no locks, for two or three, or for all.
+        let quota = [0, 900, 1 << 20][seed as usize % 3];
         World {
             seed,
             prng: Prng::new(seed),
             now: 10,
-            region: Region::with_room(room),
+            region: Region::with_room(quota),
             txns: Vec::new(),
             reads: Vec::new(),
             counts: Counts::default(),
@@ -139,28 +146,39 @@ impl World {
         &mut self,
         work: impl Fn(&Reader<'_, View>) -> Result<Planned<T>, TxnError>,
     ) -> Result<T, TxnError> {
-        let mut twin = self.region.stored();
+        let mut all_stored = self.region.stored();
         let planned = self.region.run(Some(&mut self.prng), &work);
-        assert_eq!(planned, twin.run(None, &work), "seed {}: it depends on where locks are", self.seed);
-        let Planned { plan, answer } = planned?;
+        assert_eq!(
+            planned,
+            all_stored.run(None, &work),
+            "seed {}: the result depends on whether locks are in memory",
+            self.seed
+        );
+        let Planned { plan, answer: response } = planned?;
         self.give_out();
         self.region.apply(&plan);
-        twin.apply(&plan);
-        assert_eq!(self.region.stored().families(), twin.families(), "seed {}: in memory {plan:?} differs", self.seed);
+        all_stored.apply(&plan);
+        assert_eq!(
+            self.region.stored().families(),
+            all_stored.families(),
+            "seed {}: in memory {plan:?} differs",
+            self.seed
+        );
         if self.prng.one_in(3) {
-            // Every request may come twice.
-            let before = twin.families();
+            // Every request may be duplicated.
+            let before = all_stored.families();
             match self.region.run(None, &work) {
                 Ok(again) => self.region.apply(&again.plan),
                 Err(error) => panic!("seed {}: a repeated command fails: {error}", self.seed),
             }
             let after = self.region.stored().families();
-            assert_eq!(before, after, "seed {}: a repeated command changes more", self.seed);
+            assert_eq!(before, after, "seed {}: a repeated command is not idempotent", self.seed);
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// What the last command goes on over is not above all timestamps that were given out.
+    /// Advances the TSO past the unseen commit that the last command overwrites.
+    //RENAME give_out wait_for_tso
     fn give_out(&mut self) {
         self.counts.unseen += u64::from(self.region.unseen.get().0 > self.now);
         self.now = self.now.max(self.region.unseen.get().0);
@@ -170,8 +188,8 @@ impl World {
         let start_ts = self.ts();
         let mut keys = KEYS.to_vec();
         self.prng.shuffle(&mut keys);
-        let many = 1 + self.prng.below(3) as usize;
-        let writes = keys[..many].iter().map(|key| {
+        let count = 1 + self.prng.below(3) as usize;
+        let writes = keys[..count].iter().map(|key| {
             let value = (!self.prng.one_in(5)).then(|| {
                 let times = if self.prng.one_in(4) { 100 } else { 1 };
                 format!("{start_ts}/{key} ").repeat(times).into()
@@ -179,21 +197,21 @@ impl World {
             (Bytes::from_static(key.as_bytes()), value)
         });
         let writes = writes.collect();
-        let style = [Style::TwoPhases, Style::TwoPhases, Style::Async, Style::OnePhase][self.prng.below(4) as usize];
+        let mode = [Style::TwoPhases, Style::TwoPhases, Style::Async, Style::OnePhase][self.prng.below(4) as usize];
         let is_pessimistic = self.prng.one_in(2);
         let max_commit_ts = if self.prng.one_in(3) { start_ts + self.prng.below(30) } else { 0 };
-        let picks_late = style != Style::TwoPhases && max_commit_ts == 0 && self.prng.one_in(3);
+        let commits_ahead = mode != Style::TwoPhases && max_commit_ts == 0 && self.prng.one_in(3);
         self.txns.push(Txn {
             start_ts,
             writes,
-            style,
+            style: mode,
             for_update_ts: if is_pessimistic { start_ts } else { 0 },
             locked: BTreeSet::new(),
             prewritten: BTreeSet::new(),
             min_commit_ts: 0,
             max_commit_ts,
             pushable: self.prng.one_in(2),
-            ahead: if picks_late { self.prng.below(AHEAD_MAX) } else { 0 },
+            ahead: if commits_ahead { self.prng.below(AHEAD_MAX) } else { 0 },
             falls_back: false,
             commit_ts: 0,
             fate: Fate::Open,
@@ -201,15 +219,15 @@ impl World {
         });
     }
 
-    /// A pessimistic transaction locks what it has not locked yet.
+    /// Locks one more key of a pessimistic transaction.
     fn lock(&mut self, at: usize) {
         let txn = self.txns[at].clone();
         if txn.for_update_ts == 0 || !txn.prewritten.is_empty() || txn.fate != Fate::Open {
             return;
         }
-        let forces = self.prng.one_in(4);
-        // A lock that is granted in any case may go by an older look.
-        let for_update_ts = if forces && self.prng.one_in(2) { txn.for_update_ts } else { self.ts() };
+        let force = self.prng.one_in(4);
+        // A force lock may use an older `for_update_ts`.
+        let for_update_ts = if force && self.prng.one_in(2) { txn.for_update_ts } else { self.ts() };
         let open: Vec<usize> = (0..txn.writes.len()).filter(|i| !txn.locked.contains(i)).collect();
         let Some(&i) = self.prng.pick(&open) else { return };
         let mut mutation = kv::Mutation { key: txn.writes[i].0.clone(), ..Default::default() };
@@ -223,14 +241,14 @@ impl World {
             return_values: self.prng.one_in(2),
             ..Default::default()
         };
-        if forces {
+        if force {
             request.set_wake_up_mode(kv::PessimisticLockWakeUpMode::WakeUpModeForceLock);
         }
         self.region.memory.read_at(command::pessimistic_lock_reads_at(&request));
         match self.run(|reader| command::pessimistic_lock(reader, &request)) {
-            Ok(answer) => {
-                let conflict = answer.results.first().map_or(0, |result| result.locked_with_conflict_ts);
-                let value = answer.values.first().cloned();
+            Ok(response) => {
+                let conflict = response.results.first().map_or(0, |result| result.locked_with_conflict_ts);
+                let value = response.values.first().cloned();
                 let txn = &mut self.txns[at];
                 txn.for_update_ts = for_update_ts.max(conflict).max(txn.for_update_ts);
                 txn.locked.insert(i);
@@ -278,21 +296,30 @@ impl World {
         if txn.for_update_ts != 0 && txn.locked.len() < txn.writes.len() {
             return self.lock(at);
         }
-        // All at once, or one; perhaps one that is there already.
+        // Prewrite all keys or one key, which may be a duplicate.
         let all: Vec<usize> = (0..txn.writes.len()).collect();
         let is_whole = txn.style == Style::OnePhase || self.prng.one_in(2);
         let keys = if is_whole { all } else { vec![self.prng.below(txn.writes.len() as u64) as usize] };
         let request = self.request(&txn, &keys);
         let prewritten = self.region.run(Some(&mut self.prng), |reader| Ok(command::prewrite(reader, &request)?));
-        let Planned { plan, answer } = prewritten.expect("readable").finish(self.region.memory.max_ts());
-        if !answer.errors.is_empty() {
+        let Planned { plan, answer: response } = prewritten.expect("readable").finish(self.region.memory.max_ts());
+        if !response.errors.is_empty() {
             assert_eq!(plan, Plan::default());
-            if let Some(conflict) = &answer.errors[0].conflict {
+            if let Some(conflict) = &response.errors[0].conflict {
                 self.counts.conflicts += 1;
-                assert_ne!(txn.fate, Fate::Committed(conflict.conflict_commit_ts), "it conflicts with itself");
+                assert_ne!(
+                    txn.fate,
+                    Fate::Committed(conflict.conflict_commit_ts),
+                    "the transaction conflicts with itself"
+                );
             }
-            assert!(!matches!(txn.fate, Fate::Committed(_)), "seed {}: late, and told {:?}", self.seed, answer.errors);
-            let is_lock = answer.errors.iter().all(|error| error.locked.is_some());
+            assert!(
+                !matches!(txn.fate, Fate::Committed(_)),
+                "seed {}: a late prewrite failed: {:?}",
+                self.seed,
+                response.errors
+            );
+            let is_lock = response.errors.iter().all(|error| error.locked.is_some());
             if !is_lock && txn.fate == Fate::Open && self.prng.one_in(5) {
                 self.roll_back(at);
             }
@@ -303,16 +330,16 @@ impl World {
         self.region.apply(&plan);
         if txn.fate != Fate::Open {
             self.counts.late += 1;
-            self.check_late(&txn, &answer, &plan);
+            self.check_late(&txn, &response, &plan);
             return;
         }
-        invariants::check_promise(&self.region, &request, &plan, &answer, &format!("seed {}", self.seed));
+        invariants::check_promise(&self.region, &request, &plan, &response, &format!("seed {}", self.seed));
         let count = keys.len();
         let txn = &mut self.txns[at];
         txn.prewritten.extend(keys);
         match txn.style {
             Style::TwoPhases => {}
-            Style::OnePhase => match answer.one_pc_commit_ts {
+            Style::OnePhase => match response.one_pc_commit_ts {
                 0 => txn.falls_back = true,
                 ts => {
                     assert_eq!(count, txn.writes.len());
@@ -320,7 +347,7 @@ impl World {
                     self.counts.one_phase += 1;
                 }
             },
-            Style::Async => match answer.min_commit_ts {
+            Style::Async => match response.min_commit_ts {
                 0 => txn.falls_back = true,
                 ts => txn.min_commit_ts = txn.min_commit_ts.max(ts),
             },
@@ -332,26 +359,27 @@ impl World {
         }
     }
 
-    /// A prewrite of a transaction whose fate is known did no harm.
-    fn check_late(&self, txn: &Txn, answer: &kv::PrewriteResponse, plan: &Plan) {
+    /// Checks that a late prewrite of a finished transaction did no harm.
+    fn check_late(&self, txn: &Txn, response: &kv::PrewriteResponse, plan: &Plan) {
         let seed = self.seed;
         match txn.fate {
             Fate::RolledBack => {
-                // A lock that nobody has removed yet may be there still.
+                // An unresolved lock may still exist.
                 let primary = key::encode(&txn.writes[0].0);
                 let locks_again = |change: &Modify| matches!(change, Modify::Put { key, .. } if *key == primary);
                 assert!(!plan.changes.iter().any(locks_again), "seed {seed}: the primary is locked after its rollback");
             }
             Fate::Committed(ts) => {
-                if plan.changes.is_empty() && txn.style == Style::OnePhase && answer.one_pc_commit_ts != 0 {
-                    assert_eq!(answer.one_pc_commit_ts, ts, "seed {seed}");
+                if plan.changes.is_empty() && txn.style == Style::OnePhase && response.one_pc_commit_ts != 0 {
+                    assert_eq!(response.one_pc_commit_ts, ts, "seed {seed}");
                 }
-                assert!(answer.min_commit_ts <= ts, "seed {seed}: an async commit would be later than it was");
+                assert!(response.min_commit_ts <= ts, "seed {seed}: min_commit_ts is above the actual commit_ts");
             }
             Fate::Open => {}
         }
     }
 
+    //RENAME refused check_lock_error
     fn refused(&mut self, at: usize, error: &TxnError) {
         match error {
             TxnError::KeyIsLocked(_) => {}
@@ -374,7 +402,7 @@ impl World {
         }
         let commit_ts = match txn.fate {
             Fate::Committed(ts) => ts,
-            // Chosen, and perhaps used a good while later.
+            // Reuse a `commit_ts` that may have been allocated much earlier.
             _ if txn.commit_ts != 0 && !self.prng.one_in(5) => txn.commit_ts,
             _ => self.ts(),
         };
@@ -383,8 +411,8 @@ impl World {
             return;
         }
         let is_decided = txn.fate != Fate::Open;
-        let many = 1 + self.prng.below(txn.writes.len() as u64) as usize;
-        let keys = if is_decided { &txn.writes[..many] } else { &txn.writes[..1] };
+        let count = 1 + self.prng.below(txn.writes.len() as u64) as usize;
+        let keys = if is_decided { &txn.writes[..count] } else { &txn.writes[..1] };
         let request = kv::CommitRequest {
             start_version: txn.start_ts,
             keys: keys.iter().map(|(key, _)| key.clone()).collect(),
@@ -392,8 +420,8 @@ impl World {
             ..Default::default()
         };
         match self.run(|reader| command::commit(reader, &request)) {
-            Ok(answer) => {
-                assert_eq!(answer.commit_version, commit_ts);
+            Ok(response) => {
+                assert_eq!(response.commit_version, commit_ts);
                 if !is_decided {
                     self.counts.committed += 1;
                     self.txns[at].fate = Fate::Committed(commit_ts);
@@ -404,7 +432,7 @@ impl World {
                 assert!(min_commit_ts.0 > commit_ts);
                 self.txns[at].commit_ts = 0;
             }
-            // Somebody rolled it back, and the model knows of it.
+            // The model knows of every rollback, so no other error is possible.
             Err(error) => panic!("seed {}: {txn:?}: {error}", self.seed),
         }
     }
@@ -417,17 +445,17 @@ impl World {
         let result = self.run(|reader| command::batch_rollback(reader, &request));
         match (txn.fate, result) {
             (Fate::Committed(_), Err(TxnError::Committed { .. })) => {}
-            // An async commit that is not carried out yet: a client that was told of it does not do this.
+            // `step` never rolls back a decided async commit, because its client would not.
             (Fate::Open, Ok(_)) => {
                 self.rolled_back(at);
                 let view = self.region.view();
                 let info = command::mvcc_by_key(&Reader::new(&view), &txn.writes[0].0).expect("readable");
-                let notes = info.writes.iter().filter(|write| write.commit_ts == txn.start_ts);
+                let records = info.writes.iter().filter(|write| write.commit_ts == txn.start_ts);
                 self.txns[at].is_unprotected =
-                    !notes.into_iter().any(|write| write.has_overlapped_rollback || write.short_value == "p");
+                    !records.into_iter().any(|write| write.has_overlapped_rollback || write.short_value == "p");
             }
             (Fate::RolledBack, Ok(_)) => {}
-            (fate, result) => panic!("seed {}: {fate:?} {result:?}", self.seed),
+            (outcome, result) => panic!("seed {}: {outcome:?} {result:?}", self.seed),
         }
     }
 
@@ -440,25 +468,25 @@ impl World {
         self.txns.iter().position(|txn| txn.start_ts == start_ts).expect("a lock has a transaction")
     }
 
-    /// What a reader does about a lock in its way.
-    fn resolve(&mut self, info: &kv::LockInfo, caller: u64, forces: bool) -> Way {
+    /// Resolves a lock as a blocked reader would.
+    fn resolve(&mut self, info: &kv::LockInfo, caller: u64, force: bool) -> Way {
         let at = self.find(info.lock_version);
         let known = self.txns[at].fate;
         let mut request = kv::CheckTxnStatusRequest {
             primary_key: info.primary_lock.clone(),
             lock_ts: info.lock_version,
             caller_start_ts: caller,
-            current_ts: if forces { u64::MAX } else { self.now },
+            current_ts: if force { u64::MAX } else { self.now },
             rollback_if_not_exist: true,
             verify_is_primary: true,
             ..Default::default()
         };
         self.region.memory.read_at(command::check_txn_status_reads_at(&request));
         let mut status = self.run(|reader| command::check_txn_status(reader, &request)).expect("its primary");
-        let mut fate = None;
-        if let Some(primary) = status.lock_info.clone().filter(|primary| primary.use_async_commit && forces) {
+        let mut outcome = None;
+        if let Some(primary) = status.lock_info.clone().filter(|primary| primary.use_async_commit && force) {
             match self.check_secondaries(&primary) {
-                Some(found) => fate = Some(found),
+                Some(found) => outcome = Some(found),
                 None => {
                     // A secondary has fallen back to an ordinary lock.
                     request.force_sync_commit = true;
@@ -466,8 +494,8 @@ impl World {
                 }
             }
         }
-        let fate = match (fate, status.lock_info.is_some()) {
-            (Some(fate), _) => fate,
+        let outcome = match (outcome, status.lock_info.is_some()) {
+            (Some(outcome), _) => outcome,
             (None, true) => {
                 let is_pushed = status.action() == kv::Action::MinCommitTsPushed;
                 let min_commit_ts = status.lock_info.map_or(0, |lock| lock.min_commit_ts);
@@ -478,18 +506,18 @@ impl World {
             (None, false) => Fate::RolledBack,
         };
         match known {
-            Fate::Open if fate == Fate::RolledBack => self.rolled_back(at),
+            Fate::Open if outcome == Fate::RolledBack => self.rolled_back(at),
             Fate::Open => {
-                // Only an async commit is decided by its locks alone; its client has not heard of the last one.
-                panic!("seed {}: {:?} is {fate:?}, of which its client knows nothing", self.seed, self.txns[at]);
+                // Only an async commit is decided by its locks alone, and the model records that at the last prewrite.
+                panic!("seed {}: {:?} is {outcome:?}, but its client was never told", self.seed, self.txns[at]);
             }
-            known => assert_eq!(known, fate, "seed {}: {:?}", self.seed, self.txns[at]),
+            known => assert_eq!(known, outcome, "seed {}: {:?}", self.seed, self.txns[at]),
         }
         self.counts.resolved += 1;
-        if matches!(fate, Fate::Committed(ts) if ts <= caller) && self.prng.one_in(2) {
+        if matches!(outcome, Fate::Committed(ts) if ts <= caller) && self.prng.one_in(2) {
             return Way::Committed;
         }
-        let commit_version = if let Fate::Committed(ts) = fate { ts } else { 0 };
+        let commit_version = if let Fate::Committed(ts) = outcome { ts } else { 0 };
         let is_lite = self.prng.one_in(2);
         let request = kv::ResolveLockRequest {
             start_version: info.lock_version,
@@ -500,7 +528,7 @@ impl World {
         if is_lite {
             self.run(|reader| command::resolve_keys(reader, &request)).expect("it was just found");
         } else {
-            let decisions = command::decisions(&request).expect("it commits after it began");
+            let decisions = command::decisions(&request).expect("commit_ts is above start_ts");
             let keys: Vec<Bytes> = self.txns[at].writes.iter().map(|(key, _)| key.clone()).collect();
             self.run(|reader| Ok(Planned { plan: command::resolve_found(reader, &decisions, &keys)?, answer: () }))
                 .expect("decided");
@@ -508,7 +536,7 @@ impl World {
         Way::Resolved
     }
 
-    /// What the locks of an async commit decide; `None` if they do not.
+    /// Returns the outcome of an async commit according to its locks, or `None` if it has fallen back.
     fn check_secondaries(&mut self, primary: &kv::LockInfo) -> Option<Fate> {
         let request = kv::CheckSecondaryLocksRequest {
             keys: primary.secondaries.clone(),
@@ -516,21 +544,22 @@ impl World {
             ..Default::default()
         };
         self.region.memory.read_at(TimeStamp(primary.lock_version));
-        let answer = self.run(|reader| command::check_secondary_locks(reader, &request)).expect("readable");
-        if answer.locks.iter().any(|lock| !lock.use_async_commit) {
+        let response = self.run(|reader| command::check_secondary_locks(reader, &request)).expect("readable");
+        if response.locks.iter().any(|lock| !lock.use_async_commit) {
             return None;
         }
-        if answer.locks.len() == primary.secondaries.len() {
-            let highest = answer.locks.iter().map(|lock| lock.min_commit_ts).max().unwrap_or(0);
+        if response.locks.len() == primary.secondaries.len() {
+            let highest = response.locks.iter().map(|lock| lock.min_commit_ts).max().unwrap_or(0);
             return Some(Fate::Committed(highest.max(primary.min_commit_ts)));
         }
-        Some(match answer.commit_ts {
+        Some(match response.commit_ts {
             0 => Fate::RolledBack,
             ts => Fate::Committed(ts),
         })
     }
 
-    /// What a key is at `ts`, as far as clients know.
+    /// Returns the value of a key at `ts`, according to the responses to clients.
+    //RENAME truth expected_value
     fn truth(&self, key: &Bytes, ts: u64) -> Option<Bytes> {
         let committed = self.txns.iter().filter_map(|txn| match txn.fate {
             Fate::Committed(at) if at <= ts => {
@@ -541,7 +570,8 @@ impl World {
         committed.max_by_key(|(at, _)| *at).and_then(|(_, value)| value)
     }
 
-    /// A timestamp that means something to a transaction: where rules for reads say "at or before", or do not.
+    /// Returns a transaction's `start_ts`, `min_commit_ts` or `commit_ts`, to test the boundaries of the read rules.
+    //RENAME somebodys_ts boundary_ts
     fn somebodys_ts(&mut self) -> Option<u64> {
         let at = self.prng.below(self.txns.len().max(1) as u64) as usize;
         let txn = self.txns.get(at)?;
@@ -550,7 +580,7 @@ impl World {
         let committed_at = if let Fate::Committed(ts) = txn.fate { ts } else { 0 };
         let all = [txn.start_ts, lock.map_or(0, |lock| lock.min_commit_ts.0), committed_at];
         let ts = all[self.prng.below(3) as usize];
-        // Nobody reads in the future: a commit may still come there.
+        // Reads never use a future timestamp, because a transaction may still commit there.
         (5..=self.now).contains(&ts).then_some(ts)
     }
 
@@ -571,11 +601,11 @@ impl World {
         let mut options = ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() };
         for _ in 0..8 {
             self.region.memory.read_at(options.ts);
-            self.region.memory.check(&key, &options).expect("nothing is on its way");
+            self.region.memory.check(&key, &options).expect("no write is in flight");
             match self.region.run(Some(&mut self.prng), |reader| get(reader, &key, &options)) {
                 Ok(value) => {
-                    let may_answer = invariants::may_answer(&self.region, &key, &options);
-                    assert!(may_answer, "seed {}: {key:?} at {ts} is locked", self.seed);
+                    let may_read = invariants::may_answer(&self.region, &key, &options);
+                    assert!(may_read, "seed {}: {key:?} at {ts} is locked", self.seed);
                     assert_eq!(value, self.truth(&key, ts), "seed {}: {key:?} at {ts}", self.seed);
                     if ts != u64::MAX {
                         self.reads.push((key, ts, value));
@@ -584,8 +614,8 @@ impl World {
                     return;
                 }
                 Err(TxnError::KeyIsLocked(info)) => {
-                    let forces = self.prng.one_in(5);
-                    match self.resolve(&info, ts, forces) {
+                    let force = self.prng.one_in(5);
+                    match self.resolve(&info, ts, force) {
                         Way::Wait => return,
                         Way::Committed => options.committed_locks.push(info.lock_version),
                         Way::Passed => options.resolved_locks.push(info.lock_version),
@@ -627,20 +657,20 @@ impl World {
 
     fn step(&mut self) {
         if !self.region.unstored.is_empty() && self.prng.one_in(30) {
-            // Another leader, which has none of them.
+            // A leader change loses the in-memory locks.
             self.counts.lost += self.region.unstored.len() as u64;
             self.region.unstored = PessimisticLocks::default();
         }
-        let one = if self.txns.is_empty() {
+        let chosen = if self.txns.is_empty() {
             None
         } else if self.prng.one_in(5) {
-            // Anybody, those that ended long ago included.
+            // Any transaction, including finished ones.
             Some(self.prng.below(self.txns.len() as u64) as usize)
         } else {
             let last = self.txns.len() as u64;
             Some(self.prng.range(last.saturating_sub(2), last) as usize)
         };
-        match (self.prng.below(13), one) {
+        match (self.prng.below(13), chosen) {
             (0, _) | (_, None) => self.begin(),
             (1..=5, Some(at)) => self.prewrite(at),
             (6..=7, Some(at)) => self.commit(at),
@@ -650,13 +680,13 @@ impl World {
         }
     }
 
-    /// An async commit whose client knows that it has committed, which is not carried out yet.
+    /// Returns whether an async commit is decided, although its locks may remain.
     fn is_async_decided(&self, at: usize) -> bool {
         let txn = &self.txns[at];
         txn.style == Style::Async && matches!(txn.fate, Fate::Committed(_))
     }
 
-    /// Everything is resolved; then what was read is what is there.
+    /// Resolves all locks, and checks that every earlier read is repeatable.
     fn finish(mut self) -> Counts {
         self.now += AHEAD_MAX;
         let ts = self.ts();
@@ -676,26 +706,26 @@ impl World {
             assert_eq!(found, Some(Ok(self.truth(&key, ts))), "seed {}: {key:?}", self.seed);
         }
         for (key, ts, value) in &self.reads {
-            assert_eq!(*value, self.truth(key, *ts), "seed {}: {key:?} at {ts} was read otherwise", self.seed);
+            assert_eq!(*value, self.truth(key, *ts), "seed {}: {key:?} at {ts} was read incorrectly", self.seed);
             let options = ReadOptions { ts: TimeStamp(*ts), ..ReadOptions::default() };
             if let Ok(again) = self.region.run(None, |reader| get(reader, key, &options)) {
-                assert_eq!(again, *value, "seed {}: {key:?} at {ts} reads otherwise now", self.seed);
+                assert_eq!(again, *value, "seed {}: {key:?} at {ts} is not repeatable", self.seed);
             }
         }
         for txn in self.txns.iter().filter(|txn| txn.fate == Fate::RolledBack && !txn.is_unprotected) {
             let is_known = invariants::is_rolled_back(&self.region, &txn.writes[0].0, txn.start_ts);
-            assert!(is_known, "seed {}: nothing says any more that {txn:?} was rolled back", self.seed);
+            assert!(is_known, "seed {}: the rollback record of {txn:?} is gone", self.seed);
         }
         for key in KEYS {
-            let left = invariants::left_over_values(&self.region, &Bytes::from_static(key.as_bytes()));
-            assert!(left.is_empty(), "seed {}: values of {left:?} on {key} are nobody's", self.seed);
+            let orphans = invariants::left_over_values(&self.region, &Bytes::from_static(key.as_bytes()));
+            assert!(orphans.is_empty(), "seed {}: orphan values of {orphans:?} on {key}", self.seed);
         }
         self.check_lost_updates();
         self.flash_back();
         self.counts
     }
 
-    /// Of two commits on one key the later one has seen the earlier one.
+    /// Checks that the later of two commits on a key has seen the earlier one.
     fn check_lost_updates(&self) {
         for key in KEYS {
             let key = key.as_bytes();
@@ -721,7 +751,7 @@ impl World {
 }
 
 #[test]
-fn random_histories_keep_what_clients_rely_on() {
+fn random_histories_keep_transaction_guarantees() {
     let mut sum = Counts::default();
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
@@ -739,7 +769,7 @@ fn random_histories_keep_what_clients_rely_on() {
             resolved,
             late,
             fell_back,
-            at_somebodys,
+            at_somebodys: boundary_reads,
             lost,
             flashed_back,
             unseen,
@@ -754,7 +784,7 @@ fn random_histories_keep_what_clients_rely_on() {
         sum.resolved += resolved;
         sum.late += late;
         sum.fell_back += fell_back;
-        sum.at_somebodys += at_somebodys;
+        sum.at_somebodys += boundary_reads;
         sum.lost += lost;
         sum.flashed_back += flashed_back;
         sum.unseen += unseen;
@@ -770,13 +800,13 @@ fn random_histories_keep_what_clients_rely_on() {
         ("resolved", sum.resolved),
         ("late", sum.late),
         ("fell back", sum.fell_back),
-        ("reads at somebody's timestamp", sum.at_somebodys),
+        ("reads at boundary timestamps", sum.at_somebodys),
         ("lost locks", sum.lost),
         ("flashbacks", sum.flashed_back),
-        ("commits above all that was given out", sum.unseen),
+        ("commits ahead of the TSO", sum.unseen),
     ];
     println!("{reached:?}");
-    for (what, count) in reached {
-        assert!(count > 100, "{what}: only {count}");
+    for (name, count) in reached {
+        assert!(count > 100, "{name}: only {count}");
     }
 }

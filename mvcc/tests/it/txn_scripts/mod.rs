@@ -1,17 +1,11 @@
-//! Runs `scripts/*.txt`: each is one behaviour of transactions, named as a sentence.
+//! Runs `scripts/*.txt`. Each script checks one behaviour of transactions.
 //!
-//! Timestamps are plain numbers, `50ms` for those of a millisecond, `max`. A mutation is `put:key:value`, `insert:key:value`,
-//! `del:key`, `lock:key`, `check:key` or `unknown:key`, with `:exist` or `:not_exist` behind it as a claim. `v*300` is 300 times `v`.
+//! Timestamps are plain numbers, `50ms` for a physical time, or `max`. A mutation is `put:key:value`,
+//! `insert:key:value`, `del:key`, `lock:key`, `check:key` or `unknown:key`, with an optional assertion `:exist` or
+//! `:not_exist`. `v*300` is `v` repeated 300 times.
 //!
-//! What TiKV's semantics say of waiting, garbage and servers takes time or several nodes, and has its tests elsewhere:
-//!
-//! - Waiting: `mvcc/src/txn/waits.rs`, `tests/python/test_waiting.py`, `tests/wire/tests/it/txn_hot_key.rs`. Locks in memory:
-//!   `tests/python/test_lock_memory.py`, and each script runs with them too.
-//! - Garbage, besides scripts: `txn_gc.rs`, `tests/python/test_garbage.py`, `tests/wire/tests/it/garbage.rs`.
-//! - Deadlocks: `mvcc/src/txn/deadlock.rs`, `tests/python/test_waiting.py`, `tests/wire/tests/it/txn_nodes.rs`.
-//! - `max_ts` of a new leader: `tests/python/test_timestamps.py`, `tests/python/test_three_nodes.py`.
-//! - Reads at followers and of the past: `tests/python/test_three_nodes.py`, `tests/wire/tests/it/replica_read.rs`,
-//!   `tests/wire/tests/it/txn_nodes.rs`.
+//! Lock waiting, deadlocks, a new leader's `max_ts`, replica reads and stale reads need time or several nodes. Unit
+//! tests and the Python and wire suites cover them.
 
 mod render;
 mod script;
@@ -24,6 +18,6 @@ fn scripts() {
 }
 
 #[test]
-fn nobody_can_tell_which_pessimistic_locks_are_stored() {
+fn scripts_with_in_memory_pessimistic_locks() {
     script_runner::run_folder::<script::InMemory>(SCRIPTS, 120);
 }

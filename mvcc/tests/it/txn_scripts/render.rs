@@ -1,9 +1,9 @@
-//! Answers and errors as lines of a script, all fields that say something.
+//! Renders responses and errors as script output. Fields with default values are omitted.
 
 use mvcc::txn::{Lock, TimeStamp, WriteRecord};
 use proto::kvrpcpb as kv;
 
-/// `50ms` for timestamps with a time.
+/// Renders a timestamp, such as `50ms` if it has a physical part.
 pub(crate) fn ts(ts: u64) -> String {
     match (ts, TimeStamp(ts).millis()) {
         (u64::MAX, _) => "max".into(),
@@ -21,7 +21,8 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     }
 }
 
-/// ` name=value` unless it is nothing.
+/// Renders ` name=value`, or nothing if the value is 0.
+//RENAME part field
 fn part(name: &str, value: u64) -> String {
     if value == 0 { String::new() } else { format!(" {name}={}", ts(value)) }
 }
@@ -59,7 +60,7 @@ pub(crate) fn key_error(error: &kv::KeyError) -> String {
         out.push(format!("locked {}", lock_info(info)));
     }
     if let Some(it) = &error.conflict {
-        assert!(error.retryable.contains("WriteConflict"), "clients that know no conflicts retry for the text");
+        assert!(error.retryable.contains("WriteConflict"), "old clients retry based on this text");
         out.push(format!(
             "write_conflict {} start_ts={} conflict_ts={} conflict_commit_ts={} reason={} primary={}",
             text(&it.key),
@@ -86,15 +87,15 @@ pub(crate) fn key_error(error: &kv::KeyError) -> String {
         out.push(format!("txn_not_found {} start_ts={}", text(&it.primary_key), ts(it.start_ts)));
     }
     if let Some(it) = &error.assertion_failed {
-        let claim = it.assertion().as_str_name();
+        let assertion = it.assertion().as_str_name();
         let (start, existing, commit) = (ts(it.start_ts), ts(it.existing_start_ts), ts(it.existing_commit_ts));
         let key = text(&it.key);
-        out.push(format!("assertion_failed {key} {claim} start_ts={start} existing={existing}..{commit}"));
+        out.push(format!("assertion_failed {key} {assertion} start_ts={start} existing={existing}..{commit}"));
     }
     if let Some(it) = &error.primary_mismatch {
         out.push(format!("primary_mismatch {}", it.lock_info.as_ref().map(lock_info).unwrap_or_default()));
     }
-    assert_eq!(out.len(), 1, "an error says one thing: {error:?}");
+    assert_eq!(out.len(), 1, "an error must set exactly one field: {error:?}");
     out.concat()
 }
 

@@ -1,4 +1,4 @@
-//! The commands of scripts, each as the request that a client would send.
+//! The script commands. Each builds the request that a client would send.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -22,12 +22,14 @@ use crate::txn_support::Region;
 #[derive(Default)]
 pub(crate) struct World {
     region: Region,
+    //RENAME fates status_cache
     fates: Fates,
     /// Plans that are not applied yet.
+    //RENAME held unapplied
     held: Vec<Plan>,
 }
 
-/// The same, whose pessimistic locks stay in memory.
+/// A [`World`] whose pessimistic locks stay in memory.
 pub(crate) struct InMemory(World);
 
 impl Default for InMemory {
@@ -44,8 +46,10 @@ impl script_runner::World for InMemory {
     }
 }
 
-/// A command's words: `name a b key=value flag`.
+/// A parsed command line: `name a b key=value flag`.
+//RENAME Words Args
 struct Words<'a> {
+    //RENAME plain positional
     plain: Vec<&'a str>,
     named: BTreeMap<&'a str, &'a str>,
 }
@@ -73,16 +77,17 @@ const FLAGS: [&str; 19] = [
 ];
 
 impl<'a> Words<'a> {
+    //RENAME of parse
     fn of(line: &'a str) -> Words<'a> {
-        let mut words = Words { plain: Vec::new(), named: BTreeMap::new() };
+        let mut args = Words { plain: Vec::new(), named: BTreeMap::new() };
         for word in line.split_whitespace() {
             match word.split_once('=') {
-                Some((name, value)) => drop(words.named.insert(name, value)),
-                None if FLAGS.contains(&word) => drop(words.named.insert(word, "")),
-                None => words.plain.push(word),
+                Some((name, value)) => drop(args.named.insert(name, value)),
+                None if FLAGS.contains(&word) => drop(args.named.insert(word, "")),
+                None => args.plain.push(word),
             }
         }
-        words
+        args
     }
 
     fn has(&self, name: &str) -> bool {
@@ -105,7 +110,7 @@ impl<'a> Words<'a> {
         bytes(self.plain[1])
     }
 
-    /// Empty bounds are none.
+    /// A missing bound is unbounded.
     fn range(&self) -> (Bytes, Bytes) {
         let bound = |at: usize| self.plain.get(at).map(|key| bytes(key)).unwrap_or_default();
         (bound(1), bound(2))
@@ -151,8 +156,8 @@ fn bytes(word: &str) -> Bytes {
     }
 }
 
-fn assertion_level(words: &Words<'_>) -> kv::AssertionLevel {
-    match words.named.get("level") {
+fn assertion_level(args: &Words<'_>) -> kv::AssertionLevel {
+    match args.named.get("level") {
         None => kv::AssertionLevel::Off,
         Some(&"fast") => kv::AssertionLevel::Fast,
         Some(_) => kv::AssertionLevel::Strict,
@@ -176,118 +181,116 @@ fn mutation(word: &str) -> kv::Mutation {
         "del" => kv::Op::Del,
         "lock" => kv::Op::Lock,
         "check" => kv::Op::CheckNotExists,
-        // Of a later release.
+        // A kind from a future protocol version.
         "unknown" => return kv::Mutation { op: 99, key: bytes(parts[1]), ..out },
-        other => panic!("{other} is no mutation"),
+        other => panic!("unknown mutation {other}"),
     });
     out.key = bytes(parts[1]);
     out.value = parts.get(2).map(|value| bytes(value)).unwrap_or_default();
     out
 }
 
+//RENAME Answer CommandResult
 type Answer<T> = Result<Planned<T>, TxnError>;
 
 impl script_runner::World for World {
     fn command(&mut self, line: &str, out: &mut String) {
-        let words = &Words::of(line);
-        match words.plain[0] {
-            "prewrite" => self.prewrite(words, out),
-            // From now on pessimistic locks stay in memory; a new leader has none of them.
+        let args = &Words::of(line);
+        match args.plain[0] {
+            "prewrite" => self.prewrite(args, out),
+            // `memory` enables in-memory pessimistic locks, and `new_leader` loses them.
             "memory" => self.region.room = 1 << 20,
             "new_leader" => self.region.unstored = PessimisticLocks::default(),
             "applied" => self.held.drain(..).for_each(|plan| self.region.apply(&plan)),
             "commit" => self.run(
                 out,
-                |reader| command::commit(reader, &commit(words)),
-                |answer| format!("committed at {}", render::ts(answer.commit_version)),
+                |reader| command::commit(reader, &commit(args)),
+                |response| format!("committed at {}", render::ts(response.commit_version)),
             ),
             "rollback" => {
-                let request = kv::BatchRollbackRequest {
-                    start_version: words.ts("ts"),
-                    keys: words.keys(),
-                    ..Default::default()
-                };
+                let request =
+                    kv::BatchRollbackRequest { start_version: args.ts("ts"), keys: args.keys(), ..Default::default() };
                 self.region.memory.read_at(TimeStamp(request.start_version));
                 self.run(out, |reader| command::batch_rollback(reader, &request), |_| "rolled back".into());
             }
             "cleanup" => {
                 let request = kv::CleanupRequest {
-                    key: words.key(),
-                    start_version: words.ts("ts"),
-                    current_ts: words.ts("now"),
+                    key: args.key(),
+                    start_version: args.ts("ts"),
+                    current_ts: args.ts("now"),
                     ..Default::default()
                 };
                 self.region.memory.read_at(TimeStamp(request.start_version));
                 self.run(
                     out,
                     |reader| command::cleanup(reader, &request),
-                    |answer| match answer.commit_version {
+                    |response| match response.commit_version {
                         0 => "rolled back".into(),
                         ts => format!("committed at {}", render::ts(ts)),
                     },
                 );
             }
-            "lock" => self.pessimistic_lock(words, out),
-            "unlock" => self.unlock(words, out),
+            "lock" => self.pessimistic_lock(args, out),
+            "unlock" => self.unlock(args, out),
             "heartbeat" => {
                 let request = kv::TxnHeartBeatRequest {
-                    primary_lock: words.key(),
-                    start_version: words.ts("ts"),
-                    advise_lock_ttl: words.ts("ttl"),
-                    min_commit_ts: words.ts("min_commit"),
+                    primary_lock: args.key(),
+                    start_version: args.ts("ts"),
+                    advise_lock_ttl: args.ts("ttl"),
+                    min_commit_ts: args.ts("min_commit"),
                     ..Default::default()
                 };
                 self.run(
                     out,
                     |reader| command::heart_beat(reader, &request),
-                    |answer| format!("ttl {}", answer.lock_ttl),
+                    |response| format!("ttl {}", response.lock_ttl),
                 );
             }
             "flush" => {
-                let mutations: Vec<kv::Mutation> = words.plain[1..].iter().map(|word| mutation(word)).collect();
+                let mutations: Vec<kv::Mutation> = args.plain[1..].iter().map(|word| mutation(word)).collect();
                 let mut request = kv::FlushRequest {
-                    primary_key: words.named.get("primary").map_or_else(|| mutations[0].key.clone(), |key| bytes(key)),
+                    primary_key: args.named.get("primary").map_or_else(|| mutations[0].key.clone(), |key| bytes(key)),
                     mutations,
-                    start_ts: words.ts("ts"),
-                    generation: words.ts("generation"),
+                    start_ts: args.ts("ts"),
+                    generation: args.ts("generation"),
                     lock_ttl: 3000,
                     ..Default::default()
                 };
-                request.set_assertion_level(assertion_level(words));
+                request.set_assertion_level(assertion_level(args));
                 self.run(
                     out,
                     |reader| command::flush(reader, &request),
-                    |answer| match answer.errors.is_empty() {
+                    |response| match response.errors.is_empty() {
                         true => "ok".into(),
-                        false => answer.errors.iter().map(render::key_error).collect::<Vec<_>>().join("\n"),
+                        false => response.errors.iter().map(render::key_error).collect::<Vec<_>>().join("\n"),
                     },
                 );
             }
             "buffered" => {
-                for key in words.keys() {
-                    let ts = TimeStamp(words.ts("ts"));
+                for key in args.keys() {
+                    let ts = TimeStamp(args.ts("ts"));
                     let found = self.region.run(None, |reader| Ok(command::buffered(reader, &key, ts)?));
                     match found.expect("readable") {
                         Some(value) => print(out, &format!("{}={}", render::text(&key), render::text(&value))),
-                        None => print(out, &format!("{} is not there", render::text(&key))),
+                        None => print(out, &format!("{} is not buffered", render::text(&key))),
                     }
                 }
             }
-            "status" => self.status(words, out),
+            "status" => self.status(args, out),
             "secondaries" => {
                 let request = kv::CheckSecondaryLocksRequest {
-                    keys: words.keys(),
-                    start_version: words.ts("ts"),
+                    keys: args.keys(),
+                    start_version: args.ts("ts"),
                     ..Default::default()
                 };
                 self.region.memory.read_at(TimeStamp(request.start_version));
                 self.run(
                     out,
                     |reader| command::check_secondary_locks(reader, &request),
-                    |answer| {
+                    |response| {
                         let locks: Vec<_> =
-                            answer.locks.iter().map(|info| format!("locked {}", render::lock_info(info))).collect();
-                        match (locks.is_empty(), answer.commit_ts) {
+                            response.locks.iter().map(|info| format!("locked {}", render::lock_info(info))).collect();
+                        match (locks.is_empty(), response.commit_ts) {
                             (false, 0) => locks.join("\n"),
                             (true, 0) => "rolled back".into(),
                             (_, ts) => format!("committed at {}", render::ts(ts)),
@@ -295,209 +298,219 @@ impl script_runner::World for World {
                     },
                 );
             }
-            "resolve" => self.resolve(words, out),
+            "resolve" => self.resolve(args, out),
             "delete_range" => {
-                let end = words.plain.get(2).map(|end| bytes(end)).unwrap_or_default();
-                let request = kv::DeleteRangeRequest { start_key: words.key(), end_key: end, ..Default::default() };
+                let end = args.plain.get(2).map(|end| bytes(end)).unwrap_or_default();
+                let request = kv::DeleteRangeRequest { start_key: args.key(), end_key: end, ..Default::default() };
                 self.region.apply(&Plan { changes: command::delete_range(&request), ..Plan::default() });
             }
-            // `prepare_flashback from to`, `flashback from to`: of a range, or of everything.
+            // `prepare_flashback from to` and `flashback from to`. The bounds are optional.
             "prepare_flashback" => {
-                let (start_key, end_key) = words.range();
+                let (start_key, end_key) = args.range();
                 let request = kv::PrepareFlashbackToVersionRequest {
                     start_key,
                     end_key,
-                    start_ts: words.ts("ts"),
-                    version: words.ts("version"),
+                    start_ts: args.ts("ts"),
+                    version: args.ts("version"),
                     ..Default::default()
                 };
                 self.flash_back(Flashback::prepare(&request), out);
             }
             "flashback" => {
-                let (start_key, end_key) = words.range();
+                let (start_key, end_key) = args.range();
                 let request = kv::FlashbackToVersionRequest {
                     start_key,
                     end_key,
-                    start_ts: words.ts("ts"),
-                    commit_ts: words.ts("at"),
-                    version: words.ts("version"),
+                    start_ts: args.ts("ts"),
+                    commit_ts: args.ts("at"),
+                    version: args.ts("version"),
                     ..Default::default()
                 };
                 self.flash_back(Flashback::to_version(&request), out);
             }
-            "record" => self.record(words),
+            "record" => self.record(args),
             "delete_value" => {
-                let place = key::versioned(&key::encode(&words.key()), TimeStamp(words.ts("ts")));
-                self.region.change(&[Modify::Delete { cf: Cf::Default, key: place }]);
+                let stored_key = key::versioned(&key::encode(&args.key()), TimeStamp(args.ts("ts")));
+                self.region.change(&[Modify::Delete { cf: Cf::Default, key: stored_key }]);
             }
-            "gc" => self.gc(words, out),
+            "gc" => self.gc(args, out),
             "raw" => {
-                let cf = Cf::from_name(words.plain[1]).expect("a family");
-                let value = bytes(words.named.get("value").expect("a value"));
-                self.region.change(&[Modify::Put { cf, key: bytes(words.plain[2]), value }]);
+                let cf = Cf::from_name(args.plain[1]).expect("a CF name");
+                let value = bytes(args.named.get("value").expect("a value"));
+                self.region.change(&[Modify::Put { cf, key: bytes(args.plain[2]), value }]);
             }
-            // Behind the place at 20, which is longer by a byte than a place of the key.
+            // Writes a raw key that sorts right after the key's record at timestamp 20.
             "raw_between" => {
-                let place = key::versioned(&key::encode(&words.key()), TimeStamp(20));
-                let value = bytes(words.named.get("value").expect("a value"));
-                self.region.change(&[Modify::Put { cf: Cf::Write, key: [&place[..], b"!"].concat().into(), value }]);
+                let stored_key = key::versioned(&key::encode(&args.key()), TimeStamp(20));
+                let value = bytes(args.named.get("value").expect("a value"));
+                self.region.change(&[Modify::Put {
+                    cf: Cf::Write,
+                    key: [&stored_key[..], b"!"].concat().into(),
+                    value,
+                }]);
             }
-            "raw_shown" => self.raw_shown(out),
-            // What a coordinator tells of its transaction.
-            "told" => self.fates.note(&kv::TxnStatus {
-                start_ts: words.ts("ts"),
-                min_commit_ts: words.ts("min_commit"),
-                commit_ts: words.ts("at"),
-                rolled_back: words.has("rolled_back"),
-                is_completed: words.has("completed"),
+            "show_raw" => self.raw_shown(out),
+            // `BroadcastTxnStatus`.
+            "broadcast" => self.fates.note(&kv::TxnStatus {
+                start_ts: args.ts("ts"),
+                min_commit_ts: args.ts("min_commit"),
+                commit_ts: args.ts("at"),
+                rolled_back: args.has("rolled_back"),
+                is_completed: args.has("completed"),
             }),
-            "read_at" => self.region.memory.read_at(TimeStamp(ts(words.plain[1]))),
-            "get" => self.get(words, out),
-            "scan" => self.scan(words, out),
-            "scan_lock" => self.scan_lock(words, out),
+            "read_at" => self.region.memory.read_at(TimeStamp(ts(args.plain[1]))),
+            "get" => self.get(args, out),
+            "scan" => self.scan(args, out),
+            "scan_lock" => self.scan_lock(args, out),
             "by_key" => {
-                let found = self.region.run(None, |reader| Ok(command::mvcc_by_key(reader, &words.key())?));
+                let found = self.region.run(None, |reader| Ok(command::mvcc_by_key(reader, &args.key())?));
                 let info = found.expect("readable");
                 render::info(&info).iter().for_each(|line| print(out, line));
             }
             "by_start_ts" => {
                 let view = self.region.view();
-                let mut search = StartTsSearch::new(TimeStamp(ts(words.plain[1])), b"", b"");
-                search.look_beside(&self.region.unstored).expect("they have keys");
+                let mut search = StartTsSearch::new(TimeStamp(ts(args.plain[1])), b"", b"");
+                search.look_beside(&self.region.unstored).expect("valid keys");
                 while search.step(&view, 1).expect("readable") == Step::More {}
                 match search.into_key() {
                     Some(key) => print(out, &render::text(&key)),
                     None => print(out, "no key"),
                 }
             }
-            "show" => self.show(words.plain[1], out),
-            other => panic!("{other} is no command"),
+            "show" => self.show(args.plain[1], out),
+            other => panic!("unknown command {other}"),
         }
     }
 }
 
 impl World {
-    fn run<T>(&mut self, out: &mut String, work: impl Fn(&Reader<'_, View>) -> Answer<T>, shown: impl Fn(T) -> String) {
+    fn run<T>(
+        &mut self,
+        out: &mut String,
+        work: impl Fn(&Reader<'_, View>) -> Answer<T>,
+        describe: impl Fn(T) -> String,
+    ) {
         match self.region.run(None, work) {
-            Ok(Planned { plan, answer }) => {
-                let after = self.after();
+            Ok(Planned { plan, answer: response }) => {
+                let wait = self.after();
                 self.region.apply(&plan);
-                print(out, &(shown(answer) + &after));
+                print(out, &(describe(response) + &wait));
             }
             Err(error) => print(out, &render::key_error(&error.key_error())),
         }
     }
 
-    /// What the last command has to wait for.
+    /// Describes the timestamp that the last command must wait for.
+    //RENAME after tso_wait
     fn after(&self) -> String {
         match self.region.unseen.get() {
             TimeStamp::ZERO => String::new(),
-            ts => format!(", once {} is given out", render::ts(ts.0)),
+            ts => format!(", once {} is allocated", render::ts(ts.0)),
         }
     }
 
-    fn options(&self, words: &Words<'_>) -> ReadOptions {
-        let context = words.context().unwrap_or_default();
-        ReadOptions { fates: Some(Arc::new(self.fates.clone())), ..ReadOptions::of(&context, words.ts("ts")) }
+    fn options(&self, args: &Words<'_>) -> ReadOptions {
+        let context = args.context().unwrap_or_default();
+        ReadOptions { fates: Some(Arc::new(self.fates.clone())), ..ReadOptions::of(&context, args.ts("ts")) }
     }
 
-    fn prewrite(&mut self, words: &Words<'_>, out: &mut String) {
-        let mutations: Vec<kv::Mutation> = words.plain[1..].iter().map(|word| mutation(word)).collect();
-        let actions = words.list("actions").into_iter().map(|action| match action {
+    fn prewrite(&mut self, args: &Words<'_>, out: &mut String) {
+        let mutations: Vec<kv::Mutation> = args.plain[1..].iter().map(|word| mutation(word)).collect();
+        let actions = args.list("actions").into_iter().map(|action| match action {
             "skip" => PessimisticAction::SkipPessimisticCheck as i32,
             "lock" => PessimisticAction::DoPessimisticCheck as i32,
             "constraint" => PessimisticAction::DoConstraintCheck as i32,
-            other => panic!("{other} is no action"),
+            other => panic!("unknown action {other}"),
         });
-        let expected = words
+        let expected = args
             .list("expect")
             .into_iter()
             .enumerate()
             .map(|(i, at)| ForUpdateTsConstraint { index: i as u32, expected_for_update_ts: ts(at) });
-        let primary = words.named.get("primary").map_or_else(|| mutations[0].key.clone(), |key| bytes(key));
-        let ttl = if words.has("ttl") { words.ts("ttl") } else { 3000 };
+        let primary = args.named.get("primary").map_or_else(|| mutations[0].key.clone(), |key| bytes(key));
+        let ttl = if args.has("ttl") { args.ts("ttl") } else { 3000 };
         let mut request = kv::PrewriteRequest {
-            context: words.context(),
+            context: args.context(),
             primary_lock: primary,
-            start_version: words.ts("ts"),
+            start_version: args.ts("ts"),
             lock_ttl: ttl,
             pessimistic_actions: actions.collect(),
-            txn_size: words.ts("size"),
-            for_update_ts: words.ts("for_update"),
-            min_commit_ts: words.ts("min_commit"),
-            max_commit_ts: words.ts("max_commit"),
-            use_async_commit: words.has("async"),
-            secondaries: words.list("secondaries").into_iter().map(bytes).collect(),
-            try_one_pc: words.has("one_pc"),
+            txn_size: args.ts("size"),
+            for_update_ts: args.ts("for_update"),
+            min_commit_ts: args.ts("min_commit"),
+            max_commit_ts: args.ts("max_commit"),
+            use_async_commit: args.has("async"),
+            secondaries: args.list("secondaries").into_iter().map(bytes).collect(),
+            try_one_pc: args.has("one_pc"),
             for_update_ts_constraints: expected.collect(),
             mutations,
             ..Default::default()
         };
-        request.set_assertion_level(assertion_level(words));
+        request.set_assertion_level(assertion_level(args));
         self.region.memory.read_at(command::prewrite_reads_at(&request));
         let checked = self.region.run(None, |reader| Ok(command::prewrite(reader, &request)?)).expect("readable");
-        let Planned { plan, answer } = checked.finish(self.region.memory.max_ts());
-        for error in &answer.errors {
+        let Planned { plan, answer: response } = checked.finish(self.region.memory.max_ts());
+        for error in &response.errors {
             print(out, &render::key_error(error));
         }
-        if !answer.errors.is_empty() {
+        if !response.errors.is_empty() {
             assert!(plan.changes.is_empty(), "an error changes nothing");
             return;
         }
         self.region.memory.insert(&plan.in_memory);
         let mut line = if plan.changes.is_empty() { "ok, nothing written".to_string() } else { "ok".into() };
-        if answer.min_commit_ts > 0 {
-            let _ = write!(line, " min_commit_ts={}", render::ts(answer.min_commit_ts));
+        if response.min_commit_ts > 0 {
+            let _ = write!(line, " min_commit_ts={}", render::ts(response.min_commit_ts));
         }
-        if answer.one_pc_commit_ts > 0 {
-            let _ = write!(line, " one_pc_commit_ts={}", render::ts(answer.one_pc_commit_ts));
+        if response.one_pc_commit_ts > 0 {
+            let _ = write!(line, " one_pc_commit_ts={}", render::ts(response.one_pc_commit_ts));
         }
         print(out, &(line + &self.after()));
-        if words.has("hold") { self.held.push(plan) } else { self.region.apply(&plan) }
+        if args.has("hold") { self.held.push(plan) } else { self.region.apply(&plan) }
     }
 
-    fn pessimistic_lock(&mut self, words: &Words<'_>, out: &mut String) {
-        let mutations: Vec<kv::Mutation> = words.plain[1..]
+    fn pessimistic_lock(&mut self, args: &Words<'_>, out: &mut String) {
+        let mutations: Vec<kv::Mutation> = args.plain[1..]
             .iter()
             .map(|word| {
                 let mut out = kv::Mutation::default();
-                let (key, claim) = word.split_once(':').unwrap_or((word, ""));
+                let (key, assertion) = word.split_once(':').unwrap_or((word, ""));
                 out.key = bytes(key);
                 out.set_op(kv::Op::PessimisticLock);
-                if claim == "not_exist" {
+                if assertion == "not_exist" {
                     out.set_assertion(kv::Assertion::NotExist);
                 }
                 out
             })
             .collect();
         let mut request = kv::PessimisticLockRequest {
-            primary_lock: words.named.get("primary").map_or_else(|| mutations[0].key.clone(), |key| bytes(key)),
+            primary_lock: args.named.get("primary").map_or_else(|| mutations[0].key.clone(), |key| bytes(key)),
             mutations,
-            start_version: words.ts("ts"),
-            lock_ttl: if words.has("ttl") { words.ts("ttl") } else { 3000 },
-            for_update_ts: words.ts("for_update"),
-            min_commit_ts: words.ts("min_commit"),
-            return_values: words.has("values"),
-            check_existence: words.has("existence"),
-            lock_only_if_exists: words.has("if_exists"),
+            start_version: args.ts("ts"),
+            lock_ttl: if args.has("ttl") { args.ts("ttl") } else { 3000 },
+            for_update_ts: args.ts("for_update"),
+            min_commit_ts: args.ts("min_commit"),
+            return_values: args.has("values"),
+            check_existence: args.has("existence"),
+            lock_only_if_exists: args.has("if_exists"),
             ..Default::default()
         };
-        if words.has("force") {
+        if args.has("force") {
             request.set_wake_up_mode(kv::PessimisticLockWakeUpMode::WakeUpModeForceLock);
         }
         self.region.memory.read_at(command::pessimistic_lock_reads_at(&request));
         self.run(
             out,
             |reader| command::pessimistic_lock(reader, &request),
-            |answer| {
+            |response| {
                 let mut line = "locked".to_string();
-                for value in &answer.values {
+                for value in &response.values {
                     let _ = write!(line, " value={}", render::text(value));
                 }
-                for not_found in &answer.not_founds {
+                for not_found in &response.not_founds {
                     let _ = write!(line, " not_found={not_found}");
                 }
-                for result in &answer.results {
+                for result in &response.results {
                     let _ = write!(
                         line,
                         " {} value={} exists={} conflict_ts={}",
@@ -512,46 +525,46 @@ impl World {
         );
     }
 
-    fn unlock(&mut self, words: &Words<'_>, out: &mut String) {
+    fn unlock(&mut self, args: &Words<'_>, out: &mut String) {
         let mut request = kv::PessimisticRollbackRequest {
-            start_version: words.ts("ts"),
-            for_update_ts: words.ts("for_update"),
-            keys: words.keys(),
+            start_version: args.ts("ts"),
+            for_update_ts: args.ts("for_update"),
+            keys: args.keys(),
             ..Default::default()
         };
         if request.keys.is_empty() {
-            let whose = Whose::PessimisticOf(TimeStamp(request.start_version));
-            let found = self.region.find(LockScan::new(whose, b"", b"", b"", b"", 0));
+            let filter = Whose::PessimisticOf(TimeStamp(request.start_version));
+            let found = self.region.find(LockScan::new(filter, b"", b"", b"", b"", 0));
             request.keys = found.into_iter().map(|(key, _)| key).collect();
         }
         self.run(out, |reader| command::pessimistic_rollback(reader, &request), |_| "unlocked".into());
     }
 
-    fn status(&mut self, words: &Words<'_>, out: &mut String) {
+    fn status(&mut self, args: &Words<'_>, out: &mut String) {
         let request = kv::CheckTxnStatusRequest {
-            primary_key: words.key(),
-            lock_ts: words.ts("ts"),
-            caller_start_ts: words.ts("caller"),
-            current_ts: words.ts("now"),
-            rollback_if_not_exist: words.has("rollback_if_not_exist"),
-            force_sync_commit: words.has("force_sync"),
-            resolving_pessimistic_lock: words.has("resolving_pessimistic"),
-            verify_is_primary: words.has("verify_primary"),
+            primary_key: args.key(),
+            lock_ts: args.ts("ts"),
+            caller_start_ts: args.ts("caller"),
+            current_ts: args.ts("now"),
+            rollback_if_not_exist: args.has("rollback_if_not_exist"),
+            force_sync_commit: args.has("force_sync"),
+            resolving_pessimistic_lock: args.has("resolving_pessimistic"),
+            verify_is_primary: args.has("verify_primary"),
             ..Default::default()
         };
         self.region.memory.read_at(command::check_txn_status_reads_at(&request));
         self.run(
             out,
             |reader| command::check_txn_status(reader, &request),
-            |answer| {
-                let mut line = answer.action().as_str_name().to_string();
-                if answer.lock_ttl > 0 {
-                    let _ = write!(line, " ttl={}", answer.lock_ttl);
+            |response| {
+                let mut line = response.action().as_str_name().to_string();
+                if response.lock_ttl > 0 {
+                    let _ = write!(line, " ttl={}", response.lock_ttl);
                 }
-                if answer.commit_version > 0 {
-                    let _ = write!(line, " committed at {}", render::ts(answer.commit_version));
+                if response.commit_version > 0 {
+                    let _ = write!(line, " committed at {}", render::ts(response.commit_version));
                 }
-                if let Some(info) = &answer.lock_info {
+                if let Some(info) = &response.lock_info {
                     let _ = write!(line, " {}", render::lock_info(info));
                 }
                 line
@@ -559,16 +572,16 @@ impl World {
         );
     }
 
-    fn resolve(&mut self, words: &Words<'_>, out: &mut String) {
-        let infos = words.list("txns").into_iter().map(|word| {
+    fn resolve(&mut self, args: &Words<'_>, out: &mut String) {
+        let infos = args.list("txns").into_iter().map(|word| {
             let (txn, status) = word.split_once(':').expect("txn:status");
             kv::TxnInfo { txn: ts(txn), status: ts(status), ..Default::default() }
         });
         let request = kv::ResolveLockRequest {
-            start_version: words.ts("ts"),
-            commit_version: words.ts("at"),
+            start_version: args.ts("ts"),
+            commit_version: args.ts("at"),
             txn_infos: infos.collect(),
-            keys: words.keys(),
+            keys: args.keys(),
             ..Default::default()
         };
         if !request.keys.is_empty() {
@@ -578,8 +591,8 @@ impl World {
             Ok(decisions) => decisions,
             Err(error) => return print(out, &render::key_error(&error.key_error())),
         };
-        let whose = Whose::Of(decisions.keys().copied().collect());
-        let found = self.region.find(LockScan::new(whose, b"", b"", b"", b"", 0));
+        let filter = Whose::Of(decisions.keys().copied().collect());
+        let found = self.region.find(LockScan::new(filter, b"", b"", b"", b"", 0));
         let keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
         let planned = |reader: &Reader<'_, View>| {
             let plan = command::resolve_found(reader, &decisions, &keys)?;
@@ -600,45 +613,46 @@ impl World {
         print(out, &format!("{} changes", planned.len()));
     }
 
-    fn record(&mut self, words: &Words<'_>) {
-        let value = words.named.get("value").map(|value| bytes(value));
+    fn record(&mut self, args: &Words<'_>) {
+        let value = args.named.get("value").map(|value| bytes(value));
         let kind = if value.is_some() { WriteKind::Put } else { WriteKind::Delete };
-        let mut record = WriteRecord::new(kind, TimeStamp(words.ts("ts")), value);
-        if words.has("fence") {
+        let mut record = WriteRecord::new(kind, TimeStamp(args.ts("ts")), value);
+        if args.has("fence") {
             record.has_overlapped_rollback = true;
-            record.gc_fence = Some(TimeStamp(words.ts("fence")));
+            record.gc_fence = Some(TimeStamp(args.ts("fence")));
         }
-        let place = key::versioned(&key::encode(&words.key()), TimeStamp(words.ts("at")));
-        self.region.change(&[Modify::Put { cf: Cf::Write, key: place, value: record.encode() }]);
+        let stored_key = key::versioned(&key::encode(&args.key()), TimeStamp(args.ts("at")));
+        self.region.change(&[Modify::Put { cf: Cf::Write, key: stored_key, value: record.encode() }]);
     }
 
-    /// Carries out the `first` removals that are planned, or all.
-    fn gc(&mut self, words: &Words<'_>, out: &mut String) {
-        let mut sweep = Sweep::new(TimeStamp(words.ts("safe_point")), b"", b"");
+    /// Applies the `first` planned removals, or all of them.
+    fn gc(&mut self, args: &Words<'_>, out: &mut String) {
+        let mut sweep = Sweep::new(TimeStamp(args.ts("safe_point")), b"", b"");
         while sweep.step(&self.region.view(), 1).expect("readable") == Step::More {}
         let planned = sweep.drain();
-        let first = if words.has("first") { words.ts("first") as usize } else { planned.len() };
+        let first = if args.has("first") { args.ts("first") as usize } else { planned.len() };
         self.region.change(&planned[..first]);
         let later = if sweep.has_later() { ", more later" } else { "" };
         print(out, &format!("{first} of {} removals{later}", planned.len()));
     }
 
-    /// What no transaction has written.
+    /// Prints the non-transactional entries.
+    //RENAME raw_shown show_raw
     fn raw_shown(&self, out: &mut String) {
-        let families = self.region.families();
+        let cfs = self.region.families();
         for cf in Cf::DATA {
-            for (place, value) in families[cf.index()].iter() {
-                if key::split(place).and_then(|(encoded, _)| key::decode(encoded)).is_err() {
-                    print(out, &format!("{} {}={}", cf.name(), render::text(place), render::text(value)));
+            for (stored_key, value) in cfs[cf.index()].iter() {
+                if key::split(stored_key).and_then(|(encoded, _)| key::decode(encoded)).is_err() {
+                    print(out, &format!("{} {}={}", cf.name(), render::text(stored_key), render::text(value)));
                 }
             }
         }
     }
 
-    fn get(&mut self, words: &Words<'_>, out: &mut String) {
-        let options = self.options(words);
+    fn get(&mut self, args: &Words<'_>, out: &mut String) {
+        let options = self.options(args);
         self.region.memory.read_at(options.ts);
-        for key in words.keys() {
+        for key in args.keys() {
             let found = self
                 .region
                 .memory
@@ -652,39 +666,39 @@ impl World {
         }
     }
 
-    fn scan(&mut self, words: &Words<'_>, out: &mut String) {
-        let bound = |name| words.named.get(name).map(|key| bytes(key)).unwrap_or_default();
-        let limit = if words.has("limit") { words.ts("limit") as usize } else { usize::MAX };
+    fn scan(&mut self, args: &Words<'_>, out: &mut String) {
+        let bound = |name| args.named.get(name).map(|key| bytes(key)).unwrap_or_default();
+        let limit = if args.has("limit") { args.ts("limit") as usize } else { usize::MAX };
         let request = ScanRequest {
             start: bound("from"),
             end: bound("to"),
-            reverse: words.has("reverse"),
-            key_only: words.has("keys_only"),
+            reverse: args.has("reverse"),
+            key_only: args.has("keys_only"),
             limit,
-            sample_step: words.ts("sample") as usize,
+            sample_step: args.ts("sample") as usize,
         };
-        let options = self.options(words);
+        let options = self.options(args);
         self.region.memory.read_at(options.ts);
         let mut scan = Scan::new(request, options.clone(), b"", b"");
         let (start, end) = scan.bounds();
         let checked = self.region.memory.check_range(start, end, &options);
         let view = self.region.view();
         let result = checked.and_then(|()| {
-            let walk = |scan: &mut Scan, entries| -> Result<(), mvcc::txn::TxnError> {
+            let run_scan = |scan: &mut Scan, entries| -> Result<(), mvcc::txn::TxnError> {
                 while scan.step(&view, entries)? == Step::More {}
                 Ok(())
             };
-            // Key by key, and at once, where plain rows go a way of their own.
-            let mut at_once = scan.clone();
-            let walked = walk(&mut scan, 1);
-            assert_eq!(walk(&mut at_once, u64::MAX), walked);
-            assert_eq!(at_once.into_pairs(), scan.clone().into_pairs());
-            walked
+            // Scan key by key, and also in one step, which uses the fast path for plain keys.
+            let mut single_step = scan.clone();
+            let stepwise = run_scan(&mut scan, 1);
+            assert_eq!(run_scan(&mut single_step, u64::MAX), stepwise);
+            assert_eq!(single_step.into_pairs(), scan.clone().into_pairs());
+            stepwise
         });
         if let Err(error) = result {
             return print(out, &render::key_error(&error.key_error()));
         }
-        if words.has("stats") {
+        if args.has("stats") {
             print(out, &format!("{} seeks, {} stepped", scan.stats().seeks, scan.stats().stepped));
         }
         let pairs = scan.into_pairs();
@@ -699,11 +713,11 @@ impl World {
         }
     }
 
-    fn scan_lock(&mut self, words: &Words<'_>, out: &mut String) {
-        let bound = |name| words.named.get(name).map(|key| bytes(key)).unwrap_or_default();
-        let max = TimeStamp(words.ts("max"));
+    fn scan_lock(&mut self, args: &Words<'_>, out: &mut String) {
+        let bound = |name| args.named.get(name).map(|key| bytes(key)).unwrap_or_default();
+        let max = TimeStamp(args.ts("max"));
         self.region.memory.read_at(max);
-        let limit = words.ts("limit") as usize;
+        let limit = args.ts("limit") as usize;
         let scan = LockScan::new(Whose::UpTo(max), &bound("from"), &bound("to"), b"", b"", limit);
         let (start, end) = scan.bounds();
         if let Err(error) = self.region.memory.check_scan_lock(start, end, max) {
@@ -725,17 +739,21 @@ impl World {
             any = true;
             print(out, &render::lock(name, &lock));
         }
-        let places = self.region.families();
-        for (place, stored) in places[Cf::Write.index()].range(encoded.clone()..Bytes::from(key::after(&encoded))) {
+        let cfs = self.region.families();
+        for (stored_key, stored) in cfs[Cf::Write.index()].range(encoded.clone()..Bytes::from(key::after(&encoded))) {
             any = true;
-            let (_, at) = key::split(place).expect("a place");
+            let (_, at) = key::split(stored_key).expect("a versioned key");
             print(out, &render::record(at.0, &WriteRecord::decode(stored).expect("a record")));
         }
-        for (place, value) in places[Cf::Default.index()].range(encoded.clone()..Bytes::from(key::after(&encoded))) {
+        for (stored_key, value) in cfs[Cf::Default.index()].range(encoded.clone()..Bytes::from(key::after(&encoded))) {
             any = true;
             print(
                 out,
-                &format!("value {} {}", render::ts(key::split(place).expect("a place").1.0), render::text(value)),
+                &format!(
+                    "value {} {}",
+                    render::ts(key::split(stored_key).expect("a versioned key").1.0),
+                    render::text(value)
+                ),
             );
         }
         if !any {
@@ -744,11 +762,11 @@ impl World {
     }
 }
 
-fn commit(words: &Words<'_>) -> kv::CommitRequest {
+fn commit(args: &Words<'_>) -> kv::CommitRequest {
     kv::CommitRequest {
-        start_version: words.ts("ts"),
-        keys: words.keys(),
-        commit_version: words.ts("at"),
+        start_version: args.ts("ts"),
+        keys: args.keys(),
+        commit_version: args.ts("at"),
         ..Default::default()
     }
 }

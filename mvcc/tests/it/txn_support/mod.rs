@@ -1,5 +1,5 @@
-//! A region's data as maps, which commands run over and change.
-#![allow(unreachable_pub, reason = "a test program exports nothing")]
+//! An in-memory region that runs commands and applies their plans.
+#![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,32 +13,37 @@ use mvcc::{Modify, ReadError};
 
 use crate::raw_support::View;
 
-/// One region of everything, and what its leader remembers.
+/// A region without bounds, and its leader's in-memory state.
 #[derive(Default)]
 pub struct Region {
+    //RENAME families cfs
     families: [Rc<BTreeMap<Bytes, Bytes>>; 4],
+    //RENAME memory lock_table
     pub memory: MemoryLocks,
-    /// Bytes of pessimistic locks that are not stored; 0: all are.
+    /// The bytes available for in-memory pessimistic locks. With 0, all locks are stored.
+    //RENAME room memory_quota
     pub room: usize,
-    /// Those that are not.
+    //RENAME unstored pessimistic_locks
     pub unstored: PessimisticLocks,
-    /// Of the last command.
+    /// Whether the last command met a stored lock.
     met_stored_lock: Cell<bool>,
-    /// Of the last command: what must be given out before it is carried out.
+    /// The timestamp that the TSO must reach before the last command is applied.
+    //RENAME unseen unseen_commit_ts
     pub unseen: Cell<TimeStamp>,
 }
 
 impl Region {
-    /// One whose pessimistic locks stay in memory, as far as there is room.
-    pub fn with_room(room: usize) -> Region {
-        Region { room, ..Region::default() }
+    /// Creates a region that keeps up to `memory_quota` bytes of pessimistic locks in memory.
+    //RENAME with_room with_memory_quota
+    pub fn with_room(memory_quota: usize) -> Region {
+        Region { room: memory_quota, ..Region::default() }
     }
 
     pub fn view(&self) -> View {
         View::of_all(&self.families)
     }
 
-    /// Runs a command that only reads, first on views that miss the cache now and then, as a leader would.
+    /// Runs a command without applying it. With `prng` it first tries a view with random cache misses.
     pub fn run<T>(
         &self,
         prng: Option<&mut Prng>,
@@ -48,7 +53,7 @@ impl Region {
             let cold = self.view().cold(prng.fork(), 8);
             match self.run_over(&cold, &work) {
                 Err(TxnError::Read(ReadError::NotCached)) => {}
-                answered => return answered,
+                result => return result,
             }
         }
         self.run_over(&self.view(), work)
@@ -63,15 +68,15 @@ impl Region {
         result
     }
 
-    /// The lock of an encoded key, wherever it is.
+    /// Returns the lock of an encoded key, from memory or the lock CF.
     pub fn lock(&self, encoded: &[u8]) -> Option<Lock> {
         self.run_over(&self.view(), |reader| Ok(reader.lock(encoded)?)).expect("readable")
     }
 
-    /// Carries out what the last command planned, as a leader would.
+    /// Applies the plan of the last command, as a leader would.
     pub fn apply(&mut self, plan: &Plan) {
-        let room = self.room.saturating_sub(self.unstored.bytes());
-        if self.met_stored_lock.get() || self.room == 0 || !self.unstored.take(&plan.changes, room) {
+        let memory_quota = self.room.saturating_sub(self.unstored.bytes());
+        if self.met_stored_lock.get() || self.room == 0 || !self.unstored.take(&plan.changes, memory_quota) {
             let replaced = self.unstored.replaced_by(&plan.changes);
             self.change(&plan.changes);
             self.unstored.forget(&replaced);
@@ -79,41 +84,43 @@ impl Region {
         self.memory.remove(plan.in_memory.iter().map(|(key, _)| key));
     }
 
-    /// The same region with all locks stored.
+    /// Returns a copy of the region with all locks stored.
     pub fn stored(&self) -> Region {
-        let (families, memory, unstored) = (self.families(), self.memory.clone(), self.unstored.clone());
-        let mut region = Region { families, memory, unstored, ..Region::default() };
+        let (cfs, lock_table, pessimistic_locks) = (self.families(), self.memory.clone(), self.unstored.clone());
+        let mut region = Region { families: cfs, memory: lock_table, unstored: pessimistic_locks, ..Region::default() };
         region.store_all();
         region
     }
 
     /// Stores the locks that are in memory, as a leader does before its region changes.
     pub fn store_all(&mut self) {
-        let unstored = std::mem::take(&mut self.unstored);
-        self.change(&to_store(&unstored.of(&unstored.first(usize::MAX))));
+        let pessimistic_locks = std::mem::take(&mut self.unstored);
+        self.change(&to_store(&pessimistic_locks.of(&pessimistic_locks.first(usize::MAX))));
     }
 
     pub fn change(&mut self, changes: &[Modify]) {
         for change in changes {
-            let family = Rc::make_mut(&mut self.families[change.cf().index()]);
+            let entries = Rc::make_mut(&mut self.families[change.cf().index()]);
             match change {
-                Modify::Put { key, value, .. } => drop(family.insert(key.clone(), value.clone())),
-                Modify::Delete { key, .. } => drop(family.remove(key)),
+                Modify::Put { key, value, .. } => drop(entries.insert(key.clone(), value.clone())),
+                Modify::Delete { key, .. } => drop(entries.remove(key)),
                 Modify::DeleteRange { start, end, .. } => {
-                    family.retain(|key, _| !base::keys::contains(start, end, key));
+                    entries.retain(|key, _| !base::keys::contains(start, end, key));
                 }
             }
         }
     }
 
-    /// Everything that is stored, for comparisons.
+    /// Returns all stored data, for comparisons.
+    //RENAME families cfs
     pub fn families(&self) -> [Rc<BTreeMap<Bytes, Bytes>>; 4] {
         self.families.clone()
     }
 
-    /// All that a search finds, in pieces.
+    /// Runs a lock scan in small steps.
+    //RENAME find scan_locks
     pub fn find(&self, mut scan: LockScan) -> Vec<(Bytes, Lock)> {
-        scan.look_beside(&self.unstored).expect("they have keys");
+        scan.look_beside(&self.unstored).expect("valid keys");
         while scan.step(&self.view(), 2).expect("readable") == Step::More {}
         scan.into_locks()
     }
