@@ -1,7 +1,7 @@
-//! Which region covers which keys, as the leaders' heartbeats tell it. Pure.
+//! The in-memory map of regions, updated by region heartbeats. It does no I/O.
 //!
-//! Keys are compared as they stand in `metapb.Region` (encoded keys for transactions, raw ones otherwise): PD never
-//! decodes them. What is known after a restart are the kept descriptions, without leaders.
+//! Keys are compared as they appear in `metapb.Region` (encoded for transactions, otherwise raw); PD never decodes
+//! them. After a restart the map holds the persisted region metadata, without leaders.
 
 mod keyspaces;
 mod query;
@@ -18,7 +18,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-/// Most regions that are kept: a hundred times what one small cluster has; a million cost about half a gigabyte.
+/// Maximum number of regions. A million take about half a gigabyte.
 const REGIONS_MAX: usize = 1_000_000;
 
 /// The map of regions.
@@ -28,21 +28,23 @@ pub struct Directory {
     /// Region ids by start key. The ranges never overlap; there may be holes.
     by_start: BTreeMap<Bytes, u64>,
     buckets: BTreeMap<u64, Rc<metapb::Buckets>>,
+    //RENAME tallies totals
     tallies: store_totals::Tallies,
 }
 
-/// Why a region's news are not taken.
+/// Why a region update is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+//RENAME Refused UpdateError
 pub enum Refused {
-    /// The message lacks something.
+    /// The request is malformed.
     #[error("{0}")]
     Invalid(String),
-    /// Something newer is known.
+    /// A newer region is known.
     #[error("region is stale: region {given} origin {known}")]
     Stale {
-        /// What came in.
+        /// The reported region.
         given: String,
-        /// What is known.
+        /// The known region.
         known: String,
     },
     /// The map is full.
@@ -50,42 +52,44 @@ pub enum Refused {
     Full,
 }
 
-/// What taking a heartbeat changed.
+/// The effects of an accepted region update.
 #[derive(Debug, Default)]
+//RENAME Taken RegionUpdate
 pub struct Taken {
-    /// The description is new and should be kept.
+    /// The region's metadata has changed and must be persisted.
     pub changed: bool,
     /// Regions that the new one has replaced.
     pub overlapped: Vec<u64>,
-    /// Keys that a region covered before are covered by none now.
+    /// Some keys that had a region no longer have one.
     pub leaves_hole: bool,
 }
 
 impl Directory {
-    /// A map of descriptions that were kept, for the time until their leaders report.
+    /// Builds the map from persisted metadata. Leaders are unknown until they report.
+    //RENAME from_kept from_persisted
     pub fn from_kept(regions: impl Iterator<Item = metapb::Region>) -> Directory {
         let mut directory = Directory::default();
         for meta in regions {
-            // Kept descriptions may overlap if the last process died between two writes: the newer one stays.
+            // Persisted regions can overlap after a crash between two writes. The newer one wins.
             let _ = directory.take(Region::kept(meta));
         }
         directory
     }
 
-    /// Number of regions.
+    /// Returns the number of regions.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether no region is known.
+    /// Returns whether no region is known.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// Takes a leader's heartbeat.
+    /// Applies a region heartbeat.
     ///
     /// # Errors
-    /// [`Refused`] when it lacks something or is older than what is known of the region or of its range.
+    /// [`UpdateError`] if the heartbeat is malformed, or older than the known region or one that it overlaps.
     pub fn heartbeat(&mut self, request: &pdpb::RegionHeartbeatRequest, now_s: u64) -> Result<Taken, Refused> {
         let invalid = |text: &str| Refused::Invalid(text.to_owned());
         let meta = request.region.as_ref().ok_or_else(|| invalid("invalid region heartbeat: no region"))?;
@@ -102,10 +106,10 @@ impl Directory {
         self.take(Region::reported(request, known.map(Rc::as_ref), now_s))
     }
 
-    /// Takes a region's description without what its leader knows, such as after a split.
+    /// Applies region metadata that comes without leader state, such as a split report.
     ///
     /// # Errors
-    /// [`Refused`] when it is older than what is known.
+    /// [`UpdateError`] if the metadata is stale.
     pub fn report(&mut self, meta: &metapb::Region) -> Result<Taken, Refused> {
         let known = self.by_id.get(&meta.id);
         if known.is_some_and(|known| known.meta == *meta) {
@@ -114,6 +118,7 @@ impl Directory {
         self.take(Region::described(meta.clone(), known.map(Rc::as_ref)))
     }
 
+    //RENAME take update
     fn take(&mut self, mut region: Region) -> Result<Taken, Refused> {
         let overlapped = self.overlapping(&region.meta.start_key, &region.meta.end_key);
         for other in overlapped.iter().filter(|other| other.meta.id != region.meta.id) {
@@ -153,7 +158,7 @@ impl Directory {
         Ok(Taken { changed, overlapped, leaves_hole })
     }
 
-    /// Forgets a region; false if it was not known.
+    /// Removes a region. Returns false if it was not known.
     pub fn remove(&mut self, id: u64) -> bool {
         self.remove_range(id);
         self.buckets.remove(&id);
@@ -164,14 +169,14 @@ impl Directory {
         removed.is_some()
     }
 
-    /// Brings the stores' tallies up to what is known of `id`; `before` is what was.
+    /// Updates the store totals for region `id`, whose previous state was `before`.
     fn recount(&mut self, before: Option<Rc<Region>>, id: u64) {
-        let Some(now) = self.by_id.get(&id) else { return };
+        let Some(current) = self.by_id.get(&id) else { return };
         match before {
-            Some(before) if before.weighs_like(now) => {}
+            Some(before) if before.weighs_like(current) => {}
             before => {
                 before.iter().for_each(|before| self.tallies.leave(before));
-                self.tallies.enter(now);
+                self.tallies.enter(current);
             }
         }
     }
@@ -184,7 +189,7 @@ impl Directory {
         }
     }
 
-    /// Takes a region's buckets, unless newer ones are known.
+    /// Stores a region's buckets, unless newer ones are known.
     pub fn report_buckets(&mut self, buckets: metapb::Buckets) {
         let known = self.buckets.get(&buckets.region_id);
         if self.by_id.contains_key(&buckets.region_id) && known.is_none_or(|known| known.version < buckets.version) {
@@ -192,7 +197,7 @@ impl Directory {
         }
     }
 
-    /// A region's buckets.
+    /// Returns a region's buckets.
     pub fn buckets(&self, id: u64) -> Option<&Rc<metapb::Buckets>> {
         self.buckets.get(&id)
     }

@@ -1,11 +1,12 @@
-//! What is known of one region.
+//! A region's metadata and last reported state.
 
 use proto::{metapb, pdpb};
 
-/// What a report without an interval covers: nodes report so often.
+/// Interval assumed for a heartbeat that has none: the nodes' region heartbeat interval.
+//RENAME REPORT_S DEFAULT_INTERVAL_S
 const REPORT_S: u64 = 60;
 
-/// What went through a region since its last heartbeat.
+/// A region's flow since its previous heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
     /// Bytes written.
@@ -21,35 +22,36 @@ pub struct Flow {
 /// One region.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Region {
-    /// Its description.
+    /// The metadata.
     pub meta: metapb::Region,
-    /// Its leader; `None` until one has reported.
+    /// The leader; `None` until one has reported.
     pub leader: Option<metapb::Peer>,
-    /// Peers that the leader has not heard for long.
+    /// Peers that have not responded to the leader for a long time.
     pub down_peers: Vec<pdpb::PeerStats>,
     /// Peers that still need a snapshot.
     pub pending_peers: Vec<metapb::Peer>,
-    /// The raft term of the report; 0 until a leader has reported.
+    /// The Raft term of the last heartbeat; 0 until a leader has reported.
     pub term: u64,
-    /// Bytes, about; 0 when unknown, 1 when empty.
+    /// Approximate size in bytes; 0 if unknown, 1 if empty.
     pub approximate_size: u64,
-    /// Keys, about; 0 when unknown.
+    /// Approximate key count; 0 if unknown.
     pub approximate_keys: u64,
-    /// What went through it.
+    /// The flow of the last heartbeat.
     pub flow: Flow,
-    /// What the leader's report covers, in seconds since the epoch.
+    /// The interval that the last heartbeat covers, in Unix seconds.
     pub interval: Option<pdpb::TimeInterval>,
-    /// When the leader reported, in seconds since the epoch; 0 until it has.
+    /// Time of the last heartbeat in Unix seconds; 0 if there was none.
     pub reported_s: u64,
 }
 
 impl Region {
-    /// A region of which only the description was kept.
+    //RENAME kept from_persisted
     pub(super) fn kept(meta: metapb::Region) -> Region {
         Region { meta, ..Region::default() }
     }
 
-    /// A description that did not come from the region's leader; what `known` tells besides stays.
+    /// Builds a region from metadata that did not come in a heartbeat. The rest of `known` is preserved.
+    //RENAME described from_meta
     pub(super) fn described(meta: metapb::Region, known: Option<&Region>) -> Region {
         match known {
             Some(known) => Region { meta, ..known.clone() },
@@ -57,9 +59,10 @@ impl Region {
         }
     }
 
-    /// The region of a heartbeat. Sizes that the leader does not know stay what they were.
+    /// Builds a region from a heartbeat. A size or key count of 0 keeps the known value.
+    //RENAME reported from_heartbeat
     pub(super) fn reported(request: &pdpb::RegionHeartbeatRequest, known: Option<&Region>, now_s: u64) -> Region {
-        let kept = |given: u64, known: Option<u64>| {
+        let or_known = |given: u64, known: Option<u64>| {
             if given == 0 { known.unwrap_or(0) } else { given }
         };
         Region {
@@ -68,8 +71,8 @@ impl Region {
             down_peers: request.down_peers.clone(),
             pending_peers: request.pending_peers.clone(),
             term: request.term,
-            approximate_size: kept(request.approximate_size, known.map(|known| known.approximate_size)),
-            approximate_keys: kept(request.approximate_keys, known.map(|known| known.approximate_keys)),
+            approximate_size: or_known(request.approximate_size, known.map(|known| known.approximate_size)),
+            approximate_keys: or_known(request.approximate_keys, known.map(|known| known.approximate_keys)),
             flow: Flow {
                 bytes_written: request.bytes_written,
                 bytes_read: request.bytes_read,
@@ -81,34 +84,34 @@ impl Region {
         }
     }
 
-    /// Raised by splits and merges.
+    /// Returns the epoch's version, which splits and merges raise.
     pub fn version(&self) -> u64 {
         self.meta.region_epoch.as_ref().map_or(0, |epoch| epoch.version)
     }
 
-    /// Raised by changes of membership.
+    /// Returns the epoch's `conf_ver`, which conf changes raise.
     pub fn conf_ver(&self) -> u64 {
         self.meta.region_epoch.as_ref().map_or(0, |epoch| epoch.conf_ver)
     }
 
-    /// Whether `key` lies in its range.
+    /// Returns whether the region contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.meta.start_key <= key && (self.meta.end_key.is_empty() || key < self.meta.end_key)
     }
 
-    /// Whether every key of `other` lies in its range.
+    /// Returns whether the region contains the whole range of `other`.
     pub(super) fn covers(&self, other: &Region) -> bool {
         let (end, last) = (&self.meta.end_key, &other.meta.end_key);
         self.meta.start_key <= other.meta.start_key && (end.is_empty() || (!last.is_empty() && last <= end))
     }
 
-    /// Seconds that its flow covers, at least one.
+    /// Returns the seconds that `flow` covers, at least 1.
     pub fn flow_seconds(&self) -> u64 {
-        let told = self.interval.map(|interval| interval.end_timestamp.saturating_sub(interval.start_timestamp));
-        told.unwrap_or(REPORT_S).max(1)
+        let reported = self.interval.map(|interval| interval.end_timestamp.saturating_sub(interval.start_timestamp));
+        reported.unwrap_or(REPORT_S).max(1)
     }
 
-    /// Its size in MiB as PD's users see it: at least 1 once it is known to hold something.
+    /// Returns the size in MiB as the API shows it: 0 if unknown, otherwise at least 1.
     pub fn size_mib(&self) -> u64 {
         match self.approximate_size {
             0 => 0,
@@ -116,12 +119,13 @@ impl Region {
         }
     }
 
-    /// What one of its peers weighs on a store, in MiB: empty ones and those of unknown size weigh 1.
+    /// Returns the load of one peer in MiB. An empty region, or one of unknown size, counts as 1.
     pub fn load_mib(&self) -> u64 {
         self.size_mib().max(1)
     }
 
-    /// Whether nothing differs that counts for the stores' tallies.
+    /// Returns whether both regions contribute the same to the store totals.
+    //RENAME weighs_like has_same_totals
     pub(super) fn weighs_like(&self, other: &Region) -> bool {
         self.meta.peers == other.meta.peers
             && self.leader == other.leader
@@ -129,7 +133,7 @@ impl Region {
             && self.pending_peers == other.pending_peers
     }
 
-    /// The region in pdpb's list form.
+    /// Converts the region to a `pdpb.Region`.
     pub fn to_list_entry(&self, buckets: Option<metapb::Buckets>) -> pdpb::Region {
         pdpb::Region {
             region: Some(self.meta.clone()),
@@ -140,7 +144,7 @@ impl Region {
         }
     }
 
-    /// For error texts.
+    /// Formats the region for error messages.
     pub(super) fn describe(&self) -> String {
         format!(
             "{{id:{} start_key:\"{}\" end_key:\"{}\" version:{} conf_ver:{} term:{}}}",

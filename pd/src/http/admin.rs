@@ -1,4 +1,4 @@
-//! `/admin`: what is done to a cluster that is restored from a backup.
+//! `/admin`: operations for restoring a cluster from a backup.
 
 use super::{Answer, Failure, ok, regions};
 use crate::schedule::config::as_number;
@@ -7,7 +7,7 @@ use net::{HttpRequest, HttpResponse};
 use serde_json::{Value, json};
 use std::rc::Rc;
 
-/// Larger ids are nobody's: with them there would soon be none left.
+/// Largest accepted base id. A larger one would leave too few ids to allocate.
 const ID_MAX: u64 = 1 << 53;
 
 pub(super) async fn get(core: &Core, path: &[&str]) -> Answer {
@@ -15,7 +15,7 @@ pub(super) async fn get(core: &Core, path: &[&str]) -> Answer {
         ["cluster", "markers", "snapshot-recovering"] => {
             ok(json!({ "marked": core.read(|state| state.is_snapshot_recovering()).await? }))
         }
-        // Nor will there be one: regions that have lost most of their peers are not brought back.
+        // Unsafe recovery of regions that have lost their quorum is not supported.
         ["unsafe", "remove-failed-stores", "show"] => ok(json!([{ "info": "No on-going recovery." }])),
         _ => Err(Failure::not_found()),
     }
@@ -34,7 +34,7 @@ pub(super) async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str]
     }
 }
 
-/// `{"id": "n"}`: the data of the backup have ids up to that one.
+/// `{"id": "n"}`: skips the ids up to `n`, which the restored data may use.
 async fn skip_ids(core: &Core, request: &HttpRequest) -> Answer {
     let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
     let id = as_number(&body["id"]).filter(|id| *id <= ID_MAX).ok_or_else(|| Failure::bad("invalid id value"))?;
@@ -45,12 +45,13 @@ async fn skip_ids(core: &Core, request: &HttpRequest) -> Answer {
     Ok(HttpResponse::text(200, ""))
 }
 
-/// `{"tso": "n"}`: the data of the backup have timestamps up to that one. `"force-use-larger": true` takes one far ahead.
+/// `{"tso": "n"}`: raises the TSO past `n`. `"force-use-larger": true` accepts a timestamp far in the future.
+//RENAME raise_timestamps reset_ts
 async fn raise_timestamps(core: &Rc<Core>, request: &HttpRequest) -> Answer {
     let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
     let to = body["tso"].as_str().and_then(|tso| tso.parse().ok());
     let to = to.ok_or_else(|| Failure::bad("invalid tso value"))?;
     let raised = core.raise_timestamps(to, body["force-use-larger"] == true).await?;
-    raised.map_err(|why| Failure::new(403, why))?;
+    raised.map_err(|reason| Failure::new(403, reason))?;
     ok(json!("Reset ts successfully."))
 }

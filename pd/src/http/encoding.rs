@@ -1,15 +1,15 @@
-//! Queries, keys and quantities in the forms that PD's users know.
+//! URL queries, keys, sizes and times in the formats of PD's REST API.
 
 use crate::schedule::duration;
 use base::UnixTime;
 use bytes::Bytes;
 use std::time::Duration;
 
-/// The arguments behind a path's question mark, decoded.
+/// The decoded parameters of a URL query.
 pub(super) struct Query(Vec<(String, Vec<u8>)>);
 
 impl Query {
-    /// Reads `a=1&b=%00`.
+    /// Parses `a=1&b=%00`.
     pub(super) fn parse(text: &str) -> Query {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -18,29 +18,29 @@ impl Query {
         Query(pairs.collect())
     }
 
-    /// The bytes of an argument.
+    /// Returns the first value of a parameter.
     pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
         self.all(name).next()
     }
 
-    /// Every value of an argument.
+    /// Returns all values of a parameter.
     pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.0.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_slice())
     }
 
-    /// The text of an argument.
+    /// Returns the first value of a parameter if it is UTF-8.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         std::str::from_utf8(self.bytes(name)?).ok()
     }
 
-    /// A key: raw bytes, or hexadecimal digits with `format=hex`.
+    /// Returns a key parameter, decoded from hex if the query has `format=hex`. Returns `None` for invalid hex.
     pub(super) fn key(&self, name: &str) -> Option<Bytes> {
         let bytes = self.bytes(name).unwrap_or_default();
         if self.text("format") == Some("hex") { unhex(bytes) } else { Some(Bytes::copy_from_slice(bytes)) }
     }
 }
 
-/// Decodes percent escapes, and `+` as a space where `plus` says so. What is no escape stays as it is.
+/// Decodes percent escapes, and `+` as a space if `plus` is set. Malformed escapes are kept literally.
 pub(super) fn unescape(text: &str, plus: bool) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -78,7 +78,7 @@ pub(super) fn unhex(digits: &[u8]) -> Option<Bytes> {
     pairs.collect::<Option<Vec<u8>>>().map(Bytes::from)
 }
 
-/// `1.8TiB`, four significant digits.
+/// Formats a size with four significant digits, such as `1.8TiB`.
 pub(super) fn byte_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let (mut value, mut unit) = (bytes as f64, 0);
@@ -100,7 +100,7 @@ pub(super) fn byte_size(bytes: u64) -> String {
     format!("{text}{}", UNITS[unit])
 }
 
-/// `1h2m3.5s`, as Go prints a duration.
+/// Formats a duration as Go does, such as `1h2m3.5s`.
 pub(super) fn go_duration(nanos: u64) -> String {
     duration::print(Duration::from_nanos(nanos))
 }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_look_like_pds() {
+    fn sizes_and_times_match_pd_formats() {
         let sizes =
             [(0, "0B"), (1023, "1023B"), (1536, "1.5KiB"), (100 << 30, "100GiB"), (1_979_120_929_996, "1.8TiB")];
         for (bytes, text) in sizes {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_survive_escapes_of_every_kind() {
+    fn queries_decode_percent_escapes_and_hex_keys() {
         let query = Query::parse("key=%00a+%2B%zz&format=&empty&n=12");
         assert_eq!(query.bytes("key"), Some(&b"\0a +%zz"[..]));
         assert_eq!((query.text("n"), query.bytes("empty"), query.bytes("none")), (Some("12"), Some(&b""[..]), None));

@@ -1,5 +1,4 @@
-//! `/hotspot`: where much is read and written, by what stores and leaders have reported last. Nothing older is kept, and nothing
-//! goes by it.
+//! `/hotspot`: read and write flow from the latest heartbeats. No history is kept, and scheduling does not use it.
 
 use super::encoding::{Query, rfc3339};
 use super::{Answer, Failure, ok};
@@ -12,20 +11,21 @@ use proto::pdpb::{StoreStats, TimeInterval};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Bytes and keys a second from which on a peer is hot: PD's least.
+/// Minimum bytes and keys per second of a hot peer, as in PD.
 const WRITTEN_MIN: (f64, f64) = (1024.0, 32.0);
 const READ_MIN: (f64, f64) = (8192.0, 128.0);
-/// Hot peers of a store that are listed at most.
+/// Maximum number of hot peers listed per store.
+//RENAME TOP HOT_PEERS_MAX
 const TOP: usize = 60;
 
-/// What goes through a peer in a second.
+/// A peer's flow per second.
 struct Flow<'a> {
     region: &'a Region,
     bytes: f64,
     keys: f64,
 }
 
-/// Answers what is under `/hotspot`.
+/// Handles `GET /hotspot/*`.
 pub(super) fn get(core: &Core, path: &[&str], query: &Query) -> Answer {
     match path {
         ["regions", "write"] => ok(peers(core, query, written, WRITTEN_MIN)),
@@ -37,11 +37,11 @@ pub(super) fn get(core: &Core, path: &[&str], query: &Query) -> Answer {
     }
 }
 
-/// The reports of the stores that have not left.
+/// Returns the latest stats of all stores except tombstones.
 fn reports(core: &Core) -> Vec<(u64, StoreStats)> {
-    let (state, vitals) = (core.peek(), core.vitals.borrow());
+    let (state, reports) = (core.peek(), core.vitals.borrow());
     let live = state.stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
-    live.map(|store| (store.id, vitals.of(store.id).stats)).collect()
+    live.map(|store| (store.id, reports.of(store.id).stats)).collect()
 }
 
 fn seconds(interval: Option<TimeInterval>) -> f64 {
@@ -50,8 +50,8 @@ fn seconds(interval: Option<TimeInterval>) -> f64 {
 
 fn stores(core: &Core) -> Value {
     let reports = reports(core);
-    let rate = |of: fn(&StoreStats) -> u64| -> BTreeMap<u64, f64> {
-        reports.iter().map(|(id, stats)| (*id, of(stats) as f64 / seconds(stats.interval))).collect()
+    let rate = |metric: fn(&StoreStats) -> u64| -> BTreeMap<u64, f64> {
+        reports.iter().map(|(id, stats)| (*id, metric(stats) as f64 / seconds(stats.interval))).collect()
     };
     json!({
         "bytes-write-rate": rate(|stats| stats.bytes_written),
@@ -65,9 +65,10 @@ fn stores(core: &Core) -> Value {
     })
 }
 
-/// What is written to the peers of a store: as much as their leaders report.
+/// Returns the write flow of a store's peers, as reported by their leaders.
+//RENAME written write_flows
 fn written<'a>(directory: &'a Directory, store: u64, _: &StoreStats) -> Vec<Flow<'a>> {
-    let ids = directory.tally(store).into_iter().flat_map(|tally| tally.peers_from(0));
+    let ids = directory.tally(store).into_iter().flat_map(|totals| totals.peers_from(0));
     let flow = |region: &'a Region| {
         let (flow, seconds) = (&region.flow, region.flow_seconds() as f64);
         Flow { region, bytes: flow.bytes_written as f64 / seconds, keys: flow.keys_written as f64 / seconds }
@@ -75,11 +76,12 @@ fn written<'a>(directory: &'a Directory, store: u64, _: &StoreStats) -> Vec<Flow
     ids.filter_map(|id| directory.by_id(id)).map(|region| flow(region)).collect()
 }
 
-/// What is read from the peers of a store, as the store itself reports.
+/// Returns the read flow of a store's peers, as reported by the store.
+//RENAME read read_flows
 fn read<'a>(directory: &'a Directory, _: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
     let seconds = seconds(stats.interval);
-    let told = stats.peer_stats.iter().filter_map(|peer| Some((directory.by_id(peer.region_id)?, peer)));
-    let flow = told.map(|(region, peer)| Flow {
+    let reported = stats.peer_stats.iter().filter_map(|peer| Some((directory.by_id(peer.region_id)?, peer)));
+    let flow = reported.map(|(region, peer)| Flow {
         region,
         bytes: peer.read_bytes as f64 / seconds,
         keys: peer.read_keys as f64 / seconds,
@@ -87,26 +89,26 @@ fn read<'a>(directory: &'a Directory, _: u64, stats: &StoreStats) -> Vec<Flow<'a
     flow.collect()
 }
 
-/// The hot peers of each store, and those among them that lead; `store_id=` this or that.
+/// Lists the hot peers and hot leaders of each store. `store_id=` selects stores.
 fn peers(
     core: &Core,
     query: &Query,
     flows: for<'a> fn(&'a Directory, u64, &StoreStats) -> Vec<Flow<'a>>,
     (bytes_min, keys_min): (f64, f64),
 ) -> Value {
-    let asked: Vec<&[u8]> = query.all("store_id").collect();
+    let selected: Vec<&[u8]> = query.all("store_id").collect();
     let directory = core.directory.borrow();
     let (mut as_peer, mut as_leader) = (BTreeMap::new(), BTreeMap::new());
     for (store, stats) in reports(core) {
-        if !asked.is_empty() && !asked.contains(&store.to_string().as_bytes()) {
+        if !selected.is_empty() && !selected.contains(&store.to_string().as_bytes()) {
             continue;
         }
         let mut hot = flows(&directory, store, &stats);
         hot.retain(|flow| flow.bytes >= bytes_min || flow.keys >= keys_min);
         hot.sort_by(|a, b| b.bytes.total_cmp(&a.bytes));
         hot.truncate(TOP);
-        let led: Vec<&Flow<'_>> = hot.iter().filter(|flow| is_led_by(flow.region, store)).collect();
-        as_leader.insert(store, summary(store, &led));
+        let leaders: Vec<&Flow<'_>> = hot.iter().filter(|flow| is_led_by(flow.region, store)).collect();
+        as_leader.insert(store, summary(store, &leaders));
         as_peer.insert(store, summary(store, &hot.iter().collect::<Vec<_>>()));
     }
     json!({ "as_peer": as_peer, "as_leader": as_leader })
@@ -118,7 +120,7 @@ fn is_led_by(region: &Region, store: u64) -> bool {
 
 fn summary(store: u64, flows: &[&Flow<'_>]) -> Value {
     let (bytes, keys) = flows.iter().fold((0.0, 0.0), |(bytes, keys), flow| (bytes + flow.bytes, keys + flow.keys));
-    let one = |flow: &&Flow<'_>| {
+    let to_json = |flow: &&Flow<'_>| {
         let Flow { region, bytes, keys } = flow;
         json!({
             "store_id": store,
@@ -142,6 +144,6 @@ fn summary(store: u64, flows: &[&Flow<'_>]) -> Value {
         "total_flow_keys": keys,
         "total_flow_query": 0,
         "regions_count": flows.len(),
-        "statistics": flows.iter().map(one).collect::<Vec<_>>(),
+        "statistics": flows.iter().map(to_json).collect::<Vec<_>>(),
     })
 }

@@ -1,4 +1,4 @@
-//! `/pd/api/v2/keyspaces`: the only way to create one.
+//! `/pd/api/v2/keyspaces`: the only API that creates keyspaces.
 
 use super::encoding::Query;
 use super::regions::number;
@@ -11,7 +11,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Keyspaces on one page, if the caller names no number; PD's default.
+/// Default number of keyspaces per page, as in PD.
+//RENAME PAGE PAGE_SIZE
 const PAGE: u32 = 100;
 
 #[derive(Deserialize)]
@@ -31,7 +32,7 @@ struct SetConfig {
     config: BTreeMap<String, Option<String>>,
 }
 
-/// Answers what is under `/pd/api/v2/keyspaces`.
+/// Handles `/pd/api/v2/keyspaces/*`.
 pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], query: &Query) -> Answer {
     let now = executor::unix_time();
     match (request.method.as_str(), path) {
@@ -75,7 +76,7 @@ async fn list(core: &Core, query: &Query) -> Answer {
         Some(text) => text.parse::<u32>().map_err(Failure::bad),
     };
     let (start, limit) = (number("page_token", 0)?, number("limit", PAGE)?.clamp(1, 10_000));
-    // One more than asked for tells whether there is a next page.
+    // One extra keyspace shows whether there is a next page.
     let mut keyspaces = core.read(|state| state.keyspaces(start, limit + 1)).await?;
     let next = keyspaces.get(limit as usize).map(|meta| meta.id.to_string());
     keyspaces.truncate(limit as usize);
@@ -83,6 +84,7 @@ async fn list(core: &Core, query: &Query) -> Answer {
     ok(json!({ "keyspaces": keyspaces, "next_page_token": next.unwrap_or_default() }))
 }
 
+//RENAME one keyspace_response
 fn one(keyspace: Option<KeyspaceMeta>) -> Answer {
     ok(to_json(&keyspace.ok_or_else(|| failure(KeyspaceError::NotFound))?))
 }

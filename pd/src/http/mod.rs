@@ -1,5 +1,5 @@
-//! PD's REST paths, as far as tools, tests and clients ask a leader for them. The shapes are those of `pd-ctl`. What any
-//! member answers stands in `crate::member::http`.
+//! The routes of PD's REST API that the leader serves, in the formats that `pd-ctl` expects. The routes that any member
+//! serves are in `crate::member::http`.
 
 mod admin;
 mod encoding;
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// A leader's answer to a request.
+/// Handles a request on the leader.
 pub(crate) async fn handle(core: Rc<Core>, request: &HttpRequest) -> HttpResponse {
     match route(&core, request).await {
         Ok(response) => response,
@@ -30,7 +30,7 @@ pub(crate) async fn handle(core: Rc<Core>, request: &HttpRequest) -> HttpRespons
     }
 }
 
-/// A request that is not answered with 200.
+/// An error response.
 #[derive(Debug)]
 struct Failure {
     status: u16,
@@ -46,11 +46,12 @@ impl Failure {
         Failure::new(404, "404 page not found")
     }
 
+    //RENAME bad bad_request
     fn bad(text: impl ToString) -> Failure {
         Failure::new(400, text)
     }
 
-    /// PD answers errors with a JSON string.
+    /// PD sends errors as JSON strings.
     fn into_response(self) -> HttpResponse {
         HttpResponse::json(self.status, Value::from(self.text).to_string())
     }
@@ -62,6 +63,7 @@ impl From<proto::rpc::Status> for Failure {
     }
 }
 
+//RENAME Answer Reply
 type Answer = Result<HttpResponse, Failure>;
 
 fn ok(value: Value) -> Answer {
@@ -121,7 +123,7 @@ async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Q
         ("POST", ["store", id, "state"]) => stores::set_state(core, id, query).await,
         ("POST", ["store", id, "weight"]) => stores::set_weight(core, id, request).await,
         ("POST", ["store", _, "limit"] | ["stores", "limit"]) if query.text("ttlSecond").is_some() => {
-            Err(Failure::bad("unsupported ttl config: a store's limit is set for good"))
+            Err(Failure::bad("unsupported ttl config: store limits cannot have a TTL"))
         }
         ("POST", ["store", id, "limit"]) => stores::set_limit(core, Some(id), request).await,
         ("POST", ["stores", "limit"]) => stores::set_limit(core, None, request).await,
@@ -144,17 +146,16 @@ async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Q
         ("POST", ["config"] | ["config", "schedule"] | ["config", "replicate"]) => {
             settings::set(core, path, request, query).await
         }
-        // There is nothing behind these: 412 is what TiDB takes for "not supported".
+        // TiDB interprets 412 as "not supported".
         ("POST" | "PATCH" | "PUT" | "DELETE", ["config", ..]) => {
-            let text =
-                "this placement driver has one placement rule, no labels of regions, and no modes to choose from";
+            let text = "placement rules, region labels and replication modes cannot be changed on this PD";
             Err(Failure::new(412, text))
         }
         _ => Err(Failure::not_found()),
     }
 }
 
-/// The counters of a leader, and `more` gauges besides, as Prometheus reads them.
+/// Renders the leader's metrics, plus the gauges in `more`, in Prometheus's text format.
 pub(crate) fn metrics(core: &Core, more: &[(&str, u64)]) -> String {
     let stores = core.peek().stores();
     let statuses: Vec<StoreStatus> = stores.iter().map(|store| core.store_status(store)).collect();
@@ -198,24 +199,24 @@ async fn cluster_status(core: &Core) -> Answer {
     }))
 }
 
-/// The smallest of all, of one store, or with `scope=cluster` or `scope=1,4` each store's, too. What is not known, and a store
-/// that does not count, is told as the largest number: clients then ask the store itself.
+/// Returns the minimum resolved timestamp of the cluster or of one store. `scope=cluster` or `scope=1,4` adds each
+/// store's value. An unknown or excluded store is reported as `u64::MAX`, which makes clients query it directly.
 fn min_resolved_ts(core: &Core, path: &[&str], query: &Query) -> Answer {
     let by_store = core.resolved_ts_by_store();
-    let of = |store: u64| (store, by_store.get(&store).copied().unwrap_or(u64::MAX));
+    let store_ts = |store: u64| (store, by_store.get(&store).copied().unwrap_or(u64::MAX));
     let all = || core.min_resolved_ts().unwrap_or(u64::MAX);
     let (ts, stores) = match (path, query.text("scope").unwrap_or_default()) {
         ([], "") => (all(), None),
         ([], "cluster") => {
             let live = core.peek().stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
-            (all(), Some(live.map(|store| of(store.id)).collect()))
+            (all(), Some(live.map(|store| store_ts(store.id)).collect()))
         }
         ([], ids) => {
-            let asked = ids.split(',').map(|id| Ok(of(number(id)?)));
-            let asked = asked.collect::<Result<BTreeMap<u64, u64>, Failure>>()?;
-            (asked.values().copied().min().unwrap_or(u64::MAX), Some(asked))
+            let selected = ids.split(',').map(|id| Ok(store_ts(number(id)?)));
+            let selected = selected.collect::<Result<BTreeMap<u64, u64>, Failure>>()?;
+            (selected.values().copied().min().unwrap_or(u64::MAX), Some(selected))
         }
-        ([store], _) => (of(number(store)?).1, None),
+        ([store], _) => (store_ts(number(store)?).1, None),
         _ => return Err(Failure::not_found()),
     };
     ok(json!({
@@ -228,8 +229,8 @@ fn min_resolved_ts(core: &Core, path: &[&str], query: &Query) -> Answer {
 
 async fn gc_safe_point(core: &Core) -> Answer {
     let now = core.now();
-    let look = |state: &State| (state.gc_state(GcScope::CLUSTER, now), state.global_gc_barriers(now));
-    let (state, global) = core.read(look).await?;
+    let read = |state: &State| (state.gc_state(GcScope::CLUSTER, now), state.global_gc_barriers(now));
+    let (state, global) = core.read(read).await?;
     let barriers: Vec<Value> = state
         .barriers
         .iter()
@@ -244,11 +245,12 @@ async fn gc_safe_point(core: &Core) -> Answer {
     }))
 }
 
-/// `DELETE /gc/safepoint/{service}`: what it holds back is free; `gc_worker` itself stays.
+/// `DELETE /gc/safepoint/{service}`: removes a service safe point. That of `gc_worker` cannot be removed.
+//RENAME forget_service delete_service_safe_point
 async fn forget_service(core: &Core, service: &str) -> Answer {
     let (service, now) = (unescape(service, false), core.now());
     let service = String::from_utf8_lossy(&service);
-    let freed = core.write(|state| state.update_service_safe_point(GcScope::CLUSTER, &service, 0, 0, now)).await?;
-    freed.map_err(Failure::bad)?;
+    let deleted = core.write(|state| state.update_service_safe_point(GcScope::CLUSTER, &service, 0, 0, now)).await?;
+    deleted.map_err(Failure::bad)?;
     ok(json!("Delete service GC safepoint successfully."))
 }

@@ -1,4 +1,4 @@
-//! `/operators`: what is done with regions, and asking for something to be done with one.
+//! `/operators`: lists, creates and cancels operators.
 
 use super::encoding::{Query, unhex};
 use super::regions::number;
@@ -11,7 +11,7 @@ use proto::pdpb::CheckPolicy;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// The body of `POST /operators`, in the words of `pd-ctl`.
+/// The body of `POST /operators`, as `pd-ctl` sends it.
 #[derive(Deserialize)]
 struct Body {
     name: String,
@@ -39,7 +39,7 @@ struct Body {
     retry_limit: u64,
 }
 
-/// `POST /operators`. The answer comes when the operator is begun, not when it is done.
+/// `POST /operators`. Responds once the operator has started, without waiting for it to finish.
 pub(super) async fn add(core: &Core, request: &HttpRequest) -> Answer {
     let body: Body = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
     match body.name.as_str() {
@@ -60,26 +60,29 @@ pub(super) async fn add(core: &Core, request: &HttpRequest) -> Answer {
     ok(json!("The operator is created."))
 }
 
-/// What a body wants, and of which region.
+/// Returns the region id and the request that a body describes.
+//RENAME wanted parse_request
 fn wanted(body: &Body) -> Result<(u64, Request), Failure> {
-    let need = |field: Option<u64>, text: &str| field.ok_or_else(|| Failure::bad(text));
-    let store = || need(body.store_id, "invalid store id");
+    let require = |field: Option<u64>, text: &str| field.ok_or_else(|| Failure::bad(text));
+    let store = || require(body.store_id, "invalid store id");
     let request = match body.name.as_str() {
-        "transfer-leader" => Request::TransferLeader(need(body.to_store_id, "missing store id to transfer leader to")?),
+        "transfer-leader" => {
+            Request::TransferLeader(require(body.to_store_id, "missing store id to transfer leader to")?)
+        }
         "transfer-region" => {
             let stores = body.to_store_ids.clone().filter(|stores| !stores.is_empty());
             Request::TransferRegion(stores.ok_or_else(|| Failure::bad("invalid store ids to transfer region to"))?)
         }
         "transfer-peer" => Request::TransferPeer {
-            from: need(body.from_store_id, "invalid store id to transfer peer from")?,
-            to: need(body.to_store_id, "invalid store id to transfer peer to")?,
+            from: require(body.from_store_id, "invalid store id to transfer peer from")?,
+            to: require(body.to_store_id, "invalid store id to transfer peer to")?,
         },
         "add-peer" => Request::AddPeer(store()?),
         "add-learner" => Request::AddLearner(store()?),
         "remove-peer" => Request::RemovePeer(store()?),
         "merge-region" => {
-            let source = need(body.source_region_id, "invalid source region id to merge")?;
-            let target = need(body.target_region_id, "invalid target region id to merge to")?;
+            let source = require(body.source_region_id, "invalid source region id to merge")?;
+            let target = require(body.target_region_id, "invalid target region id to merge to")?;
             return Ok((source, Request::Merge(target)));
         }
         "split-region" => split(body)?,
@@ -99,7 +102,7 @@ fn split(body: &Body) -> Result<Request, Failure> {
     Ok(Request::Split(policy, keys))
 }
 
-/// Scatters regions by their ids, or those of a range.
+/// Scatters the given regions or, if there are none, the regions of `[start, end)`.
 pub(super) async fn scatter(
     core: &Core,
     start: &[u8],
@@ -124,32 +127,33 @@ fn failure(error: OrderError) -> Failure {
     Failure::new(status, error)
 }
 
-/// `GET /operators`: what is under way, `kind=` this or that.
+/// `GET /operators`: the running operators. `kind=` filters them.
 pub(super) fn list(core: &Core, query: &Query) -> Answer {
     let kinds: Vec<&str> = query.all("kind").filter_map(|kind| std::str::from_utf8(kind).ok()).collect();
-    let wanted = |operator: &&Operator| {
-        let is = |kind: &&str| match *kind {
+    let is_selected = |operator: &&Operator| {
+        let has_kind = |kind: &&str| match *kind {
             "admin" => operator.plan.is_admin,
             "region" => operator.plan.kind != Kind::Leader,
             kind => kind == operator.plan.kind.name(),
         };
-        kinds.is_empty() || kinds.iter().any(is)
+        kinds.is_empty() || kinds.iter().any(has_kind)
     };
     let now = executor::now();
     let scheduler = core.scheduler();
     let operators: Vec<String> =
-        scheduler.controller().operators().filter(wanted).map(|operator| operator.describe(now)).collect();
+        scheduler.controller().operators().filter(is_selected).map(|operator| operator.describe(now)).collect();
     ok(json!(operators))
 }
 
-/// `GET /operators/records`: what has ended, the newest first.
+/// `GET /operators/records`: the finished operators, newest first.
 pub(super) fn records(core: &Core) -> Answer {
     let scheduler = core.scheduler();
     let records: Vec<Value> = scheduler.controller().records().rev().map(|record| json!(record.text)).collect();
     ok(json!(records))
 }
 
-/// `GET /operators/{region}`: what is done with it, or was done last.
+/// `GET /operators/{region}`: the region's running operator, or its last finished one.
+//RENAME one by_region
 pub(super) fn one(core: &Core, region: &str) -> Answer {
     let region = number(region)?;
     let scheduler = core.scheduler();

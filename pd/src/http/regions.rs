@@ -1,4 +1,4 @@
-//! Regions as JSON.
+//! `/regions`, `/region` and `/stats/region`.
 
 use super::encoding::{Query, hex, unescape, unhex};
 use super::{Answer, Failure, ok};
@@ -15,16 +15,17 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Regions turned into JSON before other tasks get their turn.
+/// Regions serialized between two yields to other tasks.
+//RENAME SLICE YIELD_EVERY
 const SLICE: usize = 256;
-/// Regions that a list by keys or by rank holds at most, if the caller names no limit; PD's default.
+/// Default limit of lists by key or by rank, as in PD.
 const LIST_DEFAULT: i64 = 16;
-/// The least width of a histogram's columns, in keys, as PD's.
+/// Minimum bucket width of the key count histogram, as in PD.
 const HISTOGRAM_KEYS_MIN: u64 = 1000;
-/// Regions that a list by rank holds at most, as PD's.
+/// Maximum length of a list by rank, as in PD.
 const TOP_MAX: usize = 10_240;
 
-/// `/regions` and what is under it.
+/// Handles `GET /regions/*`.
 pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Answer {
     let regions: Vec<Rc<Region>> = {
         let directory = core.directory.borrow();
@@ -38,14 +39,15 @@ pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Answer {
             }
             ["store", id] => {
                 let (id, kind) = (number(id)?, query.text("type").unwrap_or("all"));
-                let is_there = |region: &&Rc<Region>| peer_on(region, id).is_some_and(|peer| is_a(region, peer, kind));
-                directory.iter().filter(is_there).cloned().collect()
+                let is_on_store =
+                    |region: &&Rc<Region>| peer_on(region, id).is_some_and(|peer| is_a(region, peer, kind));
+                directory.iter().filter(is_on_store).cloned().collect()
             }
             ["keyspace", "id", id] => {
                 let id = u32::try_from(number(id)?).ok().filter(|id| core.peek().keyspace(*id).is_some());
                 let bounds = keyspace_bounds(id.ok_or_else(|| Failure::bad("keyspace does not exist"))?);
                 let mut last = 0;
-                // One region may have keys of both ranges.
+                // One region can overlap both ranges.
                 let is_new = |region: &&Rc<Region>| std::mem::replace(&mut last, region.meta.id) != region.meta.id;
                 let regions = bounds.iter().flat_map(|[start, end]| directory.scan(start, end)).filter(is_new);
                 let limit = usize::try_from(limit(query)?).ok().filter(|limit| *limit > 0);
@@ -72,9 +74,9 @@ pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Answer {
         }
     };
     let mut body = format!("{{\"count\":{},\"regions\":[", regions.len());
-    for (at, slice) in regions.chunks(SLICE).enumerate() {
-        for (inside, region) in slice.iter().enumerate() {
-            if at + inside > 0 {
+    for (index, slice) in regions.chunks(SLICE).enumerate() {
+        for (offset, region) in slice.iter().enumerate() {
+            if index + offset > 0 {
                 body.push(',');
             }
             body.push_str(&to_json(region).to_string());
@@ -92,7 +94,7 @@ fn limit(query: &Query) -> Result<i64, Failure> {
     }
 }
 
-/// What a list under `/regions` is ranked by, if it is.
+/// Returns the sort key of the ranked list `/regions/{by}`, or `None` if there is no such list.
 fn rank(by: &str) -> Option<fn(&Region) -> u64> {
     let rank: fn(&Region) -> u64 = match by {
         "writeflow" => |region| region.flow.bytes_written,
@@ -101,14 +103,14 @@ fn rank(by: &str) -> Option<fn(&Region) -> u64> {
         "keys" => |region| region.approximate_keys,
         "confver" => Region::conf_ver,
         "version" => Region::version,
-        // Nodes do not report what a region costs them.
+        // Nodes do not report CPU usage per region.
         "cpu" => |_| 0,
         _ => return None,
     };
     Some(rank)
 }
 
-/// The regions that rank highest, the highest first. What is sorted is no longer than the answer.
+/// Returns the `limit` highest-ranked regions in descending order. Only those regions are sorted.
 fn top(directory: &Directory, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Region>> {
     let limit = usize::try_from(limit).unwrap_or(0).min(TOP_MAX);
     let mut ranked: Vec<_> = directory.iter().map(|region| (Reverse(rank(region)), region.meta.id)).collect();
@@ -120,20 +122,20 @@ fn top(directory: &Directory, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Re
     ranked.into_iter().filter_map(|(_, id)| directory.by_id(id).cloned()).collect()
 }
 
-/// `/regions/range-holes`: pairs of keys between which no region is known.
+/// `/regions/range-holes`: the key ranges that no known region covers.
 fn holes(directory: &Directory) -> Answer {
     let holes: Vec<_> = directory.holes().iter().map(|hole| [hex(&hole.start), hex(&hole.end)]).collect();
     ok(json!(holes))
 }
 
-/// What a list under `/regions/check` looks for, if it is one.
+/// Returns the filter of the list `/regions/check/{name}`, or `None` if there is no such list.
 fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
     let check: fn(&Scheduler, &Region) -> bool = match name {
         "miss-peer" => |scheduler, region| (voters(region).len() as u64) < scheduler.config().max_replicas,
         "extra-peer" => |scheduler, region| voters(region).len() as u64 > scheduler.config().max_replicas,
         "offline-peer" => |scheduler, region| {
-            let leaves = |peer: &metapb::Peer| scheduler.stores().get(&peer.store_id).is_none_or(|s| !s.is_up());
-            region.meta.peers.iter().any(leaves)
+            let is_offline = |peer: &metapb::Peer| scheduler.stores().get(&peer.store_id).is_none_or(|s| !s.is_up());
+            region.meta.peers.iter().any(is_offline)
         },
         "empty-region" => |_, region| region.size_mib() <= 1,
         "undersized-region" => |scheduler, region| merge::is_small(scheduler.config(), region),
@@ -145,7 +147,8 @@ fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
     Some(check)
 }
 
-/// Whether a peer is what `kind` says: `leader`, `learner`, `pending`; everything else is true of every peer.
+/// Returns whether a peer is a `leader`, a `learner` or `pending`. Any other `kind` matches every peer.
+//RENAME is_a peer_has_type
 fn is_a(region: &Region, peer: &metapb::Peer, kind: &str) -> bool {
     match kind {
         "leader" => leads(region, peer),
@@ -155,34 +158,34 @@ fn is_a(region: &Region, peer: &metapb::Peer, kind: &str) -> bool {
     }
 }
 
-/// The ranges of a keyspace's raw keys and of its transactions': `r` or `x` and three bytes, in the form that compares as bytes.
+/// Returns a keyspace's raw and transactional ranges. Each bound is `r` or `x` plus the 3-byte id, memcomparable.
 fn keyspace_bounds(id: u32) -> [[Vec<u8>; 2]; 2] {
     let prefix = |mode: u8| u32::from(mode) << 24 | id;
     [b'r', b'x'].map(|mode| [prefix(mode), prefix(mode) + 1].map(|prefix| memcomparable(&prefix.to_be_bytes())))
 }
 
-/// How many regions there are of each size; `bound=` is how wide the columns are.
-fn histogram(directory: &Directory, query: &Query, of: fn(&Region) -> u64, least: u64) -> Answer {
-    let bound = query.text("bound").map_or(Ok(least), str::parse::<u64>).map_err(Failure::bad)?.max(least);
-    let mut columns: BTreeMap<u64, u64> = BTreeMap::new();
-    directory.iter().for_each(|region| *columns.entry(of(region) / bound).or_default() += 1);
-    let column = |(at, count)| json!({ "start": at * bound, "end": at * bound + (bound - 1), "count": count });
-    ok(columns.into_iter().map(column).collect())
+/// Counts regions by `metric`. `bound=` sets the bucket width.
+fn histogram(directory: &Directory, query: &Query, metric: fn(&Region) -> u64, min_width: u64) -> Answer {
+    let bound = query.text("bound").map_or(Ok(min_width), str::parse::<u64>).map_err(Failure::bad)?.max(min_width);
+    let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
+    directory.iter().for_each(|region| *buckets.entry(metric(region) / bound).or_default() += 1);
+    let bucket = |(index, count)| json!({ "start": index * bound, "end": index * bound + (bound - 1), "count": count });
+    ok(buckets.into_iter().map(bucket).collect())
 }
 
-/// Whether the regions of a range have their replicas: nothing is on its way to be placed.
+/// Reports whether the regions of a range are fully replicated: none has a pending peer or a running operator.
 fn replicated(core: &Core, query: &Query) -> Answer {
     let key =
         |name| unhex(query.bytes(name).unwrap_or_default()).ok_or_else(|| Failure::bad("the key is not hexadecimal"));
     let (start, end) = (key("startKey")?, key("endKey")?);
     let directory = core.directory.borrow();
     let scheduler = core.scheduler();
-    let moves = |region: &Region| scheduler.controller().is_running(region.meta.id);
-    let pending = directory.scan(&start, &end).any(|region| !region.pending_peers.is_empty() || moves(region));
+    let has_operator = |region: &Region| scheduler.controller().is_running(region.meta.id);
+    let pending = directory.scan(&start, &end).any(|region| !region.pending_peers.is_empty() || has_operator(region));
     ok(json!(if pending { "INPROGRESS" } else { "REPLICATED" }))
 }
 
-/// `/region/id/{id}`; PD answers with a region of the id 0 for none.
+/// `/region/id/{id}`. Like PD, returns a region with id 0 if there is none.
 pub(super) fn by_id(core: &Core, id: &str) -> Answer {
     let directory = core.directory.borrow();
     ok(to_json(directory.by_id(number(id)?).map_or(&Region::default(), Rc::as_ref)))
@@ -198,7 +201,7 @@ pub(super) fn by_key(core: &Core, key: &str, query: &Query) -> Answer {
     ok(to_json(directory.by_key(&key).map_or(&Region::default(), Rc::as_ref)))
 }
 
-/// `/stats/region`: sums over a range.
+/// `/stats/region`: totals over a key range.
 pub(super) fn stats(core: &Core, query: &Query) -> Answer {
     let bad = || Failure::bad("the key is not hexadecimal");
     let (start, end) = (query.key("start_key").ok_or_else(bad)?, query.key("end_key").ok_or_else(bad)?);
@@ -211,19 +214,19 @@ pub(super) fn stats(core: &Core, query: &Query) -> Answer {
         keys += region.approximate_keys;
         for peer in &region.meta.peers {
             let sums = by_store.entry(peer.store_id).or_default();
-            let leads = usize::from(region.leader.as_ref().is_some_and(|leader| leader.id == peer.id));
+            let is_leader = usize::from(region.leader.as_ref().is_some_and(|leader| leader.id == peer.id));
             sums[1] += 1;
             sums[3] += region.size_mib();
             sums[5] += region.approximate_keys;
-            if leads == 1 {
+            if is_leader == 1 {
                 sums[0] += 1;
                 sums[2] += region.size_mib();
                 sums[4] += region.approximate_keys;
             }
         }
     }
-    let column = |at: usize| -> BTreeMap<String, u64> {
-        by_store.iter().map(|(store, sums)| (store.to_string(), sums[at])).collect()
+    let column = |index: usize| -> BTreeMap<String, u64> {
+        by_store.iter().map(|(store, sums)| (store.to_string(), sums[index])).collect()
     };
     ok(json!({
         "count": count,
@@ -265,12 +268,14 @@ pub(super) async fn scatter(core: &Core, request: &HttpRequest) -> Answer {
     super::operators::scatter(core, &start, &end, regions, group, body["retry_limit"].as_u64().unwrap_or(0)).await
 }
 
-/// `DELETE /admin/cache/region/{id}`: its leader's next heartbeat brings it back.
+/// `DELETE /admin/cache/region/{id}`: drops a region until its next heartbeat.
+//RENAME forget drop_from_cache
 pub(super) fn forget(core: &Core, id: &str) -> Answer {
     core.directory.borrow_mut().remove(number(id)?);
     ok(json!("The region is removed from server cache."))
 }
 
+//RENAME number parse_id
 pub(super) fn number(text: &str) -> Result<u64, Failure> {
     text.parse().map_err(|_| Failure::bad(format!("strconv.ParseUint: parsing {text:?}: invalid syntax")))
 }

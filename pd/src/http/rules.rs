@@ -1,5 +1,4 @@
-//! Placement rules and labels of regions, as far as there are any: one rule, which `max-replicas` and the location labels make,
-//! and no label.
+//! Read-only placement rules and region labels: one rule, from `max-replicas` and the location labels, and no labels.
 
 use super::regions::{number, peer_to_json};
 use super::{Answer, Failure, ok};
@@ -10,7 +9,7 @@ use proto::metapb::Peer;
 use serde_json::{Value, json};
 use std::rc::Rc;
 
-/// Answers what is under `/config` about rules.
+/// Handles the rule routes under `GET /config`.
 pub(super) fn get(core: &Core, path: &[&str]) -> Answer {
     match path {
         ["rules"] | ["rules", "group", "pd"] | ["rules", "key", _] => ok(json!([default_rule(core)])),
@@ -44,7 +43,7 @@ fn region(core: &Core, id: &str) -> Result<Rc<Region>, Failure> {
     region.ok_or_else(|| Failure::new(404, format!("region {id} not found")))
 }
 
-/// Which peers the rule asks for, and which nobody does.
+/// Splits a region's peers into those that fit the rule and orphans.
 fn fit(core: &Core, region: &Region) -> Value {
     let count = usize::try_from(core.settings().max_replicas).unwrap_or(usize::MAX);
     let fit: Vec<Peer> = voters(region).into_iter().take(count).collect();

@@ -1,4 +1,4 @@
-//! `/schedulers` and `/scheduler-config`: what runs by itself.
+//! `/schedulers` and `/scheduler-config`.
 
 use super::encoding::Query;
 use super::regions::number;
@@ -11,10 +11,10 @@ use net::HttpRequest;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
-/// The longest pause: what is meant for longer is removed.
+/// The longest pause. To stop a scheduler for longer, remove it.
 const PAUSE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// `GET /schedulers`: names; `status=paused` or `status=disabled` for those that do nothing.
+/// `GET /schedulers`: the scheduler names. `status=paused` or `status=disabled` filters them.
 pub(super) fn list(core: &Core, query: &Query) -> Answer {
     let (scheduler, now) = (core.scheduler(), executor::now());
     let names = scheduler.schedulers();
@@ -25,21 +25,22 @@ pub(super) fn list(core: &Core, query: &Query) -> Answer {
             ok(told(&paused))
         }
         Some("disabled") => {
-            let off = [BALANCE_LEADER, BALANCE_REGION].into_iter().filter(|name| !names.iter().any(|n| n == name));
-            ok(json!(off.collect::<Vec<_>>()))
+            let disabled = [BALANCE_LEADER, BALANCE_REGION].into_iter().filter(|name| !names.iter().any(|n| n == name));
+            ok(json!(disabled.collect::<Vec<_>>()))
         }
         Some(other) => Err(Failure::bad(format!("unknown status {other:?}"))),
     }
 }
 
-/// PD has one `evict-leader-scheduler` for all its stores.
+/// Collapses the per-store evict-leader schedulers into one name, as PD lists them.
+//RENAME told listed_names
 fn told(names: &[String]) -> Value {
     let mut names: Vec<&str> = names.iter().map(|name| evicted(name).map_or(name.as_str(), |_| EVICT_LEADER)).collect();
     names.dedup();
     json!(names)
 }
 
-/// `GET /schedulers/diagnostic/{name}`: what one of those that balance does at the moment.
+/// `GET /schedulers/diagnostic/{name}`: the current status of a balance scheduler.
 pub(super) fn diagnose(core: &Core, name: &str) -> Answer {
     let desc = match name {
         BALANCE_LEADER => "balance-leader",
@@ -98,7 +99,7 @@ pub(super) async fn remove(core: &Core, name: &str) -> Answer {
     ok(json!("The scheduler is removed."))
 }
 
-/// `POST /schedulers/{name}` with `{"delay": seconds}`; 0 goes on. `all` means every one.
+/// `POST /schedulers/{name}` with `{"delay": seconds}`; 0 resumes. The name `all` selects every scheduler.
 pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Answer {
     let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
     let delay = as_number(&body["delay"]).ok_or_else(|| Failure::bad("missing pause time"))?;
@@ -113,24 +114,26 @@ pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Answer {
     ok(json!("Pause or resume the scheduler successfully."))
 }
 
+//RENAME is_named matches_name
 fn is_named(scheduler: &str, name: &str) -> bool {
     name == "all" || scheduler == name || (name == EVICT_LEADER && evicted(scheduler).is_some())
 }
 
-/// The store of `evict-leader-scheduler-{id}`.
+/// Parses the store id from `evict-leader-scheduler-{id}`.
+//RENAME evicted evicted_store
 fn evicted(name: &str) -> Option<u64> {
     name.strip_prefix(EVICT_LEADER)?.strip_prefix('-')?.parse().ok()
 }
 
 /// `GET /scheduler-config[/{name}/list]`.
 pub(super) fn config(core: &Core, path: &[&str]) -> Answer {
-    let everything = || json!([{ "start-key": "", "end-key": "" }]);
+    let full_range = || json!([{ "start-key": "", "end-key": "" }]);
     let config = core.settings();
     let evicted = config.schedulers.evict_leader.iter();
-    let stores: Map<String, Value> = evicted.map(|store| (store.to_string(), everything())).collect();
+    let stores: Map<String, Value> = evicted.map(|store| (store.to_string(), full_range())).collect();
     let mut all = Map::new();
-    all.insert(BALANCE_LEADER.into(), json!({ "ranges": everything(), "batch": config.balance_leader_batch }));
-    all.insert(BALANCE_REGION.into(), json!({ "ranges": everything() }));
+    all.insert(BALANCE_LEADER.into(), json!({ "ranges": full_range(), "batch": config.balance_leader_batch }));
+    all.insert(BALANCE_REGION.into(), json!({ "ranges": full_range() }));
     all.insert(EVICT_LEADER.into(), json!({ "store-id-ranges": stores, "batch": config.evict_leader_batch }));
     match path {
         [] => ok(Value::Object(all)),
@@ -139,8 +142,8 @@ pub(super) fn config(core: &Core, path: &[&str]) -> Answer {
     }
 }
 
-/// `POST /scheduler-config/{name}/config` with `{"batch": n}`; for `evict-leader-scheduler` also with a store, as
-/// `pd-ctl` adds one, and `DELETE …/delete/{store}`.
+/// `POST /scheduler-config/{name}/config` with `{"batch": n}`. For `evict-leader-scheduler`, `pd-ctl` also uses this
+/// route to add a store, and `DELETE …/delete/{store}` to remove one.
 pub(super) async fn set_config(core: &Core, request: &HttpRequest, path: &[&str]) -> Answer {
     match (request.method.as_str(), path) {
         ("POST", [name @ (BALANCE_LEADER | EVICT_LEADER), "config"]) => {

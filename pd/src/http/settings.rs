@@ -1,4 +1,4 @@
-//! `/config`: what clients and tools read of PD's configuration, and what of it can be changed.
+//! `/config`: reads and changes PD's configuration.
 
 use super::encoding::Query;
 use super::{Answer, Failure, ok, rules, stores};
@@ -9,7 +9,7 @@ use base::UnixTime;
 use net::HttpRequest;
 use serde_json::{Value, json};
 
-/// Answers what is under `/config`.
+/// Handles `GET /config/*`.
 pub(super) fn get(core: &Core, path: &[&str]) -> Answer {
     match path {
         [] => ok(all(core)),
@@ -44,7 +44,7 @@ fn all(core: &Core) -> Value {
     })
 }
 
-/// The section `schedule`, with what follows from other settings in place of what is kept.
+/// Returns the `schedule` section, with effective values for the derived settings.
 fn schedule(core: &Core) -> Value {
     let config = core.settings();
     let mut section = config.schedule_json();
@@ -53,8 +53,8 @@ fn schedule(core: &Core) -> Value {
     section
 }
 
-/// `POST /config`, `/config/schedule` and `/config/replicate`: an object of items, their names with or without the
-/// section in front. With `ttlSecond=n` they hold for so long, and then what was set before holds again; 0 ends that at once.
+/// `POST /config`, `/config/schedule` and `/config/replicate` with an object of items. The section prefix of a name is
+/// optional. With `ttlSecond=n` the items override the stored values for `n` seconds; 0 removes the overrides.
 pub(super) async fn set(core: &Core, path: &[&str], request: &HttpRequest, query: &Query) -> Answer {
     let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
     let items = body.as_object().ok_or_else(|| Failure::bad("the body is not an object"))?;

@@ -1,4 +1,4 @@
-//! Stores as JSON.
+//! `/stores`, `/store` and `/labels`.
 
 use super::encoding::{Query, byte_size, go_duration, rfc3339};
 use super::regions::number;
@@ -14,10 +14,10 @@ use proto::metapb::{self, NodeState, StoreState};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `/stores`: without tombstones, or those of the asked states.
+/// `/stores`: the stores in the requested states; by default all but tombstones.
 pub(super) async fn list(core: &Core, query: &Query) -> Answer {
     let stores = core.read(|state| state.stores()).await?;
-    let asked: Vec<u64> = query
+    let selected: Vec<u64> = query
         .all("state")
         .filter_map(|state| match state.to_ascii_lowercase().as_slice() {
             b"up" => Some(0),
@@ -26,49 +26,52 @@ pub(super) async fn list(core: &Core, query: &Query) -> Answer {
             number => std::str::from_utf8(number).ok()?.parse().ok(),
         })
         .collect();
-    let wanted = |store: &metapb::Store| match asked.as_slice() {
+    let is_selected = |store: &metapb::Store| match selected.as_slice() {
         [] => store.state() != StoreState::Tombstone,
-        asked => asked.contains(&u64::from(store.state.unsigned_abs())),
+        selected => selected.contains(&u64::from(store.state.unsigned_abs())),
     };
-    ok(listed(core, stores.into_iter().filter(wanted)))
+    ok(listed(core, stores.into_iter().filter(is_selected)))
 }
 
-/// `/stores/check`: as `/stores`, but a state's name is that of `state_name`: Up, Disconnected, Down, Offline or Tombstone.
+/// `/stores/check`: like `/stores`, but filters by `state_name`: Up, Disconnected, Down, Offline or Tombstone.
 pub(super) async fn check(core: &Core, query: &Query) -> Answer {
-    let is_asked =
+    let is_selected =
         |status: &StoreStatus| query.all("state").any(|name| name.eq_ignore_ascii_case(status.name().as_bytes()));
-    let asked: Vec<StoreStatus> = StoreStatus::ALL.into_iter().filter(is_asked).collect();
-    if asked.is_empty() {
+    let selected: Vec<StoreStatus> = StoreStatus::ALL.into_iter().filter(is_selected).collect();
+    if selected.is_empty() {
         return list(core, query).await;
     }
     let stores = core.read(|state| state.stores()).await?;
-    ok(listed(core, stores.into_iter().filter(|store| asked.contains(&core.store_status(store)))))
+    ok(listed(core, stores.into_iter().filter(|store| selected.contains(&core.store_status(store)))))
 }
 
+//RENAME listed list_json
 fn listed(core: &Core, stores: impl Iterator<Item = metapb::Store>) -> Value {
     let stores: Vec<Value> = stores.map(|store| to_json(core, store)).collect();
     json!({ "count": stores.len(), "stores": stores })
 }
 
-/// `/labels`: each label that some store has, once.
+/// `/labels`: the distinct labels of all stores.
 pub(super) async fn labels(core: &Core) -> Answer {
     let labels = core.read(|state| state.stores()).await?.into_iter().flat_map(|store| store.labels);
     let labels: BTreeSet<(String, String)> = labels.map(|label| (label.key, label.value)).collect();
     ok(labels.into_iter().map(|(key, value)| json!({ "key": key, "value": value })).collect())
 }
 
-/// `/labels/stores?name=&value=`: the stores that have a label with these words in its key and its value.
+/// `/labels/stores?name=&value=`: the stores with a label whose key and value contain these strings.
+//RENAME labelled by_label
 pub(super) async fn labelled(core: &Core, query: &Query) -> Answer {
-    let word = |name: &str| query.text(name).unwrap_or_default().to_lowercase();
-    let (name, value) = (word("name"), word("value"));
-    let fits = |label: &metapb::StoreLabel| {
+    let param = |name: &str| query.text(name).unwrap_or_default().to_lowercase();
+    let (name, value) = (param("name"), param("value"));
+    let is_match = |label: &metapb::StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
     let stores = core.read(|state| state.stores()).await?;
-    ok(listed(core, stores.into_iter().filter(|store| store.labels.iter().any(fits))))
+    ok(listed(core, stores.into_iter().filter(|store| store.labels.iter().any(is_match))))
 }
 
 /// `/store/{id}`.
+//RENAME one by_id
 pub(super) async fn one(core: &Core, id: &str) -> Answer {
     let id = number(id)?;
     match core.read(|state| state.store(id)).await? {
@@ -78,6 +81,7 @@ pub(super) async fn one(core: &Core, id: &str) -> Answer {
 }
 
 /// `POST /store/{id}/label` with `{"key": "value"}`; `force=true` replaces the labels.
+//RENAME label set_labels
 pub(super) async fn label(core: &Core, id: &str, request: &HttpRequest, query: &Query) -> Answer {
     let id = number(id)?;
     let labels: BTreeMap<String, String> = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
@@ -88,10 +92,11 @@ pub(super) async fn label(core: &Core, id: &str, request: &HttpRequest, query: &
 }
 
 /// `DELETE /store/{id}/label` with the label's key, a JSON string.
+//RENAME unlabel delete_label
 pub(super) async fn unlabel(core: &Core, id: &str, request: &HttpRequest) -> Answer {
     let id = number(id)?;
     let key: String = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
-    // Without a value a label goes.
+    // An empty value deletes the label.
     let label = metapb::StoreLabel { key: key.clone(), value: String::new() };
     core.write(|state| state.set_labels(id, &[label], false)).await?.map_err(failure)?;
     ok(json!(format!("The label {key} is deleted for store {id}.")))
@@ -111,7 +116,7 @@ pub(super) async fn set_state(core: &Core, id: &str, query: &Query) -> Answer {
     ok(json!("The store's state is updated."))
 }
 
-/// `DELETE /store/{id}`; `force` says that its machine is gone. Otherwise it is refused where its replicas could go nowhere.
+/// `DELETE /store/{id}`. Fails if too few stores would remain, unless `force` marks it as physically destroyed.
 pub(super) async fn remove(core: &Core, id: &str, query: &Query) -> Answer {
     let id = number(id)?;
     let force = query.text("force").is_some();
@@ -128,16 +133,17 @@ pub(super) async fn remove(core: &Core, id: &str, query: &Query) -> Answer {
     ok(json!("The store is set as Offline."))
 }
 
-/// `DELETE /stores/remove-tombstone`: those stay that a region still names.
+/// `DELETE /stores/remove-tombstone`. Keeps the tombstones on which a region still has a peer.
+//RENAME forget_tombstones remove_tombstones
 pub(super) async fn forget_tombstones(core: &Core) -> Answer {
-    let is_named = |id| core.directory.borrow().has_peer_on(id);
-    let (named, forgotten) = core.write(|state| state.forget_tombstones(is_named)).await?;
-    core.forget_stores(&forgotten).await?;
-    if named.is_empty() {
+    let is_referenced = |id| core.directory.borrow().has_peer_on(id);
+    let (referenced, removed) = core.write(|state| state.forget_tombstones(is_referenced)).await?;
+    core.forget_stores(&removed).await?;
+    if referenced.is_empty() {
         return ok(json!("Remove tombstone successfully."));
     }
-    let named: Vec<String> = named.iter().map(u64::to_string).collect();
-    Err(Failure::new(500, format!("failed stores: {}", named.join(", "))))
+    let referenced: Vec<String> = referenced.iter().map(u64::to_string).collect();
+    Err(Failure::new(500, format!("failed stores: {}", referenced.join(", "))))
 }
 
 /// `GET /stores/limit`.
@@ -146,14 +152,14 @@ pub(super) async fn limits(core: &Core) -> Answer {
     ok(limits_of(&core.settings(), &stores))
 }
 
-/// The limits of the stores that have not left.
+/// Returns the store limits of all stores except tombstones.
 pub(super) fn limits_of(config: &ScheduleConfig, stores: &[metapb::Store]) -> Value {
-    let here = stores.iter().filter(|store| store.state() != StoreState::Tombstone);
-    here.map(|store| (store.id.to_string(), config.rates(store.id).to_json())).collect()
+    let live = stores.iter().filter(|store| store.state() != StoreState::Tombstone);
+    live.map(|store| (store.id.to_string(), config.rates(store.id).to_json())).collect()
 }
 
-/// `POST /store/{id}/limit` and `/stores/limit` with `{"rate": n, "type": "add-peer" | "remove-peer"}`; both types
-/// when none is named.
+/// `POST /store/{id}/limit` and `/stores/limit` with `{"rate": n, "type": "add-peer" | "remove-peer"}`. Without a type,
+/// sets both limits.
 pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpRequest) -> Answer {
     let id = id.map(|id| known(core, id)).transpose()?;
     let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
@@ -191,8 +197,8 @@ pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpReque
 pub(super) async fn set_weight(core: &Core, id: &str, request: &HttpRequest) -> Answer {
     let id = known(core, id)?;
     let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
-    let part = |name: &str| as_float(&body[name]).ok_or_else(|| Failure::bad(format!("bad format {name} weight")));
-    let weight = Weight { leader: part("leader")?, region: part("region")? };
+    let field = |name: &str| as_float(&body[name]).ok_or_else(|| Failure::bad(format!("bad format {name} weight")));
+    let weight = Weight { leader: field("leader")?, region: field("region")? };
     let changed = core.change_settings(|config| {
         config.store_weight.insert(id, weight);
         Ok::<(), Failure>(())
@@ -201,7 +207,8 @@ pub(super) async fn set_weight(core: &Core, id: &str, request: &HttpRequest) -> 
     ok(json!("The store's weight is updated."))
 }
 
-/// The id of a store that there is.
+/// Parses a store id and checks that the store exists.
+//RENAME known existing_store
 fn known(core: &Core, id: &str) -> Result<u64, Failure> {
     let id = number(id)?;
     core.peek().store(id).map(|store| store.id).ok_or_else(|| failure(ClusterError::StoreNotFound(id)))
@@ -217,9 +224,9 @@ fn failure(error: ClusterError) -> Failure {
 }
 
 fn to_json(core: &Core, store: metapb::Store) -> Value {
-    let vitals = core.vitals.borrow().of(store.id);
-    let (directory, nothing) = (core.directory.borrow(), Tally::default());
-    let tally = directory.tally(store.id).unwrap_or(&nothing);
+    let report = core.vitals.borrow().of(store.id);
+    let (directory, empty) = (core.directory.borrow(), Tally::default());
+    let totals = directory.tally(store.id).unwrap_or(&empty);
     let store = core.with_heartbeat(store);
     let labels: Vec<Value> =
         store.labels.iter().map(|label| json!({ "key": label.key, "value": label.value })).collect();
@@ -240,7 +247,7 @@ fn to_json(core: &Core, store: metapb::Store) -> Value {
             "state_name": core.store_status(&store).name(),
             "node_state_name": node_state_name(&store),
         },
-        "status": status(&vitals, store.last_heartbeat, tally, core.settings().weight(store.id)),
+        "status": status(&report, store.last_heartbeat, totals, core.settings().weight(store.id)),
     })
 }
 
@@ -253,20 +260,20 @@ fn node_state_name(store: &metapb::Store) -> &'static str {
     }
 }
 
-fn status(vitals: &StoreVitals, last_heartbeat: i64, tally: &Tally, weight: Weight) -> Value {
-    let stats = &vitals.stats;
+fn status(report: &StoreVitals, last_heartbeat: i64, totals: &Tally, weight: Weight) -> Value {
+    let stats = &report.stats;
     let mut status = json!({
         "capacity": byte_size(stats.capacity),
         "available": byte_size(stats.available),
         "used_size": byte_size(stats.used_size),
-        "leader_count": tally.leaders(),
+        "leader_count": totals.leaders(),
         "leader_weight": weight.leader,
-        "leader_score": tally.leaders(),
-        "leader_size": tally.leader_size_mib,
-        "region_count": tally.regions(),
+        "leader_score": totals.leaders(),
+        "leader_size": totals.leader_size_mib,
+        "region_count": totals.regions(),
         "region_weight": weight.region,
-        "region_score": tally.region_size_mib,
-        "region_size": tally.region_size_mib,
+        "region_score": totals.region_size_mib,
+        "region_size": totals.region_size_mib,
         "slow_score": stats.slow_score,
         "sending_snap_count": stats.sending_snap_count,
         "receiving_snap_count": stats.receiving_snap_count,
@@ -275,7 +282,7 @@ fn status(vitals: &StoreVitals, last_heartbeat: i64, tally: &Tally, weight: Weig
     if stats.start_time > 0 {
         let start = UnixTime(u64::from(stats.start_time) * 1_000_000_000);
         status["start_ts"] = json!(rfc3339(start));
-        status["uptime"] = json!(go_duration(vitals.heartbeat_ns.saturating_sub(start.0)));
+        status["uptime"] = json!(go_duration(report.heartbeat_ns.saturating_sub(start.0)));
     }
     if last_heartbeat > 0 {
         status["last_heartbeat_ts"] = json!(rfc3339(UnixTime(last_heartbeat.unsigned_abs())));

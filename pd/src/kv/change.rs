@@ -1,7 +1,7 @@
-//! What a command changed, as the journal carries it.
+//! State changes in the journal's encoding.
 //!
-//! A journal record is a run of changes, a snapshot is one too: replaying either rebuilds the state. Integers are
-//! little-endian, byte strings have a 32-bit length in front.
+//! A journal record and a snapshot are both batches of changes, and replaying them rebuilds the state. Integers are
+//! little-endian. Byte strings have a 32-bit length prefix.
 //!
 //! ```text
 //! 1 put         key value create_revision:i64 mod_revision:i64 version:i64 lease:i64
@@ -15,10 +15,10 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Largest revision or version that is read. No cluster counts this far, and adding to it cannot overflow.
+/// Largest revision or version that decodes. No cluster reaches it, and adding to it cannot overflow.
 const COUNTER_MAX: i64 = i64::MAX / 2;
 
-/// A key's value with what etcd tells about it.
+/// A key's value and its etcd metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The value.
@@ -27,49 +27,49 @@ pub struct Record {
     pub create_revision: i64,
     /// The revision that last changed it.
     pub mod_revision: i64,
-    /// Changes since it was created, the creation included.
+    /// Number of puts since the key was created, including the first.
     pub version: i64,
-    /// The lease that the key ends with; 0 for none.
+    /// The lease that the key is attached to; 0 for none.
     pub lease: i64,
 }
 
 /// One change of the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A key has a new value.
+    /// Sets a key.
     Put {
         /// The key.
         key: Bytes,
         /// Its new value and counters.
         record: Record,
     },
-    /// A key is gone.
+    /// Deletes a key.
     Delete {
         /// The key.
         key: Bytes,
         /// The revision that removed it.
         revision: i64,
     },
-    /// A region's newest description, `metapb.Region` encoded.
+    /// Stores a region's metadata.
     PutRegion {
         /// The region's id.
         id: u64,
-        /// The description.
+        /// The encoded `metapb.Region`.
         meta: Bytes,
     },
-    /// A region was merged away or overlapped by newer ones.
+    /// Deletes a region that was merged or overlapped by newer ones.
     DropRegion {
         /// The region's id.
         id: u64,
     },
-    /// A lease exists.
+    /// Grants a lease.
     PutLease {
         /// The lease's id.
         id: i64,
         /// Its time to live, in seconds.
         ttl: i64,
     },
-    /// A lease has ended.
+    /// Removes a revoked or expired lease.
     DropLease {
         /// The lease's id.
         id: i64,
@@ -78,13 +78,13 @@ pub enum Change {
     Revision(i64),
 }
 
-/// A run of changes that cannot be read.
+/// A change that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed change {tag} at byte {offset}")]
 pub struct MalformedChange {
     /// The kind of change.
     pub tag: u8,
-    /// Where it begins.
+    /// Its offset in the batch.
     pub offset: usize,
 }
 
@@ -131,15 +131,15 @@ impl Change {
         }
     }
 
-    /// Reads a run of changes to its end.
+    /// Decodes a batch of changes.
     ///
     /// # Errors
     /// [`MalformedChange`] for bytes that [`Change::encode`] does not write.
-    pub fn decode_all(run: &Bytes) -> Result<Vec<Change>, MalformedChange> {
-        let mut rest = run.clone();
+    pub fn decode_all(batch: &Bytes) -> Result<Vec<Change>, MalformedChange> {
+        let mut rest = batch.clone();
         let mut changes = Vec::new();
         while rest.has_remaining() {
-            let offset = run.len() - rest.len();
+            let offset = batch.len() - rest.len();
             let tag = rest.get_u8();
             changes.push(decode_one(tag, &mut rest).ok_or(MalformedChange { tag, offset })?);
         }
@@ -211,27 +211,27 @@ mod tests {
     }
 
     #[test]
-    fn what_was_encoded_comes_back() {
-        let mut run = BytesMut::new();
-        samples().iter().for_each(|change| change.encode(&mut run));
-        assert_eq!(Change::decode_all(&run.freeze()), Ok(samples()));
+    fn changes_round_trip() {
+        let mut batch = BytesMut::new();
+        samples().iter().for_each(|change| change.encode(&mut batch));
+        assert_eq!(Change::decode_all(&batch.freeze()), Ok(samples()));
     }
 
     #[test]
-    fn a_cut_run_is_refused_at_every_length() {
+    fn truncated_batch_is_rejected_at_every_length() {
         for sample in samples() {
-            let mut run = BytesMut::new();
-            sample.encode(&mut run);
-            let run = run.freeze();
-            for len in 1..run.len() {
-                assert!(Change::decode_all(&run.slice(..len)).is_err(), "{sample:?} cut to {len}");
+            let mut batch = BytesMut::new();
+            sample.encode(&mut batch);
+            let batch = batch.freeze();
+            for len in 1..batch.len() {
+                assert!(Change::decode_all(&batch.slice(..len)).is_err(), "{sample:?} cut to {len}");
             }
         }
         assert!(Change::decode_all(&Bytes::from_static(&[99])).is_err());
     }
 
     #[test]
-    fn revisions_and_versions_that_would_overflow_are_refused() {
+    fn revisions_and_versions_that_would_overflow_are_rejected() {
         let record = Record { value: Bytes::new(), create_revision: 1, mod_revision: 1, version: 1, lease: 0 };
         for change in [
             Change::Revision(i64::MAX),
@@ -239,9 +239,9 @@ mod tests {
             Change::Put { key: Bytes::new(), record: Record { mod_revision: i64::MAX, ..record.clone() } },
             Change::Put { key: Bytes::new(), record: Record { version: i64::MAX, ..record } },
         ] {
-            let mut run = BytesMut::new();
-            change.encode(&mut run);
-            assert!(Change::decode_all(&run.freeze()).is_err(), "{change:?}");
+            let mut batch = BytesMut::new();
+            change.encode(&mut batch);
+            assert!(Change::decode_all(&batch.freeze()).is_err(), "{change:?}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Leases: a time to live that clients renew, and that takes its keys with it.
+//! etcd leases: TTLs that clients renew. The keys attached to a lease are deleted with it.
 
 use base::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Leases with their deadlines. The deadline is known to this process alone: after a restart each lease begins anew.
+/// Leases and their deadlines. Deadlines are not persisted, so each TTL starts again after a restart.
 #[derive(Debug, Default)]
 pub struct Leases {
     by_id: BTreeMap<i64, Lease>,
@@ -17,59 +17,61 @@ struct Lease {
 }
 
 impl Leases {
-    /// The same leases without their deadlines.
+    /// Returns a copy without the deadlines.
+    //RENAME to_begin_anew without_deadlines
     pub fn to_begin_anew(&self) -> Leases {
-        let anew = |(id, lease): (&i64, &Lease)| (*id, Lease { ttl: lease.ttl, deadline: None });
-        Leases { by_id: self.by_id.iter().map(anew).collect() }
+        let reset = |(id, lease): (&i64, &Lease)| (*id, Lease { ttl: lease.ttl, deadline: None });
+        Leases { by_id: self.by_id.iter().map(reset).collect() }
     }
 
-    /// Adds a lease of `ttl` seconds; its deadline begins with the next [`Leases::expired`] unless renewed before.
+    /// Adds a lease of `ttl` seconds. The TTL starts at the next renewal or call of [`Leases::expired`].
     pub fn insert(&mut self, id: i64, ttl: i64) {
         self.by_id.insert(id, Lease { ttl, deadline: None });
     }
 
-    /// Removes a lease; false if there is none.
+    /// Removes a lease. Returns false if it does not exist.
     pub fn remove(&mut self, id: i64) -> bool {
         self.by_id.remove(&id).is_some()
     }
 
-    /// Whether `id` exists.
+    /// Returns whether the lease exists.
     pub fn contains(&self, id: i64) -> bool {
         self.by_id.contains_key(&id)
     }
 
-    /// Begins the time to live anew and returns it in seconds; `None` without such a lease.
+    /// Restarts the TTL and returns it in seconds, or `None` if the lease does not exist.
     pub fn renew(&mut self, id: i64, now: Instant) -> Option<i64> {
         let lease = self.by_id.get_mut(&id)?;
         lease.deadline = Some(now + seconds(lease.ttl));
         Some(lease.ttl)
     }
 
-    /// Seconds left and granted; `None` without such a lease.
+    /// Returns the remaining and the granted TTL in seconds, or `None` if the lease does not exist.
+    //RENAME left time_to_live
     pub fn left(&self, id: i64, now: Instant) -> Option<(i64, i64)> {
         let lease = self.by_id.get(&id)?;
-        let left = lease
+        let remaining = lease
             .deadline
             .map_or(lease.ttl, |deadline| i64::try_from(deadline.since(now).as_secs()).unwrap_or(i64::MAX));
-        Some((left, lease.ttl))
+        Some((remaining, lease.ttl))
     }
 
-    /// Every lease with its time to live, by id.
+    /// Returns each lease's id and TTL, by id.
     pub fn iter(&self) -> impl Iterator<Item = (i64, i64)> {
         self.by_id.iter().map(|(id, lease)| (*id, lease.ttl))
     }
 
-    /// Number of leases.
+    /// Returns the number of leases.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no leases.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// Leases whose deadline has passed at `now`, at most `limit`. Starts the clock of those that have none yet.
+    /// Returns up to `limit` leases that have expired at `now`. Starts the TTL of the leases without a deadline.
     pub fn expired(&mut self, now: Instant, limit: usize) -> Vec<i64> {
         let mut expired = Vec::new();
         for (id, lease) in &mut self.by_id {

@@ -1,8 +1,8 @@
-//! An ordered map with etcd's revisions, leases and history: what the placement driver's own records live in, and
-//! what stock etcd clients see of it. Pure: it does no I/O and reads no clock.
+//! An ordered map with etcd's revisions, leases and history. It holds PD's own records and backs the etcd API. It does
+//! no I/O and reads no clock.
 //!
-//! Each [`KeySpace::commit`] takes one revision. The newest events stay in a bounded history, which serves watches
-//! and reads of recent revisions; older ones count as compacted.
+//! Each [`KeySpace::commit`] takes one revision. A bounded history of events serves watches and reads at recent
+//! revisions. Older revisions count as compacted.
 
 mod change;
 mod lease;
@@ -16,9 +16,9 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-/// Events kept for watches and for reads of the past.
+/// Maximum number of events in the history.
 const HISTORY_EVENTS_MAX: usize = 8192;
-/// Bytes of keys and values kept with them.
+/// Maximum size of the keys and values in the history.
 const HISTORY_BYTES_MAX: usize = 16 << 20;
 
 /// One change of a key, as watches report it.
@@ -28,9 +28,11 @@ pub struct Event {
     pub key: Bytes,
     /// The revision of the change.
     pub revision: i64,
-    /// The key's new record; `None` when it was deleted.
+    /// The key's new record; `None` if it was deleted.
+    //RENAME now current
     pub now: Option<Record>,
-    /// What the key held before.
+    /// The key's previous record.
+    //RENAME before previous
     pub before: Option<Record>,
 }
 
@@ -50,10 +52,10 @@ pub enum Op {
         key: Bytes,
         /// Its value.
         value: Bytes,
-        /// The lease that ends it; 0 for none.
+        /// The lease to attach the key to; 0 for none.
         lease: i64,
     },
-    /// Removes a key, if it is there.
+    /// Deletes a key if it exists.
     Delete {
         /// The key.
         key: Bytes,
@@ -61,25 +63,25 @@ pub enum Op {
 }
 
 impl Op {
-    /// A put without a lease.
+    /// Creates a put without a lease.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Op {
         Op::Put { key: key.into(), value: value.into(), lease: 0 }
     }
 
-    /// A removal.
+    /// Creates a delete.
     pub fn delete(key: impl Into<Bytes>) -> Op {
         Op::Delete { key: key.into() }
     }
 }
 
-/// The map.
+/// The revisioned key-value map.
 #[derive(Clone, Debug)]
 pub struct KeySpace {
     map: BTreeMap<Bytes, Record>,
-    /// Keys by the lease they end with.
+    /// The keys attached to each lease.
     leased: BTreeMap<i64, BTreeSet<Bytes>>,
     revision: i64,
-    /// Events at or below this revision are gone.
+    /// Events at or below this revision are compacted.
     compacted: i64,
     history: VecDeque<Rc<Event>>,
     history_bytes: usize,
@@ -93,7 +95,7 @@ impl Default for KeySpace {
 }
 
 impl KeySpace {
-    /// An empty map at revision 1, as etcd begins.
+    /// Creates an empty map at revision 1, as etcd does.
     pub fn new() -> Self {
         KeySpace {
             map: BTreeMap::new(),
@@ -106,66 +108,66 @@ impl KeySpace {
         }
     }
 
-    /// The newest revision.
+    /// Returns the newest revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Events at or below this revision are gone.
+    /// Returns the compacted revision. Events at or below it are gone.
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total size of all keys and values.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Number of keys.
+    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.map.len()
     }
 
-    /// Whether there are no keys.
+    /// Returns whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.map.is_empty()
     }
 
-    /// The record of `key`.
+    /// Returns the record of `key`.
     pub fn get(&self, key: &[u8]) -> Option<&Record> {
         self.map.get(key)
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     pub fn value(&self, key: &[u8]) -> Option<&Bytes> {
         self.map.get(key).map(|record| &record.value)
     }
 
-    /// Keys that begin with `prefix`, in order.
+    /// Returns the keys that start with `prefix`, in order.
     pub fn prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Record)> {
         self.map
             .range::<[u8], _>((std::ops::Bound::Included(prefix), std::ops::Bound::Unbounded))
             .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    /// Every key, in order.
+    /// Returns all keys, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Record)> {
         self.map.iter()
     }
 
-    /// Keys that end with `lease`.
+    /// Returns the keys attached to `lease`.
     pub fn keys_of_lease(&self, lease: i64) -> impl Iterator<Item = &Bytes> {
         self.leased.get(&lease).into_iter().flatten()
     }
 
-    /// Carries out `ops` at one new revision and returns what changed. Without effect it takes no revision.
+    /// Applies `ops` at one new revision and returns the changes. The revision does not advance if nothing changes.
     pub fn commit(&mut self, ops: Vec<Op>) -> Vec<Change> {
         self.commit_at(self.revision + 1, ops)
     }
 
-    /// Carries out more `ops` of the commit that takes `revision`: the next one, or the newest if it has begun.
+    /// Applies `ops` at `revision`, which is the next revision, or the newest one to extend its commit.
     pub fn commit_at(&mut self, revision: i64, ops: Vec<Op>) -> Vec<Change> {
-        assert!(revision == self.revision || revision == self.revision + 1, "revisions follow each other");
+        assert!(revision == self.revision || revision == self.revision + 1, "revisions are consecutive");
         let mut changes = Vec::with_capacity(ops.len());
         for op in ops {
             match op {
@@ -187,7 +189,7 @@ impl KeySpace {
         changes
     }
 
-    /// Applies one change of keys; those of regions and leases are not for this map.
+    /// Applies a change. Changes of regions and leases are ignored.
     pub fn apply(&mut self, change: &Change) {
         match change {
             Change::Put { key, record } => {
@@ -217,13 +219,13 @@ impl KeySpace {
         }
     }
 
-    /// Takes a replaced or removed record out of the counters and the lease index.
+    /// Removes a replaced or deleted record from the byte count and the lease index.
     fn unlink(&mut self, key: &Bytes, before: Option<&Record>) {
         let Some(before) = before else { return };
         self.bytes -= key.len() + before.value.len();
-        let still = self.map.get(key).map_or(0, |record| record.lease);
+        let current_lease = self.map.get(key).map_or(0, |record| record.lease);
         if before.lease != 0
-            && before.lease != still
+            && before.lease != current_lease
             && let Some(keys) = self.leased.get_mut(&before.lease)
         {
             keys.remove(key);
@@ -233,6 +235,7 @@ impl KeySpace {
         }
     }
 
+    //RENAME remember push_event
     fn remember(&mut self, event: Event) {
         self.revision = self.revision.max(event.revision);
         self.history_bytes += event.bytes();
@@ -241,12 +244,12 @@ impl KeySpace {
             let Some(oldest) = self.history.front() else {
                 break;
             };
-            // A revision leaves as a whole: half of one would be reported as all of it.
+            // Drop whole revisions only, or a watcher would take a partial revision for a complete one.
             self.compact(oldest.revision);
         }
     }
 
-    /// Forgets the events at or below `revision`.
+    /// Drops the events at or below `revision`.
     pub fn compact(&mut self, revision: i64) {
         self.compacted = self.compacted.max(revision);
         while let Some(event) = self.history.front()
@@ -257,7 +260,7 @@ impl KeySpace {
         }
     }
 
-    /// Events after revision `after` and up to `until`, oldest first; `None` if some of them are compacted.
+    /// Returns the events in the revisions `(after, until]`, oldest first, or `None` if some are compacted.
     pub fn events(&self, after: i64, until: i64) -> Option<impl Iterator<Item = &Rc<Event>>> {
         (after >= self.compacted).then(|| {
             let from = self.history.partition_point(|event| event.revision <= after);

@@ -5,53 +5,53 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// What a range read sorts by.
+/// The sort key of a range read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SortBy {
     /// The key.
     #[default]
     Key,
-    /// The number of changes.
+    /// The key's version.
     Version,
-    /// The revision of creation.
+    /// The create revision.
     Create,
-    /// The revision of the last change.
+    /// The mod revision.
     Mod,
     /// The value.
     Value,
 }
 
-/// A range read. `end` empty means the key alone, `[0]` everything from `key` on.
+/// A range read. An empty `end` selects only `key`, and `[0]` selects all keys from `key` on.
 #[derive(Clone, Debug, Default)]
 pub struct RangeQuery {
     /// First key.
     pub key: Bytes,
     /// End of the range, exclusive.
     pub end: Bytes,
-    /// Most records to return; 0 or less for all.
+    /// Maximum number of records; 0 or less for all.
     pub limit: i64,
     /// The revision to read at; 0 or less for the newest.
     pub revision: i64,
-    /// What to sort by.
+    /// The sort key.
     pub sort_by: SortBy,
     /// Highest first.
     pub descending: bool,
-    /// Bounds of the revision of the last change, inclusive; 0 for none.
+    /// Inclusive bounds of the mod revision; 0 for none.
     pub mod_revisions: (i64, i64),
-    /// Bounds of the revision of creation, inclusive; 0 for none.
+    /// Inclusive bounds of the create revision; 0 for none.
     pub create_revisions: (i64, i64),
-    /// Return no records, only how many there are.
+    /// Whether to return only the count.
     pub count_only: bool,
 }
 
-/// What a range read found.
+/// The result of a range read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResult {
-    /// The records, in the asked order.
+    /// The records, in the requested order.
     pub records: Vec<(Bytes, Record)>,
     /// Keys in the range before filters and limit.
     pub count: i64,
-    /// Whether the limit left some out.
+    /// Whether the limit cut off any records.
     pub more: bool,
 }
 
@@ -61,12 +61,12 @@ pub enum RangeError {
     /// The revision is older than the history.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
-    /// The revision has not been yet.
+    /// The revision is newer than the current one.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     Future,
 }
 
-/// Whether `key` is in `[start, end)` by etcd's rules.
+/// Returns whether `key` is in `[start, end)` by etcd's rules.
 pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == start,
@@ -79,7 +79,7 @@ impl KeySpace {
     /// Reads a range.
     ///
     /// # Errors
-    /// [`RangeError`] when the asked revision is not at hand.
+    /// [`RangeError`] if the revision is compacted or in the future.
     pub fn range(&self, query: &RangeQuery) -> Result<RangeResult, RangeError> {
         if query.revision > self.revision() {
             return Err(RangeError::Future);
@@ -110,7 +110,7 @@ impl KeySpace {
         Ok(RangeResult { records, count, more })
     }
 
-    /// The keys of `[start, end)` by etcd's rules.
+    /// Returns the keys in `[start, end)` by etcd's rules.
     pub fn slice(&self, start: &[u8], end: &[u8]) -> BTreeMap<Bytes, Record> {
         if end.is_empty() {
             return self.get(start).map(|record| (Bytes::copy_from_slice(start), record.clone())).into_iter().collect();
@@ -125,7 +125,7 @@ impl KeySpace {
             .collect()
     }
 
-    /// Undoes in `found` what happened after the asked revision.
+    /// Undoes in `found` the events after the requested revision.
     fn rewind(&self, query: &RangeQuery, found: &mut BTreeMap<Bytes, Record>) -> Result<(), RangeError> {
         let events: Vec<_> = self.events(query.revision, i64::MAX).ok_or(RangeError::Compacted)?.collect();
         for event in events.into_iter().rev() {

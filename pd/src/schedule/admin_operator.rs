@@ -1,4 +1,4 @@
-//! Operators that people ask for.
+//! Operators that an administrator requests.
 
 use super::operator::{Kind, Plan};
 use super::placement::{Scene, new_peer};
@@ -9,87 +9,88 @@ use bytes::Bytes;
 use proto::metapb::{Peer, PeerRole};
 use proto::pdpb::CheckPolicy;
 
-/// Most stores that one request names.
+/// Maximum number of stores in one request.
 pub const STORES_MAX: usize = 64;
 
-/// What is wanted of a region.
+/// An administrator's request for one region.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// The peer on this store leads.
+    /// Transfers the leadership to the peer on this store.
     TransferLeader(u64),
-    /// The peers are on exactly these stores.
+    /// Moves the voters to exactly these stores.
     TransferRegion(Vec<u64>),
-    /// A peer goes from one store to another.
+    /// Moves a peer from one store to another.
     TransferPeer {
-        /// The store it is on.
+        /// The source store.
         from: u64,
-        /// Where it goes.
+        /// The target store.
         to: u64,
     },
-    /// A voter more, on this store.
+    /// Adds a voter on this store.
     AddPeer(u64),
-    /// A learner more, on this store.
+    /// Adds a learner on this store.
     AddLearner(u64),
-    /// No peer on this store.
+    /// Removes the peer on this store.
     RemovePeer(u64),
-    /// It goes into this region.
+    /// Merges the region into this one.
     Merge(u64),
-    /// It splits.
+    /// Splits the region.
     Split(CheckPolicy, Vec<Bytes>),
 }
 
-/// Why a request makes no operator.
+/// Why a request cannot be planned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// No such region.
     #[error("region {0} not found")]
     NoRegion(u64),
-    /// No such store, or it is gone.
+    /// The store does not exist or is not up.
     #[error("store {0} not found")]
     NoStore(u64),
-    /// It makes no sense for this region.
+    /// The request does not apply to the region in its current state.
     #[error("{0}")]
+    //RENAME Unfit Invalid
     Unfit(&'static str),
 }
 
-/// The operator for a request.
+/// Plans the operator for a request.
 ///
 /// # Errors
-/// [`RequestError`] when there is none.
-pub fn plan(scene: &Scene<'_>, id: u64, request: &Request) -> Result<Plan, RequestError> {
-    let region = scene.cluster.region(id).ok_or(RequestError::NoRegion(id))?;
+/// [`RequestError`] if a region or store is unknown, or the request does not apply.
+pub fn plan(ctx: &Scene<'_>, id: u64, request: &Request) -> Result<Plan, RequestError> {
+    let region = ctx.cluster.region(id).ok_or(RequestError::NoRegion(id))?;
     if is_joint(region) {
-        return Err(RequestError::Unfit("the region is between two configurations"));
+        return Err(RequestError::Unfit("the region is in a joint configuration"));
     }
     let (desc, kind, steps) = match request {
         Request::TransferLeader(store) => ("admin-transfer-leader", Kind::Leader, transfer_leader(region, *store)?),
-        Request::TransferRegion(stores) => ("admin-move-region", Kind::Region, transfer_region(scene, region, stores)?),
+        Request::TransferRegion(stores) => ("admin-move-region", Kind::Region, transfer_region(ctx, region, stores)?),
         Request::TransferPeer { from, to } => {
             let old = *peer_on(region, *from).ok_or(RequestError::Unfit("region has no peer in that store"))?;
-            check_new(scene, region, *to)?;
-            ("admin-move-peer", Kind::Region, move_peer(scene, region, &old, *to)?)
+            check_new(ctx, region, *to)?;
+            ("admin-move-peer", Kind::Region, move_peer(ctx, region, &old, *to)?)
         }
         Request::AddPeer(store) => {
-            check_new(scene, region, *store)?;
+            check_new(ctx, region, *store)?;
             let new = new_peer(*store);
             ("admin-add-peer", Kind::Region, vec![Step::AddLearner(new), Step::Promote(new)])
         }
         Request::AddLearner(store) => {
-            check_new(scene, region, *store)?;
+            check_new(ctx, region, *store)?;
             ("admin-add-learner", Kind::Region, vec![Step::AddLearner(new_peer(*store))])
         }
         Request::RemovePeer(store) => {
             let peer = peer_on(region, *store).ok_or(RequestError::Unfit("region has no peer in that store"))?;
-            ("admin-remove-peer", Kind::Region, remove(scene, region, peer)?)
+            ("admin-remove-peer", Kind::Region, remove(ctx, region, peer)?)
         }
-        Request::Merge(target) => return merge(scene, region, *target),
+        Request::Merge(target) => return merge(ctx, region, *target),
         Request::Split(policy, keys) => {
             let split = Step::Split { policy: *policy, keys: keys.clone() };
             ("admin-split-region", Kind::Split, vec![split])
         }
     };
     if steps.is_empty() {
-        return Err(RequestError::Unfit("the region is like that already"));
+        return Err(RequestError::Unfit("the region is already in the requested state"));
     }
     Ok(Plan { is_admin: true, ..Plan::new(id, desc, kind, steps) })
 }
@@ -103,72 +104,73 @@ fn transfer_leader(region: &Region, store: u64) -> Result<Vec<Step>, RequestErro
     Ok(if from == store { Vec::new() } else { vec![Step::TransferLeader { from, to: *to }] })
 }
 
-fn move_peer(scene: &Scene<'_>, region: &Region, old: &Peer, to: u64) -> Result<Vec<Step>, RequestError> {
+fn move_peer(ctx: &Scene<'_>, region: &Region, old: &Peer, to: u64) -> Result<Vec<Step>, RequestError> {
     if old.role() == PeerRole::Learner {
         return Ok(vec![Step::AddLearner(new_peer(to)), Step::RemovePeer(*old)]);
     }
-    scene.replace(region, old, new_peer(to)).ok_or(RequestError::Unfit("nobody can lead meanwhile"))
+    ctx.replace(region, old, new_peer(to)).ok_or(RequestError::Unfit("no other voter can take over the leadership"))
 }
 
-fn remove(scene: &Scene<'_>, region: &Region, peer: &Peer) -> Result<Vec<Step>, RequestError> {
+fn remove(ctx: &Scene<'_>, region: &Region, peer: &Peer) -> Result<Vec<Step>, RequestError> {
     let last = peer.role() == PeerRole::Voter && voters(region).len() == 1;
-    let steps = if last { None } else { scene.remove(region, peer) };
-    steps.ok_or(RequestError::Unfit("nobody could lead the region without that peer"))
+    let steps = if last { None } else { ctx.remove(region, peer) };
+    steps.ok_or(RequestError::Unfit("no other voter can take over the leadership"))
 }
 
-fn transfer_region(scene: &Scene<'_>, region: &Region, stores: &[u64]) -> Result<Vec<Step>, RequestError> {
+fn transfer_region(ctx: &Scene<'_>, region: &Region, stores: &[u64]) -> Result<Vec<Step>, RequestError> {
     if stores.is_empty() || stores.len() > STORES_MAX {
-        return Err(RequestError::Unfit("the number of stores does not fit"));
+        return Err(RequestError::Unfit("invalid number of stores"));
     }
-    let has_vote = |store: &u64| peer_on(region, *store).is_some_and(|peer| peer.role() == PeerRole::Voter);
-    let mut coming: Vec<Peer> = Vec::new();
-    for store in stores.iter().copied().filter(|store| !has_vote(store)) {
-        if coming.iter().any(|peer| peer.store_id == store) {
+    let has_voter = |store: &u64| peer_on(region, *store).is_some_and(|peer| peer.role() == PeerRole::Voter);
+    let mut incoming: Vec<Peer> = Vec::new();
+    for store in stores.iter().copied().filter(|store| !has_voter(store)) {
+        if incoming.iter().any(|peer| peer.store_id == store) {
             continue;
         }
         let learner = peer_on(region, store).copied();
         if learner.is_none() {
-            check_new(scene, region, store)?;
+            check_new(ctx, region, store)?;
         }
-        coming.push(learner.unwrap_or(new_peer(store)));
+        incoming.push(learner.unwrap_or(new_peer(store)));
     }
     let voters = voters(region);
-    let leaving: Vec<Peer> = voters.into_iter().filter(|peer| !stores.contains(&peer.store_id)).collect();
-    let pairs: Vec<(Peer, Peer)> = leaving.iter().copied().zip(coming.iter().copied()).collect();
-    let no_leader = RequestError::Unfit("nobody can lead meanwhile");
+    let outgoing: Vec<Peer> = voters.into_iter().filter(|peer| !stores.contains(&peer.store_id)).collect();
+    let pairs: Vec<(Peer, Peer)> = outgoing.iter().copied().zip(incoming.iter().copied()).collect();
+    let no_leader = RequestError::Unfit("no other voter can take over the leadership");
     let mut steps = match pairs.as_slice() {
         [] => Vec::new(),
-        [(old, new)] => scene.replace(region, old, *new).ok_or(no_leader)?,
-        pairs => scene.replace_all(region, pairs).ok_or(no_leader)?.0,
+        [(old, new)] => ctx.replace(region, old, *new).ok_or(no_leader)?,
+        pairs => ctx.replace_all(region, pairs).ok_or(no_leader)?.0,
     };
-    for new in coming.iter().skip(pairs.len()) {
+    for new in incoming.iter().skip(pairs.len()) {
         steps.extend((new.id == 0).then_some(Step::AddLearner(*new)));
         steps.push(Step::Promote(*new));
     }
-    for peer in leaving.iter().skip(pairs.len()) {
-        steps.extend(remove(scene, region, peer)?);
+    for peer in outgoing.iter().skip(pairs.len()) {
+        steps.extend(remove(ctx, region, peer)?);
     }
     Ok(steps)
 }
 
-fn merge(scene: &Scene<'_>, source: &Region, target: u64) -> Result<Plan, RequestError> {
-    let target = scene.cluster.region(target).ok_or(RequestError::NoRegion(target))?;
+fn merge(ctx: &Scene<'_>, source: &Region, target: u64) -> Result<Plan, RequestError> {
+    let target = ctx.cluster.region(target).ok_or(RequestError::NoRegion(target))?;
     if !are_neighbours(source, target) {
         return Err(RequestError::Unfit("two regions are not adjacent"));
     }
     let bound = Ord::max(&source.meta.start_key, &target.meta.start_key);
-    if base::keyspace::is_bound(bound) && scene.cluster.directory.has_keyspace_bounds() {
-        return Err(RequestError::Unfit("a keyspace bound separates the regions: merge within one keyspace"));
+    if base::keyspace::is_bound(bound) && ctx.cluster.directory.has_keyspace_bounds() {
+        return Err(RequestError::Unfit("a keyspace bound separates the regions; merge within one keyspace"));
     }
     if !have_the_same_stores(source, target) {
-        return Err(RequestError::Unfit("the regions have their peers on different stores: move them first"));
+        return Err(RequestError::Unfit("the regions have peers on different stores; move them first"));
     }
     let steps = vec![Step::Merge { target: target.meta.id }];
     Ok(Plan { is_admin: true, ..Plan::new(source.meta.id, "admin-merge-region", Kind::Merge, steps) })
 }
 
-fn check_new(scene: &Scene<'_>, region: &Region, store: u64) -> Result<(), RequestError> {
-    match scene.cluster.stores.get(&store) {
+//RENAME check_new check_target_store
+fn check_new(ctx: &Scene<'_>, region: &Region, store: u64) -> Result<(), RequestError> {
+    match ctx.cluster.stores.get(&store) {
         _ if peer_on(region, store).is_some() => Err(RequestError::Unfit("region already has peer in that store")),
         Some(view) if view.is_up() => Ok(()),
         _ => Err(RequestError::NoStore(store)),
@@ -181,35 +183,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_become_steps_or_are_refused() {
-        let mut small = Small::new(6);
-        small.region(1, &[voter(1), voter(2), voter(3), peer(4, PeerRole::Learner)]);
-        let steps = |request| plan(&small.scene(), 1, &request).map(|plan| plan.steps);
+    fn requests_are_planned_or_rejected() {
+        let mut env = Small::new(6);
+        env.region(1, &[voter(1), voter(2), voter(3), peer(4, PeerRole::Learner)]);
+        let steps = |request| plan(&env.scene(), 1, &request).map(|plan| plan.steps);
         assert_eq!(steps(Request::TransferLeader(2)), Ok(vec![Step::TransferLeader { from: 1, to: voter(2) }]));
-        assert!(steps(Request::TransferLeader(1)).is_err(), "it leads already");
+        assert!(steps(Request::TransferLeader(1)).is_err(), "already the leader");
         assert!(steps(Request::TransferLeader(4)).is_err(), "a learner cannot lead");
         assert_eq!(steps(Request::AddLearner(9)), Err(RequestError::NoStore(9)));
         assert_eq!(steps(Request::AddPeer(5)).map(|steps| steps.len()), Ok(2));
         let moved = steps(Request::TransferPeer { from: 4, to: 5 }).expect("steps");
         assert!(matches!(moved[..], [Step::AddLearner(_), Step::RemovePeer(_)]), "a learner moves without a vote");
-        let away = steps(Request::RemovePeer(1)).expect("steps");
-        assert!(matches!(away[..], [Step::TransferLeader { from: 1, .. }, Step::RemovePeer(_)]));
-        let whole = steps(Request::TransferRegion(vec![1, 5, 6])).expect("steps");
-        assert!(whole.iter().any(|step| matches!(step, Step::EnterJoint { promote, .. } if promote.len() == 2)));
-        let more = steps(Request::TransferRegion(vec![1, 2, 3, 5])).expect("steps");
-        assert!(matches!(more[..], [Step::AddLearner(_), Step::Promote(_)]));
-        assert!(steps(Request::TransferRegion(vec![1, 2, 3])).is_err(), "it is there");
+        let removal = steps(Request::RemovePeer(1)).expect("steps");
+        assert!(matches!(removal[..], [Step::TransferLeader { from: 1, .. }, Step::RemovePeer(_)]));
+        let two_moved = steps(Request::TransferRegion(vec![1, 5, 6])).expect("steps");
+        assert!(two_moved.iter().any(|step| matches!(step, Step::EnterJoint { promote, .. } if promote.len() == 2)));
+        let one_added = steps(Request::TransferRegion(vec![1, 2, 3, 5])).expect("steps");
+        assert!(matches!(one_added[..], [Step::AddLearner(_), Step::Promote(_)]));
+        assert!(steps(Request::TransferRegion(vec![1, 2, 3])).is_err(), "already on these stores");
         let all = steps(Request::TransferRegion(vec![4, 5, 6])).expect("steps");
         let new = all.iter().filter(|step| matches!(step, Step::AddLearner(_))).count();
         let joints = all.iter().filter(|step| matches!(step, Step::EnterJoint { .. })).count();
-        assert_eq!((new, joints), (2, 2), "the learner is used, and the leader goes last: {all:?}");
+        assert_eq!((new, joints), (2, 2), "the learner is reused and the leader moves last: {all:?}");
     }
 
     #[test]
-    fn the_last_voter_stays() {
-        let mut small = Small::new(2);
-        small.region(1, &[voter(1)]);
-        let request = |request| plan(&small.scene(), 1, &request);
+    fn last_voter_can_be_moved_but_not_removed() {
+        let mut env = Small::new(2);
+        env.region(1, &[voter(1)]);
+        let request = |request| plan(&env.scene(), 1, &request);
         assert!(request(Request::RemovePeer(1)).is_err());
         let moved = request(Request::TransferPeer { from: 1, to: 2 }).expect("a plan").steps;
         assert!(matches!(moved[2], Step::TransferLeader { from: 1, to } if to.store_id == 2), "{moved:?}");

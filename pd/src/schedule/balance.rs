@@ -1,7 +1,7 @@
-//! The schedulers: leaders and data spread evenly, and stores emptied of leaders before they restart.
+//! The schedulers: balance-leader, balance-region and evict-leader.
 //!
-//! Each call plans at most one operator and looks at a bounded number of regions. A plan makes two stores more equal
-//! than they were, even after it is carried out; so the sum of squares falls with each, and this comes to an end.
+//! Each call plans at most one operator and checks a bounded number of regions. A balance plan always narrows the gap
+//! between two stores, so the sum of squared scores falls and balancing terminates.
 
 use super::merge::is_in_order;
 use super::operator::{Kind, Plan};
@@ -11,27 +11,28 @@ use super::view::{StoreView, peer_on, voters};
 use crate::directory::{Region, Tally};
 use base::Prng;
 
-/// Regions of one store that are looked at in one call.
+/// Regions sampled per store in one call.
+//RENAME PICKS SAMPLE_SIZE
 const PICKS: usize = 8;
-/// Stores are even when they differ by less than the mean over this.
+/// Stores are balanced if their scores differ by less than `mean / TOLERANCE`.
 const TOLERANCE: f64 = 50.0;
 
-/// Takes a leader from a store that has more than others.
-pub fn balance_leader(scene: &Scene<'_>, prng: &mut Prng) -> Option<Plan> {
-    let stores = by_score(scene, |store| scene.leader_score(store.id));
+/// Plans a leader transfer away from a store whose leader score is at or above the mean.
+pub fn balance_leader(ctx: &Scene<'_>, prng: &mut Prng) -> Option<Plan> {
+    let stores = by_score(ctx, |store| ctx.leader_score(store.id));
     let mean = mean(&stores);
     for (score, source) in stores.iter().filter(|(score, _)| *score >= mean) {
-        let weight = scene.cluster.config.weight(source.id).leader.max(0.01);
-        let enough = score - (1.0 + (mean / TOLERANCE).floor()) / weight;
-        let fits = |region: &Region| {
-            let to = scene.heir(region, &[source.id])?;
-            let target = scene.cluster.stores.get(&to.store_id).filter(|store| is_target(scene, store))?;
-            let share = 1.0 / scene.cluster.config.weight(target.id).leader.max(0.01);
-            (scene.leader_score(target.id) + share <= enough).then_some(to)
+        let weight = ctx.cluster.config.weight(source.id).leader.max(0.01);
+        let target_score_max = score - (1.0 + (mean / TOLERANCE).floor()) / weight;
+        let pick_transferee = |region: &Region| {
+            let to = ctx.heir(region, &[source.id])?;
+            let target = ctx.cluster.stores.get(&to.store_id).filter(|store| is_target(ctx, store))?;
+            let share = 1.0 / ctx.cluster.config.weight(target.id).leader.max(0.01);
+            (ctx.leader_score(target.id) + share <= target_score_max).then_some(to)
         };
-        let tally = scene.cluster.directory.tally(source.id);
-        if let Some(plan) = pick(scene, tally, Tally::leaders_from, prng, |region| {
-            let steps = vec![Step::TransferLeader { from: source.id, to: fits(region)? }];
+        let totals = ctx.cluster.directory.tally(source.id);
+        if let Some(plan) = pick(ctx, totals, Tally::leaders_from, prng, |region| {
+            let steps = vec![Step::TransferLeader { from: source.id, to: pick_transferee(region)? }];
             Some(Plan::new(region.meta.id, "balance-leader", Kind::Leader, steps))
         }) {
             return Some(plan);
@@ -40,27 +41,27 @@ pub fn balance_leader(scene: &Scene<'_>, prng: &mut Prng) -> Option<Plan> {
     None
 }
 
-/// Takes a peer from a store that holds more than others.
-pub fn balance_region(scene: &Scene<'_>, prng: &mut Prng) -> Option<Plan> {
-    if !scene.cluster.has_stores_for_replicas() {
+/// Plans a peer move away from a store whose region score is at or above the mean.
+pub fn balance_region(ctx: &Scene<'_>, prng: &mut Prng) -> Option<Plan> {
+    if !ctx.cluster.has_stores_for_replicas() {
         return None;
     }
-    let capacity = scene.mean_capacity();
-    let stores = by_score(scene, |store| scene.region_score(store, capacity));
+    let capacity = ctx.mean_capacity();
+    let stores = by_score(ctx, |store| ctx.region_score(store, capacity));
     let mean = mean(&stores);
     for (score, source) in stores.iter().filter(|(score, _)| *score >= mean) {
-        let tally = scene.cluster.directory.tally(source.id);
-        if let Some(plan) = pick(scene, tally, Tally::peers_from, prng, |region| {
-            let old = peer_on(region, source.id).filter(|_| is_in_order(scene, region) && !scene.is_meeting(region))?;
-            let limit = scene.crowding(source, &others(region, Some(old)));
-            let target = scene.best_store(region, Some(old), Wish::Light(&limit))?;
+        let totals = ctx.cluster.directory.tally(source.id);
+        if let Some(plan) = pick(ctx, totals, Tally::peers_from, prng, |region| {
+            let old = peer_on(region, source.id).filter(|_| is_in_order(ctx, region) && !ctx.is_meeting(region))?;
+            let limit = ctx.crowding(source, &others(region, Some(old)));
+            let target = ctx.best_store(region, Some(old), Wish::Light(&limit))?;
             let load = region.load_mib() as f64;
-            let (less, more) = (scene.scale(source, load, capacity), scene.scale(target, load, capacity));
-            let gap = score - less - scene.region_score(target, capacity) - more;
-            if gap < (mean / TOLERANCE).max(less.min(more)) {
+            let (source_delta, target_delta) = (ctx.scale(source, load, capacity), ctx.scale(target, load, capacity));
+            let gap = score - source_delta - ctx.region_score(target, capacity) - target_delta;
+            if gap < (mean / TOLERANCE).max(source_delta.min(target_delta)) {
                 return None;
             }
-            let steps = scene.replace(region, old, new_peer(target.id))?;
+            let steps = ctx.replace(region, old, new_peer(target.id))?;
             Some(Plan::new(region.meta.id, "balance-region", Kind::Region, steps))
         }) {
             return Some(plan);
@@ -69,24 +70,24 @@ pub fn balance_region(scene: &Scene<'_>, prng: &mut Prng) -> Option<Plan> {
     None
 }
 
-/// Takes a leader from a store that shall have none.
-pub fn evict_leader(scene: &Scene<'_>, store: u64, prng: &mut Prng) -> Option<Plan> {
-    pick(scene, scene.cluster.directory.tally(store), Tally::leaders_from, prng, |region| {
-        let to = scene.heir(region, &[store]).filter(|to| !scene.cluster.is_evicted(to.store_id))?;
+/// Plans a leader transfer away from `store`.
+pub fn evict_leader(ctx: &Scene<'_>, store: u64, prng: &mut Prng) -> Option<Plan> {
+    pick(ctx, ctx.cluster.directory.tally(store), Tally::leaders_from, prng, |region| {
+        let to = ctx.heir(region, &[store]).filter(|to| !ctx.cluster.is_evicted(to.store_id))?;
         let steps = vec![Step::TransferLeader { from: store, to }];
         Some(Plan::new(region.meta.id, "evict-leader", Kind::Leader, steps))
     })
 }
 
-fn is_target(scene: &Scene<'_>, store: &StoreView) -> bool {
-    store.is_up() && !store.is_busy && !store.is_slow() && !scene.cluster.is_evicted(store.id)
+fn is_target(ctx: &Scene<'_>, store: &StoreView) -> bool {
+    store.is_up() && !store.is_busy && !store.is_slow() && !ctx.cluster.is_evicted(store.id)
 }
 
-/// Stores that take part, those with the highest score first.
-fn by_score<'a>(scene: &Scene<'a>, score: impl Fn(&StoreView) -> f64) -> Vec<(f64, &'a StoreView)> {
-    let takes_part = |store: &&StoreView| store.is_up() && store.is_tikv() && store.is_connected(scene.cluster.now);
+/// Returns the stores that take part in balancing, by descending score.
+fn by_score<'a>(ctx: &Scene<'a>, score: impl Fn(&StoreView) -> f64) -> Vec<(f64, &'a StoreView)> {
+    let is_eligible = |store: &&StoreView| store.is_up() && store.is_tikv() && store.is_connected(ctx.cluster.now);
     let mut stores: Vec<_> =
-        scene.cluster.stores.values().filter(takes_part).map(|store| (score(store), store)).collect();
+        ctx.cluster.stores.values().filter(is_eligible).map(|store| (score(store), store)).collect();
     stores.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     stores
 }
@@ -96,19 +97,19 @@ fn mean(stores: &[(f64, &StoreView)]) -> f64 {
     if stores.is_empty() { 0.0 } else { sum / stores.len() as f64 }
 }
 
-/// Tries some of a store's regions, from a random one on.
+/// Samples a store's regions, starting at a random id, and returns the first plan.
 fn pick<'a, I: Iterator<Item = u64> + 'a>(
-    scene: &Scene<'a>,
-    tally: Option<&'a Tally>,
+    ctx: &Scene<'a>,
+    totals: Option<&'a Tally>,
     from: impl Fn(&'a Tally, u64) -> I,
     prng: &mut Prng,
     plan: impl Fn(&Region) -> Option<Plan>,
 ) -> Option<Plan> {
-    let tally = tally?;
-    let (first, last) = tally.bounds()?;
-    let regions = from(tally, prng.range(first, last + 1)).take(PICKS);
+    let totals = totals?;
+    let (first, last) = totals.bounds()?;
+    let regions = from(totals, prng.range(first, last + 1)).take(PICKS);
     regions
-        .filter_map(|id| scene.cluster.region(id))
-        .filter(|region| scene.is_free(region) && scene.cluster.has_quorum(region, &voters(region)))
+        .filter_map(|id| ctx.cluster.region(id))
+        .filter(|region| ctx.is_free(region) && ctx.cluster.has_quorum(region, &voters(region)))
         .find_map(plan)
 }

@@ -1,4 +1,4 @@
-//! What can be set: PD's names, PD's defaults, PD's JSON.
+//! The scheduling configuration, with PD's names, defaults and JSON format.
 
 use super::replica::Repair;
 use super::store_limit::Rates;
@@ -8,12 +8,13 @@ use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Location labels that are taken at most: zone, rack, host and some more.
+/// Maximum number of location labels.
 const LABELS_MAX: usize = 16;
-/// Most replicas of a region: more than any cluster has, and few enough for a raft group.
+/// Maximum number of replicas per region.
 const REPLICAS_MAX: u64 = 63;
 
-/// What can be set for a while: backups and imports calm a cluster down so, and may die before they undo it.
+/// Settings that accept a TTL. Backups and imports pause scheduling this way, since they may crash before undoing it.
+//RENAME TEMPORARY TTL_SETTINGS
 const TEMPORARY: [&str; 9] = [
     "max-snapshot-count",
     "max-pending-peer-count",
@@ -26,79 +27,80 @@ const TEMPORARY: [&str; 9] = [
     "enable-location-replacement",
 ];
 
-/// Marks what was kept as only what differed from the defaults.
+/// Marks a persisted configuration that holds only the differences from the defaults.
 const ONLY_CHANGED: &str = "only-changed";
 
-/// What the scheduling goes by. The names in PD's JSON are the fields' with dashes.
+/// The scheduling configuration. PD's JSON uses the field names with dashes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScheduleConfig {
     /// Voters that each region should have.
     pub max_replicas: u64,
-    /// Keys of store labels, from the largest place to the smallest, such as `zone`, `rack`, `host`. Replicas go as
-    /// far apart as these allow.
+    /// Store label keys, from the widest failure domain to the narrowest, such as `zone`, `rack`, `host`. Replicas are
+    /// spread across them as far as possible.
     pub location_labels: Vec<String>,
-    /// One of the location labels, or empty: no two replicas are placed where it has the same value.
+    /// One of the location labels, or empty. No two replicas are placed in the same domain at this level.
     pub isolation_level: String,
-    /// A store that is silent for so long has its replicas replaced.
+    /// A store's replicas are replaced after this long without a heartbeat.
     pub max_store_down_time: Duration,
-    /// Operators under way that move leaders.
+    /// Maximum number of running leader transfer operators.
     pub leader_schedule_limit: u64,
-    /// Operators under way that balance regions.
+    /// Maximum number of running balance-region operators.
     pub region_schedule_limit: u64,
-    /// Operators under way that repair the number or the place of replicas.
+    /// Maximum number of running replica repair operators.
     pub replica_schedule_limit: u64,
-    /// Operators under way that merge regions.
+    /// Maximum number of running merge operators.
     pub merge_schedule_limit: u64,
-    /// Regions of at most so many MiB are merged with a neighbour; 0 turns merging off.
+    /// Regions of at most this many MiB are merged with a neighbour; 0 disables merging.
     pub max_merge_region_size: u64,
-    /// The same in keys; 0 means 10,000 for each MiB of the size.
+    /// The same limit in keys; 0 means 10,000 per MiB of `max_merge_region_size`.
     pub max_merge_region_keys: u64,
-    /// A region that has split is not merged for so long.
+    /// A region is not merged for this long after a split.
     pub split_merge_interval: Duration,
-    /// A store with more snapshots under way gets no new peer.
+    /// A store with more snapshots in flight gets no new peer.
     pub max_snapshot_count: u64,
-    /// A store with more peers that wait for a snapshot gets no new one.
+    /// A store with more pending peers gets no new peer.
     pub max_pending_peer_count: u64,
-    /// A store gets no new peer when more than this part of its capacity is used.
+    /// A store gets no new peer if more than this fraction of its capacity is used.
     pub low_space_ratio: f64,
-    /// How often the patrol takes its next regions while it has something to look at. PD's default is 10 ms; ten
-    /// times that costs a tenth, and heartbeats bring what is urgent.
+    /// Interval between patrol batches while there is work. PD's default is 10 ms. Ours is 100 ms, which is cheaper and
+    /// suffices because heartbeats trigger the urgent checks.
     pub patrol_region_interval: Duration,
     /// Whether a voter is replaced in one step, through a joint configuration.
     pub enable_joint_consensus: bool,
-    /// How many peers a store takes and gives in a minute, where it differs from `default_store_limit`.
+    /// Store limits that override `default_store_limit`, by store id.
     pub store_limit: BTreeMap<u64, Rates>,
-    /// The same for all other stores.
+    /// Peers that a store may add and remove per minute.
     pub default_store_limit: Rates,
-    /// How much of the leaders and of the data a store should have, where it is not 1.
+    /// Leader and region weights by store id. The default is 1.
     pub store_weight: BTreeMap<u64, Weight>,
-    /// What runs.
+    /// The enabled schedulers.
     pub schedulers: Schedulers,
-    /// Leaders that `balance-leader-scheduler` moves in one tick at most.
+    /// Maximum number of leaders that `balance-leader-scheduler` transfers per tick.
     pub balance_leader_batch: u64,
-    /// Leaders that `evict-leader-scheduler` takes from a store in one tick at most.
+    /// Maximum number of leaders that `evict-leader-scheduler` transfers per store and tick.
     pub evict_leader_batch: u64,
-    /// What the checker of replicas leaves alone.
+    /// Repairs that the replica checker skips.
+    //RENAME repairs_off disabled_repairs
     pub repairs_off: BTreeSet<Repair>,
-    /// What holds in place of a setting for a while, by the setting's name.
+    /// Overrides with a TTL, by setting name.
     pub temporary: BTreeMap<String, Temporary>,
 }
 
-/// A value, and until when it holds.
+/// A value that overrides a setting until it expires.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Temporary {
     /// The value.
     pub value: Value,
-    /// When the setting itself holds again.
+    /// When the override expires.
     pub until: UnixTime,
 }
 
-/// A store's share, relative to the others'.
+/// A store's weights, relative to the other stores.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Weight {
-    /// Of leaders.
+    /// The leader weight.
     pub leader: f64,
-    /// Of data.
+    /// The region weight.
     pub region: f64,
 }
 
@@ -108,7 +110,7 @@ impl Default for Weight {
     }
 }
 
-/// The schedulers that run.
+/// The enabled schedulers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedulers {
     /// `balance-leader-scheduler`.
@@ -150,19 +152,21 @@ impl Default for ScheduleConfig {
     }
 }
 
-/// Why a setting is not taken.
+/// Why a setting is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// No such name.
     #[error("config item {0} not found")]
     Unknown(String),
-    /// It cannot be set for a while.
+    /// The setting does not accept a TTL.
     #[error("unsupported ttl config {0}")]
+    //RENAME Lasting TtlUnsupported
     Lasting(String),
-    /// Something else holds for a while.
+    /// An override with a TTL is active.
     #[error("need to clean up TTL first for {0}")]
+    //RENAME Covered Overridden
     Covered(String),
-    /// The value does not fit.
+    /// The value is invalid.
     #[error("config item {name} cannot be {value}")]
     Value {
         /// The name.
@@ -173,7 +177,7 @@ pub enum ConfigError {
 }
 
 impl ScheduleConfig {
-    /// Keys that a region may have to be merged.
+    /// Returns the maximum key count of a merge source.
     pub fn merge_keys_max(&self) -> u64 {
         match self.max_merge_region_keys {
             0 => self.max_merge_region_size.saturating_mul(10_000),
@@ -181,24 +185,25 @@ impl ScheduleConfig {
         }
     }
 
-    /// How many peers `store` takes and gives.
+    /// Returns the store limit of `store`.
     pub fn rates(&self, store: u64) -> Rates {
         self.store_limit.get(&store).copied().unwrap_or(self.default_store_limit)
     }
 
-    /// The share of `store`.
+    /// Returns the weights of `store`.
     pub fn weight(&self, store: u64) -> Weight {
         self.store_weight.get(&store).copied().unwrap_or_default()
     }
 
-    /// Drops what was set for a store that has left.
+    /// Removes all settings of a removed store.
+    //RENAME forget_store remove_store
     pub fn forget_store(&mut self, store: u64) {
         self.store_limit.remove(&store);
         self.store_weight.remove(&store);
         self.schedulers.evict_leader.remove(&store);
     }
 
-    /// PD's section `schedule`.
+    /// Returns PD's `schedule` section.
     pub fn schedule_json(&self) -> Value {
         let limits: Map<String, Value> =
             self.store_limit.iter().map(|(store, rates)| (store.to_string(), rates.to_json())).collect();
@@ -206,7 +211,7 @@ impl ScheduleConfig {
         for repair in Repair::ALL {
             section[repair.name()] = json!((!self.repairs_off.contains(&repair)).to_string());
         }
-        let own = json!({
+        let configurable = json!({
             "max-snapshot-count": self.max_snapshot_count,
             "max-pending-peer-count": self.max_pending_peer_count,
             "max-merge-region-size": self.max_merge_region_size,
@@ -223,32 +228,33 @@ impl ScheduleConfig {
             "store-limit": limits,
             "schedulers-v2": self.schedulers.to_json(),
         });
-        join(section, own)
+        join(section, configurable)
     }
 
-    /// PD's section `replication`.
+    /// Returns PD's `replication` section.
     pub fn replication_json(&self) -> Value {
-        let own = json!({
+        let configurable = json!({
             "max-replicas": self.max_replicas,
             "location-labels": self.location_labels.join(","),
             "isolation-level": self.isolation_level,
         });
-        join(fixed_config::replication(), own)
+        join(fixed_config::replication(), configurable)
     }
 
-    /// What differs from `defaults`, as it is kept: what nobody has set follows the defaults of whatever version reads it.
+    /// Returns the JSON to persist: only the differences from `defaults`, so unset items follow the reader's defaults.
+    //RENAME to_kept to_persisted
     pub fn to_kept(&self, defaults: &ScheduleConfig) -> Value {
-        let (mut kept, defaults) = (self.to_json(), defaults.to_json());
-        for (section, items) in kept.as_object_mut().into_iter().flatten() {
+        let (mut persisted, defaults) = (self.to_json(), defaults.to_json());
+        for (section, items) in persisted.as_object_mut().into_iter().flatten() {
             if let Value::Object(items) = items {
                 items.retain(|name, value| defaults[section].get(name) != Some(value));
             }
         }
-        kept[ONLY_CHANGED] = Value::Bool(true);
-        kept
+        persisted[ONLY_CHANGED] = Value::Bool(true);
+        persisted
     }
 
-    /// Everything: PD's two sections, and what PD keeps elsewhere.
+    /// Returns PD's two sections and the settings that PD stores elsewhere.
     fn to_json(&self) -> Value {
         let weights: Map<String, Value> = self
             .store_weight
@@ -269,28 +275,29 @@ impl ScheduleConfig {
         })
     }
 
-    /// Takes what [`ScheduleConfig::to_kept`] wrote, now or in another version: what is not understood is left out. Former
-    /// versions kept all settings when one was changed, and had no merges by default.
-    pub fn restore(&mut self, kept: &Value) {
-        let is_old_default =
-            |name: &str, value: &Value| kept[ONLY_CHANGED].is_null() && name == "merge-schedule-limit" && *value == 0;
+    /// Loads what [`ScheduleConfig::to_persisted`] of any version wrote, skipping unknown or invalid items. Older
+    /// versions persisted all settings, including their default `merge-schedule-limit` of 0, which is ignored.
+    pub fn restore(&mut self, persisted: &Value) {
+        let is_old_default = |name: &str, value: &Value| {
+            persisted[ONLY_CHANGED].is_null() && name == "merge-schedule-limit" && *value == 0
+        };
         for section in ["schedule", "replication"] {
-            for (name, value) in kept[section].as_object().into_iter().flatten() {
+            for (name, value) in persisted[section].as_object().into_iter().flatten() {
                 if !is_old_default(name, value) {
                     let _ = self.set(name, value);
                 }
             }
         }
-        self.default_store_limit.restore(&kept["default-store-limit"]);
-        let batch = |name: &str| as_batch(&kept["batch"][name]);
+        self.default_store_limit.restore(&persisted["default-store-limit"]);
+        let batch = |name: &str| as_batch(&persisted["batch"][name]);
         self.balance_leader_batch = batch("balance-leader").unwrap_or(self.balance_leader_batch);
         self.evict_leader_batch = batch("evict-leader").unwrap_or(self.evict_leader_batch);
-        for (name, item) in kept["temporary"].as_object().into_iter().flatten() {
+        for (name, item) in persisted["temporary"].as_object().into_iter().flatten() {
             if let Some(until) = item["until"].as_u64() {
                 self.temporary.insert(name.clone(), Temporary { value: item["value"].clone(), until: UnixTime(until) });
             }
         }
-        for (store, weight) in kept["store-weight"].as_object().into_iter().flatten() {
+        for (store, weight) in persisted["store-weight"].as_object().into_iter().flatten() {
             if let (Ok(store), Some(leader), Some(region)) =
                 (store.parse(), weight["leader"].as_f64(), weight["region"].as_f64())
             {
@@ -299,23 +306,24 @@ impl ScheduleConfig {
         }
     }
 
-    /// The settings that hold at `now`, those for a while among them, and when the first of these ends.
+    /// Returns the effective configuration at `now`, and the time at which the next override expires.
+    //RENAME at effective_at
     pub fn at(&self, now: UnixTime) -> (ScheduleConfig, Option<UnixTime>) {
         let mut config = self.clone();
         let live = self.temporary.iter().filter(|(_, item)| item.until > now);
-        let ends = live.map(|(name, item)| {
-            // It fitted when it was taken; what another version took may not.
+        let expiries = live.map(|(name, item)| {
+            // The value was validated when it was set, but possibly by another version.
             let _ = config.set(name, &item.value);
             item.until
         });
-        let end = ends.min();
-        (config, end)
+        let next_expiry = expiries.min();
+        (config, next_expiry)
     }
 
-    /// Sets one item of the section `schedule` until `until`, or ends that if it is `None`. The name has the section in front.
+    /// Overrides the item `schedule.{name}` until `until`, or removes the override if `until` is `None`.
     ///
     /// # Errors
-    /// [`ConfigError`] as for [`ScheduleConfig::set`], and for what cannot be set for a while.
+    /// As for [`ScheduleConfig::set`], and [`ConfigError::TtlUnsupported`].
     pub fn set_until(&mut self, name: &str, value: &Value, until: Option<UnixTime>) -> Result<(), ConfigError> {
         let bare = name.strip_prefix("schedule.").filter(|bare| TEMPORARY.contains(bare));
         let bare = bare.ok_or_else(|| ConfigError::Lasting(name.to_owned()))?;
@@ -327,10 +335,11 @@ impl ScheduleConfig {
         Ok(())
     }
 
-    /// Sets one item for good, unless something else holds for a while, which would hide that.
+    /// Sets one item permanently, unless an active override would hide the change.
     ///
     /// # Errors
-    /// [`ConfigError`] as for [`ScheduleConfig::set`], and [`ConfigError::Covered`].
+    /// As for [`ScheduleConfig::set`], and [`ConfigError::Overridden`].
+    //RENAME set_for_good set_permanent
     pub fn set_for_good(&mut self, name: &str, value: &Value, now: UnixTime) -> Result<(), ConfigError> {
         self.temporary.retain(|_, item| item.until > now);
         if self.temporary.contains_key(name) {
@@ -342,7 +351,7 @@ impl ScheduleConfig {
     /// Sets one item of either section.
     ///
     /// # Errors
-    /// [`ConfigError`] for a name that is not known and a value that does not fit; nothing has changed then.
+    /// [`ConfigError`] for an unknown name or an invalid value. The configuration is then unchanged.
     pub fn set(&mut self, name: &str, value: &Value) -> Result<(), ConfigError> {
         let bad = || ConfigError::Value { name: name.to_owned(), value: value.to_string() };
         let number = || as_number(value).ok_or_else(bad);
@@ -376,8 +385,8 @@ impl ScheduleConfig {
                 Some(repair) if as_bool(value).ok_or_else(bad)? => drop(self.repairs_off.remove(&repair)),
                 Some(repair) => drop(self.repairs_off.insert(repair)),
                 None => match fixed_config::schedule().get(name).or(fixed_config::replication().get(name)) {
-                    // Setting it to what it is is no error.
-                    Some(told) if told == value => {}
+                    // Setting a fixed item to its own value is allowed.
+                    Some(fixed) if fixed == value => {}
                     Some(_) => return Err(bad()),
                     None => return Err(ConfigError::Unknown(name.to_owned())),
                 },
@@ -387,7 +396,7 @@ impl ScheduleConfig {
     }
 }
 
-/// One object of two.
+//RENAME join merge_objects
 fn join(mut all: Value, more: Value) -> Value {
     if let (Value::Object(all), Value::Object(more)) = (&mut all, more) {
         all.extend(more);
@@ -397,23 +406,23 @@ fn join(mut all: Value, more: Value) -> Value {
 
 impl Schedulers {
     fn to_json(&self) -> Value {
-        let one = |kind: &str, disable: bool, args: Vec<String>| json!({ "type": kind, "args": args, "disable": disable, "args-payload": "" });
+        let entry = |kind: &str, disable: bool, args: Vec<String>| json!({ "type": kind, "args": args, "disable": disable, "args-payload": "" });
         let mut list = vec![
-            one("balance-leader", !self.balance_leader, vec![]),
-            one("balance-region", !self.balance_region, vec![]),
+            entry("balance-leader", !self.balance_leader, vec![]),
+            entry("balance-region", !self.balance_region, vec![]),
         ];
-        list.extend(self.evict_leader.iter().map(|store| one("evict-leader", false, vec![store.to_string()])));
+        list.extend(self.evict_leader.iter().map(|store| entry("evict-leader", false, vec![store.to_string()])));
         Value::from(list)
     }
 
     fn from_json(list: &Value) -> Option<Schedulers> {
         let mut schedulers = Schedulers { balance_leader: false, balance_region: false, evict_leader: BTreeSet::new() };
         for entry in list.as_array()? {
-            let runs = entry["disable"] != Value::Bool(true);
+            let is_enabled = entry["disable"] != Value::Bool(true);
             match entry["type"].as_str()? {
-                "balance-leader" => schedulers.balance_leader = runs,
-                "balance-region" => schedulers.balance_region = runs,
-                "evict-leader" if runs => {
+                "balance-leader" => schedulers.balance_leader = is_enabled,
+                "balance-region" => schedulers.balance_region = is_enabled,
+                "evict-leader" if is_enabled => {
                     let stores = entry["args"].as_array()?.iter();
                     schedulers.evict_leader.extend(stores.filter_map(|store| store.as_str()?.parse::<u64>().ok()));
                 }
@@ -424,18 +433,18 @@ impl Schedulers {
     }
 }
 
-/// A number, or the digits of one: `pd-ctl` sends either.
+/// Parses an integer or a string of digits; `pd-ctl` sends either.
 pub fn as_number(value: &Value) -> Option<u64> {
     let float = || value.as_f64().filter(|n| n.fract() == 0.0 && (0.0..1e15).contains(n)).map(|n| n as u64);
     value.as_u64().or_else(float).or_else(|| value.as_str()?.parse().ok())
 }
 
-/// How many leaders a scheduler moves in one tick: 1 to 10, as PD has it.
+/// Parses a scheduler's batch size: 1 to 10, as in PD.
 pub fn as_batch(value: &Value) -> Option<u64> {
     as_number(value).filter(|batch| (1..=10).contains(batch))
 }
 
-/// A finite number that is not negative, or its text.
+/// Parses a finite, non-negative number, given as a number or a string.
 pub fn as_float(value: &Value) -> Option<f64> {
     value.as_f64().or_else(|| value.as_str()?.parse().ok()).filter(|n| n.is_finite() && *n >= 0.0)
 }
@@ -463,7 +472,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_comes_back_and_what_is_bad_changes_nothing() {
+    fn settings_round_trip_and_invalid_values_change_nothing() {
         let mut config = ScheduleConfig::default();
         for (name, value) in [
             ("max-replicas", json!(5)),
@@ -479,15 +488,15 @@ mod tests {
         ] {
             assert_eq!(config.set(name, &value), Ok(()), "{name}");
         }
-        config.set_until("schedule.merge-schedule-limit", &json!(0), Some(UnixTime(9))).expect("for a while");
+        config.set_until("schedule.merge-schedule-limit", &json!(0), Some(UnixTime(9))).expect("set with a TTL");
         config.schedulers.evict_leader.insert(7);
         config.schedulers.balance_region = false;
         config.store_weight.insert(2, Weight { leader: 0.5, region: 2.0 });
         config.default_store_limit.add_peer = 99.0;
         assert_eq!((config.location_labels.len(), config.leader_schedule_limit), (2, 8));
-        let mut again = ScheduleConfig::default();
-        again.restore(&config.to_kept(&ScheduleConfig::default()));
-        assert_eq!(again, config);
+        let mut reloaded = ScheduleConfig::default();
+        reloaded.restore(&config.to_kept(&ScheduleConfig::default()));
+        assert_eq!(reloaded, config);
         for (name, value) in [
             ("max-replicas", json!(0)),
             ("max-replicas", json!(-1)),
@@ -503,27 +512,27 @@ mod tests {
         ] {
             assert!(config.set(name, &value).is_err(), "{name}");
         }
-        assert_eq!(again, config);
+        assert_eq!(reloaded, config);
     }
 
     #[test]
-    fn what_is_set_for_a_while_holds_and_ends() {
+    fn ttl_overrides_apply_until_they_expire() {
         let mut config = ScheduleConfig::default();
         let (now, name) = (UnixTime(100), "schedule.leader-schedule-limit");
         let limit = |config: &ScheduleConfig, now| config.at(now).0.leader_schedule_limit;
-        config.set_until(name, &json!(0), Some(UnixTime(200))).expect("for a while");
-        config.set_until("schedule.max-snapshot-count", &json!(1), Some(UnixTime(150))).expect("for a while");
+        config.set_until(name, &json!(0), Some(UnixTime(200))).expect("set with a TTL");
+        config.set_until("schedule.max-snapshot-count", &json!(1), Some(UnixTime(150))).expect("set with a TTL");
         assert_eq!((config.leader_schedule_limit, limit(&config, now), limit(&config, UnixTime(200))), (4, 0, 4));
         assert_eq!(
             [now, UnixTime(150), UnixTime(200)].map(|now| config.at(now).1),
             [Some(UnixTime(150)), Some(UnixTime(200)), None]
         );
-        let covered = config.set_for_good("leader-schedule-limit", &json!(7), now);
-        assert_eq!(covered, Err(ConfigError::Covered("leader-schedule-limit".into())));
-        config.set_until(name, &json!(0), None).expect("no longer");
-        config.set_for_good("leader-schedule-limit", &json!(7), now).expect("for good");
+        let overridden = config.set_for_good("leader-schedule-limit", &json!(7), now);
+        assert_eq!(overridden, Err(ConfigError::Covered("leader-schedule-limit".into())));
+        config.set_until(name, &json!(0), None).expect("override removed");
+        config.set_for_good("leader-schedule-limit", &json!(7), now).expect("set permanently");
         assert_eq!(limit(&config, now), 7);
-        config.set_for_good("max-snapshot-count", &json!(7), UnixTime(150)).expect("it has ended");
+        config.set_for_good("max-snapshot-count", &json!(7), UnixTime(150)).expect("the override has expired");
         for name in ["leader-schedule-limit", "schedule.patrol-region-interval", "replication.max-replicas"] {
             assert_eq!(config.set_until(name, &json!(1), Some(now)), Err(ConfigError::Lasting(name.into())));
         }
@@ -531,29 +540,29 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_has_set_follows_the_defaults() {
+    fn unset_items_follow_the_defaults() {
         let old = ScheduleConfig { merge_schedule_limit: 0, ..ScheduleConfig::default() };
         let mut config = old.clone();
         config.set("leader-schedule-limit", &json!(17)).expect("a setting");
-        let kept = config.to_kept(&old);
-        assert_eq!(kept["schedule"], json!({ "leader-schedule-limit": 17 }));
-        // A former version kept everything.
-        for kept in [kept, config.to_json()] {
+        let persisted = config.to_kept(&old);
+        assert_eq!(persisted["schedule"], json!({ "leader-schedule-limit": 17 }));
+        // Older versions persisted every setting.
+        for persisted in [persisted, config.to_json()] {
             let mut restored = ScheduleConfig::default();
-            restored.restore(&kept);
-            assert_eq!((restored.leader_schedule_limit, restored.merge_schedule_limit), (17, 8), "{kept}");
+            restored.restore(&persisted);
+            assert_eq!((restored.leader_schedule_limit, restored.merge_schedule_limit), (17, 8), "{persisted}");
         }
         let mut restored = ScheduleConfig::default();
         restored.restore(&old.to_kept(&ScheduleConfig::default()));
-        assert_eq!(restored.merge_schedule_limit, 0, "somebody has set it");
+        assert_eq!(restored.merge_schedule_limit, 0, "it was set explicitly");
         restored.default_store_limit.remove_peer = 3.0;
-        let mut again = ScheduleConfig::default();
-        again.restore(&restored.to_kept(&ScheduleConfig::default()));
-        assert_eq!(again, restored);
+        let mut reloaded = ScheduleConfig::default();
+        reloaded.restore(&restored.to_kept(&ScheduleConfig::default()));
+        assert_eq!(reloaded, restored);
     }
 
     #[test]
-    fn merging_counts_keys_by_the_size_unless_they_are_set() {
+    fn merge_key_limit_derives_from_size_unless_set() {
         let mut config = ScheduleConfig::default();
         assert_eq!(config.merge_keys_max(), 540_000);
         config.max_merge_region_keys = 7;

@@ -1,8 +1,8 @@
-//! Durations as Go prints and reads them, which is how they stand in PD's configuration.
+//! Durations in Go's syntax, which PD's configuration uses.
 
 use std::time::Duration;
 
-/// `1h2m3.5s`, `100ms`, `0s`.
+/// Formats a duration as Go does: `1h2m3.5s`, `100ms`, `0s`.
 pub fn print(duration: Duration) -> String {
     let nanos = duration.as_nanos();
     let (value, unit) = match nanos {
@@ -19,7 +19,7 @@ pub fn print(duration: Duration) -> String {
     }
 }
 
-/// `nanos / unit` with as many digits behind the point as it needs.
+/// Formats `nanos / unit` without trailing zeros.
 fn decimal(nanos: u128, unit: u128) -> String {
     let width = unit.ilog10() as usize;
     let fraction = format!("{:0width$}", nanos % unit);
@@ -29,7 +29,7 @@ fn decimal(nanos: u128, unit: u128) -> String {
     }
 }
 
-/// Reads what [`print()`] writes, and other mixtures of units such as `1.5h`; `None` for what is no duration.
+/// Parses the output of [`print()`] and other combinations of units, such as `1.5h`.
 pub fn parse(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     if rest == "0" {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_written_and_read_as_go_does() {
+    fn durations_use_go_syntax() {
         for (nanos, text) in [
             (0, "0s"),
             (1_800_000_000_000, "30m0s"),

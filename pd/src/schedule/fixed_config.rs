@@ -1,9 +1,8 @@
-//! Settings of PD that have one value here. Tools look for them by their names; where nothing goes by one, it says what PD's
-//! default is.
+//! PD settings that have a fixed value in Basalt. Tools look them up by name. Unused ones report PD's default.
 
 use serde_json::{Value, json};
 
-/// Those of the section `schedule`.
+/// Returns the fixed items of the `schedule` section.
 pub fn schedule() -> Value {
     json!({
         "enable-cross-table-merge": "true",
@@ -32,7 +31,7 @@ pub fn schedule() -> Value {
     })
 }
 
-/// Those of the section `replication`.
+/// Returns the fixed items of the `replication` section.
 pub fn replication() -> Value {
     json!({
         "enable-placement-rules": "true",
@@ -41,7 +40,7 @@ pub fn replication() -> Value {
     })
 }
 
-/// The section `pd-server`.
+/// Returns the `pd-server` section.
 pub fn server() -> Value {
     json!({
         "block-safe-point-v1": "false",
@@ -60,7 +59,7 @@ pub fn server() -> Value {
     })
 }
 
-/// The section `replication-mode`: every write needs a majority, wherever that is.
+/// Returns the `replication-mode` section. The mode is always `majority`.
 pub fn replication_mode() -> Value {
     let sync = json!({
         "label-key": "",

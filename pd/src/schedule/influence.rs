@@ -1,9 +1,9 @@
-//! What the operators under way will have changed on the stores, so that nobody decides as if they were not there.
+//! The pending effect of running operators on each store. Planners add it to the reported state.
 
 use super::step::Step;
 use std::collections::BTreeMap;
 
-/// Changes to come, by store.
+/// Pending changes by store id.
 #[derive(Debug, Default)]
 pub struct Influence(BTreeMap<u64, Change>);
 
@@ -14,22 +14,24 @@ struct Change {
 }
 
 impl Influence {
-    /// Leaders that a store will have more.
+    /// Returns the pending change of a store's leader count.
     pub fn leaders(&self, store: u64) -> i64 {
         self.0.get(&store).map_or(0, |change| change.leaders)
     }
 
-    /// MiB that a store will have more.
+    /// Returns the pending change of a store's load, in MiB.
     pub fn load_mib(&self, store: u64) -> i64 {
         self.0.get(&store).map_or(0, |change| change.load_mib)
     }
 
-    /// Expects a step of an operator on a region of `load_mib`.
+    /// Adds the effect of a step on a region of `load_mib`.
+    //RENAME expect add_step
     pub fn expect(&mut self, step: &Step, load_mib: u64) {
         self.change(step, load_mib, 1);
     }
 
-    /// Does not expect it any more: it was done, or never will be.
+    /// Removes the effect of a finished or abandoned step.
+    //RENAME forget remove_step
     pub fn forget(&mut self, step: &Step, load_mib: u64) {
         self.change(step, load_mib, -1);
     }
@@ -56,7 +58,7 @@ impl Influence {
         }
     }
 
-    /// Whether nothing is expected.
+    /// Returns whether no change is pending.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

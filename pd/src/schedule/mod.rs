@@ -1,20 +1,17 @@
-//! Where replicas and leaders are, and what is done about it. Pure: time and chance are arguments, what is known of
-//! regions is the [`Directory`]'s, and what comes out are messages for leaders.
+//! Schedules replicas and leaders. The module does no I/O: time and randomness are arguments, regions come from the
+//! [`Directory`], and the output is commands for region leaders.
 //!
 //! ```text
-//!   a region's heartbeat ─▶ controller ─ next step of its operator ─▶ the heartbeat's answer
-//!            │                   ▲ admit
-//!            └─▶ checkers: replica, merge ─┤      one region each; the patrol of every tick shows them the others too
-//!   tick ──────▶ schedulers: evict-leader, balance-leader, balance-region
-//!   people ────▶ request, scatter ─────────┘
+//!   region heartbeat, tick ─▶ checkers: replica, merge ──────────────┐
+//!   tick ───────────────────▶ schedulers: evict-leader, balance-* ───┼─ plan ─▶ controller ─▶ heartbeat response
+//!   admin API ──────────────▶ admin operators, scatter ──────────────┘
 //! ```
 //!
-//! - [`view`] is what is looked at, [`placement`] says where a peer should be, [`step`] and [`operator`] are what is
-//!   done, [`controller`] holds one operator for each region at most, within [`limits`].
-//! - No step is asked for that would leave a region without a healthy majority, and no membership changes twice at once.
-//! - With fewer live stores than `max-replicas` nothing is added and nothing is balanced: a cluster of one node stays
-//!   as it is.
-//! - Nothing walks over all regions: a tick looks at a bounded number, and goes on there the next time.
+//! - [`view`] is the input, [`placement`] picks stores, [`step`] and [`operator`] describe changes, and [`controller`]
+//!   runs at most one operator per region, subject to [`store_limit`].
+//! - No step leaves a region without a healthy quorum, and a region has one conf change at a time.
+//! - With fewer live stores than `max-replicas`, no peer is added or balanced, so a one-node cluster is stable.
+//! - A tick checks a bounded number of regions, and the next tick continues after them.
 
 pub mod admin_operator;
 pub mod balance;
@@ -50,27 +47,32 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use view::Cluster;
 
-/// Regions that the patrol looks at in one tick: well below a millisecond.
+/// Regions that the patrol checks per tick. This takes well below a millisecond.
+//RENAME PATROL PATROL_BATCH
 const PATROL: usize = 128;
-/// Operators that `balance-region-scheduler` begins in one tick at most.
+/// Maximum number of operators that `balance-region-scheduler` starts per tick.
 const REGION_BATCH: u64 = 4;
-/// The shortest wait between two ticks, whatever is set: PD's default.
+/// Minimum interval between ticks, regardless of the configuration. This is PD's default interval.
+//RENAME PACE_MIN TICK_INTERVAL_MIN
 const PACE_MIN: Duration = Duration::from_millis(10);
-/// The longest wait between two ticks, when there is nothing to do.
+/// Interval between ticks when there is no work.
+//RENAME IDLE TICK_INTERVAL_MAX
 const IDLE: Duration = Duration::from_secs(1);
-/// Balance waits for this part of the leaders to have reported after a start, in percent.
+/// After a start, balancing and merging wait until this percentage of regions has reported a leader.
+//RENAME LED_PERCENT PREPARED_PERCENT
 const LED_PERCENT: usize = 80;
-/// And no longer than this.
+/// Upper bound of that wait.
+//RENAME LED_WAIT PREPARE_TIMEOUT
 const LED_WAIT: Duration = Duration::from_secs(300);
 
-/// The names of schedulers, as `pd-ctl` knows them.
+/// The name of the balance-leader scheduler in `pd-ctl`.
 pub const BALANCE_LEADER: &str = "balance-leader-scheduler";
-/// See [`BALANCE_LEADER`].
+/// The name of the balance-region scheduler.
 pub const BALANCE_REGION: &str = "balance-region-scheduler";
-/// See [`BALANCE_LEADER`]; the store's id follows behind a dash.
+/// The name of the evict-leader scheduler. Each instance appends `-{store_id}`.
 pub const EVICT_LEADER: &str = "evict-leader-scheduler";
 
-/// Decides what is done with regions.
+/// Runs the checkers and schedulers, and owns the operator controller.
 #[derive(Debug)]
 pub struct Scheduler {
     config: ScheduleConfig,
@@ -80,22 +82,25 @@ pub struct Scheduler {
     groups: Groups,
     paused: BTreeMap<String, Instant>,
     started: Instant,
-    /// The last region that the patrol has looked at; 0 between two rounds.
+    /// Id of the last region that the patrol checked; 0 between rounds.
+    //RENAME patrolled patrol_cursor
     patrolled: u64,
     wait: Duration,
 }
 
-/// What came of a tick.
+/// The result of a tick.
 #[derive(Debug)]
+//RENAME Ticked TickOutput
 pub struct Ticked {
-    /// What leaders are asked for.
+    /// Commands to send to region leaders.
+    //RENAME orders commands
     pub orders: Vec<Order>,
-    /// When the next tick is due.
+    /// Time until the next tick.
     pub wait: Duration,
 }
 
 impl Scheduler {
-    /// One that knows no store yet.
+    /// Creates a scheduler without stores.
     pub fn new(config: ScheduleConfig, now: Instant) -> Scheduler {
         Scheduler {
             wait: config.patrol_region_interval,
@@ -110,22 +115,22 @@ impl Scheduler {
         }
     }
 
-    /// The settings.
+    /// Returns the configuration.
     pub fn config(&self) -> &ScheduleConfig {
         &self.config
     }
 
-    /// Replaces the settings.
+    /// Replaces the configuration.
     pub fn set_config(&mut self, config: ScheduleConfig) {
         self.config = config;
     }
 
-    /// The stores as they were told last.
+    /// Returns the stores as last set.
     pub fn stores(&self) -> &BTreeMap<u64, StoreView> {
         &self.stores
     }
 
-    /// Replaces what is known of the stores.
+    /// Replaces the store views.
     pub fn set_stores(&mut self, stores: BTreeMap<u64, StoreView>) {
         if stores.len() < self.stores.len() {
             self.controller.limits.retain(|store| stores.contains_key(&store));
@@ -133,88 +138,90 @@ impl Scheduler {
         self.stores = stores;
     }
 
-    /// The operators.
+    /// Returns the operator controller.
     pub fn controller(&self) -> &Controller {
         &self.controller
     }
 
-    /// The operators, to be given up or fed with ids.
+    /// Returns the operator controller, to cancel operators or add peer ids.
     pub fn controller_mut(&mut self) -> &mut Controller {
         &mut self.controller
     }
 
-    /// Looks at a region whose leader has just reported it: what the answer asks for.
+    /// Handles a region heartbeat. Returns the command to respond with, if any.
     pub fn heartbeat(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<Order> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
         let region = cluster.region(id)?;
-        let order = self.controller.observe(&cluster, region);
-        if order.is_some() { order } else { self.check(now, directory, id) }
+        let command = self.controller.observe(&cluster, region);
+        if command.is_some() { command } else { self.check(now, directory, id) }
     }
 
-    /// A region is not there any more.
+    /// Records that a region no longer exists.
+    //RENAME region_gone region_removed
     pub fn region_gone(&mut self, now: Instant, id: u64) {
         self.controller.region_gone(id, now);
     }
 
-    /// Regions have come from a split.
+    /// Records that these regions took part in a split.
     pub fn regions_split(&mut self, now: Instant, ids: impl IntoIterator<Item = u64>) {
         ids.into_iter().for_each(|id| self.splits.note(id, now));
     }
 
-    /// Looks at the time, at the next regions of the patrol, and at the balance of the stores.
+    /// Checks the running operators, patrols the next batch of regions and runs the schedulers.
     pub fn tick(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> Ticked {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
-        let mut orders = self.controller.tick(&cluster);
+        let mut commands = self.controller.tick(&cluster);
         self.splits.forget_old(self.config.split_merge_interval, now);
         self.paused.retain(|_, until| *until > now);
         let ids: Vec<u64> = directory.after_id(self.patrolled).map(|region| region.meta.id).take(PATROL).collect();
         self.patrolled = ids.last().filter(|_| ids.len() == PATROL).copied().unwrap_or(0);
-        orders.extend(ids.into_iter().filter_map(|id| self.check(now, directory, id)));
-        orders.extend(self.schedule(now, directory, prng));
-        let busy = !orders.is_empty()
+        commands.extend(ids.into_iter().filter_map(|id| self.check(now, directory, id)));
+        commands.extend(self.schedule(now, directory, prng));
+        let busy = !commands.is_empty()
             || self.patrolled != 0
             || self.controller.ids_wanted() > 0
             || self.controller.operators().next().is_some();
-        let pace = self.config.patrol_region_interval.clamp(PACE_MIN, IDLE);
-        self.wait = if busy { pace } else { (self.wait * 2).clamp(pace, IDLE) };
-        Ticked { orders, wait: self.wait }
+        let interval = self.config.patrol_region_interval.clamp(PACE_MIN, IDLE);
+        self.wait = if busy { interval } else { (self.wait * 2).clamp(interval, IDLE) };
+        Ticked { orders: commands, wait: self.wait }
     }
 
-    /// What is wrong with one region, and the first step of what is done about it.
+    /// Runs the checkers on one region. Returns the first command of a new operator.
     fn check(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<Order> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
-        let scene = Scene { cluster, controller: &self.controller };
-        let region = cluster.region(id).filter(|region| region.leader.is_some() && scene.is_free(region))?;
-        let repair = if scene.has_room(Kind::Replica) { replica::check(&scene, region) } else { None };
+        let ctx = Scene { cluster, controller: &self.controller };
+        let region = cluster.region(id).filter(|region| region.leader.is_some() && ctx.is_free(region))?;
+        let repair = if ctx.has_room(Kind::Replica) { replica::check(&ctx, region) } else { None };
         let prepared = self.is_prepared(now, directory);
-        let merge = || if prepared { merge::check(&scene, region, &self.splits) } else { None };
+        let merge = || if prepared { merge::check(&ctx, region, &self.splits) } else { None };
         let plan = repair.or_else(merge)?;
         self.begin(now, directory, plan).ok().flatten()
     }
 
     fn schedule(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> Vec<Order> {
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         let evicted: Vec<u64> = self.config.schedulers.evict_leader.iter().copied().collect();
         for store in evicted {
             if !self.is_paused(&format!("{EVICT_LEADER}-{store}"), now) {
-                let evict = |scene: &Scene<'_>, prng: &mut Prng| balance::evict_leader(scene, store, prng);
+                let evict = |ctx: &Scene<'_>, prng: &mut Prng| balance::evict_leader(ctx, store, prng);
                 let batch = self.config.evict_leader_batch;
-                orders.extend(self.burst(now, directory, (Kind::Leader, batch), prng, evict));
+                commands.extend(self.burst(now, directory, (Kind::Leader, batch), prng, evict));
             }
         }
         if !self.is_prepared(now, directory) {
-            return orders;
+            return commands;
         }
         if self.config.schedulers.balance_leader && !self.is_paused(BALANCE_LEADER, now) {
             let batch = self.config.balance_leader_batch;
-            orders.extend(self.burst(now, directory, (Kind::Leader, batch), prng, balance::balance_leader));
+            commands.extend(self.burst(now, directory, (Kind::Leader, batch), prng, balance::balance_leader));
         }
         if self.config.schedulers.balance_region && !self.is_paused(BALANCE_REGION, now) {
-            orders.extend(self.burst(now, directory, (Kind::Region, REGION_BATCH), prng, balance::balance_region));
+            commands.extend(self.burst(now, directory, (Kind::Region, REGION_BATCH), prng, balance::balance_region));
         }
-        orders
+        commands
     }
 
+    //RENAME burst run_batch
     fn burst(
         &mut self,
         now: Instant,
@@ -223,31 +230,32 @@ impl Scheduler {
         prng: &mut Prng,
         plan: impl Fn(&Scene<'_>, &mut Prng) -> Option<Plan>,
     ) -> Vec<Order> {
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         for _ in 0..batch {
             let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
-            let scene = Scene { cluster, controller: &self.controller };
-            if !scene.has_room(kind) {
+            let ctx = Scene { cluster, controller: &self.controller };
+            if !ctx.has_room(kind) {
                 break;
             }
-            let Some(plan) = plan(&scene, prng) else { break };
+            let Some(plan) = plan(&ctx, prng) else { break };
             match self.begin(now, directory, plan) {
-                Ok(order) => orders.extend(order),
+                Ok(command) => commands.extend(command),
                 Err(_) => break,
             }
         }
-        orders
+        commands
     }
 
-    /// Whether enough leaders have reported for their numbers to mean something.
+    /// Returns whether enough regions have reported a leader for the stores' scores to be meaningful.
     fn is_prepared(&self, now: Instant, directory: &Directory) -> bool {
         directory.led() * 100 >= directory.len() * LED_PERCENT || now.since(self.started) >= LED_WAIT
     }
 
-    /// Begins a plan; its first step, if it is to be asked for at once.
+    /// Starts an operator for `plan`. Returns its first command if that is due immediately.
     ///
     /// # Errors
-    /// [`Refused`]: why it is not begun.
+    /// [`AdmitError`] if the controller rejects the plan.
+    //RENAME begin start
     pub fn begin(&mut self, now: Instant, directory: &Directory, plan: Plan) -> Result<Option<Order>, Refused> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
         let id = plan.region;
@@ -255,10 +263,10 @@ impl Scheduler {
         Ok(cluster.region(id).and_then(|region| self.controller.observe(&cluster, region)))
     }
 
-    /// The plan for what a person wants.
+    /// Plans an admin operator.
     ///
     /// # Errors
-    /// [`RequestError`] when it cannot be had.
+    /// [`RequestError`] if the request cannot be planned.
     pub fn request(
         &self,
         now: Instant,
@@ -270,10 +278,10 @@ impl Scheduler {
         admin_operator::plan(&Scene { cluster, controller: &self.controller }, id, request)
     }
 
-    /// Scatters one region of a group; the first step, if there is anything to do.
+    /// Scatters one region of a group. Returns the first command, or `None` if none is due.
     ///
     /// # Errors
-    /// [`Refused`]: why nothing is done.
+    /// [`AdmitError`] if the region is unknown or busy, or the controller rejects the plan.
     pub fn scatter(
         &mut self,
         now: Instant,
@@ -287,28 +295,28 @@ impl Scheduler {
             return Err(Refused::Busy(id));
         }
         let scattered = self.groups.plan(&Scene { cluster, controller: &self.controller }, region, group);
-        let order = match &scattered.plan {
+        let command = match &scattered.plan {
             Some(plan) => self.begin(now, directory, plan.clone())?,
             None => None,
         };
         self.groups.note(group, &scattered, now);
-        Ok(order)
+        Ok(command)
     }
 
-    /// The schedulers that run, by name.
+    /// Returns the names of the enabled schedulers.
     pub fn schedulers(&self) -> Vec<String> {
         let running = &self.config.schedulers;
         let balance = [(running.balance_leader, BALANCE_LEADER), (running.balance_region, BALANCE_REGION)];
-        let balance = balance.into_iter().filter(|(runs, _)| *runs).map(|(_, name)| name.to_owned());
+        let balance = balance.into_iter().filter(|(is_enabled, _)| *is_enabled).map(|(_, name)| name.to_owned());
         balance.chain(running.evict_leader.iter().map(|store| format!("{EVICT_LEADER}-{store}"))).collect()
     }
 
-    /// Lets a scheduler do nothing until then.
+    /// Pauses a scheduler until `until`.
     pub fn pause(&mut self, name: &str, until: Instant) {
         self.paused.insert(name.to_owned(), until);
     }
 
-    /// Whether a scheduler does nothing at the moment.
+    /// Returns whether a scheduler is paused.
     pub fn is_paused(&self, name: &str, now: Instant) -> bool {
         self.paused.get(name).is_some_and(|until| *until > now)
     }

@@ -1,4 +1,4 @@
-//! An operator: a few steps that together change one region.
+//! Operators: sequences of steps that change one region.
 
 use super::step::Step;
 use base::Instant;
@@ -6,34 +6,38 @@ use proto::metapb::RegionEpoch;
 use proto::pdpb::OperatorStatus;
 use std::time::Duration;
 
-/// How long an operator may take that only moves a leader.
+/// Timeout of an operator that only transfers the leadership.
+//RENAME LEADER_TIME LEADER_TIMEOUT
 const LEADER_TIME: Duration = Duration::from_secs(60);
-/// How long any other may take.
+/// Timeout of any other operator.
+//RENAME REGION_TIME REGION_TIMEOUT
 const REGION_TIME: Duration = Duration::from_secs(600);
 
-/// A step that was asked for so often, for so long, and shows nowhere in the region, is refused or not understood.
+/// A step counts as ignored once it was sent this many times, over `IGNORED_AFTER`, without an effect.
+//RENAME ASKS_MAX SENDS_MAX
 const ASKS_MAX: u32 = 6;
+//RENAME VAIN_TIME IGNORED_AFTER
 const VAIN_TIME: Duration = Duration::from_secs(20);
 
-/// What an operator is for. Each kind has its bound of operators under way.
+/// The purpose of an operator. Each kind has its own schedule limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// A leader moves.
+    /// Transfers a leader.
     Leader,
-    /// A peer moves, for balance.
+    /// Moves a peer for balance.
     Region,
-    /// The number or the place of peers is repaired.
+    /// Repairs the number or the placement of peers.
     Replica,
-    /// A region goes into its neighbour.
+    /// Merges a region into its neighbour.
     Merge,
-    /// A region splits.
+    /// Splits a region.
     Split,
-    /// A region's peers go where fewer of its group are.
+    /// Moves a region's peers to stores that have fewer peers of its scatter group.
     Scatter,
 }
 
 impl Kind {
-    /// PD's word.
+    /// Returns PD's name for the kind.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Leader => "leader",
@@ -46,30 +50,31 @@ impl Kind {
     }
 }
 
-/// What someone wants to be done with a region.
+/// An operator that has not been admitted yet.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     /// The region.
     pub region: u64,
-    /// PD's name for it.
+    /// PD's name for the operator.
     pub desc: &'static str,
-    /// What it is for.
+    /// The operator's kind.
     pub kind: Kind,
-    /// Whether a person asked for it: no limit holds then.
+    /// Whether an administrator requested it. Admin operators bypass the schedule and store limits.
     pub is_admin: bool,
-    /// The region that it is to end in later: this brings it to the stores of that one.
+    /// The future merge target, if this plan moves a peer to one of that region's stores.
+    //RENAME towards colocate_with
     pub towards: Option<u64>,
-    /// What is to be done, in order.
+    /// The steps, in order.
     pub steps: Vec<Step>,
 }
 
 impl Plan {
-    /// A plan of a checker or a scheduler.
+    /// Creates a plan of a checker or a scheduler.
     pub fn new(region: u64, desc: &'static str, kind: Kind, steps: Vec<Step>) -> Plan {
         Plan { region, desc, kind, is_admin: false, towards: None, steps }
     }
 
-    /// The region that it ends in, for a merge.
+    /// Returns the target region if the plan has a merge step.
     pub fn merge_target(&self) -> Option<u64> {
         self.steps.iter().find_map(|step| match step {
             Step::Merge { target } => Some(*target),
@@ -78,52 +83,60 @@ impl Plan {
     }
 }
 
-/// How a merge stands with its source.
+/// The state of a merge's source region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Merging MergeState
 pub enum Merging {
-    /// It is as it was.
+    /// The source is unchanged.
+    //RENAME NotYet NotStarted
     NotYet,
-    /// It takes nothing, and waits for its target.
+    /// The source has applied PrepareMerge and waits for its target.
+    //RENAME Frozen Prepared
     Frozen,
-    /// It has split, or changed its members, or was taken back: a target that was right need not be now.
+    /// The source has split, had a conf change or rolled the merge back, so the target may no longer be valid.
+    //RENAME Over Aborted
     Over,
 }
 
-/// A plan under way.
+/// A running plan.
 #[derive(Clone, Debug)]
 pub struct Operator {
-    /// What is done.
+    /// The plan.
     pub plan: Plan,
-    /// The region's epoch at the beginning.
+    /// The region's epoch at the start.
     pub epoch: RegionEpoch,
-    /// The region's size at the beginning, for the influence on stores.
+    /// The region's load at the start, for the influence on stores.
     pub load_mib: u64,
-    /// When it began.
+    /// When the operator started.
     pub created: Instant,
-    /// When it is given up.
+    /// When the operator times out.
     pub deadline: Instant,
-    /// When the current step is.
+    /// When the current step times out.
     pub step_deadline: Instant,
-    /// When the current step was asked for last.
+    /// When the current step was last sent.
     pub sent: Option<Instant>,
-    /// How often it was asked for since the region last changed, and since when.
+    /// How often the current step was sent since the epoch or the leader last changed.
+    //RENAME asks send_count
     asks: u32,
+    //RENAME asked_since first_sent
     asked_since: Instant,
+    //RENAME asked_of sent_to
     asked_of: Option<(RegionEpoch, u64)>,
     current: usize,
+    //RENAME explained applied_conf_changes
     explained: u64,
 }
 
 impl Operator {
-    /// Begins.
+    /// Starts an operator at its first step.
     pub fn new(plan: Plan, epoch: RegionEpoch, load_mib: u64, now: Instant) -> Operator {
-        let time = if plan.steps.iter().all(is_quick) { LEADER_TIME } else { REGION_TIME };
+        let timeout = if plan.steps.iter().all(is_quick) { LEADER_TIME } else { REGION_TIME };
         let mut operator = Operator {
             plan,
             epoch,
             load_mib,
             created: now,
-            deadline: now + time,
+            deadline: now + timeout,
             step_deadline: now,
             sent: None,
             asks: 0,
@@ -136,37 +149,40 @@ impl Operator {
         operator
     }
 
-    /// The step that is under way; `None` when all are done.
+    /// Returns the current step, or `None` if all are done.
     pub fn step(&self) -> Option<&Step> {
         self.plan.steps.get(self.current)
     }
 
-    /// The steps that are not done.
+    /// Returns the unfinished steps.
+    //RENAME open_steps remaining_steps
     pub fn open_steps(&self) -> &[Step] {
         &self.plan.steps[self.current.min(self.plan.steps.len())..]
     }
 
-    /// Goes on to the next step.
+    /// Advances to the next step.
     pub fn advance(&mut self, now: Instant) {
         self.explained += self.step().map_or(0, Step::conf_changes);
         self.current += 1;
         self.begin_step(now);
     }
 
+    //RENAME begin_step start_step
     fn begin_step(&mut self, now: Instant) {
         self.sent = None;
         self.asked_of = None;
         self.step_deadline = now + self.step().map_or(Duration::ZERO, Step::time);
     }
 
-    /// Whether the region's membership has changed more than the steps so far, and the current one, account for.
+    /// Returns whether `conf_ver` has risen by more than the finished steps and the current one explain.
     pub fn is_stale(&self, conf_ver: u64) -> bool {
-        let explained = self.explained + self.step().map_or(0, Step::conf_changes);
-        conf_ver > self.epoch.conf_ver + explained
+        let expected = self.explained + self.step().map_or(0, Step::conf_changes);
+        conf_ver > self.epoch.conf_ver + expected
     }
 
-    /// Whether the region's epoch says that nothing has happened to it since the current step, a merge, began. Its source is
-    /// frozen by an entry that raises both parts of the epoch by one, and thawed by one that raises the version again.
+    /// Derives the state of the current merge step from the source's epoch. PrepareMerge raises both `version` and
+    /// `conf_ver` by one, and RollbackMerge raises `version` again.
+    //RENAME merging merge_state
     pub fn merging(&self, epoch: RegionEpoch) -> Merging {
         let conf_changes = epoch.conf_ver.checked_sub(self.epoch.conf_ver + self.explained);
         match (epoch.version.checked_sub(self.epoch.version), conf_changes) {
@@ -176,7 +192,8 @@ impl Operator {
         }
     }
 
-    /// The current step is asked for, of the leader on `store` with the region at `epoch`.
+    /// Records that the current step was sent to the leader on `store`, at `epoch`.
+    //RENAME ask record_send
     pub fn ask(&mut self, epoch: RegionEpoch, store: u64, now: Instant) {
         if self.asked_of != Some((epoch, store)) {
             (self.asked_of, self.asks, self.asked_since) = (Some((epoch, store)), 0, now);
@@ -185,22 +202,24 @@ impl Operator {
         self.sent = Some(now);
     }
 
-    /// Whether the current step was asked for often enough, and the same leader has reported the same region ever since.
-    /// Of what a leader does, all but handing over shows in the epoch, and handing over shows in the leader.
+    /// Returns whether the leader has ignored the current step for too long. Every executed step changes either the
+    /// epoch or the leader.
+    //RENAME is_in_vain is_ignored
     pub fn is_in_vain(&self, epoch: RegionEpoch, store: u64, now: Instant) -> bool {
         let same = self.asked_of == Some((epoch, store));
         same && self.asks >= ASKS_MAX && now.since(self.asked_since) >= VAIN_TIME
     }
 
-    /// Whether it, or its step, takes too long.
+    /// Returns whether the operator or its current step has timed out.
+    //RENAME is_late is_timed_out
     pub fn is_late(&self, now: Instant) -> bool {
         now >= self.deadline || now >= self.step_deadline
     }
 
-    /// As PD prints it.
+    /// Formats the operator as PD does.
     pub fn describe(&self, now: Instant) -> String {
         let steps: Vec<String> =
-            self.plan.steps.iter().enumerate().map(|(at, step)| format!("{at}:{{{step}}}")).collect();
+            self.plan.steps.iter().enumerate().map(|(index, step)| format!("{index}:{{{step}}}")).collect();
         format!(
             "{} {{{}}} (kind:{}{}, region:{}({}, {}), runs:{}, currentStep:{}, size:{}, steps:[{}])",
             self.plan.desc,
@@ -218,23 +237,25 @@ impl Operator {
     }
 }
 
+//RENAME is_quick is_leader_transfer
 fn is_quick(step: &Step) -> bool {
     matches!(step, Step::TransferLeader { .. })
 }
 
-/// What is remembered of an operator that has ended.
+/// The record of a finished operator.
 #[derive(Clone, Debug)]
 pub struct Record {
     /// The region.
     pub region: u64,
     /// PD's name of the operator.
     pub desc: &'static str,
-    /// What it was for.
+    /// The operator's kind.
     pub kind: Kind,
-    /// How it ended.
+    /// The final status.
     pub status: OperatorStatus,
-    /// As PD prints it, and why it ended.
+    /// The operator in PD's format, followed by the reason if it did not succeed.
     pub text: String,
-    /// When.
+    /// When the operator finished.
+    //RENAME ended finished
     pub ended: Instant,
 }

@@ -1,4 +1,4 @@
-//! Where a peer should be: as far as the labels allow from its region's other peers, then where there is most room.
+//! Peer placement: prefers the best isolation by location labels, then the lowest region score.
 
 use super::controller::Controller;
 use super::operator::Kind;
@@ -8,95 +8,103 @@ use super::view::{Cluster, StoreView, leads, peer_on, voters};
 use crate::directory::Region;
 use proto::metapb::{Peer, PeerRole};
 
-/// What planners look at: the cluster, and what is being done with it already.
+/// The input of planners: the cluster and the running operators.
 #[derive(Clone, Copy)]
+//RENAME Scene PlanContext
 pub struct Scene<'a> {
     /// The cluster.
     pub cluster: Cluster<'a>,
-    /// The operators under way.
+    /// The running operators.
     pub controller: &'a Controller,
 }
 
-/// What a new place should have.
+/// The criterion for choosing a target store.
 #[derive(Clone, Copy, Debug)]
+//RENAME Wish StorePreference
 pub enum Wish<'a> {
-    /// As few of the other peers near as possible.
+    /// The best isolation from the other peers.
+    //RENAME Apart MostIsolated
     Apart,
-    /// Little load, and no more of the other peers near than this.
+    /// The lowest load among the stores whose crowding is at most this.
+    //RENAME Light LeastLoaded
     Light(&'a [usize]),
 }
 
 impl<'a> Scene<'a> {
-    /// Whether another operator of a kind may begin.
+    /// Returns whether the schedule limit allows another operator of `kind`.
+    //RENAME has_room is_below_limit
     pub fn has_room(&self, kind: Kind) -> bool {
         self.controller.has_room(&self.cluster, kind)
     }
 
-    /// Whether nothing is done with a region.
+    /// Returns whether a region has no operator and is not in a cooldown.
+    //RENAME is_free is_schedulable
     pub fn is_free(&self, region: &Region) -> bool {
         self.controller.is_free(region.meta.id, self.cluster.now)
     }
 
-    /// Whether a region is on its way to a merge.
+    /// Returns whether a region is being co-located with a neighbour for a merge.
+    //RENAME is_meeting is_colocating
     pub fn is_meeting(&self, region: &Region) -> bool {
         self.controller.is_meeting(region.meta.id, self.cluster.now)
     }
 
-    /// Leaders that a store has and will have, by its weight.
+    /// Returns a store's expected leader count divided by its weight.
     pub fn leader_score(&self, store: u64) -> f64 {
         self.leaders(store) as f64 / self.cluster.config.weight(store).leader.max(0.01)
     }
 
-    /// Leaders that a store has and will have.
+    /// Returns a store's leader count, including the influence of running operators.
     pub fn leaders(&self, store: u64) -> i64 {
-        let now = self.cluster.directory.tally(store).map_or(0, |tally| tally.leaders());
-        i64::try_from(now).unwrap_or(i64::MAX) + self.controller.influence.leaders(store)
+        let current = self.cluster.directory.tally(store).map_or(0, |totals| totals.leaders());
+        i64::try_from(current).unwrap_or(i64::MAX) + self.controller.influence.leaders(store)
     }
 
-    /// How full a store is and will be: MiB, scaled to a store of the mean capacity and the weight 1.
+    /// Returns a store's expected load in MiB, normalized to the mean capacity and weight 1.
     pub fn region_score(&self, store: &StoreView, mean_capacity: f64) -> f64 {
-        let now = self.cluster.directory.tally(store.id).map_or(0, |tally| tally.load_mib);
-        let load = i64::try_from(now).unwrap_or(i64::MAX) + self.controller.influence.load_mib(store.id);
+        let current = self.cluster.directory.tally(store.id).map_or(0, |totals| totals.load_mib);
+        let load = i64::try_from(current).unwrap_or(i64::MAX) + self.controller.influence.load_mib(store.id);
         self.scale(store, load.max(0) as f64, mean_capacity)
     }
 
-    /// What `load_mib` adds to a store's score.
+    /// Converts `load_mib` to a store's score.
     pub fn scale(&self, store: &StoreView, load_mib: f64, mean_capacity: f64) -> f64 {
         let share = if store.capacity > 0 && mean_capacity > 0.0 { store.capacity as f64 / mean_capacity } else { 1.0 };
         load_mib / share / self.cluster.config.weight(store.id).region.max(0.01)
     }
 
-    /// The mean capacity of the stores that are up and tell theirs; 0 if none does.
+    /// Returns the mean capacity of the up stores that report one, or 0 if none does.
     pub fn mean_capacity(&self) -> f64 {
-        let told = self.cluster.stores.values().filter(|store| store.is_up() && store.capacity > 0);
-        let (sum, count) = told.fold((0.0, 0_u32), |(sum, count), store| (sum + store.capacity as f64, count + 1));
+        let reporting = self.cluster.stores.values().filter(|store| store.is_up() && store.capacity > 0);
+        let (sum, count) = reporting.fold((0.0, 0_u32), |(sum, count), store| (sum + store.capacity as f64, count + 1));
         if count == 0 { 0.0 } else { sum / f64::from(count) }
     }
 
-    /// For each location label, how many of `others` share this store's values up to it: less is better, and the
-    /// first labels count most, so that two of these compare as lists do.
+    /// Returns, for each location label, how many of `others` share the store's failure domain at that level. Results
+    /// compare lexicographically, and a smaller one means better isolation.
     pub fn crowding(&self, store: &StoreView, others: &[u64]) -> Vec<usize> {
         let labels = &self.cluster.config.location_labels;
         let others: Vec<&StoreView> = others.iter().filter_map(|other| self.cluster.stores.get(other)).collect();
-        let near = |other: &&&StoreView, depth: usize| {
+        let shares_domain = |other: &&&StoreView, depth: usize| {
             labels[..=depth].iter().all(|label| other.label(label).eq_ignore_ascii_case(store.label(label)))
         };
-        (0..labels.len()).map(|depth| others.iter().filter(|other| near(other, depth)).count()).collect()
+        (0..labels.len()).map(|depth| others.iter().filter(|other| shares_domain(other, depth)).count()).collect()
     }
 
-    /// Whether none of the others is so near that the isolation level forbids it.
+    /// Returns whether `crowding` satisfies the isolation level.
     pub fn is_isolated(&self, crowding: &[usize]) -> bool {
         let level = &self.cluster.config.isolation_level;
         let depth = self.cluster.config.location_labels.iter().position(|label| label == level);
         depth.is_none_or(|depth| crowding[depth] == 0)
     }
 
-    /// Whether a new peer may be on a store, as far as this does not change from one minute to the next.
+    /// Returns whether a store can hold a new peer of `region`, ignoring temporary conditions.
     pub fn may_hold(&self, region: &Region, store: &StoreView) -> bool {
         self.is_open(store) && peer_on(region, store.id).is_none()
     }
 
-    /// Whether a store takes new peers at all.
+    /// Returns whether a store accepts new peers at all.
+    //RENAME is_open accepts_peers
     pub fn is_open(&self, store: &StoreView) -> bool {
         store.is_up()
             && store.is_tikv()
@@ -104,10 +112,11 @@ impl<'a> Scene<'a> {
             && !store.is_low_on_space(self.cluster.config)
     }
 
-    /// Whether a store has time for a new peer now.
+    /// Returns whether a store can take a new peer now: it is not busy, slow or at one of its limits.
+    //RENAME has_time is_ready_for_peer
     pub fn has_time(&self, region: &Region, store: &StoreView) -> bool {
         let config = self.cluster.config;
-        let pending = self.cluster.directory.tally(store.id).map_or(0, |tally| tally.pending);
+        let pending = self.cluster.directory.tally(store.id).map_or(0, |totals| totals.pending);
         let limits = &self.controller.limits;
         !store.is_busy
             && !store.is_slow()
@@ -116,76 +125,77 @@ impl<'a> Scene<'a> {
             && limits.has(self.cluster.now, store.id, Way::Add, config.rates(store.id), cost(region.size_mib()))
     }
 
-    /// The best store for a new peer of `region`, in place of `leaving` if there is one. A store that is best but has
-    /// no time now is waited for: a worse place would have to be left again.
-    pub fn best_store(&self, region: &Region, leaving: Option<&Peer>, wish: Wish<'_>) -> Option<&'a StoreView> {
+    /// Returns the best store for a new peer of `region`, which replaces `leaving` if given. Returns `None` while the
+    /// best stores are temporarily unavailable, because a peer on a worse store would have to move again.
+    pub fn best_store(&self, region: &Region, leaving: Option<&Peer>, preference: Wish<'_>) -> Option<&'a StoreView> {
         let others = others(region, leaving);
         let mean = self.mean_capacity();
         let stores = self.cluster.stores.values().filter(|store| self.may_hold(region, store));
-        let mut places: Vec<(Vec<usize>, &StoreView)> =
+        let mut candidates: Vec<(Vec<usize>, &StoreView)> =
             stores.map(|store| (self.crowding(store, &others), store)).collect();
-        places.retain(|(crowding, _)| self.is_isolated(crowding));
-        match wish {
-            Wish::Light(limit) => places.retain(|(crowding, _)| crowding.as_slice() <= limit),
+        candidates.retain(|(crowding, _)| self.is_isolated(crowding));
+        match preference {
+            Wish::Light(limit) => candidates.retain(|(crowding, _)| crowding.as_slice() <= limit),
             Wish::Apart => {
-                let best = places.iter().map(|(crowding, _)| crowding).min()?.clone();
-                places.retain(|(crowding, _)| *crowding == best);
+                let best = candidates.iter().map(|(crowding, _)| crowding).min()?.clone();
+                candidates.retain(|(crowding, _)| *crowding == best);
             }
         }
-        let ready = places.into_iter().map(|(_, store)| store).filter(|store| self.has_time(region, store));
+        let ready = candidates.into_iter().map(|(_, store)| store).filter(|store| self.has_time(region, store));
         ready.min_by(|a, b| self.region_score(a, mean).total_cmp(&self.region_score(b, mean)))
     }
 
-    /// The voter that should lead when those on `without` do not: healthy, and where fewest leaders are.
+    /// Picks the next leader: the healthy voter outside `without` that has the lowest leader score.
+    //RENAME heir pick_transferee
     pub fn heir(&self, region: &Region, without: &[u64]) -> Option<Peer> {
-        let fit = |peer: &Peer| !without.contains(&peer.store_id) && self.cluster.is_healthy(region, peer);
-        let willing = |peer: &Peer| {
+        let is_eligible = |peer: &Peer| !without.contains(&peer.store_id) && self.cluster.is_healthy(region, peer);
+        let is_preferred = |peer: &Peer| {
             let store = self.cluster.stores.get(&peer.store_id);
             store.is_some_and(|store| store.is_up() && !store.is_slow() && !store.is_busy)
                 && !self.cluster.is_evicted(peer.store_id)
         };
-        let score = |peer: &Peer| (!willing(peer), self.leader_score(peer.store_id));
-        voters(region).into_iter().filter(fit).min_by(|a, b| {
-            let ((a_unwilling, a), (b_unwilling, b)) = (score(a), score(b));
-            a_unwilling.cmp(&b_unwilling).then(a.total_cmp(&b))
+        let score = |peer: &Peer| (!is_preferred(peer), self.leader_score(peer.store_id));
+        voters(region).into_iter().filter(is_eligible).min_by(|a, b| {
+            let ((a_avoided, a), (b_avoided, b)) = (score(a), score(b));
+            a_avoided.cmp(&b_avoided).then(a.total_cmp(&b))
         })
     }
 
-    /// The steps that put `new` in the place of `old`: the id of `new` is 0 if it is not there yet.
+    /// Returns the steps that replace `old` with `new`. The id of `new` is 0 if the peer must be created.
     pub fn replace(&self, region: &Region, old: &Peer, new: Peer) -> Option<Vec<Step>> {
-        let heir = self.heir(region, &[old.store_id]);
-        if self.cluster.config.enable_joint_consensus && (heir.is_some() || !leads(region, old)) {
+        let transferee = self.heir(region, &[old.store_id]);
+        if self.cluster.config.enable_joint_consensus && (transferee.is_some() || !leads(region, old)) {
             return self.replace_all(region, &[(*old, new)]).map(|(steps, _)| steps);
         }
         let mut steps = new_learners(&[(*old, new)]);
         steps.push(Step::Promote(new));
         if leads(region, old) {
-            steps.push(Step::TransferLeader { from: old.store_id, to: heir.unwrap_or(new) });
+            steps.push(Step::TransferLeader { from: old.store_id, to: transferee.unwrap_or(new) });
         }
         steps.push(Step::RemovePeer(*old));
         Some(steps)
     }
 
-    /// The same for several at once, by a joint configuration; also the store that leads in the end. `None` when
-    /// nobody is left to lead meanwhile.
+    /// Returns the steps that replace several peers by joint consensus, and the store of the resulting leader. Returns
+    /// `None` if no peer can lead during the change.
     pub fn replace_all(&self, region: &Region, pairs: &[(Peer, Peer)]) -> Option<(Vec<Step>, u64)> {
         let leader = region.leader?.store_id;
         let leaving: Vec<u64> = pairs.iter().map(|(old, _)| old.store_id).collect();
         if !leaving.contains(&leader) {
             return Some((swap(pairs, None), leader));
         }
-        if let Some(heir) = self.heir(region, &leaving) {
-            return Some((swap(pairs, Some((leader, heir))), heir.store_id));
+        if let Some(transferee) = self.heir(region, &leaving) {
+            return Some((swap(pairs, Some((leader, transferee))), transferee.store_id));
         }
-        // All of them go: the leader last, when one of the new ones can lead.
+        // No remaining voter can lead. Replace the leader last, once a new peer can take over.
         let (last, first): (Vec<_>, Vec<_>) = pairs.iter().partition(|(old, _)| old.store_id == leader);
-        let (_, heir) = *first.first()?;
+        let (_, transferee) = *first.first()?;
         let mut steps = swap(&first, None);
-        steps.extend(swap(&last, Some((leader, heir))));
-        Some((steps, heir.store_id))
+        steps.extend(swap(&last, Some((leader, transferee))));
+        Some((steps, transferee.store_id))
     }
 
-    /// The steps that take a peer away; `None` when it leads and nobody else can.
+    /// Returns the steps that remove a peer, or `None` if it is the leader and there is no transferee.
     pub fn remove(&self, region: &Region, peer: &Peer) -> Option<Vec<Step>> {
         let mut steps = Vec::new();
         if leads(region, peer) {
@@ -196,18 +206,19 @@ impl<'a> Scene<'a> {
     }
 }
 
-/// Stores of a region's peers, without `leaving`.
+/// Returns the stores of a region's peers, except that of `leaving`.
+//RENAME others other_stores
 pub fn others(region: &Region, leaving: Option<&Peer>) -> Vec<u64> {
     let stays = |peer: &&Peer| leaving.is_none_or(|leaving| leaving.id != peer.id);
     region.meta.peers.iter().filter(stays).map(|peer| peer.store_id).collect()
 }
 
-/// A peer that is not there yet.
+/// Returns a learner on `store` that has no id yet.
 pub fn new_peer(store: u64) -> Peer {
     Peer { id: 0, store_id: store, role: PeerRole::Learner.into(), is_witness: false }
 }
 
-/// New peers in the places of old ones, by one joint configuration; who leads is changed before that.
+/// Returns the steps that replace peers in one joint configuration, after an optional leader transfer.
 fn swap(pairs: &[(Peer, Peer)], transfer: Option<(u64, Peer)>) -> Vec<Step> {
     let (demote, promote): (Vec<Peer>, Vec<Peer>) = pairs.iter().copied().unzip();
     let mut steps = new_learners(pairs);

@@ -1,4 +1,4 @@
-//! The checker of replicas: a region has as many voters as it should, on stores that will stay, far enough apart.
+//! The replica checker: keeps `max-replicas` voters per region, on live stores and isolated by location labels.
 
 use super::operator::{Kind, Plan};
 use super::placement::{Scene, Wish, new_peer, others};
@@ -7,26 +7,26 @@ use super::view::{is_joint, is_pending, voters};
 use crate::directory::Region;
 use proto::metapb::{Peer, PeerRole};
 
-/// What can be turned off, each by a setting of its own.
+/// A kind of repair. Each can be disabled by its own setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Repair {
-    /// A replica whose store is silent for too long goes.
+    /// Replaces a replica that is down.
     Down,
-    /// One whose store leaves goes.
+    /// Replaces a replica on an offline store.
     Offline,
-    /// A missing one is made.
+    /// Adds a missing replica.
     Missing,
-    /// One too many goes.
+    /// Removes an extra replica.
     Extra,
-    /// One that has a better place moves there.
+    /// Moves a replica to a store with better isolation.
     Misplaced,
 }
 
 impl Repair {
-    /// Every one of them.
+    /// All kinds of repair.
     pub const ALL: [Repair; 5] = [Repair::Down, Repair::Offline, Repair::Missing, Repair::Extra, Repair::Misplaced];
 
-    /// PD's name of the setting.
+    /// Returns PD's name of the setting.
     pub fn name(self) -> &'static str {
         match self {
             Repair::Down => "enable-remove-down-replica",
@@ -38,176 +38,181 @@ impl Repair {
     }
 }
 
-fn is_off(scene: &Scene<'_>, repair: Repair) -> bool {
-    scene.cluster.config.repairs_off.contains(&repair)
+//RENAME is_off is_disabled
+fn is_off(ctx: &Scene<'_>, repair: Repair) -> bool {
+    ctx.cluster.config.repairs_off.contains(&repair)
 }
 
-/// What is wrong with one region's replicas, and how it is repaired. At most one thing at a time.
+/// Plans at most one repair of a region's replicas.
 ///
-/// Nothing is done for a region without a healthy majority: no order could be carried out.
-pub fn check(scene: &Scene<'_>, region: &Region) -> Option<Plan> {
+/// A region without a healthy quorum is skipped, because it could not commit a conf change.
+pub fn check(ctx: &Scene<'_>, region: &Region) -> Option<Plan> {
     if is_joint(region) {
         return Some(leave_joint(region));
     }
-    let voters: Vec<Peer> = voters(region).into_iter().filter(|peer| is_ours(scene, peer)).collect();
-    if !scene.cluster.has_quorum(region, &voters) {
+    let voters: Vec<Peer> = voters(region).into_iter().filter(|peer| is_ours(ctx, peer)).collect();
+    if !ctx.cluster.has_quorum(region, &voters) {
         return None;
     }
     let learners: Vec<Peer> = region
         .meta
         .peers
         .iter()
-        .filter(|peer| peer.role() == PeerRole::Learner && is_ours(scene, peer))
+        .filter(|peer| peer.role() == PeerRole::Learner && is_ours(ctx, peer))
         .copied()
         .collect();
-    lost_voter(scene, region, &voters, &learners)
-        .or_else(|| missing_voter(scene, region, &voters, &learners))
-        .or_else(|| surplus_learner(scene, region, &voters, &learners))
-        .or_else(|| surplus_voter(scene, region, &voters))
-        .or_else(|| misplaced_voter(scene, region, &voters))
+    lost_voter(ctx, region, &voters, &learners)
+        .or_else(|| missing_voter(ctx, region, &voters, &learners))
+        .or_else(|| surplus_learner(ctx, region, &voters, &learners))
+        .or_else(|| surplus_voter(ctx, region, &voters))
+        .or_else(|| misplaced_voter(ctx, region, &voters))
 }
 
-/// An operator's joint configuration that nobody has ended.
+/// Leaves a joint configuration that an earlier operator abandoned.
 fn leave_joint(region: &Region) -> Plan {
     let changing = |peer: &&Peer| matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter);
     let changes = region.meta.peers.iter().filter(changing).count() as u64;
     plan(region, "leave-joint-state", vec![Step::LeaveJoint(changes)])
 }
 
-/// Replicas of other engines are somebody else's matter.
-fn is_ours(scene: &Scene<'_>, peer: &Peer) -> bool {
-    scene.cluster.stores.get(&peer.store_id).is_none_or(|store| store.is_tikv())
+/// Replicas on other engines, such as TiFlash, are not managed by this checker.
+//RENAME is_ours is_tikv_peer
+fn is_ours(ctx: &Scene<'_>, peer: &Peer) -> bool {
+    ctx.cluster.stores.get(&peer.store_id).is_none_or(|store| store.is_tikv())
 }
 
-/// Why a peer cannot stay where it is, by what is done about it.
-fn loss(scene: &Scene<'_>, region: &Region, peer: &Peer) -> Option<Repair> {
-    let Some(store) = scene.cluster.stores.get(&peer.store_id).filter(|store| store.is_up()) else {
+/// Returns why a peer must be replaced, if it must.
+//RENAME loss replacement_reason
+fn loss(ctx: &Scene<'_>, region: &Region, peer: &Peer) -> Option<Repair> {
+    let Some(store) = ctx.cluster.stores.get(&peer.store_id).filter(|store| store.is_up()) else {
         return Some(Repair::Offline);
     };
-    let longest = scene.cluster.config.max_store_down_time.as_secs();
-    let unheard = |down: &proto::pdpb::PeerStats| {
-        down.peer.is_some_and(|down| down.id == peer.id) && down.down_seconds >= longest.max(1)
+    let down_time_max = ctx.cluster.config.max_store_down_time.as_secs();
+    let is_reported_down = |down: &proto::pdpb::PeerStats| {
+        down.peer.is_some_and(|down| down.id == peer.id) && down.down_seconds >= down_time_max.max(1)
     };
-    let down = store.is_down(scene.cluster.now, scene.cluster.config) || region.down_peers.iter().any(unheard);
+    let down = store.is_down(ctx.cluster.now, ctx.cluster.config) || region.down_peers.iter().any(is_reported_down);
     down.then_some(Repair::Down)
 }
 
-/// A voter whose store is leaving, gone, or silent for too long.
-fn lost_voter(scene: &Scene<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
-    let mut lost = voters.iter().filter_map(|peer| Some((peer, loss(scene, region, peer)?)));
-    let (old, loss) = lost.find(|(_, loss)| !is_off(scene, *loss))?;
-    if voters.len() as u64 > scene.cluster.config.max_replicas {
+/// Replaces or removes a voter that is down or on an offline store.
+fn lost_voter(ctx: &Scene<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
+    let mut lost = voters.iter().filter_map(|peer| Some((peer, loss(ctx, region, peer)?)));
+    let (old, loss) = lost.find(|(_, loss)| !is_off(ctx, *loss))?;
+    if voters.len() as u64 > ctx.cluster.config.max_replicas {
         let desc = if loss == Repair::Down { "remove-extra-down-replica" } else { "remove-extra-offline-replica" };
-        return Some(plan(region, desc, scene.remove(region, old)?));
+        return Some(plan(region, desc, ctx.remove(region, old)?));
     }
     let desc = if loss == Repair::Down { "replace-down-replica" } else { "replace-offline-replica" };
-    // What an operator that was given up has left is used before anything new is made.
-    if let Some(learner) = usable_learner(scene, region, learners) {
-        let ready = scene.cluster.is_healthy(region, learner);
-        return if ready { Some(plan(region, desc, scene.replace(region, old, *learner)?)) } else { None };
+    // Reuse a learner that an abandoned operator left behind before creating a new one.
+    if let Some(learner) = usable_learner(ctx, region, learners) {
+        let ready = ctx.cluster.is_healthy(region, learner);
+        return if ready { Some(plan(region, desc, ctx.replace(region, old, *learner)?)) } else { None };
     }
-    if is_broken_alone(scene, region, voters, old) {
-        return Some(plan(region, "remove-broken-replica", scene.remove(region, old)?));
+    if is_broken_alone(ctx, region, voters, old) {
+        return Some(plan(region, "remove-broken-replica", ctx.remove(region, old)?));
     }
-    let store = scene.best_store(region, Some(old), Wish::Apart)?;
-    Some(plan(region, desc, scene.replace(region, old, new_peer(store.id))?))
+    let store = ctx.best_store(region, Some(old), Wish::Apart)?;
+    Some(plan(region, desc, ctx.replace(region, old, new_peer(store.id))?))
 }
 
-/// A peer that serves no more, such as one whose data were damaged, and there is no other place for a new one. It makes room for
-/// that: all others are well, and as many of them must be as before. Its store answers the same leader's for other regions: otherwise
-/// it may be the way between them that is broken, and a new one would hear as little.
-fn is_broken_alone(scene: &Scene<'_>, region: &Region, voters: &[Peer], old: &Peer) -> bool {
-    let stores = &scene.cluster.stores;
-    let is_well = |peer: &Peer| peer.id == old.id || scene.cluster.is_healthy(region, peer);
-    stores.get(&old.store_id).is_some_and(|store| scene.is_open(store))
+/// Returns whether to remove a down peer, such as a corrupt one, so that it can be recreated on the same store. No
+/// other store may be available, and all other voters must be healthy. The store must also respond to the leader's
+/// store in another region; otherwise the link may be at fault, and a new peer would be unreachable too.
+//RENAME is_broken_alone should_recreate_in_place
+fn is_broken_alone(ctx: &Scene<'_>, region: &Region, voters: &[Peer], old: &Peer) -> bool {
+    let stores = &ctx.cluster.stores;
+    let is_healthy = |peer: &Peer| peer.id == old.id || ctx.cluster.is_healthy(region, peer);
+    stores.get(&old.store_id).is_some_and(|store| ctx.is_open(store))
         && voters.len() > 2
-        && voters.iter().all(is_well)
-        && !stores.values().any(|store| scene.may_hold(region, store))
-        && answers_elsewhere(scene, region, old)
+        && voters.iter().all(is_healthy)
+        && !stores.values().any(|store| ctx.may_hold(region, store))
+        && answers_elsewhere(ctx, region, old)
 }
 
-fn answers_elsewhere(scene: &Scene<'_>, region: &Region, peer: &Peer) -> bool {
+//RENAME answers_elsewhere responds_in_another_region
+fn answers_elsewhere(ctx: &Scene<'_>, region: &Region, peer: &Peer) -> bool {
     let leader = |region: &Region| region.leader.map(|leader| leader.store_id);
-    let is_heard = |other: &Region| {
-        let there = other.meta.peers.iter().find(|other| other.store_id == peer.store_id);
-        there.is_some_and(|there| scene.cluster.is_healthy(other, there))
+    let responds = |other: &Region| {
+        let sibling = other.meta.peers.iter().find(|other| other.store_id == peer.store_id);
+        sibling.is_some_and(|sibling| ctx.cluster.is_healthy(other, sibling))
     };
-    let mut others = scene.cluster.directory.iter().filter(|other| other.meta.id != region.meta.id);
-    others.any(|other| leader(other) == leader(region) && is_heard(other))
+    let mut others = ctx.cluster.directory.iter().filter(|other| other.meta.id != region.meta.id);
+    others.any(|other| leader(other) == leader(region) && responds(other))
 }
 
-/// Fewer voters than there should be, and stores enough for all of them.
-fn missing_voter(scene: &Scene<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
-    if voters.len() as u64 >= scene.cluster.config.max_replicas || is_off(scene, Repair::Missing) {
+/// Adds a missing voter if there are enough stores for all replicas.
+fn missing_voter(ctx: &Scene<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
+    if voters.len() as u64 >= ctx.cluster.config.max_replicas || is_off(ctx, Repair::Missing) {
         return None;
     }
-    if let Some(learner) = usable_learner(scene, region, learners) {
-        let ready = scene.cluster.is_healthy(region, learner);
+    if let Some(learner) = usable_learner(ctx, region, learners) {
+        let ready = ctx.cluster.is_healthy(region, learner);
         return ready.then(|| plan(region, "promote-learner", vec![Step::Promote(*learner)]));
     }
-    if !scene.cluster.has_stores_for_replicas() {
+    if !ctx.cluster.has_stores_for_replicas() {
         return None;
     }
-    let new = new_peer(scene.best_store(region, None, Wish::Apart)?.id);
+    let new = new_peer(ctx.best_store(region, None, Wish::Apart)?.id);
     Some(plan(region, "make-up-replica", vec![Step::AddLearner(new), Step::Promote(new)]))
 }
 
-/// A learner that is there, or will be when its snapshot has come.
-fn usable_learner<'a>(scene: &Scene<'_>, region: &Region, learners: &'a [Peer]) -> Option<&'a Peer> {
+/// Returns a learner that is healthy, or is waiting for its snapshot on a connected store.
+fn usable_learner<'a>(ctx: &Scene<'_>, region: &Region, learners: &'a [Peer]) -> Option<&'a Peer> {
     learners.iter().find(|peer| {
-        let heard = scene.cluster.stores.get(&peer.store_id).is_some_and(|s| s.is_connected(scene.cluster.now));
-        let waits = is_pending(region, peer.id) && heard;
-        loss(scene, region, peer).is_none() && (waits || scene.cluster.is_healthy(region, peer))
+        let is_connected = ctx.cluster.stores.get(&peer.store_id).is_some_and(|s| s.is_connected(ctx.cluster.now));
+        let waits = is_pending(region, peer.id) && is_connected;
+        loss(ctx, region, peer).is_none() && (waits || ctx.cluster.is_healthy(region, peer))
     })
 }
 
-/// A learner that nobody needs.
-fn surplus_learner(scene: &Scene<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
-    if is_off(scene, Repair::Extra) {
+/// Removes an orphan learner.
+fn surplus_learner(ctx: &Scene<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
+    if is_off(ctx, Repair::Extra) {
         return None;
     }
-    let full = voters.len() as u64 >= scene.cluster.config.max_replicas;
-    let all_stay = voters.iter().all(|peer| loss(scene, region, peer).is_none());
-    let learner = learners.iter().find(|peer| (full && all_stay) || loss(scene, region, peer).is_some())?;
+    let full = voters.len() as u64 >= ctx.cluster.config.max_replicas;
+    let all_stay = voters.iter().all(|peer| loss(ctx, region, peer).is_none());
+    let learner = learners.iter().find(|peer| (full && all_stay) || loss(ctx, region, peer).is_some())?;
     Some(plan(region, "remove-orphan-peer", vec![Step::RemovePeer(*learner)]))
 }
 
-/// More voters than there should be: the one that is nearest to the others goes, then the one on the fullest store.
-fn surplus_voter(scene: &Scene<'_>, region: &Region, voters: &[Peer]) -> Option<Plan> {
-    if voters.len() as u64 <= scene.cluster.config.max_replicas || is_off(scene, Repair::Extra) {
+/// Removes an extra voter: an unhealthy one, else the least isolated, else the one on the fullest store.
+fn surplus_voter(ctx: &Scene<'_>, region: &Region, voters: &[Peer]) -> Option<Plan> {
+    if voters.len() as u64 <= ctx.cluster.config.max_replicas || is_off(ctx, Repair::Extra) {
         return None;
     }
-    let sick = voters.iter().find(|peer| !scene.cluster.is_healthy(region, peer));
-    let worst = sick.or_else(|| worst_placed(scene, region, voters))?;
-    Some(plan(region, "remove-extra-replica", scene.remove(region, worst)?))
+    let unhealthy = voters.iter().find(|peer| !ctx.cluster.is_healthy(region, peer));
+    let worst = unhealthy.or_else(|| worst_placed(ctx, region, voters))?;
+    Some(plan(region, "remove-extra-replica", ctx.remove(region, worst)?))
 }
 
-fn worst_placed<'a>(scene: &Scene<'_>, region: &Region, voters: &'a [Peer]) -> Option<&'a Peer> {
-    let mean = scene.mean_capacity();
-    let place = |peer: &Peer| {
-        let store = scene.cluster.stores.get(&peer.store_id)?;
-        Some((scene.crowding(store, &others(region, Some(peer))), scene.region_score(store, mean)))
+fn worst_placed<'a>(ctx: &Scene<'_>, region: &Region, voters: &'a [Peer]) -> Option<&'a Peer> {
+    let mean = ctx.mean_capacity();
+    let badness = |peer: &Peer| {
+        let store = ctx.cluster.stores.get(&peer.store_id)?;
+        Some((ctx.crowding(store, &others(region, Some(peer))), ctx.region_score(store, mean)))
     };
-    let known = voters.iter().filter_map(|peer| Some((peer, place(peer)?)));
+    let known = voters.iter().filter_map(|peer| Some((peer, badness(peer)?)));
     known.max_by(|(_, (a, a_score)), (_, (b, b_score))| a.cmp(b).then(a_score.total_cmp(b_score))).map(|(peer, _)| peer)
 }
 
-/// A voter that has a better place to go. Better means strictly farther apart, so this comes to an end.
-fn misplaced_voter(scene: &Scene<'_>, region: &Region, voters: &[Peer]) -> Option<Plan> {
-    if scene.cluster.config.location_labels.is_empty()
-        || is_off(scene, Repair::Misplaced)
-        || voters.len() as u64 != scene.cluster.config.max_replicas
-        || voters.iter().any(|peer| !scene.cluster.is_healthy(region, peer))
+/// Moves a voter to a store with strictly better isolation. Strictness guarantees termination.
+fn misplaced_voter(ctx: &Scene<'_>, region: &Region, voters: &[Peer]) -> Option<Plan> {
+    if ctx.cluster.config.location_labels.is_empty()
+        || is_off(ctx, Repair::Misplaced)
+        || voters.len() as u64 != ctx.cluster.config.max_replicas
+        || voters.iter().any(|peer| !ctx.cluster.is_healthy(region, peer))
     {
         return None;
     }
-    let old = worst_placed(scene, region, voters)?;
-    let now = scene.crowding(scene.cluster.stores.get(&old.store_id)?, &others(region, Some(old)));
-    let store = scene.best_store(region, Some(old), Wish::Apart)?;
-    if scene.crowding(store, &others(region, Some(old))) >= now {
+    let old = worst_placed(ctx, region, voters)?;
+    let current = ctx.crowding(ctx.cluster.stores.get(&old.store_id)?, &others(region, Some(old)));
+    let store = ctx.best_store(region, Some(old), Wish::Apart)?;
+    if ctx.crowding(store, &others(region, Some(old))) >= current {
         return None;
     }
-    Some(plan(region, "move-to-better-location", scene.replace(region, old, new_peer(store.id))?))
+    Some(plan(region, "move-to-better-location", ctx.replace(region, old, new_peer(store.id))?))
 }
 
 fn plan(region: &Region, desc: &'static str, steps: Vec<Step>) -> Plan {
@@ -221,13 +226,14 @@ mod tests {
     use proto::metapb::StoreState;
     use std::time::Duration;
 
-    fn found(small: &Small) -> Option<&'static str> {
-        let region = small.directory.by_id(1).expect("a region");
-        check(&small.scene(), region).map(|plan| plan.desc)
+    //RENAME found planned
+    fn found(env: &Small) -> Option<&'static str> {
+        let region = env.directory.by_id(1).expect("a region");
+        check(&env.scene(), region).map(|plan| plan.desc)
     }
 
     #[test]
-    fn each_fault_has_its_repair_and_a_whole_region_has_none() {
+    fn each_fault_gets_its_repair_and_a_healthy_region_gets_none() {
         let three = [voter(1), voter(2), voter(3)];
         let learner = peer(4, PeerRole::Learner);
         let incoming = [voter(1), peer(2, PeerRole::IncomingVoter), peer(3, PeerRole::DemotingVoter)];
@@ -240,14 +246,14 @@ mod tests {
             (incoming.to_vec(), Some("leave-joint-state")),
         ];
         for (peers, expected) in cases {
-            let mut small = Small::new(4);
-            small.region(1, &peers);
-            assert_eq!(found(&small), expected, "{peers:?}");
+            let mut env = Small::new(4);
+            env.region(1, &peers);
+            assert_eq!(found(&env), expected, "{peers:?}");
         }
     }
 
     #[test]
-    fn what_is_turned_off_is_left_alone() {
+    fn disabled_repairs_are_skipped() {
         let three = [voter(1), voter(2), voter(3)];
         let cases: [(Repair, &[Peer]); 5] = [
             (Repair::Down, &three),
@@ -257,117 +263,117 @@ mod tests {
             (Repair::Misplaced, &three),
         ];
         for (repair, peers) in cases {
-            let mut small = Small::new(4);
-            small.region(1, peers);
+            let mut env = Small::new(4);
+            env.region(1, peers);
             match repair {
                 Repair::Down => {
-                    small.now = NOW + small.config.max_store_down_time;
-                    [1, 2, 4].iter().for_each(|id| small.stores.get_mut(id).expect("a store").heard = small.now);
+                    env.now = NOW + env.config.max_store_down_time;
+                    [1, 2, 4].iter().for_each(|id| env.stores.get_mut(id).expect("a store").heard = env.now);
                 }
-                Repair::Offline => small.stores.get_mut(&3).expect("a store").state = StoreState::Offline,
+                Repair::Offline => env.stores.get_mut(&3).expect("a store").state = StoreState::Offline,
                 Repair::Misplaced => {
-                    small.config.location_labels = vec!["zone".into()];
+                    env.config.location_labels = vec!["zone".into()];
                     for (store, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "c")] {
-                        let labels = &mut small.stores.get_mut(&store).expect("a store").labels;
+                        let labels = &mut env.stores.get_mut(&store).expect("a store").labels;
                         labels.insert("zone".into(), zone.into());
                     }
                 }
                 _ => {}
             }
-            assert!(found(&small).is_some(), "{repair:?}");
-            small.config.repairs_off.insert(repair);
-            assert_eq!(found(&small), None, "{repair:?}");
+            assert!(found(&env).is_some(), "{repair:?}");
+            env.config.repairs_off.insert(repair);
+            assert_eq!(found(&env), None, "{repair:?}");
         }
     }
 
     #[test]
-    fn with_too_few_stores_or_no_quorum_nothing_is_done() {
-        let mut small = Small::new(2);
-        small.region(1, &[voter(1)]);
-        assert_eq!(found(&small), None);
-        let mut small = Small::new(4);
-        small.region(1, &[voter(1), voter(2), voter(3)]);
-        small.now = NOW + Duration::from_secs(7200);
-        assert_eq!(found(&small), None, "every store is down: nobody could carry it out");
-        small.stores.get_mut(&1).expect("a store").heard = small.now;
-        assert_eq!(found(&small), None, "one of three is no majority");
+    fn no_repair_without_enough_stores_or_a_quorum() {
+        let mut env = Small::new(2);
+        env.region(1, &[voter(1)]);
+        assert_eq!(found(&env), None);
+        let mut env = Small::new(4);
+        env.region(1, &[voter(1), voter(2), voter(3)]);
+        env.now = NOW + Duration::from_secs(7200);
+        assert_eq!(found(&env), None, "every store is down");
+        env.stores.get_mut(&1).expect("a store").heard = env.now;
+        assert_eq!(found(&env), None, "one of three is not a quorum");
     }
 
     #[test]
-    fn a_lost_voter_is_replaced_by_the_learner_that_is_there_or_by_a_new_one() {
-        let mut small = Small::new(4);
-        small.region(1, &[voter(1), voter(2), voter(3)]);
-        small.stores.get_mut(&3).expect("a store").state = StoreState::Offline;
-        assert_eq!(found(&small), Some("replace-offline-replica"));
-        small.stores.get_mut(&3).expect("a store").state = StoreState::Up;
-        small.now = NOW + small.config.max_store_down_time;
+    fn lost_voter_is_replaced_by_an_existing_learner_or_a_new_peer() {
+        let mut env = Small::new(4);
+        env.region(1, &[voter(1), voter(2), voter(3)]);
+        env.stores.get_mut(&3).expect("a store").state = StoreState::Offline;
+        assert_eq!(found(&env), Some("replace-offline-replica"));
+        env.stores.get_mut(&3).expect("a store").state = StoreState::Up;
+        env.now = NOW + env.config.max_store_down_time;
         for store in [1, 2, 4] {
-            small.stores.get_mut(&store).expect("a store").heard = small.now;
+            env.stores.get_mut(&store).expect("a store").heard = env.now;
         }
-        assert_eq!(found(&small), Some("replace-down-replica"));
-        small.region(2, &[voter(1), voter(2), voter(3), peer(4, PeerRole::Learner)]);
-        let region = small.directory.by_id(1).expect("a region");
-        let plan = check(&small.scene(), region).expect("a plan");
-        assert!(matches!(plan.steps[0], Step::EnterJoint { .. }), "nothing new comes: {plan:?}");
-        // While its snapshot is under way, it is waited for.
+        assert_eq!(found(&env), Some("replace-down-replica"));
+        env.region(2, &[voter(1), voter(2), voter(3), peer(4, PeerRole::Learner)]);
+        let region = env.directory.by_id(1).expect("a region");
+        let plan = check(&env.scene(), region).expect("a plan");
+        assert!(matches!(plan.steps[0], Step::EnterJoint { .. }), "no peer is added: {plan:?}");
+        // The checker waits while the learner's snapshot is in flight.
         let mut report = beat(1, ("", ""), 2, &region.meta.peers.clone());
         report.pending_peers = vec![peer(4, PeerRole::Learner)];
-        small.report(report);
-        assert_eq!(found(&small), None);
+        env.report(report);
+        assert_eq!(found(&env), None);
     }
 
     #[test]
-    fn a_broken_voter_makes_room_for_a_new_one_where_there_is_no_other_place() {
+    fn broken_voter_is_recreated_in_place_if_no_other_store_exists() {
         for (stores, expected) in [(3, "remove-broken-replica"), (4, "replace-down-replica")] {
-            let mut small = Small::new(stores);
+            let mut env = Small::new(stores);
             let three = [voter(1), voter(2), voter(3)];
             let mut report = beat(1, ("", "m"), 1, &three);
-            let down_seconds = small.config.max_store_down_time.as_secs();
+            let down_seconds = env.config.max_store_down_time.as_secs();
             report.down_peers = vec![proto::pdpb::PeerStats { peer: Some(voter(3)), down_seconds }];
-            small.report(report.clone());
+            env.report(report.clone());
             let alone = if stores == 3 { None } else { Some(expected) };
-            assert_eq!(found(&small), alone, "perhaps its store is not reached");
-            small.report(beat(2, ("m", ""), 1, &three));
-            assert_eq!(found(&small), Some(expected));
-            // Without the second one, the first one alone could not go on.
+            assert_eq!(found(&env), alone, "the store may be unreachable from the leader");
+            env.report(beat(2, ("m", ""), 1, &three));
+            assert_eq!(found(&env), Some(expected));
+            // With two voters down there is no quorum.
             report.down_peers.push(proto::pdpb::PeerStats { peer: Some(voter(2)), down_seconds });
-            small.report(report);
-            assert_eq!(found(&small), None);
+            env.report(report);
+            assert_eq!(found(&env), None);
         }
-        let mut small = Small::new(3);
-        small.region(1, &[voter(1), voter(2)]);
-        assert_eq!(found(&small), Some("make-up-replica"), "and then it comes back");
+        let mut env = Small::new(3);
+        env.region(1, &[voter(1), voter(2)]);
+        assert_eq!(found(&env), Some("make-up-replica"), "the removed replica is recreated");
     }
 
     #[test]
-    fn the_leader_hands_over_before_it_goes() {
-        let mut small = Small::new(4);
-        small.region(1, &[voter(1), voter(2), voter(3)]);
-        small.stores.get_mut(&1).expect("a store").state = StoreState::Offline;
-        let region = small.directory.by_id(1).expect("a region");
-        let steps = check(&small.scene(), region).expect("a plan").steps;
+    fn leader_transfers_before_its_removal() {
+        let mut env = Small::new(4);
+        env.region(1, &[voter(1), voter(2), voter(3)]);
+        env.stores.get_mut(&1).expect("a store").state = StoreState::Offline;
+        let region = env.directory.by_id(1).expect("a region");
+        let steps = check(&env.scene(), region).expect("a plan").steps;
         assert!(matches!(steps[0], Step::AddLearner(new) if new.store_id == 4));
         assert!(matches!(steps[1], Step::TransferLeader { from: 1, .. }));
         assert!(matches!(steps[2], Step::EnterJoint { .. }) && matches!(steps[3], Step::LeaveJoint(2)));
         assert!(matches!(steps[4], Step::RemovePeer(old) if old.store_id == 1) && steps.len() == 5);
-        small.config.enable_joint_consensus = false;
-        let steps = check(&small.scene(), region).expect("a plan").steps;
+        env.config.enable_joint_consensus = false;
+        let steps = check(&env.scene(), region).expect("a plan").steps;
         assert!(matches!(steps[1], Step::Promote(_)) && matches!(steps[2], Step::TransferLeader { .. }));
     }
 
     #[test]
-    fn two_in_one_place_part_if_there_is_a_better_one() {
-        let mut small = Small::new(4);
-        small.config.location_labels = vec!["zone".into()];
+    fn replica_moves_out_of_a_shared_zone_if_a_free_one_exists() {
+        let mut env = Small::new(4);
+        env.config.location_labels = vec!["zone".into()];
         for (store, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "B")] {
-            let labels = &mut small.stores.get_mut(&store).expect("a store").labels;
+            let labels = &mut env.stores.get_mut(&store).expect("a store").labels;
             labels.insert("zone".into(), zone.into());
         }
-        small.region(1, &[voter(1), voter(2), voter(3)]);
-        assert_eq!(found(&small), None, "the other store is in a zone that is taken, too");
-        small.stores.get_mut(&4).expect("a store").labels.insert("zone".into(), "c".into());
-        assert_eq!(found(&small), Some("move-to-better-location"));
-        small.stores.get_mut(&4).expect("a store").labels.insert("engine".into(), "tiflash".into());
-        assert_eq!(found(&small), None, "it is no place for this kind of replica");
+        env.region(1, &[voter(1), voter(2), voter(3)]);
+        assert_eq!(found(&env), None, "the spare store's zone already has a replica");
+        env.stores.get_mut(&4).expect("a store").labels.insert("zone".into(), "c".into());
+        assert_eq!(found(&env), Some("move-to-better-location"));
+        env.stores.get_mut(&4).expect("a store").labels.insert("engine".into(), "tiflash".into());
+        assert_eq!(found(&env), None, "a TiFlash store is not a target");
     }
 }

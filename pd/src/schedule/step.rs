@@ -1,4 +1,4 @@
-//! The steps of which operators are made: what is asked of a region's leader, and how it shows that it was done.
+//! Operator steps: the command that each sends to a region's leader, and how a heartbeat shows that it is done.
 
 use super::view::{Cluster, is_joint, is_pending, leads, peer_on, voters};
 use crate::directory::Region;
@@ -8,72 +8,78 @@ use proto::metapb::{Peer, PeerRole};
 use proto::pdpb::{self, ChangePeer, ChangePeerV2, CheckPolicy, RegionHeartbeatResponse};
 use std::time::Duration;
 
-/// How long a learner may take: a large region's snapshot comes slowly.
+/// Timeout for adding a learner, which includes the snapshot of a possibly large region.
+//RENAME LEARNER_TIME LEARNER_TIMEOUT
 const LEARNER_TIME: Duration = Duration::from_secs(600);
-/// How long a split may take: it is asked for once, and a store that cannot does not say so.
+/// Timeout of a split. It is sent only once, and stores do not report a failure.
+//RENAME SPLIT_TIME SPLIT_TIMEOUT
 const SPLIT_TIME: Duration = Duration::from_secs(10);
-/// How long a merge may take: its source is frozen until the target has taken it, or has changed first. PD waits as long.
+/// Timeout of a merge, as in PD. The source stays prepared until the target commits the merge or changes its epoch.
+//RENAME MERGE_TIME MERGE_TIMEOUT
 const MERGE_TIME: Duration = Duration::from_secs(600);
-/// How long anything else may take: entries of a raft log, more than one heartbeat long.
+/// Timeout of any other step. It is longer than the region heartbeat interval.
+//RENAME STEP_TIME STEP_TIMEOUT
 const STEP_TIME: Duration = Duration::from_secs(120);
 
-/// One step.
+/// One step of an operator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// A new peer that does not vote yet. Its id is 0 until the operator is admitted.
+    /// Adds a learner. Its id is 0 until the operator is admitted.
     AddLearner(Peer),
-    /// A learner becomes a voter.
+    /// Promotes a learner to a voter.
     Promote(Peer),
-    /// A peer goes.
+    /// Removes a peer.
     RemovePeer(Peer),
-    /// Another peer leads.
+    /// Transfers the leadership.
     TransferLeader {
-        /// The store that should not lead any more.
+        /// The store of the current leader.
         from: u64,
-        /// The peer that should.
+        /// The transferee.
         to: Peer,
     },
-    /// Learners become voters and voters learners, by way of a joint configuration.
+    /// Enters a joint configuration that promotes and demotes peers.
     EnterJoint {
         /// Learners that become voters.
         promote: Vec<Peer>,
         /// Voters that become learners.
         demote: Vec<Peer>,
     },
-    /// The joint configuration ends; so many peers change their role with that.
+    /// Leaves the joint configuration, which changes the role of this many peers.
     LeaveJoint(u64),
-    /// The region goes into a neighbour.
+    /// Merges the region into a neighbour.
     Merge {
         /// The neighbour.
         target: u64,
     },
-    /// The region splits.
+    /// Splits the region.
     Split {
-        /// Where.
+        /// How the split keys are chosen.
         policy: CheckPolicy,
-        /// For the policy `USEKEY`: at these keys.
+        /// The split keys for the policy `USEKEY`.
         keys: Vec<Bytes>,
     },
 }
 
-/// How a step stands.
+/// The state of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// It was done.
+    /// The step is done.
     Done,
-    /// It should be asked for, again if need be.
+    /// The step should be sent, or sent again.
+    //RENAME Ask Ready
     Ask,
-    /// Nothing is to be asked at the moment; why.
+    /// The step must wait, for this reason.
     Wait(&'static str),
-    /// It will never be done; why.
+    /// The step can never finish, for this reason.
+    //RENAME Never Failed
     Never(&'static str),
 }
 
 impl Step {
-    /// How much it raises `conf_ver` at most.
+    /// Returns the maximum amount by which the step raises `conf_ver`.
     pub fn conf_changes(&self) -> u64 {
         match self {
-            // A merge freezes its source with a change of the configuration's version.
+            // PrepareMerge raises the source's `conf_ver`.
             Step::AddLearner(_) | Step::Promote(_) | Step::RemovePeer(_) | Step::Merge { .. } => 1,
             Step::EnterJoint { promote, demote } => (promote.len() + demote.len()) as u64,
             Step::LeaveJoint(changes) => *changes,
@@ -81,7 +87,8 @@ impl Step {
         }
     }
 
-    /// How long it may take.
+    /// Returns the step's timeout.
+    //RENAME time timeout
     pub fn time(&self) -> Duration {
         match self {
             Step::AddLearner(_) => LEARNER_TIME,
@@ -91,9 +98,9 @@ impl Step {
         }
     }
 
-    /// How it stands with the region as its leader has reported it. `version` is the region's when the operator began.
+    /// Returns the step's state according to the last heartbeat. `version` is the region's at the operator's start.
     ///
-    /// No step is asked for that would leave the region without a healthy majority.
+    /// A step that would leave the region without a healthy quorum is never ready.
     pub fn progress(&self, cluster: &Cluster<'_>, region: &Region, version: u64) -> Progress {
         match self {
             Step::AddLearner(peer) => add_learner(cluster, region, peer),
@@ -109,42 +116,44 @@ impl Step {
         }
     }
 
-    /// The message that asks for it, without header; `None` if the region has no leader to be asked.
+    /// Returns the step's heartbeat response without a header, or `None` if the leader or merge target is unknown.
+    //RENAME order to_response
     pub fn order(&self, cluster: &Cluster<'_>, region: &Region) -> Option<RegionHeartbeatResponse> {
-        let mut order = RegionHeartbeatResponse {
+        let mut response = RegionHeartbeatResponse {
             region_id: region.meta.id,
             region_epoch: region.meta.region_epoch,
             target_peer: Some(region.leader?),
             ..RegionHeartbeatResponse::default()
         };
         match self {
-            Step::AddLearner(peer) => order.change_peer_v2 = changes([(*peer, ConfChangeType::AddLearnerNode)]),
-            Step::Promote(peer) => order.change_peer_v2 = changes([(*peer, ConfChangeType::AddNode)]),
-            Step::RemovePeer(peer) => order.change_peer_v2 = changes([(*peer, ConfChangeType::RemoveNode)]),
-            Step::TransferLeader { to, .. } => order.transfer_leader = transfer(to),
+            Step::AddLearner(peer) => response.change_peer_v2 = changes([(*peer, ConfChangeType::AddLearnerNode)]),
+            Step::Promote(peer) => response.change_peer_v2 = changes([(*peer, ConfChangeType::AddNode)]),
+            Step::RemovePeer(peer) => response.change_peer_v2 = changes([(*peer, ConfChangeType::RemoveNode)]),
+            Step::TransferLeader { to, .. } => response.transfer_leader = transfer(to),
             Step::EnterJoint { promote, demote } => {
                 let promote = promote.iter().map(|peer| (*peer, ConfChangeType::AddNode));
                 let demote = demote.iter().map(|peer| (*peer, ConfChangeType::AddLearnerNode));
-                order.change_peer_v2 = changes(promote.chain(demote));
+                response.change_peer_v2 = changes(promote.chain(demote));
             }
             Step::LeaveJoint(_) => match heir_of_a_demoted_leader(cluster, region) {
-                Some(heir) => order.transfer_leader = transfer(&heir),
-                None => order.change_peer_v2 = changes([]),
+                Some(transferee) => response.transfer_leader = transfer(&transferee),
+                None => response.change_peer_v2 = changes([]),
             },
             Step::Merge { target } => {
                 let target = cluster.region(*target)?.meta.clone();
-                order.merge = Some(pdpb::Merge { target: Some(target) });
+                response.merge = Some(pdpb::Merge { target: Some(target) });
             }
             Step::Split { policy, keys } => {
-                order.split_region = Some(pdpb::SplitRegion { policy: (*policy).into(), keys: keys.clone() });
+                response.split_region = Some(pdpb::SplitRegion { policy: (*policy).into(), keys: keys.clone() });
             }
         }
-        Some(order)
+        Some(response)
     }
 
-    /// Fills in the ids of new peers, of which `id_on` tells that on a store.
+    /// Fills in the ids of new peers. `id_on` maps a store id to the id of its new peer.
+    //RENAME name_new_peers assign_peer_ids
     pub fn name_new_peers(&mut self, id_on: impl Fn(u64) -> Option<u64>) {
-        let name = |peer: &mut Peer| {
+        let assign = |peer: &mut Peer| {
             if peer.id == 0 {
                 peer.id = id_on(peer.store_id).unwrap_or(0);
             }
@@ -153,8 +162,8 @@ impl Step {
             Step::AddLearner(peer)
             | Step::Promote(peer)
             | Step::RemovePeer(peer)
-            | Step::TransferLeader { to: peer, .. } => name(peer),
-            Step::EnterJoint { promote, demote } => promote.iter_mut().chain(demote).for_each(name),
+            | Step::TransferLeader { to: peer, .. } => assign(peer),
+            Step::EnterJoint { promote, demote } => promote.iter_mut().chain(demote).for_each(assign),
             Step::LeaveJoint(_) | Step::Merge { .. } | Step::Split { .. } => {}
         }
     }
@@ -173,7 +182,8 @@ fn transfer(to: &Peer) -> Option<pdpb::TransferLeader> {
     Some(pdpb::TransferLeader { peer: Some(*to), peers: vec![*to] })
 }
 
-/// A leader that is to lose its vote cannot end the joint configuration itself: who shall.
+/// Picks a transferee if the leader is being demoted, since such a leader cannot leave the joint configuration.
+//RENAME heir_of_a_demoted_leader transferee_of_demoted_leader
 fn heir_of_a_demoted_leader(cluster: &Cluster<'_>, region: &Region) -> Option<Peer> {
     let leader = region.meta.peers.iter().find(|peer| leads(region, peer))?;
     if leader.role() != PeerRole::DemotingVoter {
@@ -182,17 +192,18 @@ fn heir_of_a_demoted_leader(cluster: &Cluster<'_>, region: &Region) -> Option<Pe
     voters(region).into_iter().find(|peer| cluster.is_healthy(region, peer))
 }
 
+//RENAME known find_peer
 fn known<'a>(region: &'a Region, peer: &Peer) -> Option<&'a Peer> {
     region.meta.peers.iter().find(|known| known.id == peer.id)
 }
 
 fn add_learner(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
     let store = cluster.stores.get(&peer.store_id);
-    let takes_peers = store.is_some_and(|store| store.is_connected(cluster.now) && store.is_up());
+    let accepts_peers = store.is_some_and(|store| store.is_connected(cluster.now) && store.is_up());
     match peer_on(region, peer.store_id) {
         Some(known) if known.id != peer.id => Progress::Never("another peer is on the store"),
         Some(_) if !is_pending(region, peer.id) => Progress::Done,
-        _ if !takes_peers => Progress::Never("the store does not take peers any more"),
+        _ if !accepts_peers => Progress::Never("the store is offline or disconnected"),
         Some(_) => Progress::Wait("the learner has no snapshot yet"),
         None => Progress::Ask,
     }
@@ -210,14 +221,14 @@ fn promote(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
                 Progress::Wait("too few voters would be healthy")
             }
         }
-        _ => Progress::Never("the learner is gone"),
+        _ => Progress::Never("the learner no longer exists"),
     }
 }
 
 fn remove_peer(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
     let Some(known) = known(region, peer) else { return Progress::Done };
     if leads(region, known) {
-        return Progress::Never("it leads");
+        return Progress::Never("the peer to remove is the leader");
     }
     if known.role() == PeerRole::Learner {
         return Progress::Ask;
@@ -233,18 +244,18 @@ fn transfer_leader(cluster: &Cluster<'_>, region: &Region, from: u64, to: &Peer)
     match known(region, to).map(Peer::role) {
         Some(PeerRole::Voter | PeerRole::IncomingVoter) if cluster.is_healthy(region, to) => Progress::Ask,
         Some(PeerRole::Voter | PeerRole::IncomingVoter) if cluster.is_heard(region, to) => {
-            Progress::Wait("the new leader lacks what it needs")
+            Progress::Wait("the transferee is pending")
         }
-        // To wait for a node that has died would keep its replicas from being replaced.
-        Some(PeerRole::Voter | PeerRole::IncomingVoter) => Progress::Never("the new leader is not heard of"),
-        _ => Progress::Never("the new leader has no vote"),
+        // Waiting for a dead node would block the replacement of its replicas.
+        Some(PeerRole::Voter | PeerRole::IncomingVoter) => Progress::Never("the transferee is unreachable"),
+        _ => Progress::Never("the transferee is not a voter"),
     }
 }
 
 fn enter_joint(cluster: &Cluster<'_>, region: &Region, promote: &[Peer], demote: &[Peer]) -> Progress {
     let role = |peer: &Peer| known(region, peer).map(Peer::role);
     if promote.iter().chain(demote).any(|peer| role(peer).is_none()) {
-        return Progress::Never("a peer is gone");
+        return Progress::Never("a peer no longer exists");
     }
     let promoted = |peer: &Peer| matches!(role(peer), Some(PeerRole::IncomingVoter | PeerRole::Voter));
     let demoted = |peer: &Peer| matches!(role(peer), Some(PeerRole::DemotingVoter | PeerRole::Learner));
@@ -255,7 +266,7 @@ fn enter_joint(cluster: &Cluster<'_>, region: &Region, promote: &[Peer], demote:
         return Progress::Never("the roles have changed");
     }
     if demote.iter().any(|peer| leads(region, peer)) {
-        return Progress::Never("the peer to demote leads");
+        return Progress::Never("the peer to demote is the leader");
     }
     let before = voters(region);
     let stays = |peer: &&Peer| !demote.iter().any(|demoted| demoted.id == peer.id);
@@ -269,27 +280,27 @@ fn enter_joint(cluster: &Cluster<'_>, region: &Region, promote: &[Peer], demote:
 }
 
 fn merge(cluster: &Cluster<'_>, region: &Region, target: u64) -> Progress {
-    let Some(target) = cluster.region(target) else { return Progress::Never("the target is gone") };
+    let Some(target) = cluster.region(target) else { return Progress::Never("the merge target no longer exists") };
     if !are_neighbours(region, target) {
-        return Progress::Never("the target is no neighbour any more");
+        return Progress::Never("the merge target is no longer adjacent");
     }
     if is_joint(region) || is_joint(target) || !have_the_same_stores(region, target) {
-        return Progress::Never("the peers are not on the same stores any more");
+        return Progress::Never("the peers are no longer on the same stores");
     }
-    if target.leader.is_none() { Progress::Wait("nobody leads the target") } else { Progress::Ask }
+    if target.leader.is_none() { Progress::Wait("the merge target has no leader") } else { Progress::Ask }
 }
 
-/// Whether one begins where the other ends.
+/// Returns whether two regions are adjacent.
 pub fn are_neighbours(one: &Region, other: &Region) -> bool {
     let joins =
         |left: &Region, right: &Region| !left.meta.end_key.is_empty() && left.meta.end_key == right.meta.start_key;
     joins(one, other) || joins(other, one)
 }
 
-/// Whether two regions have their peers, of the same roles, on the same stores.
+/// Returns whether two regions have peers with the same roles on the same stores.
 pub fn have_the_same_stores(one: &Region, other: &Region) -> bool {
-    let twin = |peer: &Peer| peer_on(other, peer.store_id).is_some_and(|twin| twin.role() == peer.role());
-    one.meta.peers.len() == other.meta.peers.len() && one.meta.peers.iter().all(twin)
+    let has_match = |peer: &Peer| peer_on(other, peer.store_id).is_some_and(|found| found.role() == peer.role());
+    one.meta.peers.len() == other.meta.peers.len() && one.meta.peers.iter().all(has_match)
 }
 
 impl std::fmt::Display for Step {
@@ -323,21 +334,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_waits_for_a_new_leader_that_is_silent() {
-        let mut small = Small::new(2);
-        small.region(1, &[voter(1), voter(2)]);
-        let progress = |small: &Small| {
-            let (cluster, step) = (small.cluster(), Step::TransferLeader { from: 1, to: voter(2) });
+    fn transfer_to_an_unreachable_peer_fails() {
+        let mut env = Small::new(2);
+        env.region(1, &[voter(1), voter(2)]);
+        let progress = |env: &Small| {
+            let (cluster, step) = (env.cluster(), Step::TransferLeader { from: 1, to: voter(2) });
             step.progress(&cluster, cluster.region(1).expect("it was reported"), 1)
         };
-        assert_eq!(progress(&small), Progress::Ask);
+        assert_eq!(progress(&env), Progress::Ask);
         let pending = pdpb::RegionHeartbeatRequest {
             pending_peers: vec![voter(2)],
             ..beat(1, ("", ""), 1, &[voter(1), voter(2)])
         };
-        small.report(pending);
-        assert!(matches!(progress(&small), Progress::Wait(_)), "its snapshot is on its way");
-        small.now = NOW + Duration::from_secs(60);
-        assert!(matches!(progress(&small), Progress::Never(_)), "it lacks it still, and is not heard");
+        env.report(pending);
+        assert!(matches!(progress(&env), Progress::Wait(_)), "the transferee is waiting for its snapshot");
+        env.now = NOW + Duration::from_secs(60);
+        assert!(matches!(progress(&env), Progress::Never(_)), "the transferee is pending and disconnected");
     }
 }

@@ -1,4 +1,4 @@
-//! How fast a store takes new peers and gives old ones: a token bucket for each.
+//! Store limits: token buckets that bound how fast each store adds and removes peers.
 
 use base::Instant;
 use serde_json::{Value, json};
@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 
 /// Cost of a peer of an ordinary region, in tokens.
 pub const PEER_COST: f64 = 1.0;
-/// Cost of a peer of a small one: the snapshot is hardly more than its envelope.
+/// Cost of a peer of a small region, whose snapshot is cheap.
 pub const SMALL_PEER_COST: f64 = 0.2;
 /// Regions up to this many MiB are small.
 const SMALL_MIB: u64 = 20;
 
-/// Peers in a minute.
+/// A store's limits, in peers per minute.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rates {
-    /// New peers.
+    /// The add-peer limit.
     pub add_peer: f64,
-    /// Peers that go.
+    /// The remove-peer limit.
     pub remove_peer: f64,
 }
 
@@ -27,47 +27,49 @@ impl Default for Rates {
 }
 
 impl Rates {
-    /// PD's form.
+    /// Returns the limits in PD's JSON format.
     pub fn to_json(self) -> Value {
         json!({ "add-peer": self.add_peer, "remove-peer": self.remove_peer })
     }
 
-    /// Reads PD's form; `None` if it lacks something or is negative.
+    /// Parses PD's JSON format. Returns `None` if a rate is missing or negative.
     pub fn from_json(value: &Value) -> Option<Rates> {
         let rate = |name: &str| super::config::as_float(&value[name]);
         Some(Rates { add_peer: rate("add-peer")?, remove_peer: rate("remove-peer")? })
     }
 
-    /// Takes what there is of that form; the rest stays.
+    /// Loads the rates that `value` contains and keeps the others.
     pub fn restore(&mut self, value: &Value) {
         for (name, rate) in [("add-peer", &mut self.add_peer), ("remove-peer", &mut self.remove_peer)] {
             *rate = super::config::as_float(&value[name]).unwrap_or(*rate);
         }
     }
 
-    fn of(self, way: Way) -> f64 {
-        match way {
+    //RENAME of rate
+    fn of(self, limit_type: Way) -> f64 {
+        match limit_type {
             Way::Add => self.add_peer,
             Way::Remove => self.remove_peer,
         }
     }
 }
 
-/// Which of a store's two buckets.
+/// Selects one of a store's two buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+//RENAME Way LimitType
 pub enum Way {
-    /// New peers.
+    /// Adding peers.
     Add,
-    /// Peers that go.
+    /// Removing peers.
     Remove,
 }
 
-/// What a peer of a region of `size_mib` costs.
+/// Returns the cost of a peer of a region of `size_mib`.
 pub fn cost(size_mib: u64) -> f64 {
     if size_mib > SMALL_MIB { PEER_COST } else { SMALL_PEER_COST }
 }
 
-/// The buckets of all stores. A bucket holds one minute's worth; a store that was never used has a full one.
+/// The buckets of all stores. A bucket holds one minute's tokens and starts full.
 #[derive(Debug, Default)]
 pub struct Limits(BTreeMap<(u64, Way), Bucket>);
 
@@ -78,24 +80,25 @@ struct Bucket {
 }
 
 impl Limits {
-    /// Whether `store` has `cost` left.
-    pub fn has(&self, now: Instant, store: u64, way: Way, rates: Rates, cost: f64) -> bool {
-        self.used(now, store, way, rates) + cost <= rates.of(way)
+    /// Returns whether `store` has `cost` tokens left.
+    //RENAME has is_available
+    pub fn has(&self, now: Instant, store: u64, limit_type: Way, rates: Rates, cost: f64) -> bool {
+        self.used(now, store, limit_type, rates) + cost <= rates.of(limit_type)
     }
 
-    /// Takes `cost`, whether it is there or not.
-    pub fn take(&mut self, now: Instant, store: u64, way: Way, rates: Rates, cost: f64) {
-        let used = self.used(now, store, way, rates) + cost;
-        self.0.insert((store, way), Bucket { used, at: now });
+    /// Takes `cost` tokens, even if that overdraws the bucket.
+    pub fn take(&mut self, now: Instant, store: u64, limit_type: Way, rates: Rates, cost: f64) {
+        let used = self.used(now, store, limit_type, rates) + cost;
+        self.0.insert((store, limit_type), Bucket { used, at: now });
     }
 
-    fn used(&self, now: Instant, store: u64, way: Way, rates: Rates) -> f64 {
-        let Some(bucket) = self.0.get(&(store, way)) else { return 0.0 };
-        let back = now.since(bucket.at).as_secs_f64() * rates.of(way) / 60.0;
-        (bucket.used - back).max(0.0)
+    fn used(&self, now: Instant, store: u64, limit_type: Way, rates: Rates) -> f64 {
+        let Some(bucket) = self.0.get(&(store, limit_type)) else { return 0.0 };
+        let refilled = now.since(bucket.at).as_secs_f64() * rates.of(limit_type) / 60.0;
+        (bucket.used - refilled).max(0.0)
     }
 
-    /// Forgets stores that are gone.
+    /// Drops the buckets of the stores that `known` rejects.
     pub fn retain(&mut self, known: impl Fn(u64) -> bool) {
         self.0.retain(|(store, _), _| known(*store));
     }
@@ -107,7 +110,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_bucket_holds_a_minute_and_fills_again() {
+    fn bucket_holds_one_minute_of_tokens_and_refills() {
         let mut limits = Limits::default();
         let (rates, start) = (Rates::default(), Instant(0));
         for _ in 0..15 {
@@ -118,7 +121,7 @@ mod tests {
         assert!(limits.has(start, 1, Way::Remove, rates, 1.0) && limits.has(start, 2, Way::Add, rates, 1.0));
         assert!(!limits.has(start + Duration::from_millis(3_900), 1, Way::Add, rates, 1.0));
         assert!(limits.has(start + Duration::from_millis(4_100), 1, Way::Add, rates, 1.0));
-        // A rate of nothing lets nothing through, at any time.
+        // A rate of 0 never admits a peer.
         let closed = Rates { add_peer: 0.0, remove_peer: 0.0 };
         assert!(!limits.has(start + Duration::from_secs(3600), 3, Way::Add, closed, 0.2));
         limits.retain(|store| store != 1);

@@ -1,4 +1,4 @@
-//! A few stores and regions for the tests beside the pieces.
+//! A small cluster for the unit tests of this module.
 
 use super::view::{Cluster, StoreView};
 use super::{Controller, ScheduleConfig, placement::Scene};
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 pub(super) const NOW: Instant = Instant(1_000_000_000_000_000);
 
+//RENAME Small TestCluster
 pub(super) struct Small {
     pub(super) config: ScheduleConfig,
     pub(super) stores: BTreeMap<u64, StoreView>,
@@ -27,7 +28,7 @@ pub(super) fn voter(store_id: u64) -> Peer {
 }
 
 impl Small {
-    /// Stores 1 to `stores`, and no region.
+    /// Creates stores 1 to `stores` and no region.
     pub(super) fn new(stores: u64) -> Small {
         let view = |id| StoreView { id, heard: NOW, has_reported: true, ..StoreView::default() };
         let mut controller = Controller::default();
@@ -42,10 +43,10 @@ impl Small {
     }
 
     pub(super) fn report(&mut self, request: pdpb::RegionHeartbeatRequest) {
-        self.directory.heartbeat(&request, 0).expect("it is taken");
+        self.directory.heartbeat(&request, 0).expect("the heartbeat is accepted");
     }
 
-    /// Region 1 with these peers, led by the first.
+    /// Reports region 1 with these peers. The first is the leader.
     pub(super) fn region(&mut self, conf_ver: u64, peers: &[Peer]) {
         self.report(beat(1, ("", ""), conf_ver, peers));
     }
@@ -54,17 +55,19 @@ impl Small {
         Cluster { now: self.now, config: &self.config, stores: &self.stores, directory: &self.directory }
     }
 
+    //RENAME scene context
     pub(super) fn scene(&self) -> Scene<'_> {
         Scene { cluster: self.cluster(), controller: &self.controller }
     }
 
-    /// Runs with the controller, which must not be looked at meanwhile.
+    /// Calls `run` with the controller and a view of the cluster.
     pub(super) fn with<T>(&mut self, run: impl FnOnce(&mut Controller, &Cluster<'_>) -> T) -> T {
         let cluster = Cluster { now: self.now, config: &self.config, stores: &self.stores, directory: &self.directory };
         run(&mut self.controller, &cluster)
     }
 }
 
+//RENAME beat heartbeat
 pub(super) fn beat(id: u64, range: (&str, &str), conf_ver: u64, peers: &[Peer]) -> pdpb::RegionHeartbeatRequest {
     pdpb::RegionHeartbeatRequest {
         leader: peers.first().copied(),

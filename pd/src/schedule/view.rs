@@ -1,4 +1,4 @@
-//! What is looked at when something is decided: the stores, and the directory's regions.
+//! The read-only view of stores and regions on which scheduling decisions are based.
 
 use super::config::ScheduleConfig;
 use crate::directory::{Directory, Region};
@@ -7,81 +7,82 @@ use proto::metapb::{Peer, PeerRole, StoreState};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A store that is silent for so long gets no new peers, and its peers do not count as healthy.
+/// A store without a heartbeat for this long gets no new peers, and its peers count as unhealthy.
 pub(crate) const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
-/// From this score on a store is slow (1 is healthy, 100 the worst).
+/// A store with at least this slow score is slow (1 is healthy, 100 the worst).
 const SLOW_SCORE: u64 = 80;
 
-/// One store, as its description and its heartbeats tell.
+/// One store, according to its metadata and heartbeats.
 #[derive(Clone, Debug, Default)]
 pub struct StoreView {
-    /// Its id.
+    /// The store id.
     pub id: u64,
-    /// Up, leaving or gone.
+    /// Up, offline or tombstone.
     pub state: StoreState,
-    /// Its last heartbeat, or when the placement driver started if that was later.
+    /// Time of the last heartbeat, or the start of this PD if that is later.
+    //RENAME heard last_heartbeat
     pub heard: Instant,
-    /// How long it had been silent by then.
+    /// How long the store had already been silent at `last_heartbeat`.
     pub silent_before: Duration,
-    /// Whether it has sent a heartbeat since the start.
+    /// Whether the store has sent a heartbeat since this PD started.
     pub has_reported: bool,
-    /// Its labels, keys in lower case.
+    /// The labels, with lower-case keys.
     pub labels: BTreeMap<String, String>,
-    /// Bytes it can hold; 0 when unknown.
+    /// Capacity in bytes; 0 if unknown.
     pub capacity: u64,
-    /// Bytes that are free.
+    /// Free space in bytes.
     pub available: u64,
-    /// The most of its snapshots being sent, received and applied.
+    /// The largest of its counts of sending, receiving and applying snapshots.
     pub snapshots: u64,
-    /// It says that it has too much to do, or is about to stop.
+    /// Whether the store reports that it is overloaded or about to stop.
     pub is_busy: bool,
-    /// How slow it finds itself.
+    /// The slow score that the store reports.
     pub slow_score: u64,
 }
 
 impl StoreView {
-    /// Whether it takes part, and is not about to leave.
+    /// Returns whether the store is neither offline nor a tombstone.
     pub fn is_up(&self) -> bool {
         self.state == StoreState::Up
     }
 
-    /// Whether it was heard lately.
+    /// Returns whether the store has sent a heartbeat recently.
     pub fn is_connected(&self, now: Instant) -> bool {
         self.has_reported && self.state != StoreState::Tombstone && now.since(self.heard) < DISCONNECTED_AFTER
     }
 
-    /// Whether it has been silent for so long that its replicas are replaced.
+    /// Returns whether the store has been silent long enough for its replicas to be replaced.
     pub fn is_down(&self, now: Instant, config: &ScheduleConfig) -> bool {
         now.since(self.heard) + self.silent_before >= config.max_store_down_time.max(DISCONNECTED_AFTER)
     }
 
-    /// The value of a label; empty when it has none.
+    /// Returns the value of a label, or an empty string.
     pub fn label(&self, key: &str) -> &str {
         self.labels.get(&key.to_lowercase()).map_or("", String::as_str)
     }
 
-    /// Whether replicas of the ordinary kind belong here: columnar engines get theirs by other means.
+    /// Returns whether this is a TiKV store. Columnar engines get their replicas by other means.
     pub fn is_tikv(&self) -> bool {
         matches!(self.label("engine"), "" | "tikv")
     }
 
-    /// Whether too much of its space is used for a new peer.
+    /// Returns whether the store is too full for a new peer.
     pub fn is_low_on_space(&self, config: &ScheduleConfig) -> bool {
         self.capacity > 0 && (self.available as f64) < self.capacity as f64 * (1.0 - config.low_space_ratio)
     }
 
-    /// Whether it finds itself slow.
+    /// Returns whether the store reports that it is slow.
     pub fn is_slow(&self) -> bool {
         self.slow_score >= SLOW_SCORE
     }
 }
 
-/// Everything that is known at one moment. Nothing in it is copied.
+/// A borrowed view of the cluster at one instant.
 #[derive(Clone, Copy)]
 pub struct Cluster<'a> {
-    /// When.
+    /// The current time.
     pub now: Instant,
-    /// The settings.
+    /// The configuration.
     pub config: &'a ScheduleConfig,
     /// Every store, tombstones included.
     pub stores: &'a BTreeMap<u64, StoreView>,
@@ -90,67 +91,69 @@ pub struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Stores that are up and have not been silent for long: those that count when it is asked how many there are.
+    /// Returns the number of TiKV stores that are up and not down.
     pub fn live_stores(&self) -> usize {
         let live = |store: &&StoreView| store.is_up() && store.is_tikv() && !store.is_down(self.now, self.config);
         self.stores.values().filter(live).count()
     }
 
-    /// Whether there are as many live stores as a region should have voters. While there are not, nothing is placed.
+    /// Returns whether there are at least `max-replicas` live stores. Otherwise no peers are placed.
     pub fn has_stores_for_replicas(&self) -> bool {
         self.live_stores() as u64 >= self.config.max_replicas
     }
 
-    /// Whether a peer's store is heard, and its leader hears it.
+    /// Returns whether a peer's store is connected and the leader does not report the peer as down.
+    //RENAME is_heard is_reachable
     pub fn is_heard(&self, region: &Region, peer: &Peer) -> bool {
         let connected = self.stores.get(&peer.store_id).is_some_and(|store| store.is_connected(self.now));
         connected && !region.down_peers.iter().any(|down| down.peer.is_some_and(|down| down.id == peer.id))
     }
 
-    /// Whether `peer` can be counted on: it is heard, and has what it needs.
+    /// Returns whether `peer` is reachable and not pending.
     pub fn is_healthy(&self, region: &Region, peer: &Peer) -> bool {
         self.is_heard(region, peer) && !is_pending(region, peer.id)
     }
 
-    /// Whether more than half of `voters` can be counted on.
+    /// Returns whether more than half of `voters` are healthy.
     pub fn has_quorum(&self, region: &Region, voters: &[Peer]) -> bool {
         let healthy = voters.iter().filter(|peer| self.is_healthy(region, peer)).count();
         healthy * 2 > voters.len()
     }
 
-    /// Whether a store is being emptied of leaders.
+    /// Returns whether a store has an evict-leader scheduler.
     pub fn is_evicted(&self, store: u64) -> bool {
         self.config.schedulers.evict_leader.contains(&store)
     }
 
-    /// The region behind `id`.
+    /// Returns the region with `id`.
     pub fn region(&self, id: u64) -> Option<&'a Region> {
         self.directory.by_id(id).map(std::rc::Rc::as_ref)
     }
 }
 
-/// The voters of the newer configuration.
+/// Returns the voters; in a joint configuration, those of the incoming one.
 pub fn voters(region: &Region) -> Vec<Peer> {
     let votes = |peer: &&Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter);
     region.meta.peers.iter().filter(votes).copied().collect()
 }
 
-/// Whether the region is between two configurations.
+/// Returns whether the region is in a joint configuration.
 pub fn is_joint(region: &Region) -> bool {
     region.meta.peers.iter().any(|peer| matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter))
 }
 
-/// Whether a peer waits for a snapshot.
+/// Returns whether a peer is waiting for a snapshot.
 pub fn is_pending(region: &Region, peer: u64) -> bool {
     region.pending_peers.iter().any(|pending| pending.id == peer)
 }
 
-/// The peer on a store.
+/// Returns the region's peer on `store`.
 pub fn peer_on(region: &Region, store: u64) -> Option<&Peer> {
     region.meta.peers.iter().find(|peer| peer.store_id == store)
 }
 
-/// Whether `peer` leads.
+/// Returns whether `peer` is the leader.
+//RENAME leads is_leader_peer
 pub fn leads(region: &Region, peer: &Peer) -> bool {
     region.leader.is_some_and(|leader| leader.id == peer.id)
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::metapb::{self, NodeState, StoreState};
 
-/// Ids are taken from etcd in windows of this many, as PD does.
+/// Ids are reserved durably in windows of this size, as in PD.
 const ID_WINDOW: u64 = 1000;
 /// Values of the label `engine` that PD knows.
 const ENGINES: [&str; 4] = ["", "tikv", "tiflash", "tiflash_compute"];
@@ -15,41 +15,42 @@ const ENGINES: [&str; 4] = ["", "tikv", "tiflash", "tiflash_compute"];
 /// Why a cluster cannot be bootstrapped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// It already is.
+    /// The cluster is already bootstrapped.
     #[error("cluster is already bootstrapped")]
+    //RENAME Already AlreadyBootstrapped
     Already,
-    /// The request is not a first store with a first region.
+    /// The first store or the first region is invalid.
     #[error("{0}")]
     Invalid(String),
 }
 
-/// Why a store's request is refused.
+/// Why a cluster or store request is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
-    /// There is no cluster yet.
+    /// The cluster is not bootstrapped.
     #[error("cluster is not bootstrapped")]
     NotBootstrapped,
     /// No such store.
     #[error("invalid store ID {0}, not found")]
     StoreNotFound(u64),
-    /// The store has left for ever.
+    /// The store is a tombstone.
     #[error("store is tombstone")]
     Tombstone,
-    /// Something in the request does not fit; it goes out as INVALID_VALUE.
+    /// An invalid value, reported as `INVALID_VALUE`.
     #[error("{0}")]
     InvalidValue(String),
-    /// Something else in the request does not fit.
+    /// Any other invalid request.
     #[error("{0}")]
     Refused(String),
 }
 
 impl State {
-    /// Whether there is a cluster.
+    /// Returns whether the cluster is bootstrapped.
     pub fn is_bootstrapped(&self) -> bool {
         self.space.get(&self.keys.cluster()).is_some()
     }
 
-    /// Errors unless there is a cluster.
+    /// Checks that the cluster is bootstrapped.
     ///
     /// # Errors
     /// [`ClusterError::NotBootstrapped`].
@@ -57,10 +58,10 @@ impl State {
         if self.is_bootstrapped() { Ok(()) } else { Err(ClusterError::NotBootstrapped) }
     }
 
-    /// Starts the cluster with its first store and region, and the default keyspace.
+    /// Bootstraps the cluster with its first store, its first region and the default keyspace.
     ///
     /// # Errors
-    /// [`BootstrapError`] when it is done already or the request is not a proper first one.
+    /// [`BootstrapError`] if the cluster is already bootstrapped or the request is invalid.
     pub fn bootstrap(
         &mut self,
         store: Option<&metapb::Store>,
@@ -85,15 +86,15 @@ impl State {
         Ok(())
     }
 
-    /// `metapb.Cluster`.
+    /// Returns the `metapb.Cluster`.
     pub fn cluster(&self) -> Option<metapb::Cluster> {
         metapb::Cluster::decode(self.space.value(&self.keys.cluster())?.clone()).ok()
     }
 
-    /// Replaces `metapb.Cluster`.
+    /// Replaces the `metapb.Cluster`.
     ///
     /// # Errors
-    /// [`ClusterError::NotBootstrapped`], or a foreign cluster's id.
+    /// [`ClusterError`] if the cluster is not bootstrapped or the cluster id differs.
     pub fn put_cluster(&mut self, cluster: &metapb::Cluster) -> Result<(), ClusterError> {
         self.check_bootstrapped()?;
         if cluster.id != self.cluster_id.0 {
@@ -106,12 +107,12 @@ impl State {
         Ok(())
     }
 
-    /// When the cluster was bootstrapped.
+    /// Returns when the cluster was bootstrapped.
     pub fn bootstrap_time(&self) -> Option<UnixTime> {
         self.space.value(&self.keys.bootstrap_time()).and_then(|value| be_u64(value)).map(UnixTime)
     }
 
-    /// Takes `count` ids in a row (0 means 1) and returns the last.
+    /// Allocates `count` consecutive ids (0 means 1) and returns the last.
     pub fn alloc_id(&mut self, count: u32) -> u64 {
         let (last, end) = self.ids.take(u64::from(count.max(1)), ID_WINDOW);
         if let Some(end) = end {
@@ -120,31 +121,31 @@ impl State {
         last
     }
 
-    /// Gives out no id up to `to` any more.
+    /// Ensures that no id up to `to` is allocated afterwards.
     pub fn skip_ids(&mut self, to: u64) {
         if let Some(end) = self.ids.skip(to, ID_WINDOW) {
             self.commit(vec![Op::put(self.keys.alloc_id(), end.to_be_bytes().to_vec())]);
         }
     }
 
-    /// A store's description.
+    /// Returns a store's metadata.
     pub fn store(&self, id: u64) -> Option<metapb::Store> {
         metapb::Store::decode(self.space.value(&self.keys.store(id))?.clone()).ok()
     }
 
-    /// Every store, tombstones included, by id.
+    /// Returns all stores by id, including tombstones.
     pub fn stores(&self) -> Vec<metapb::Store> {
         let prefix = self.keys.stores();
         self.space.prefix(&prefix).filter_map(|(_, record)| metapb::Store::decode(record.value.clone()).ok()).collect()
     }
 
-    /// The version that all stores have at least: what features the cluster may use.
+    /// Returns the lowest version among the stores that are not tombstones. It determines the usable features.
     pub fn cluster_version(&self) -> Option<Version> {
         let up = self.stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
         up.filter_map(|store| Version::parse(&store.version)).min()
     }
 
-    /// Adds a store, or renews what is known of it. Labels are merged into those it had, except `injected-fault`.
+    /// Adds or updates a store. The new labels are merged into the existing ones, except for `injected-fault`.
     ///
     /// # Errors
     /// [`ClusterError`] by PD's rules: a tombstone, an unknown engine, an address in use, a version too old.
@@ -178,7 +179,7 @@ impl State {
         Ok(())
     }
 
-    /// Changes a store's labels: merged into those it has, or in their place when `force`.
+    /// Merges `labels` into a store's labels, or replaces them if `force` is set.
     ///
     /// # Errors
     /// [`ClusterError::StoreNotFound`].
@@ -190,8 +191,8 @@ impl State {
         Ok(())
     }
 
-    /// A store has sent a heartbeat: it is not disconnected, and moves from preparing to serving. There is nothing to be
-    /// prepared: it gets its share bit by bit.
+    /// Records a store heartbeat: clears the disconnected mark and moves the store from Preparing to Serving. That
+    /// needs no wait, because the store receives its regions gradually.
     ///
     /// # Errors
     /// [`ClusterError`] for an unknown store or a tombstone.
@@ -210,7 +211,7 @@ impl State {
         Ok(store)
     }
 
-    /// Saves the last heartbeat of a store that has become disconnected. Other stores have 0 there.
+    /// Persists the last heartbeat time of a store that has become disconnected. The field is 0 for other stores.
     pub fn store_is_disconnected(&mut self, id: u64, last_heartbeat: UnixTime) {
         if let Some(store) = self.store(id) {
             let last_heartbeat = i64::try_from(last_heartbeat.0).unwrap_or(i64::MAX).max(1);
@@ -218,7 +219,7 @@ impl State {
         }
     }
 
-    /// Begins to take a store out (`physically_destroyed`: it will never come back).
+    /// Marks a store as offline. `physically_destroyed` means that it can never return.
     ///
     /// # Errors
     /// [`ClusterError`] for an unknown store or a tombstone.
@@ -234,7 +235,8 @@ impl State {
         Ok(())
     }
 
-    /// Buries a store that is being taken out and holds no peer any more.
+    /// Turns an offline store into a tombstone. The caller checks that it holds no peers.
+    //RENAME bury_store tombstone_store
     pub fn bury_store(&mut self, id: u64) {
         let Some(mut store) = self.store(id).filter(|store| store.state() == StoreState::Offline) else {
             return;
@@ -244,19 +246,21 @@ impl State {
         self.save_store(&store);
     }
 
-    /// Forgets the tombstones, except those that are named somewhere; answers with the ids of these and of the
-    /// forgotten ones.
-    pub fn forget_tombstones(&mut self, is_named: impl Fn(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
-        let buried = self.stores().into_iter().filter(|store| store.state() == StoreState::Tombstone);
-        let (named, forgotten): (Vec<u64>, Vec<u64>) = buried.map(|store| store.id).partition(|id| is_named(*id));
-        self.commit(forgotten.iter().map(|id| Op::delete(self.keys.store(*id))).collect());
-        (named, forgotten)
+    /// Deletes the tombstones that are not referenced. Returns the ids of the referenced and of the deleted ones.
+    //RENAME forget_tombstones remove_tombstones
+    pub fn forget_tombstones(&mut self, is_referenced: impl Fn(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
+        let tombstones = self.stores().into_iter().filter(|store| store.state() == StoreState::Tombstone);
+        let (referenced, removed): (Vec<u64>, Vec<u64>) =
+            tombstones.map(|store| store.id).partition(|id| is_referenced(*id));
+        self.commit(removed.iter().map(|id| Op::delete(self.keys.store(*id))).collect());
+        (referenced, removed)
     }
 
-    /// Takes a store that is being taken out back in.
+    /// Sets an offline store back to Up.
     ///
     /// # Errors
     /// [`ClusterError`] for an unknown store, a tombstone, or one that is physically destroyed.
+    //RENAME recall_store up_store
     pub fn recall_store(&mut self, id: u64) -> Result<(), ClusterError> {
         let mut store = self.store(id).ok_or(ClusterError::StoreNotFound(id))?;
         match store.state() {
@@ -272,15 +276,15 @@ impl State {
         Ok(())
     }
 
-    /// The timestamp that clients may read at when they opt in; 0 at first.
+    /// Returns the external timestamp, at which clients can opt to read. It is 0 initially.
     pub fn external_timestamp(&self) -> u64 {
         self.space.value(&self.keys.external_timestamp()).and_then(|value| be_u64(value)).unwrap_or(0)
     }
 
-    /// Sets it; `newest` is a fresh timestamp.
+    /// Sets the external timestamp. `newest` is a fresh TSO timestamp.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] when it lies in the future or does not advance.
+    /// [`ClusterError::Refused`] if `timestamp` is in the future or does not advance.
     pub fn set_external_timestamp(&mut self, timestamp: u64, newest: u64) -> Result<(), ClusterError> {
         if timestamp > newest {
             return Err(ClusterError::Refused("the external timestamp should not be larger than global ts".into()));
@@ -292,42 +296,42 @@ impl State {
         Ok(())
     }
 
-    /// The smallest resolved timestamp that was kept; `None` if it was never known.
+    /// Returns the persisted minimum resolved timestamp, if there is one.
     pub fn min_resolved_ts(&self) -> Option<u64> {
         self.space.value(&self.keys.min_resolved_ts()).and_then(|value| be_u64(value))
     }
 
-    /// Keeps the smallest resolved timestamp, which never falls.
+    /// Persists the minimum resolved timestamp if `ts` raises it.
     pub fn set_min_resolved_ts(&mut self, ts: u64) {
-        if self.min_resolved_ts().is_none_or(|kept| kept < ts) {
+        if self.min_resolved_ts().is_none_or(|persisted| persisted < ts) {
             self.commit(vec![Op::put(self.keys.min_resolved_ts(), ts.to_be_bytes().to_vec())]);
         }
     }
 
-    /// The settings that were kept, JSON; `None` if none was ever changed.
+    /// Returns the persisted settings as JSON, or `None` if none was ever changed.
     pub fn settings(&self) -> Option<&Bytes> {
         self.space.value(&self.keys.config())
     }
 
-    /// Keeps the settings.
+    /// Persists the settings.
     pub fn put_settings(&mut self, json: Vec<u8>) {
         self.commit(vec![Op::put(self.keys.config(), json)]);
     }
 
-    /// Whether the cluster restores from snapshots.
+    /// Returns whether the snapshot-recovering marker is set.
     pub fn is_snapshot_recovering(&self) -> bool {
         self.space.get(&self.keys.snapshot_recovering()).is_some()
     }
 
-    /// Marks the cluster as one that restores from snapshots, or not any more.
-    pub fn set_snapshot_recovering(&mut self, restores: bool) {
+    /// Sets or clears the snapshot-recovering marker.
+    pub fn set_snapshot_recovering(&mut self, is_recovering: bool) {
         let key = self.keys.snapshot_recovering();
-        self.commit(vec![if restores { Op::put(key, "true") } else { Op::delete(key) }]);
+        self.commit(vec![if is_recovering { Op::put(key, "true") } else { Op::delete(key) }]);
     }
 
-    /// Whether `key` is the cluster's own: no client writes it.
+    /// Returns whether `key` is reserved for PD. Clients cannot write such keys.
     pub fn is_reserved(&self, key: &[u8]) -> bool {
-        let own = [
+        let reserved = [
             CLUSTER_ID.to_vec(),
             self.keys.alloc_id(),
             self.keys.timestamp(),
@@ -335,7 +339,7 @@ impl State {
             self.keys.config(),
             self.keys.keyspace_alloc_id(),
         ];
-        own.iter().any(|own| own == key)
+        reserved.iter().any(|reserved| reserved == key)
             || key.starts_with(&self.keys.stores())
             || key.starts_with(&self.keys.store_starts())
             || key.starts_with(&self.keys.keyspaces())
@@ -393,6 +397,7 @@ fn merge_labels(mut labels: Vec<metapb::StoreLabel>, newer: &[metapb::StoreLabel
     labels
 }
 
+//RENAME check_first check_bootstrap_request
 fn check_first<'a>(
     store: Option<&'a metapb::Store>,
     region: Option<&'a metapb::Region>,

@@ -1,30 +1,30 @@
-//! Safe points and barriers of garbage collection.
+//! GC safe points and barriers.
 //!
-//! Per scope there are two points: transactions that began before the *txn safe point* are refused, versions that are
-//! not visible from the *gc safe point* on may be removed. Neither ever falls, gc never passes txn, and txn never
-//! passes a live barrier. The scope is the whole cluster, or one keyspace that manages its garbage alone.
+//! Each scope has two safe points. Transactions that started before the *txn safe point* are rejected. Versions that
+//! are invisible at or after the *GC safe point* may be removed. Neither decreases, the GC safe point never passes the
+//! txn safe point, and that never passes a live barrier. A scope is the cluster or a keyspace with keyspace-level GC.
 
 use super::State;
 use crate::kv::Op;
 use base::UnixTime;
 use serde::{Deserialize, Serialize};
 
-/// TiDB servers keep the start of their oldest transaction under this prefix; those of a keyspace have the keyspace's in front.
+/// Prefix of the keys in which TiDB servers publish their oldest start timestamp. A keyspace prepends its own prefix.
 pub const MIN_START_TS_PREFIX: &[u8] = b"/tidb/server/minstartts/";
-/// Where the txn safe point is kept, as old clients read it.
+/// The key of the txn safe point, which old clients read directly.
 const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
-/// The barrier id that old garbage collectors use for the txn safe point itself.
+/// The service id with which old GC workers set the txn safe point.
 const GC_WORKER: &str = "gc_worker";
-/// The barrier id that old backups use for a global barrier.
+/// The service id with which old BR versions set a global barrier.
 const NATIVE_BR: &str = "native_br";
 /// The keyspace id that means "no keyspace".
 const NULL_KEYSPACE: u32 = 0xFFFF_FFFF;
-/// Most live barriers of a scope.
+/// Maximum number of live barriers per scope.
 const BARRIERS_MAX: usize = 4096;
 /// Longest barrier id, in bytes.
 const BARRIER_ID_MAX: usize = 1024;
 
-/// Whose garbage: the cluster's, or one keyspace's.
+/// A GC scope: the cluster, or one keyspace with keyspace-level GC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcScope(Option<u32>);
 
@@ -32,34 +32,34 @@ impl GcScope {
     /// The whole cluster.
     pub const CLUSTER: GcScope = GcScope(None);
 
-    /// The keyspace, if it manages its garbage alone.
+    /// Returns the keyspace id, or `None` for the cluster.
     pub fn keyspace(self) -> Option<u32> {
         self.0
     }
 }
 
-/// Something that holds the txn safe point back.
+/// A GC barrier. The txn safe point cannot pass it until it expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Barrier {
-    /// Who holds.
+    /// The barrier id.
     pub id: String,
-    /// At which timestamp.
+    /// The barrier timestamp.
     pub ts: u64,
-    /// Until when, in seconds since the epoch; `i64::MAX` for ever.
+    /// Expiry in Unix seconds; `i64::MAX` for never.
     pub expires_at: i64,
 }
 
 impl Barrier {
-    /// Seconds left; `i64::MAX` for ever.
+    /// Returns the remaining TTL in seconds; `i64::MAX` if the barrier never expires.
     pub fn ttl(&self, now: UnixTime) -> i64 {
         if self.expires_at == i64::MAX { i64::MAX } else { self.expires_at - seconds(now) }
     }
 }
 
-/// The points of a scope, and what holds them.
+/// The safe points and barriers of a scope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GcState {
-    /// Older transactions are refused.
+    /// Older transactions are rejected.
     pub txn_safe_point: u64,
     /// Older versions may be removed.
     pub gc_safe_point: u64,
@@ -67,77 +67,77 @@ pub struct GcState {
     pub barriers: Vec<Barrier>,
 }
 
-/// What advancing the txn safe point did.
+/// The result of advancing the txn safe point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnAdvance {
-    /// Where it was.
+    /// The previous value.
     pub old: u64,
-    /// Where it is.
+    /// The new value.
     pub new: u64,
-    /// Who kept it below its target, and the text for people; `None` if it got there.
+    /// The name and description of the blocker; `None` if the target was reached.
     pub blocker: Option<(String, String)>,
 }
 
-/// The answer to an old client that keeps a service's safe point.
+/// The response to a service safe point update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSafePoint {
-    /// Who holds the smallest one.
+    /// The service with the minimum safe point.
     pub service_id: String,
-    /// For how long, in seconds.
+    /// Its TTL in seconds.
     pub ttl: i64,
     /// The smallest safe point.
     pub min_safe_point: u64,
 }
 
-/// Why a request about garbage collection is refused. The code in brackets is what clients match.
+/// Why a GC request is rejected. Clients match the code in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GcError {
-    /// The txn safe point would fall.
+    /// The txn safe point would decrease.
     #[error(
         "[PD:gc:ErrDecreasingTxnSafePoint]trying to update txn safe point to a smaller value, current value: {current}, given: {given}"
     )]
     DecreasingTxn {
-        /// Where it is.
+        /// The current value.
         current: u64,
-        /// Where it was to be.
+        /// The requested value.
         given: u64,
     },
-    /// The gc safe point would fall.
+    /// The GC safe point would decrease.
     #[error(
         "[PD:gc:ErrDecreasingGCSafePoint]trying to update GC safe point to a smaller value, current value: {current}, given: {given}"
     )]
     DecreasingGc {
-        /// Where it is.
+        /// The current value.
         current: u64,
-        /// Where it was to be.
+        /// The requested value.
         given: u64,
     },
-    /// The gc safe point would pass the txn safe point.
+    /// The GC safe point would pass the txn safe point.
     #[error(
         "[PD:gc:ErrGCSafePointExceedsTxnSafePoint]trying to update GC safe point to a too large value that exceeds the txn safe point, current value: {current}, given: {given}, current txn safe point: {txn}"
     )]
     GcExceedsTxn {
-        /// Where it is.
+        /// The current value.
         current: u64,
-        /// Where it was to be.
+        /// The requested value.
         given: u64,
-        /// Where the txn safe point is.
+        /// The txn safe point.
         txn: u64,
     },
-    /// A barrier would stand behind the txn safe point.
+    /// The barrier would be below the txn safe point.
     #[error(
         "[PD:gc:ErrGCBarrierTSBehindTxnSafePoint]trying to add a GC barrier with ts less than txn safe point, current txn safe point: {txn}, given barrier ts: {given}"
     )]
     BarrierBehind {
-        /// Where the txn safe point is.
+        /// The txn safe point.
         txn: u64,
-        /// Where the barrier was to be.
+        /// The requested barrier timestamp.
         given: u64,
     },
-    /// The barrier's id is PD's own.
+    /// The barrier id is reserved.
     #[error("[PD:gc:ErrReservedGCBarrierID]trying to set a GC barrier with reserved barrier ID: {0}")]
     Reserved(String),
-    /// An argument makes no sense.
+    /// An argument is invalid.
     #[error("[PD:gc:ErrInvalidArgument]{0}")]
     Argument(String),
     /// No such keyspace.
@@ -148,7 +148,7 @@ pub enum GcError {
     TooMany,
 }
 
-/// What PD stores for a barrier.
+/// A barrier in PD's stored JSON format.
 #[derive(Serialize, Deserialize)]
 struct StoredBarrier {
     service_id: String,
@@ -163,7 +163,7 @@ fn null_keyspace() -> u32 {
 }
 
 impl State {
-    /// The scope that the keyspace `id` belongs to; `None` and 0xFFFFFFFF stand for the cluster.
+    /// Returns the scope of keyspace `id`. `None` and 0xFFFFFFFF mean the cluster.
     ///
     /// # Errors
     /// [`GcError::Keyspace`] for an unknown keyspace.
@@ -172,13 +172,13 @@ impl State {
             return Ok(GcScope::CLUSTER);
         };
         let meta = self.keyspace(id).ok_or(GcError::Keyspace(id))?;
-        // The second is how TiDB 8.5 says it.
-        let own = ["keyspace_level", "keyspace_level_gc"];
-        let own = meta.config.get("gc_management_type").is_some_and(|kind| own.contains(&kind.as_str()));
-        Ok(GcScope(own.then_some(id)))
+        // TiDB 8.5 uses the second spelling.
+        let kinds = ["keyspace_level", "keyspace_level_gc"];
+        let has_own_gc = meta.config.get("gc_management_type").is_some_and(|kind| kinds.contains(&kind.as_str()));
+        Ok(GcScope(has_own_gc.then_some(id)))
     }
 
-    /// Points and live barriers of a scope.
+    /// Returns the safe points and live barriers of a scope.
     pub fn gc_state(&self, scope: GcScope, now: UnixTime) -> GcState {
         GcState {
             txn_safe_point: self.txn_safe_point(scope),
@@ -187,27 +187,27 @@ impl State {
         }
     }
 
-    /// Live barriers that hold for all scopes.
+    /// Returns the live global barriers, which apply to all scopes.
     pub fn global_gc_barriers(&self, now: UnixTime) -> Vec<Barrier> {
         self.barriers_at(&self.keys.global_gc_barriers(), now)
     }
 
-    /// Older transactions are refused.
+    /// Returns the txn safe point of a scope.
     pub fn txn_safe_point(&self, scope: GcScope) -> u64 {
         let text = self.space.value(&saved_safe_point(scope));
         text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0)
     }
 
-    /// Older versions may be removed.
+    /// Returns the GC safe point of a scope.
     pub fn gc_safe_point(&self, scope: GcScope) -> u64 {
         let text = self.space.value(&self.keys.gc_safe_point(scope.0));
         text.and_then(|text| u64::from_str_radix(std::str::from_utf8(text).ok()?, 16).ok()).unwrap_or(0)
     }
 
-    /// Moves the txn safe point towards `target`, as far as barriers and running transactions let it.
+    /// Advances the txn safe point towards `target`, as far as barriers and running transactions allow.
     ///
     /// # Errors
-    /// [`GcError::DecreasingTxn`] when the target lies behind.
+    /// [`GcError::DecreasingTxn`] if `target` is below the current value.
     pub fn advance_txn_safe_point(
         &mut self,
         scope: GcScope,
@@ -232,10 +232,10 @@ impl State {
         Ok(TxnAdvance { old, new, blocker })
     }
 
-    /// Moves the gc safe point to `target`; returns where it was and is.
+    /// Advances the GC safe point to `target`. Returns the old and the new value.
     ///
     /// # Errors
-    /// [`GcError`] when the target lies behind, or beyond the txn safe point.
+    /// [`GcError`] if `target` is below the current value or above the txn safe point.
     pub fn advance_gc_safe_point(&mut self, scope: GcScope, target: u64) -> Result<(u64, u64), GcError> {
         let (current, txn) = (self.gc_safe_point(scope), self.txn_safe_point(scope));
         if target < current {
@@ -250,12 +250,12 @@ impl State {
         Ok((current, target))
     }
 
-    /// What old clients do in one step: both points move to `target`. A target behind is ignored; one that a barrier
-    /// or a running transaction holds back is refused. PD itself refuses all beyond the txn safe point; clients that
-    /// know no txn safe point could then never collect anything.
+    /// Handles the legacy `UpdateGCSafePoint`: advances both safe points to `target`, and ignores a lower target.
+    /// Upstream PD rejects any target above the txn safe point, but then clients that do not know the txn safe point
+    /// could never run GC.
     ///
     /// # Errors
-    /// [`GcError::GcExceedsTxn`] when something holds the txn safe point below `target`.
+    /// [`GcError::GcExceedsTxn`] if a barrier or a running transaction blocks the txn safe point below `target`.
     pub fn update_gc_safe_point(&mut self, scope: GcScope, target: u64, now: UnixTime) -> Result<u64, GcError> {
         let (current, txn) = (self.gc_safe_point(scope), self.txn_safe_point(scope));
         if target <= current {
@@ -270,10 +270,10 @@ impl State {
         self.advance_gc_safe_point(scope, target).map(|(_, new)| new)
     }
 
-    /// Sets a barrier for `ttl` seconds (`i64::MAX` for ever).
+    /// Sets a barrier for `ttl` seconds; `i64::MAX` never expires.
     ///
     /// # Errors
-    /// [`GcError`] for an id or a time that is none, or a barrier behind the txn safe point.
+    /// [`GcError`] for an invalid id, timestamp or TTL, or a barrier below the txn safe point.
     pub fn set_gc_barrier(
         &mut self,
         scope: GcScope,
@@ -295,17 +295,17 @@ impl State {
     /// Removes a barrier and returns it.
     ///
     /// # Errors
-    /// [`GcError`] for an id that is none.
+    /// [`GcError`] for an invalid id.
     pub fn delete_gc_barrier(&mut self, scope: GcScope, id: &str, now: UnixTime) -> Result<Option<Barrier>, GcError> {
         check_barrier_id(id)?;
         let key = self.keys.gc_barrier(scope.0, id);
         Ok(self.take_barrier(key, now))
     }
 
-    /// Sets a barrier that holds for all scopes.
+    /// Sets a global barrier.
     ///
     /// # Errors
-    /// As [`State::set_gc_barrier`], against the largest txn safe point.
+    /// As for [`State::set_gc_barrier`], checked against the largest txn safe point of all scopes.
     pub fn set_global_gc_barrier(&mut self, id: &str, ts: u64, ttl: i64, now: UnixTime) -> Result<Barrier, GcError> {
         let barrier = new_barrier(id, ts, ttl, now)?;
         let txn = self.gc_scopes().map(|scope| self.txn_safe_point(scope)).max().unwrap_or(0);
@@ -317,20 +317,20 @@ impl State {
         Ok(barrier)
     }
 
-    /// Removes a barrier that holds for all scopes.
+    /// Removes a global barrier and returns it.
     ///
     /// # Errors
-    /// [`GcError`] for an id that is none.
+    /// [`GcError`] for an invalid id.
     pub fn delete_global_gc_barrier(&mut self, id: &str, now: UnixTime) -> Result<Option<Barrier>, GcError> {
         check_barrier_id(id)?;
         let key = self.keys.global_gc_barrier(id);
         Ok(self.take_barrier(key, now))
     }
 
-    /// What old clients do to hold garbage collection back, in today's terms.
+    /// Handles the legacy `UpdateServiceGCSafePoint` by setting or deleting a barrier.
     ///
     /// # Errors
-    /// [`GcError`] for an id or a time that is none.
+    /// [`GcError`] for an invalid id, timestamp or TTL.
     pub fn update_service_safe_point(
         &mut self,
         scope: GcScope,
@@ -349,7 +349,7 @@ impl State {
             (false, false) => self.delete_gc_barrier(scope, id, now).map(drop),
         };
         match outcome {
-            // The caller sees a minimum above its own safe point, and fails by itself.
+            // The caller detects a rejected barrier because the minimum is above its own safe point.
             Ok(()) | Err(GcError::BarrierBehind { .. }) => Ok(ServiceSafePoint {
                 service_id: GC_WORKER.into(),
                 ttl: i64::MAX - seconds(now),
@@ -370,23 +370,23 @@ impl State {
             return Err(GcError::Argument("TTL of gc_worker's service safe point must be infinity".into()));
         }
         let current = self.txn_safe_point(scope);
-        // PD answers a safe point behind with the one that stands.
+        // Like PD, respond to a lower safe point with the current one.
         let advance = self.advance_txn_safe_point(scope, safe_point.max(current), now)?;
         let service_id = advance.blocker.map_or_else(|| GC_WORKER.to_owned(), |(name, _)| name);
         Ok(ServiceSafePoint { service_id, ttl: i64::MAX - seconds(now), min_safe_point: advance.new })
     }
 
-    /// Every scope: the cluster, and each keyspace with garbage of its own.
+    /// Returns all scopes: the cluster, and each keyspace with keyspace-level GC.
     pub fn gc_scopes(&self) -> impl Iterator<Item = GcScope> {
         let keyspaces = self.keyspaces(0, 0).into_iter().filter_map(|meta| self.gc_scope(Some(meta.id)).ok());
         std::iter::once(GcScope::CLUSTER).chain(keyspaces.filter(|scope| *scope != GcScope::CLUSTER))
     }
 
-    /// What holds the txn safe point of a scope: timestamp, name, text.
+    /// Returns the timestamp, name and description of everything that blocks a scope's txn safe point.
     fn blockers(&self, scope: GcScope, now: UnixTime) -> Vec<(u64, String, String)> {
-        let own = self.barriers_at(&self.keys.gc_barriers(scope.0), now);
+        let scoped = self.barriers_at(&self.keys.gc_barriers(scope.0), now);
         let global = self.global_gc_barriers(now);
-        let named = |kind: &'static str| {
+        let to_blocker = |kind: &'static str| {
             move |barrier: Barrier| {
                 let text = format!("BlockedBy {kind}{{ID: {:?}, TS: {}}}", barrier.id, barrier.ts);
                 (barrier.ts, barrier.id, text)
@@ -396,30 +396,31 @@ impl State {
         let running = prefixes.iter().flat_map(|prefix| self.space.prefix(prefix)).map(|(key, record)| {
             let ts = std::str::from_utf8(&record.value).ok().and_then(|text| text.parse().ok());
             let key = String::from_utf8_lossy(key);
-            let told = ts.map_or_else(|| format!("{:?}", record.value), |ts: u64| ts.to_string());
-            // Nobody knows what reads that server, if its word cannot be read.
+            let value = ts.map_or_else(|| format!("{:?}", record.value), |ts: u64| ts.to_string());
+            // An unparsable value blocks at 0, because that server's oldest transaction is unknown.
             (
                 ts.unwrap_or(0),
                 format!("tidb_min_start_ts_{key}"),
-                format!("BlockedBy TiDBMinStartTS{{Key: {key:?}, MinStartTS: {told}}}"),
+                format!("BlockedBy TiDBMinStartTS{{Key: {key:?}, MinStartTS: {value}}}"),
             )
         });
-        own.into_iter()
-            .map(named("GCBarrier"))
-            .chain(global.into_iter().map(named("GlobalGCBarrier")))
+        scoped
+            .into_iter()
+            .map(to_blocker("GCBarrier"))
+            .chain(global.into_iter().map(to_blocker("GlobalGCBarrier")))
             .chain(running)
             .collect()
     }
 
-    /// Where those servers keep the start of their oldest transaction whose versions a scope's safe points are about: the
-    /// cluster's are about those of the keyspaces as well that do not manage their garbage alone.
+    /// Returns the min-start-ts prefixes of the TiDB servers in a scope. The cluster scope includes the keyspaces that
+    /// have no keyspace-level GC.
     fn min_start_ts_prefixes(&self, scope: GcScope) -> Vec<Vec<u8>> {
-        let of = |id: u32| [format!("/keyspaces/tidb/{id}").as_bytes(), MIN_START_TS_PREFIX].concat();
+        let prefix_of = |id: u32| [format!("/keyspaces/tidb/{id}").as_bytes(), MIN_START_TS_PREFIX].concat();
         match scope.0 {
-            Some(id) => vec![of(id)],
+            Some(id) => vec![prefix_of(id)],
             None => {
                 let all = self.keyspaces(0, 0).into_iter().map(|meta| meta.id);
-                let shared = all.filter(|id| self.gc_scope(Some(*id)) == Ok(GcScope::CLUSTER)).map(of);
+                let shared = all.filter(|id| self.gc_scope(Some(*id)) == Ok(GcScope::CLUSTER)).map(prefix_of);
                 std::iter::once(MIN_START_TS_PREFIX.to_owned()).chain(shared).collect()
             }
         }
@@ -457,7 +458,7 @@ impl State {
             safe_point: barrier.ts,
             keyspace_id: keyspace.unwrap_or(NULL_KEYSPACE),
         };
-        let json = serde_json::to_vec(&stored).expect("a barrier has no map keys that JSON lacks");
+        let json = serde_json::to_vec(&stored).expect("a barrier serializes to JSON");
         ops.push(Op::put(key, json));
         self.commit(ops);
         Ok(())

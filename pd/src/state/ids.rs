@@ -1,6 +1,6 @@
-//! Unique numbers, given out from a durable window.
+//! Allocates unique ids from a durably reserved window.
 
-/// Numbers up to `end` are durable as taken; `last` was given out.
+/// Ids up to `end` are durably reserved, and `last` is the last one allocated.
 #[derive(Debug)]
 pub(super) struct Window {
     last: u64,
@@ -8,17 +8,18 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Goes on behind a durable `end`: what was left of the former window is skipped.
+    /// Resumes after a persisted `end`, skipping the rest of the previous window.
     pub(super) fn resume(end: u64) -> Window {
         Window { last: end, end }
     }
 
-    /// Leaves out the numbers up to `to`; the new end if the window had to grow.
+    /// Skips the ids up to `to`. Returns the new end if the window grew.
     pub(super) fn skip(&mut self, to: u64, step: u64) -> Option<u64> {
         self.take(to.saturating_sub(self.last), step).1
     }
 
-    /// Takes `count` numbers in a row. Returns the last one, and the new end if the window had to grow by `step`s.
+    /// Allocates `count` consecutive ids. Returns the last one, and the new end if the window grew by `step`s.
+    //RENAME take allocate
     pub(super) fn take(&mut self, count: u64, step: u64) -> (u64, Option<u64>) {
         self.last = self.last.checked_add(count).expect("2^64 ids are never used up");
         let missing = self.last.saturating_sub(self.end);

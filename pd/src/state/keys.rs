@@ -1,4 +1,4 @@
-//! Where PD keeps what in etcd.
+//! The layout of PD's keys in etcd.
 
 use base::ClusterId;
 
@@ -12,21 +12,22 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Keys of the cluster `id`.
+    /// Creates the keys of cluster `id`.
     pub fn new(id: ClusterId) -> Keys {
         Keys { root: format!("/pd/{id}") }
     }
 
+    //RENAME at key
     fn at(&self, rest: &str) -> Vec<u8> {
         format!("{}/{rest}", self.root).into_bytes()
     }
 
-    /// Upper bound of the ids given out.
+    /// Upper bound of the allocated ids.
     pub fn alloc_id(&self) -> Vec<u8> {
         self.at("alloc_id")
     }
 
-    /// Upper bound of the timestamps given out, nanoseconds.
+    /// Upper bound of the allocated timestamps, in nanoseconds.
     pub fn timestamp(&self) -> Vec<u8> {
         self.at("timestamp")
     }
@@ -36,7 +37,7 @@ impl Keys {
         self.at("config")
     }
 
-    /// `metapb.Cluster`; there once the cluster is bootstrapped.
+    /// `metapb.Cluster`; present once the cluster is bootstrapped.
     pub fn cluster(&self) -> Vec<u8> {
         self.at("raft")
     }
@@ -51,7 +52,7 @@ impl Keys {
         self.at(&format!("raft/s/{id:020}"))
     }
 
-    /// What every store's key begins with.
+    /// Prefix of the store keys.
     pub fn stores(&self) -> Vec<u8> {
         self.at("raft/s/")
     }
@@ -61,27 +62,27 @@ impl Keys {
         self.at(&format!("basalt/start/{id:020}"))
     }
 
-    /// What every such key begins with.
+    /// Prefix of the store start keys.
     pub fn store_starts(&self) -> Vec<u8> {
         self.at("basalt/start/")
     }
 
-    /// The smallest resolved timestamp that all stores have reported.
+    /// The minimum resolved timestamp of all stores.
     pub fn min_resolved_ts(&self) -> Vec<u8> {
         self.at("raft/min_resolved_ts")
     }
 
-    /// The timestamp that clients may read at when they opt in.
+    /// The external timestamp.
     pub fn external_timestamp(&self) -> Vec<u8> {
         self.at("raft/external_timestamp")
     }
 
-    /// Present while the cluster restores from snapshots.
+    /// The snapshot-recovering marker.
     pub fn snapshot_recovering(&self) -> Vec<u8> {
         self.at("cluster/markers/snapshot-recovering")
     }
 
-    /// Upper bound of the keyspace ids given out.
+    /// Upper bound of the allocated keyspace ids.
     pub fn keyspace_alloc_id(&self) -> Vec<u8> {
         self.at("keyspaces/alloc_id")
     }
@@ -91,7 +92,7 @@ impl Keys {
         self.at(&format!("keyspaces/meta/{id:08}"))
     }
 
-    /// What every keyspace's key begins with.
+    /// Prefix of the keyspace keys.
     pub fn keyspaces(&self) -> Vec<u8> {
         self.at("keyspaces/meta/")
     }
@@ -101,7 +102,7 @@ impl Keys {
         self.at(&format!("keyspaces/id/{name}"))
     }
 
-    /// The safe point of garbage collection of the whole cluster, 16 hexadecimal digits.
+    /// The GC safe point of the cluster or a keyspace, as 16 hex digits.
     pub(super) fn gc_safe_point(&self, keyspace: Option<u32>) -> Vec<u8> {
         match keyspace {
             None => self.at("gc/safe_point"),
@@ -109,14 +110,14 @@ impl Keys {
         }
     }
 
-    /// A barrier of garbage collection, JSON.
+    /// A GC barrier, as JSON.
     pub(super) fn gc_barrier(&self, keyspace: Option<u32>, id: &str) -> Vec<u8> {
         let mut key = self.gc_barriers(keyspace);
         key.extend_from_slice(id.as_bytes());
         key
     }
 
-    /// What every barrier's key begins with.
+    /// Prefix of a scope's barrier keys.
     pub(super) fn gc_barriers(&self, keyspace: Option<u32>) -> Vec<u8> {
         match keyspace {
             None => self.at("gc/safe_point/service/"),
@@ -124,12 +125,12 @@ impl Keys {
         }
     }
 
-    /// A barrier that holds for all keyspaces, JSON.
+    /// A global GC barrier, as JSON.
     pub(super) fn global_gc_barrier(&self, id: &str) -> Vec<u8> {
         self.at(&format!("gc/global_gc_barriers/{id}"))
     }
 
-    /// What every such barrier's key begins with.
+    /// Prefix of the global barrier keys.
     pub(super) fn global_gc_barriers(&self) -> Vec<u8> {
         self.at("gc/global_gc_barriers/")
     }

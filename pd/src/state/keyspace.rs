@@ -11,40 +11,40 @@ use std::collections::BTreeMap;
 pub const DEFAULT_KEYSPACE_NAME: &str = "DEFAULT";
 /// Ids above this one do not fit into the three bytes of a key's prefix.
 const ID_MAX: u64 = 0xFF_FFFF;
-/// Keyspace ids are taken in windows of this many, as PD does.
+/// Keyspace ids are reserved durably in windows of this size, as in PD.
 const ID_WINDOW: u64 = 100;
-/// Most characters of a name.
+/// Maximum length of a name.
 const NAME_LEN_MAX: usize = 20;
-/// Most entries of a configuration, and most bytes of one entry.
+/// Maximum number of entries in a keyspace's configuration.
 const CONFIG_MAX: usize = 128;
 
-/// Why a keyspace's request is refused.
+/// Why a keyspace request is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyspaceError {
-    /// There is none.
+    /// The keyspace does not exist.
     #[error("keyspace does not exist")]
     NotFound,
     /// The name is taken.
     #[error("keyspace already exists")]
     Exists,
-    /// The name is not one.
+    /// The name is invalid.
     #[error("illegal keyspace name {0:?}, should contain only alphanumerical and underline")]
     Name(String),
-    /// The name is PD's own.
+    /// The default keyspace cannot be changed.
     #[error("can't modify the default keyspace")]
     Default,
     /// All ids are used.
     #[error("no keyspace id is left")]
     Full,
-    /// The state machine has no such step.
+    /// The state transition is not allowed.
     #[error("cannot change keyspace state from {from} to {to}")]
     Transition {
-        /// The state it is in.
+        /// The current state.
         from: &'static str,
-        /// The state asked for.
+        /// The requested state.
         to: &'static str,
     },
-    /// Too many or too long entries.
+    /// The configuration has too many entries, or one that is too long.
     #[error("the keyspace's configuration is too large")]
     Config,
 }
@@ -58,7 +58,7 @@ impl State {
     /// Creates a keyspace with the next id.
     ///
     /// # Errors
-    /// [`KeyspaceError`] when the name is wrong or taken, or no id is left.
+    /// [`KeyspaceError`] if the name is invalid or taken, the configuration is too large, or no id is left.
     pub fn create_keyspace(
         &mut self,
         name: &str,
@@ -83,19 +83,19 @@ impl State {
         Ok(self.save_new(id, name, default_config(config), now))
     }
 
-    /// A keyspace by its name; the empty name stands for the default one.
+    /// Returns a keyspace by name. The empty name means the default keyspace.
     pub fn keyspace_by_name(&self, name: &str) -> Option<KeyspaceMeta> {
         let name = if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name };
         let id = self.space.value(&self.keys.keyspace_id(name))?;
         self.keyspace(std::str::from_utf8(id).ok()?.parse().ok()?)
     }
 
-    /// A keyspace by its id.
+    /// Returns a keyspace by id.
     pub fn keyspace(&self, id: u32) -> Option<KeyspaceMeta> {
         KeyspaceMeta::decode(self.space.value(&self.keys.keyspace(id))?.clone()).ok()
     }
 
-    /// Keyspaces from `start` on by id, at most `limit` (0 for all).
+    /// Returns up to `limit` keyspaces (0 for all), starting at id `start`.
     pub fn keyspaces(&self, start: u32, limit: u32) -> Vec<KeyspaceMeta> {
         let prefix = self.keys.keyspaces();
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
@@ -106,7 +106,7 @@ impl State {
     /// Moves a keyspace along ENABLED ↔ DISABLED → ARCHIVED → TOMBSTONE.
     ///
     /// # Errors
-    /// [`KeyspaceError`] for an unknown keyspace, the default one, or a step that there is not.
+    /// [`KeyspaceError`] for an unknown keyspace, the default keyspace or an invalid transition.
     pub fn set_keyspace_state(
         &mut self,
         id: u32,
@@ -180,7 +180,7 @@ fn default_config(mut config: BTreeMap<String, String>) -> BTreeMap<String, Stri
 }
 
 fn check_name(name: &str) -> Result<(), KeyspaceError> {
-    let legal = |letter: u8| letter.is_ascii_alphanumeric() || letter == b'_' || letter == b'-';
+    let legal = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-';
     if name == DEFAULT_KEYSPACE_NAME {
         return Err(KeyspaceError::Default);
     }

@@ -1,11 +1,10 @@
-//! The placement driver's durable state as a pure machine: commands in, [`Change`]s out.
+//! PD's durable state as a state machine without I/O: commands in, [`Change`]s out.
 //!
-//! Everything is kept as PD keeps it in etcd, key for key, so that stock tools and old clients that read those keys
-//! find them. Region descriptions stand beside, as PD keeps them in a store of their own: they change often, and a
-//! watcher of keys has no use for them.
+//! The state uses the same etcd keys as upstream PD, because stock tools and old clients read them. As in PD, region
+//! metadata is stored separately: it changes often, and watchers do not need it.
 //!
-//! A command changes the memory at once and leaves its changes in an outbox. Who runs the state takes the outbox
-//! with [`State::take_changes`], makes it durable, and only then answers.
+//! A command updates memory immediately and appends its changes to an outbox. The caller drains the outbox with
+//! [`State::take_changes`] and persists it before it responds.
 
 mod cluster;
 mod gc;
@@ -29,7 +28,7 @@ use prost::Message;
 use proto::metapb;
 use std::collections::BTreeMap;
 
-/// The state of the placement driver.
+/// PD's replicated state.
 #[derive(Debug)]
 pub struct State {
     cluster_id: ClusterId,
@@ -45,33 +44,33 @@ pub struct State {
 /// Why a stored state cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// A record has bytes that are not changes.
+    /// A record does not decode as changes.
     #[error(transparent)]
     Malformed(#[from] MalformedChange),
-    /// The records name no cluster.
+    /// The records contain no cluster id.
     #[error("the stored state has no cluster id")]
     NoClusterId,
-    /// A region's description does not decode.
-    #[error("the stored description of region {0} does not decode")]
+    /// A region's metadata does not decode.
+    #[error("failed to decode the stored metadata of region {0}")]
     Region(u64),
 }
 
 impl State {
-    /// A new cluster, identified for ever by `cluster_id`.
+    /// Creates the state of a new cluster with the permanent id `cluster_id`.
     pub fn create(cluster_id: ClusterId) -> State {
         let mut state = State::empty(cluster_id);
         state.commit(vec![Op::put(keys::CLUSTER_ID, cluster_id.0.to_be_bytes().to_vec())]);
         state
     }
 
-    /// The state that `runs` of changes, oldest first, add up to.
+    /// Rebuilds the state from batches of changes, oldest first.
     ///
     /// # Errors
-    /// [`LoadError`] when they cannot be read, or name no cluster.
-    pub fn load<'a>(runs: impl IntoIterator<Item = &'a Bytes>) -> Result<State, LoadError> {
+    /// [`LoadError`] if a batch does not decode or the cluster id is missing.
+    pub fn load<'a>(batches: impl IntoIterator<Item = &'a Bytes>) -> Result<State, LoadError> {
         let mut state = State::blank();
-        for run in runs {
-            state.replay(run)?;
+        for batch in batches {
+            state.replay(batch)?;
         }
         if state.cluster_id == ClusterId(0) {
             return Err(LoadError::NoClusterId);
@@ -81,17 +80,17 @@ impl State {
         Ok(state.to_lead())
     }
 
-    /// The state of a group that has no cluster yet. It is for [`State::replay`] alone.
+    /// Creates a state without a cluster id, only for use with [`State::replay`].
     pub fn blank() -> State {
         State::empty(ClusterId(0))
     }
 
-    /// Does again what a run of changes says.
+    /// Applies a batch of changes.
     ///
     /// # Errors
-    /// [`LoadError`] when it cannot be read; then a part of it may be done.
-    pub fn replay(&mut self, run: &Bytes) -> Result<(), LoadError> {
-        for change in Change::decode_all(run)? {
+    /// [`LoadError`] if the batch does not decode. Part of it may have been applied.
+    pub fn replay(&mut self, batch: &Bytes) -> Result<(), LoadError> {
+        for change in Change::decode_all(batch)? {
             if let Change::PutRegion { id, meta } = &change {
                 metapb::Region::decode(meta.clone()).map_err(|_| LoadError::Region(*id))?;
             }
@@ -105,9 +104,10 @@ impl State {
         Ok(())
     }
 
-    /// A copy that takes commands: it goes on behind the windows of numbers that were taken before.
+    /// Returns a copy on which a leader can run commands. Id allocation resumes after the reserved windows.
     ///
-    /// Cost: a copy of the map; keys and values are shared.
+    /// This copies the map but shares its keys and values.
+    //RENAME to_lead clone_for_leader
     pub fn to_lead(&self) -> State {
         let window =
             |key: &[u8]| ids::Window::resume(self.space.value(key).and_then(|value| be_u64(value)).unwrap_or(0));
@@ -136,9 +136,7 @@ impl State {
         }
     }
 
-    /// The whole state as one run of changes.
-    ///
-    /// Cost: one copy of everything that is kept.
+    /// Encodes a full copy of the state as one batch of changes.
     pub fn image(&self) -> Bytes {
         let mut image = BytesMut::with_capacity(self.space.bytes() + 64 * self.space.len());
         Change::Revision(self.space.revision()).encode(&mut image);
@@ -154,32 +152,32 @@ impl State {
         image.freeze()
     }
 
-    /// Takes what has changed since the last call, in order.
+    /// Takes the changes since the last call, in order.
     pub fn take_changes(&mut self) -> Vec<Change> {
         std::mem::take(&mut self.outbox)
     }
 
-    /// The cluster's id.
+    /// Returns the cluster id.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
 
-    /// Where things are kept.
+    /// Returns the key layout.
     pub fn keys(&self) -> &Keys {
         &self.keys
     }
 
-    /// The keys that etcd clients see.
+    /// Returns the key-value map that etcd clients see.
     pub fn space(&self) -> &KeySpace {
         &self.space
     }
 
-    /// Leases with their deadlines.
+    /// Returns the leases.
     pub fn leases(&mut self) -> &mut Leases {
         &mut self.leases
     }
 
-    /// Forgets the history of keys at or below `revision`.
+    /// Drops the key history at or below `revision`.
     pub fn compact(&mut self, revision: i64) {
         self.space.compact(revision);
     }
@@ -190,7 +188,7 @@ impl State {
         self.outbox.extend(changes);
     }
 
-    /// Writes keys at `revision`: the next one, or the newest if the same command has begun it.
+    /// Writes keys at `revision`, which is the next revision, or the newest one if the same command created it.
     pub fn commit_at(&mut self, revision: i64, ops: Vec<Op>) {
         let changes = self.space.commit_at(revision, ops);
         self.outbox.extend(changes);
@@ -201,7 +199,8 @@ impl State {
         self.record(Change::PutLease { id, ttl });
     }
 
-    /// Ends a lease and deletes its keys; false if there is none.
+    /// Revokes a lease and deletes its keys. Returns false if it does not exist.
+    //RENAME end_lease revoke_lease
     pub fn end_lease(&mut self, id: i64) -> bool {
         if !self.leases.contains(id) {
             return false;
@@ -212,7 +211,7 @@ impl State {
         true
     }
 
-    /// Keeps a region's description.
+    /// Stores a region's metadata.
     pub fn put_region(&mut self, meta: &metapb::Region) {
         let (id, meta) = (meta.id, Bytes::from(meta.encode_to_vec()));
         if self.regions.get(&id) != Some(&meta) {
@@ -220,30 +219,30 @@ impl State {
         }
     }
 
-    /// Forgets a region's description.
+    /// Deletes a region's metadata.
     pub fn drop_region(&mut self, id: u64) {
         if self.regions.contains_key(&id) {
             self.record(Change::DropRegion { id });
         }
     }
 
-    /// The descriptions that are kept.
+    /// Returns the metadata of all stored regions.
     pub fn regions(&self) -> impl Iterator<Item = metapb::Region> {
         self.regions.values().map(|meta| {
             metapb::Region::decode(meta.clone())
-                .expect("descriptions are checked when loaded and encoded here otherwise")
+                .expect("stored metadata was validated on load or encoded by put_region")
         })
     }
 
-    /// The durable upper bound of timestamps, in milliseconds since the epoch; 0 in a new cluster.
+    /// Returns the persisted TSO upper bound in Unix milliseconds; 0 in a new cluster.
     pub fn timestamp_bound(&self) -> u64 {
         let stored = self.space.value(&self.keys.timestamp()).and_then(|value| be_u64(value)).unwrap_or(0);
         stored.div_ceil(1_000_000)
     }
 
-    /// Raises the upper bound of timestamps.
+    /// Raises the TSO upper bound.
     pub fn set_timestamp_bound(&mut self, physical_ms: u64) {
-        assert!(physical_ms >= self.timestamp_bound(), "the bound of timestamps never falls");
+        assert!(physical_ms >= self.timestamp_bound(), "the TSO upper bound never decreases");
         let nanos = physical_ms.saturating_mul(1_000_000);
         self.commit(vec![Op::put(self.keys.timestamp(), nanos.to_be_bytes().to_vec())]);
     }
@@ -270,7 +269,7 @@ impl State {
     }
 }
 
-/// Eight big-endian bytes as PD stores its numbers.
+/// Decodes a big-endian `u64`, the format in which PD stores numbers.
 fn be_u64(value: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(value.try_into().ok()?))
 }

@@ -1,11 +1,11 @@
-//! Which start of a store was the last one: what finds out a stale copy of a data folder.
+//! Detects stale copies of a data directory by recording the last start of each store.
 //!
-//! A node counts its starts in its folder and says the count when it registers, with a number that it drew for this
-//! start. A folder that was copied, or restored from a backup, before the last start comes with a count that was used
-//! already, and is refused: its raft logs lack votes and entries that others rely on. A copy made after the last start,
-//! whose original never starts again, cannot be told from the original, and is as good.
+//! A node counts its starts in its data directory and registers with that count and a random nonce. A directory that
+//! was copied or backed up before the last start presents a used count and is rejected, because its Raft logs lack
+//! votes and entries that other peers rely on. A copy made after the last start is equivalent to the original, provided
+//! that the original never starts again.
 //!
-//! The count of a store outlives its tombstone: a store that has left stays away when nobody else remembers it.
+//! The count outlives the store's tombstone, so a removed store cannot register again.
 
 use super::State;
 use super::cluster::ClusterError;
@@ -18,14 +18,14 @@ pub const STORE_START: &str = "basalt-store-start";
 /// One start of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreStart {
-    /// How many there have been, this one included.
+    /// The number of starts, including this one.
     pub count: u64,
-    /// Drawn at this start, so that a repeated call is not taken for another start.
+    /// A random number per start, which distinguishes a retried request from another start.
     pub nonce: u64,
 }
 
 impl StoreStart {
-    /// Reads `COUNT-NONCE`, decimal and hexadecimal.
+    /// Parses `COUNT-NONCE`, with a decimal count and a hexadecimal nonce.
     pub fn parse(text: &str) -> Option<StoreStart> {
         let (count, nonce) = text.split_once('-')?;
         Some(StoreStart { count: count.parse().ok()?, nonce: u64::from_str_radix(nonce, 16).ok()? })
@@ -39,15 +39,16 @@ impl std::fmt::Display for StoreStart {
 }
 
 impl State {
-    /// The last start of a store that was accepted.
+    /// Returns the last accepted start of a store.
     pub fn store_start(&self, id: u64) -> Option<StoreStart> {
         StoreStart::parse(std::str::from_utf8(self.space.value(&self.keys.store_start(id))?).ok()?)
     }
 
-    /// As [`State::put_store`], by a process that says which start of the store it is.
+    /// Like [`State::put_store`], but also checks and records the store's start.
     ///
     /// # Errors
-    /// As there, and [`ClusterError::Refused`] for a start that is not newer than the last one.
+    /// As for [`State::put_store`], and [`ClusterError::Refused`] if `start` is not newer than the last one.
+    //RENAME put_store_of put_store_with_start
     pub fn put_store_of(&mut self, store: &metapb::Store, start: Option<StoreStart>) -> Result<(), ClusterError> {
         if self.store(store.id).is_none() && self.store_start(store.id).is_some() {
             return Err(ClusterError::Tombstone);
@@ -57,8 +58,8 @@ impl State {
             && start.count <= last.count
         {
             return Err(ClusterError::Refused(format!(
-                "store {} was started {} times, and this data folder knows of {} before: it is a stale copy, and taken \
-                 all the same only with \"starts\": {} in its node.json",
+                "store {} was started {} times, but this data directory records {} earlier starts, so it is a \
+                 stale copy; to use it anyway, set \"starts\": {} in its node.json",
                 store.id,
                 last.count,
                 start.count.saturating_sub(1),
@@ -79,7 +80,7 @@ mod tests {
     use base::{ClusterId, UnixTime};
 
     #[test]
-    fn a_start_that_was_used_is_a_stale_copy() {
+    fn reused_start_count_is_rejected_as_a_stale_copy() {
         let mut state = State::create(ClusterId(7));
         let store =
             metapb::Store { id: 1, address: "10.0.0.1:1".into(), version: "8.1.0".into(), ..Default::default() };
@@ -88,19 +89,19 @@ mod tests {
         state.bootstrap(Some(&store), Some(&region), 3, UnixTime(1)).expect("a first store");
         let mut put = |count, nonce| state.put_store_of(&store, Some(StoreStart { count, nonce }));
         assert_eq!(put(1, 10), Ok(()));
-        assert_eq!(put(1, 10), Ok(()), "the call is repeated");
-        assert_eq!(put(4, 11), Ok(()), "starts in between never got here");
+        assert_eq!(put(1, 10), Ok(()), "a retry is accepted");
+        assert_eq!(put(4, 11), Ok(()), "counts may be skipped");
         for (count, nonce) in [(4, 12), (3, 13), (1, 10)] {
             let refused = put(count, nonce).expect_err("stale").to_string();
             assert!(refused.contains("stale copy"), "{refused}");
         }
         assert_eq!(put(5, 14), Ok(()));
-        assert_eq!(state.put_store_of(&store, None), Ok(()), "who does not count is not checked");
+        assert_eq!(state.put_store_of(&store, None), Ok(()), "a store without a start count is not checked");
         assert_eq!(state.store_start(1), Some(StoreStart { count: 5, nonce: 14 }));
     }
 
     #[test]
-    fn a_store_that_has_left_stays_away_when_its_tombstone_is_forgotten() {
+    fn removed_store_is_rejected_after_its_tombstone_is_deleted() {
         let mut state = State::create(ClusterId(7));
         let store = |id: u64| metapb::Store {
             id,
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn starts_are_read_as_they_are_written() {
+    fn store_start_round_trips() {
         let start = StoreStart { count: 12, nonce: u64::MAX - 1 };
         assert_eq!(StoreStart::parse(&start.to_string()), Some(start));
         for bad in ["", "12", "x-1", "12-", "-1", "12-1g"] {

@@ -1,30 +1,30 @@
-//! Versions of stores, as far as PD compares them.
+//! Store versions and their compatibility rule.
 
 /// A semantic version without its build part.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
-    /// Breaking changes.
+    /// The major version.
     pub major: u64,
-    /// Features.
+    /// The minor version.
     pub minor: u64,
-    /// Repairs.
+    /// The patch version.
     pub patch: u64,
-    /// Whether it is a release: a pre-release sorts before it.
+    /// Whether this is a release. A pre-release sorts before its release.
     pub released: bool,
     /// The name of the pre-release, such as `beta.2`.
     pub pre: String,
 }
 
 impl Version {
-    /// What a store that tells no version counts as.
+    /// The version of a store that reports none.
     pub const BASE: Version = Version::new(1, 0, 0);
 
-    /// A released version.
+    /// Creates a release version.
     pub const fn new(major: u64, minor: u64, patch: u64) -> Version {
         Version { major, minor, patch, released: true, pre: String::new() }
     }
 
-    /// Reads `8.5.0`, `v8.5.0`, `9.0.0-beta.2`; empty counts as 1.0.0. `None` for anything else.
+    /// Parses `8.5.0`, `v8.5.0` or `9.0.0-beta.2`. An empty string means 1.0.0.
     pub fn parse(text: &str) -> Option<Version> {
         if text.is_empty() {
             return Some(Version::BASE);
@@ -38,7 +38,8 @@ impl Version {
         numbers.next().is_none().then_some(version)
     }
 
-    /// Whether a store of this version may join a cluster of version `cluster`.
+    /// Returns whether a store of this version may join a cluster of version `cluster`.
+    //RENAME joins can_join
     pub fn joins(&self, cluster: &Version) -> bool {
         cluster < self || (cluster.major, cluster.minor) == (self.major, self.minor)
     }

@@ -1,5 +1,4 @@
-//! Safe points and barriers of garbage collection against a naive twin: random calls of clients old and new, time that
-//! passes, restarts.
+//! Checks GC safe points and barriers against a naive model, with random old and new RPCs, time steps and restarts.
 
 use base::{ClusterId, Prng, UnixTime};
 use bytes::{Bytes, BytesMut};
@@ -10,11 +9,12 @@ use std::collections::BTreeMap;
 const SECOND: u64 = 1_000_000_000;
 const IDS: [&str; 4] = ["backup", "cdc", "lightning", "native_br"];
 
-/// A timestamp and when it ends, in seconds.
+/// Timestamp and expiry in seconds, by barrier id.
 type Barriers = BTreeMap<&'static str, (u64, i64)>;
 
-/// The same in a few words: two numbers and three maps.
+/// The reference model.
 #[derive(Default)]
+//RENAME Twin Model
 struct Twin {
     txn: u64,
     gc: u64,
@@ -26,10 +26,11 @@ struct Twin {
 impl Twin {
     fn live(&self, now: i64) -> impl Iterator<Item = u64> {
         let all = self.barriers.values().chain(self.global.values());
-        all.filter(move |(_, ends)| *ends > now).map(|(ts, _)| *ts)
+        all.filter(move |(_, expires_at)| *expires_at > now).map(|(ts, _)| *ts)
     }
 
-    /// The smallest timestamp that anything holds.
+    /// Returns the smallest timestamp of any barrier or running transaction.
+    //RENAME held min_blocker
     fn held(&self, now: i64) -> Option<u64> {
         self.live(now).chain(self.running.values().copied()).min()
     }
@@ -43,11 +44,11 @@ impl Twin {
         Some((self.txn, stopped.is_some()))
     }
 
-    fn set(&mut self, is_global: bool, id: &'static str, ts: u64, ends: i64) -> bool {
+    fn set(&mut self, is_global: bool, id: &'static str, ts: u64, expires_at: i64) -> bool {
         let is_ahead = ts >= self.txn;
         if is_ahead {
             let barriers = if is_global { &mut self.global } else { &mut self.barriers };
-            barriers.insert(id, (ts, ends));
+            barriers.insert(id, (ts, expires_at));
         }
         is_ahead
     }
@@ -55,6 +56,7 @@ impl Twin {
 
 struct World {
     state: State,
+    //RENAME twin model
     twin: Twin,
     journal: Vec<Bytes>,
     now: UnixTime,
@@ -81,64 +83,66 @@ impl World {
             (1 + self.prng.below(200) + self.twin.txn.saturating_sub(20), self.now, self.seconds());
         let id = IDS[self.prng.below(IDS.len() as u64) as usize];
         let ttl = if self.prng.one_in(5) { i64::MAX } else { 1 + self.prng.below(30) as i64 };
-        let ends = if ttl == i64::MAX { ttl } else { seconds + ttl };
+        let expires_at = if ttl == i64::MAX { ttl } else { seconds + ttl };
         match self.prng.below(11) {
             0 | 1 => {
-                let told = self.state.advance_txn_safe_point(GcScope::CLUSTER, ts, now).ok();
-                let told = told.map(|advance| (advance.new, advance.blocker.is_some()));
-                assert_eq!(told, self.twin.advance_txn(ts, seconds));
+                let actual = self.state.advance_txn_safe_point(GcScope::CLUSTER, ts, now).ok();
+                let actual = actual.map(|advance| (advance.new, advance.blocker.is_some()));
+                assert_eq!(actual, self.twin.advance_txn(ts, seconds));
             }
             2 => {
-                let told = self.state.advance_gc_safe_point(GcScope::CLUSTER, ts).ok();
-                let fits = (self.twin.gc..=self.twin.txn).contains(&ts);
-                assert_eq!(told, fits.then_some((self.twin.gc, ts)));
-                self.twin.gc = told.map_or(self.twin.gc, |(_, new)| new);
+                let actual = self.state.advance_gc_safe_point(GcScope::CLUSTER, ts).ok();
+                let is_valid = (self.twin.gc..=self.twin.txn).contains(&ts);
+                assert_eq!(actual, is_valid.then_some((self.twin.gc, ts)));
+                self.twin.gc = actual.map_or(self.twin.gc, |(_, new)| new);
             }
             3 => {
-                let told = self.state.update_gc_safe_point(GcScope::CLUSTER, ts, now).ok();
+                let actual = self.state.update_gc_safe_point(GcScope::CLUSTER, ts, now).ok();
                 let held = ts > self.twin.txn && self.twin.held(seconds).is_some_and(|held| held < ts);
                 if ts > self.twin.gc && !held {
                     (self.twin.txn, self.twin.gc) = (self.twin.txn.max(ts), ts);
                 }
-                assert_eq!(told, (ts <= self.twin.gc || !held).then_some(self.twin.gc));
+                assert_eq!(actual, (ts <= self.twin.gc || !held).then_some(self.twin.gc));
             }
             4 | 5 => {
-                let told = self.state.set_gc_barrier(GcScope::CLUSTER, id, ts, ttl, now);
-                assert_eq!(told.is_ok(), self.twin.set(false, id, ts, ends));
+                let actual = self.state.set_gc_barrier(GcScope::CLUSTER, id, ts, ttl, now);
+                assert_eq!(actual.is_ok(), self.twin.set(false, id, ts, expires_at));
             }
             6 => {
-                let told = self.state.set_global_gc_barrier(id, ts, ttl, now);
-                assert_eq!(told.is_ok(), self.twin.set(true, id, ts, ends));
+                let actual = self.state.set_global_gc_barrier(id, ts, ttl, now);
+                assert_eq!(actual.is_ok(), self.twin.set(true, id, ts, expires_at));
             }
             7 => {
-                let told = self.state.delete_gc_barrier(GcScope::CLUSTER, id, now).expect("an id");
-                let removed = self.twin.barriers.remove(id).filter(|(_, ends)| *ends > seconds);
-                assert_eq!(told.map(|barrier| barrier.ts), removed.map(|(ts, _)| ts));
+                let actual = self.state.delete_gc_barrier(GcScope::CLUSTER, id, now).expect("an id");
+                let removed = self.twin.barriers.remove(id).filter(|(_, expires_at)| *expires_at > seconds);
+                assert_eq!(actual.map(|barrier| barrier.ts), removed.map(|(ts, _)| ts));
                 drop(self.state.delete_global_gc_barrier(id, now).expect("an id"));
                 self.twin.global.remove(id);
             }
-            8 => self.ask_as_an_old_client(id, ttl, ends, ts),
+            8 => self.ask_as_an_old_client(id, ttl, expires_at, ts),
             9 => self.run_a_transaction(ts),
             _ => self.now = UnixTime(self.now.0 + self.prng.below(10) * SECOND),
         }
     }
 
-    /// `UpdateServiceGCSafePoint`: it is never refused, and says where the txn safe point is.
-    fn ask_as_an_old_client(&mut self, id: &'static str, ttl: i64, ends: i64, ts: u64) {
+    /// `UpdateServiceGCSafePoint` never fails, and returns the txn safe point.
+    //RENAME ask_as_an_old_client update_service_safe_point
+    fn ask_as_an_old_client(&mut self, id: &'static str, ttl: i64, expires_at: i64, ts: u64) {
         let ttl = if self.prng.one_in(4) { 0 } else { ttl };
-        let told = self.state.update_service_safe_point(GcScope::CLUSTER, id, ttl, ts, self.now).expect("an answer");
+        let actual = self.state.update_service_safe_point(GcScope::CLUSTER, id, ttl, ts, self.now).expect("a response");
         let is_global = id == "native_br";
         if ttl > 0 {
-            self.twin.set(is_global, id, ts, ends);
+            self.twin.set(is_global, id, ts, expires_at);
         } else if is_global {
             self.twin.global.remove(id);
         } else {
             self.twin.barriers.remove(id);
         }
-        assert_eq!(told.min_safe_point, self.twin.txn);
+        assert_eq!(actual.min_safe_point, self.twin.txn);
     }
 
-    /// A TiDB server says when its oldest transaction began, or that it has none.
+    /// A TiDB server publishes or deletes its oldest start timestamp.
+    //RENAME run_a_transaction update_min_start_ts
     fn run_a_transaction(&mut self, ts: u64) {
         let server = self.prng.below(3);
         let key = [MIN_START_TS_PREFIX, server.to_string().as_bytes()].concat();
@@ -151,13 +155,13 @@ impl World {
         }
     }
 
-    /// What the state has changed is all that a restart finds.
+    /// Journals the changes, and sometimes reloads the state from the journal.
     fn restart(&mut self) {
-        let mut run = BytesMut::new();
-        self.state.take_changes().iter().for_each(|change| change.encode(&mut run));
-        self.journal.push(run.freeze());
+        let mut batch = BytesMut::new();
+        self.state.take_changes().iter().for_each(|change| change.encode(&mut batch));
+        self.journal.push(batch.freeze());
         if self.prng.one_in(4) {
-            self.state = State::load(&self.journal).expect("what was written is whole");
+            self.state = State::load(&self.journal).expect("the journal loads");
         }
     }
 
@@ -165,7 +169,7 @@ impl World {
         let state = self.state.gc_state(GcScope::CLUSTER, self.now);
         assert_eq!((state.txn_safe_point, state.gc_safe_point), (self.twin.txn, self.twin.gc));
         assert!(state.gc_safe_point <= state.txn_safe_point);
-        assert!(before.0 <= state.txn_safe_point && before.1 <= state.gc_safe_point, "a safe point has fallen");
+        assert!(before.0 <= state.txn_safe_point && before.1 <= state.gc_safe_point, "a safe point decreased");
         let global = self.state.global_gc_barriers(self.now);
         let held: Vec<u64> = state.barriers.iter().chain(&global).map(|barrier| barrier.ts).collect();
         assert!(held.iter().all(|ts| *ts >= state.txn_safe_point), "{held:?} are behind {}", state.txn_safe_point);
@@ -174,7 +178,7 @@ impl World {
 }
 
 #[test]
-fn safe_points_never_fall_and_never_pass_what_holds_them() {
+fn safe_points_never_decrease_or_pass_a_blocker() {
     let mut advanced = 0;
     for seed in 0..200 {
         let mut world = World::new(seed);
@@ -190,15 +194,14 @@ fn safe_points_never_fall_and_never_pass_what_holds_them() {
     assert!(advanced > 1_000, "the gc safe point has advanced {advanced} times only");
 }
 
-/// Servers say when their oldest transaction began: those without a keyspace, those of one that shares the cluster's garbage
-/// collection, and those of one that has its own.
+/// Covers TiDB servers without a keyspace, in a keyspace with unified GC, and in one with keyspace-level GC.
 #[test]
-fn transactions_of_a_keyspace_hold_the_safe_point_that_is_theirs() {
+fn transactions_block_the_safe_point_of_their_scope() {
     let now = UnixTime(1_000 * SECOND);
     let mut state = State::create(ClusterId(7));
     let keyspace = |state: &mut State, name: &str, own: bool| {
         let config = own.then(|| ("gc_management_type".to_owned(), "keyspace_level".to_owned()));
-        state.create_keyspace(name, config.into_iter().collect(), now).expect("a new one").id
+        state.create_keyspace(name, config.into_iter().collect(), now).expect("created").id
     };
     let (shared, own) = (keyspace(&mut state, "shared", false), keyspace(&mut state, "own", true));
     let scope_of_own = state.gc_scope(Some(own)).expect("known");
@@ -216,7 +219,7 @@ fn transactions_of_a_keyspace_hold_the_safe_point_that_is_theirs() {
     assert_eq!((cluster.new, alone.new), (40, 30));
     let blocker = alone.blocker.expect("a transaction").0;
     assert_eq!(blocker, format!("tidb_min_start_ts_/keyspaces/tidb/{own}/tidb/server/minstartts/s1"));
-    // What cannot be read may be anything.
+    // An unparsable start timestamp blocks the safe point.
     let key = format!("/keyspaces/tidb/{own}/tidb/server/minstartts/s2");
     state.commit(vec![Op::put(key.clone().into_bytes(), "soon".as_bytes().to_vec())]);
     state.commit(vec![Op::delete(Bytes::from(format!("/keyspaces/tidb/{own}/tidb/server/minstartts/s1")))]);

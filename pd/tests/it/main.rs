@@ -1,4 +1,4 @@
-//! The integration tests of `pd`, in one program so that they are linked once.
+//! The integration tests of `pd`, in one binary so that they are linked once.
 
 mod api;
 mod common;

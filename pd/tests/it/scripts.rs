@@ -1,4 +1,5 @@
-//! Runs `scripts/*.txt`, which are about the pure parts. Each command answers with a line; `-` stands for the empty key.
+//! Runs `scripts/*.txt` against the state machine and the directory. Each command prints one line. `-` is the empty
+//! key.
 
 use base::{ClusterId, UnixTime};
 use bytes::Bytes;
@@ -32,7 +33,11 @@ fn key(text: &str) -> Bytes {
 }
 
 fn number(text: &str) -> u64 {
-    if text == "max" { i64::MAX.unsigned_abs() } else { text.parse().unwrap_or_else(|_| panic!("{text} is no number")) }
+    if text == "max" {
+        i64::MAX.unsigned_abs()
+    } else {
+        text.parse().unwrap_or_else(|_| panic!("{text} is not a number"))
+    }
 }
 
 fn peer(id: u64, store_id: u64) -> metapb::Peer {
@@ -71,7 +76,7 @@ impl World {
                 self.now = UnixTime(number(seconds) * 1_000_000_000);
                 "ok".into()
             }
-            // What the journal holds, or what an image holds, makes the same state.
+            // Reloads the state from its image.
             ["restart"] => {
                 let image = self.state.image();
                 self.state = State::load([&image]).expect("an image loads");
@@ -115,7 +120,7 @@ impl World {
             },
             ["alive", id] => done(self.state.store_is_alive(number(id)).map(drop)),
             ["remove_store", id] => done(self.state.remove_store(number(id), false)),
-            ["bury", id] => {
+            ["tombstone", id] => {
                 self.state.bury_store(number(id));
                 "ok".into()
             }
@@ -136,15 +141,17 @@ impl World {
                 done(self.state.set_gc_barrier(scope, id, number(ts), number(ttl) as i64, now).map(drop))
             }
             ["unbarrier", id] => shown(
-                self.state.delete_gc_barrier(scope, id, now).map(|gone| if gone.is_some() { "ok" } else { "none" }),
+                self.state
+                    .delete_gc_barrier(scope, id, now)
+                    .map(|removed| if removed.is_some() { "ok" } else { "none" }),
             ),
             ["global_barrier", id, ts, ttl] => {
                 done(self.state.set_global_gc_barrier(id, number(ts), number(ttl) as i64, now).map(drop))
             }
             ["service", id, ttl, ts] => {
                 let ttl = if *ttl == "max" { i64::MAX } else { ttl.parse().expect("a number") };
-                let held = self.state.update_service_safe_point(scope, id, ttl, number(ts), now);
-                shown(held.map(|held| format!("{} {}", held.service_id, held.min_safe_point)))
+                let result = self.state.update_service_safe_point(scope, id, ttl, number(ts), now);
+                shown(result.map(|result| format!("{} {}", result.service_id, result.min_safe_point)))
             }
             ["points"] => {
                 let state = self.state.gc_state(scope, now);
@@ -195,7 +202,7 @@ impl World {
                 self.state.grant_lease(number(id) as i64, number(ttl) as i64);
                 "ok".into()
             }
-            ["end_lease", id] => self.state.end_lease(number(id) as i64).to_string(),
+            ["revoke_lease", id] => self.state.end_lease(number(id) as i64).to_string(),
             ["keyspace", name] => shown(self.state.create_keyspace(name, BTreeMap::new(), now).map(|meta| meta.id)),
             ["keyspace_state", id, to] => {
                 let to = KeyspaceState::from_str_name(to).expect("a state");
@@ -217,12 +224,12 @@ impl World {
                     term: number(term),
                     ..pdpb::RegionHeartbeatRequest::default()
                 };
-                let taken = self.directory.heartbeat(&request, 0);
-                if let (Ok(taken), Some(region)) = (&taken, &request.region) {
-                    taken.overlapped.iter().for_each(|id| self.state.drop_region(*id));
+                let update = self.directory.heartbeat(&request, 0);
+                if let (Ok(update), Some(region)) = (&update, &request.region) {
+                    update.overlapped.iter().for_each(|id| self.state.drop_region(*id));
                     self.state.put_region(region);
                 }
-                shown(taken.map(|taken| match (taken.changed, taken.overlapped.as_slice()) {
+                shown(update.map(|update| match (update.changed, update.overlapped.as_slice()) {
                     (false, _) => "known".to_owned(),
                     (true, []) => "new".to_owned(),
                     (true, replaced) => format!("new, replaces {replaced:?}"),

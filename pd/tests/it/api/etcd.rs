@@ -45,7 +45,7 @@ fn the_member_list_names_reachable_urls() {
 }
 
 #[test]
-fn keys_have_revisions_and_ranges_have_orders_and_a_past() {
+fn ranges_support_revisions_sorting_and_history() {
     with_pd(|pd| async move {
         let first = pd.kv.put(cx(), &put("/a", "1", 0)).await.expect("put").header.expect("header").revision;
         pd.kv.put(cx(), &put("/b", "2", 0)).await.expect("put");
@@ -113,7 +113,7 @@ fn transactions_take_one_branch_at_one_revision() {
 }
 
 #[test]
-fn bad_writes_get_etcds_words_and_the_clusters_own_keys_are_safe() {
+fn bad_writes_get_etcd_errors_and_reserved_keys_are_protected() {
     with_pd(|pd| async move {
         let refused = async |request: PutRequest| pd.kv.put(cx(), &request).await.expect_err("refused");
         assert_eq!(refused(put("", "v", 0)).await.message, "etcdserver: key is not provided");
@@ -121,8 +121,8 @@ fn bad_writes_get_etcds_words_and_the_clusters_own_keys_are_safe() {
         assert_eq!((status.code, status.message.as_str()), (Code::NotFound, "etcdserver: requested lease not found"));
         let large = PutRequest { value: vec![0; 2 << 20].into(), ..put("/k", "", 0) };
         assert_eq!(refused(large).await.message, "etcdserver: request is too large");
-        let own = PutRequest { key: format!("/pd/{}/timestamp", pd.server.cluster_id()).into(), ..put("", "", 0) };
-        assert_eq!(refused(own).await.code, Code::PermissionDenied);
+        let reserved = PutRequest { key: format!("/pd/{}/timestamp", pd.server.cluster_id()).into(), ..put("", "", 0) };
+        assert_eq!(refused(reserved).await.code, Code::PermissionDenied);
         let all = DeleteRangeRequest { key: vec![0].into(), range_end: vec![0].into(), prev_kv: false };
         assert_eq!(pd.kv.delete_range(cx(), &all).await.expect_err("refused").code, Code::PermissionDenied);
         let ignore = PutRequest { ignore_value: true, ..put("/none", "", 0) };
@@ -131,40 +131,40 @@ fn bad_writes_get_etcds_words_and_the_clusters_own_keys_are_safe() {
 }
 
 #[test]
-fn a_lease_takes_its_keys_with_it_and_watchers_see_that() {
+fn revoking_a_lease_deletes_its_keys_and_notifies_watchers() {
     with_pd(|pd| async move {
         let (requests, mut events) = pd.watch.watch(cx()).await.expect("the stream opens");
         let create =
             WatchCreateRequest { key: "/s/".into(), range_end: "/s0".into(), prev_kv: true, ..Default::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         requests.send(&create).await.expect("sent");
-        assert!(events.next().await.expect("no error").expect("an answer").created);
+        assert!(events.next().await.expect("no error").expect("a response").created);
 
         let lease = pd.lease.lease_grant(cx(), &LeaseGrantRequest { ttl: 60, id: 0 }).await.expect("a lease");
         pd.kv.put(cx(), &put("/s/1", "one", lease.id)).await.expect("put");
         pd.kv.put(cx(), &put("/other", "", 0)).await.expect("put");
-        let told = events.next().await.expect("no error").expect("an event");
-        assert_eq!((told.events.len(), told.events[0].r#type()), (1, EventType::Put));
+        let update = events.next().await.expect("no error").expect("an event");
+        assert_eq!((update.events.len(), update.events[0].r#type()), (1, EventType::Put));
         let (keepalives, mut alive) = pd.lease.lease_keep_alive(cx()).await.expect("the stream opens");
         keepalives.send(&LeaseKeepAliveRequest { id: lease.id }).await.expect("sent");
-        assert_eq!(alive.next().await.expect("no error").map(|answer| answer.ttl), Some(60));
+        assert_eq!(alive.next().await.expect("no error").map(|response| response.ttl), Some(60));
         keepalives.send(&LeaseKeepAliveRequest { id: 4711 }).await.expect("sent");
-        assert_eq!(alive.next().await.expect("no error").map(|answer| answer.ttl), Some(0));
+        assert_eq!(alive.next().await.expect("no error").map(|response| response.ttl), Some(0));
         let left = LeaseTimeToLiveRequest { id: lease.id, keys: true };
-        let left = pd.lease.lease_time_to_live(cx(), &left).await.expect("answer");
+        let left = pd.lease.lease_time_to_live(cx(), &left).await.expect("response");
         assert_eq!((left.granted_ttl, left.keys.len()), (60, 1));
 
         pd.lease.lease_revoke(cx(), &LeaseRevokeRequest { id: lease.id }).await.expect("revoked");
-        let told = events.next().await.expect("no error").expect("an event");
-        assert_eq!(told.events[0].r#type(), EventType::Delete);
-        assert_eq!(told.events[0].prev_kv.as_ref().map(|kv| &kv.value[..]), Some(&b"one"[..]));
+        let update = events.next().await.expect("no error").expect("an event");
+        assert_eq!(update.events[0].r#type(), EventType::Delete);
+        assert_eq!(update.events[0].prev_kv.as_ref().map(|kv| &kv.value[..]), Some(&b"one"[..]));
         let again = pd.lease.lease_revoke(cx(), &LeaseRevokeRequest { id: lease.id }).await.expect_err("gone");
         assert_eq!(again.code, Code::NotFound);
     });
 }
 
 #[test]
-fn a_watch_from_the_past_gets_every_event_once_and_one_from_too_far_is_cancelled() {
+fn watch_replays_history_once_and_is_cancelled_if_compacted() {
     with_pd(|pd| async move {
         let mut revisions = Vec::new();
         for value in ["1", "2", "3"] {
@@ -176,20 +176,20 @@ fn a_watch_from_the_past_gets_every_event_once_and_one_from_too_far_is_cancelled
             WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
         };
         requests.send(&from(revisions[1], 5)).await.expect("sent");
-        assert!(events.next().await.expect("no error").expect("an answer").created);
-        let told = events.next().await.expect("no error").expect("events");
-        let seen: Vec<_> = told.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision)).collect();
-        assert_eq!((told.watch_id, seen), (5, revisions[1..].to_vec()));
+        assert!(events.next().await.expect("no error").expect("a response").created);
+        let update = events.next().await.expect("no error").expect("events");
+        let seen: Vec<_> = update.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision)).collect();
+        assert_eq!((update.watch_id, seen), (5, revisions[1..].to_vec()));
 
         pd.kv.compact(cx(), &CompactionRequest { revision: revisions[2], physical: false }).await.expect("compacts");
         requests.send(&from(revisions[0], 6)).await.expect("sent");
-        assert!(events.next().await.expect("no error").expect("an answer").created);
-        let told = events.next().await.expect("no error").expect("an answer");
-        assert!(told.canceled && told.watch_id == 6 && told.compact_revision > revisions[0]);
+        assert!(events.next().await.expect("no error").expect("a response").created);
+        let update = events.next().await.expect("no error").expect("a response");
+        assert!(update.canceled && update.watch_id == 6 && update.compact_revision > revisions[0]);
         let cancel =
             WatchRequest { request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 5 })) };
         requests.send(&cancel).await.expect("sent");
-        assert!(events.next().await.expect("no error").expect("an answer").canceled);
+        assert!(events.next().await.expect("no error").expect("a response").canceled);
         requests.close();
         assert_eq!(events.next().await, Ok(None));
     });
@@ -223,7 +223,7 @@ fn meta_storage_shows_the_same_keys() {
             prev_kv: true,
         };
         let mut events = pd.meta.watch(cx(), &watch).await.expect("the stream opens");
-        let told = events.next().await.expect("no error").expect("an event");
-        assert_eq!(told.events[0].kv.as_ref().map(|kv| &kv.value[..]), Some(&b"x"[..]));
+        let update = events.next().await.expect("no error").expect("an event");
+        assert_eq!(update.events[0].kv.as_ref().map(|kv| &kv.value[..]), Some(&b"x"[..]));
     });
 }

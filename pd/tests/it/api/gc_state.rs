@@ -1,11 +1,11 @@
-//! Safe points and barriers in the calls of clients newer than release 8.5.
+//! The GC state RPCs that clients newer than release 8.5 use.
 
 use crate::common::{Pd, cx, with_pd};
 use prost::Message;
 use proto::pdpb::{RequestHeader, ResponseHeader};
 use proto::rpc::Channel as _;
 
-/// Also a request for a state, which has no target.
+/// Also serves as a `GetGCState` request, which has no target.
 #[derive(Clone, PartialEq, Message)]
 struct Advance {
     #[prost(message, optional, tag = "1")]
@@ -71,6 +71,7 @@ struct Barrier {
 }
 
 #[derive(Clone, PartialEq, Message)]
+//RENAME BarrierAnswer BarrierResponse
 struct BarrierAnswer {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
@@ -83,7 +84,7 @@ struct GcState {
     #[prost(message, optional, tag = "1")]
     scope: Option<Scope>,
     #[prost(bool, tag = "2")]
-    is_own: bool,
+    is_keyspace_level: bool,
     #[prost(uint64, tag = "3")]
     txn: u64,
     #[prost(uint64, tag = "4")]
@@ -104,11 +105,13 @@ struct GcStates {
 
 const NULL_KEYSPACE: u32 = 0xFFFF_FFFF;
 
+//RENAME ask call
 async fn ask<A: Message + Default>(pd: &Pd, path: &'static str, request: &impl Message) -> A {
-    let answer = pd.channel.unary(path, cx(), request.encode_to_vec().into()).await.expect("an answer");
-    A::decode(answer).expect("decodes")
+    let response = pd.channel.unary(path, cx(), request.encode_to_vec().into()).await.expect("a response");
+    A::decode(response).expect("decodes")
 }
 
+//RENAME refusal error_message
 fn refusal(header: Option<ResponseHeader>) -> String {
     header.expect("a header").error.map_or_else(String::new, |error| error.message)
 }
@@ -138,12 +141,12 @@ fn safe_points_advance_as_far_as_barriers_let_them() {
             ask(&pd, "/pdpb.PD/SetGCBarrier", &NewBarrier { id: "late".into(), ts: 19, ..barrier.clone() }).await;
         assert!(refusal(late.header).contains("PD:gc:ErrGCBarrierTSBehindTxnSafePoint"));
 
-        // A state is the first of a list with one member.
+        // On the wire, a single state decodes as a list of one.
         let request = Advance { header: pd.header(), scope: Some(Scope { keyspace: 0 }), target: 0 };
         let found: GcStates = ask(&pd, "/pdpb.PD/GetGCState", &request).await;
         let scope = Some(Scope { keyspace: NULL_KEYSPACE });
-        let whole = GcState { scope, is_own: false, txn: 20, gc: 8, barriers: vec![cdc.clone()] };
-        assert_eq!(found.states, [whole], "the default keyspace has no garbage of its own");
+        let cluster_state = GcState { scope, is_keyspace_level: false, txn: 20, gc: 8, barriers: vec![cdc.clone()] };
+        assert_eq!(found.states, [cluster_state], "the default keyspace has no keyspace-level GC");
 
         let deleted: BarrierAnswer = ask(&pd, "/pdpb.PD/DeleteGCBarrier", &barrier).await;
         assert_eq!(deleted.barrier, Some(cdc));
@@ -154,7 +157,7 @@ fn safe_points_advance_as_far_as_barriers_let_them() {
 }
 
 #[test]
-fn a_global_barrier_holds_every_keyspace() {
+fn global_barrier_blocks_every_keyspace() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         let own = r#"{"name":"own","config":{"gc_management_type":"keyspace_level"}}"#;
@@ -168,7 +171,7 @@ fn a_global_barrier_holds_every_keyspace() {
 
         let all: GcStates =
             ask(&pd, "/pdpb.PD/GetAllKeyspacesGCStates", &Advance { header: pd.header(), ..Advance::default() }).await;
-        let points = |state: &GcState| (state.scope.expect("a scope").keyspace, state.is_own, state.txn);
+        let points = |state: &GcState| (state.scope.expect("a scope").keyspace, state.is_keyspace_level, state.txn);
         let found: Vec<_> = all.states.iter().map(points).collect();
         assert_eq!(found, [(NULL_KEYSPACE, false, 0), (0, false, 0), (1, true, 20)]);
         assert_eq!(all.global.first().map(|barrier| barrier.id.as_str()), Some("backup"));

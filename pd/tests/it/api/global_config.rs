@@ -1,4 +1,4 @@
-//! Settings that TiDB and old stores share through PD.
+//! The global config RPCs, through which TiDB and old stores share settings.
 
 use crate::common::{Pd, cx, error_of, with_pd};
 use proto::etcdserverpb::CompactionRequest;
@@ -18,11 +18,14 @@ async fn store(pd: &Pd, path: &str, changes: Vec<GlobalConfigItem>) {
 
 async fn load(pd: &Pd, path: &str, names: &[&str]) -> LoadGlobalConfigResponse {
     let names = names.iter().map(|name| (*name).to_owned()).collect();
-    pd.pd.load_global_config(cx(), &LoadGlobalConfigRequest { names, config_path: path.into() }).await.expect("answer")
+    pd.pd
+        .load_global_config(cx(), &LoadGlobalConfigRequest { names, config_path: path.into() })
+        .await
+        .expect("response")
 }
 
 #[test]
-fn settings_are_kept_by_name_or_all_at_once() {
+fn items_are_loaded_by_name_or_by_prefix() {
     with_pd(|pd| async move {
         let payload = GlobalConfigItem { name: "b".into(), payload: "\0raw".into(), ..Default::default() };
         store(&pd, "", vec![item("a", "1"), payload]).await;
@@ -37,14 +40,14 @@ fn settings_are_kept_by_name_or_all_at_once() {
         assert!(all.revision > 0);
         assert_eq!(names(all.items), ["/global/config/a", "/global/config/b", "/global/config/other/c"]);
         assert_eq!(names(load(&pd, "/global/config/other", &[]).await.items), ["/global/config/other/c"]);
-        let gone = GlobalConfigItem { kind: EventType::Delete.into(), ..item("a", "") };
-        store(&pd, "", vec![gone]).await;
+        let deletion = GlobalConfigItem { kind: EventType::Delete.into(), ..item("a", "") };
+        store(&pd, "", vec![deletion]).await;
         assert!(load(&pd, "", &["a"]).await.items[0].error.is_some());
     });
 }
 
 #[test]
-fn only_what_lies_under_the_root_is_theirs() {
+fn paths_outside_the_root_are_rejected() {
     with_pd(|pd| async move {
         for path in ["/pd", "global/config", "/global/configs", "/global/config/../pd", "resource_group/controller/x"] {
             let request = LoadGlobalConfigRequest { names: Vec::new(), config_path: path.into() };
@@ -53,7 +56,7 @@ fn only_what_lies_under_the_root_is_theirs() {
             let request = StoreGlobalConfigRequest { changes: vec![item("x", "1")], config_path: path.into() };
             assert_eq!(pd.pd.store_global_config(cx(), &request).await.expect_err(path).code, Code::InvalidArgument);
         }
-        // The one exception, which stores read.
+        // The only exception is this path, which stores read.
         assert!(load(&pd, "resource_group/controller", &[]).await.items.is_empty());
         let put = proto::etcdserverpb::PutRequest {
             key: "resource_group/controller".into(),
@@ -66,25 +69,25 @@ fn only_what_lies_under_the_root_is_theirs() {
 }
 
 #[test]
-fn settings_are_watched_from_a_revision_on() {
+fn items_are_watched_from_a_revision() {
     with_pd(|pd| async move {
         store(&pd, "", vec![item("a", "1")]).await;
         let from = load(&pd, "", &["a"]).await.revision;
         store(&pd, "", vec![item("a", "2"), item("b", "2")]).await;
         let watch = WatchGlobalConfigRequest { config_path: String::new(), revision: from + 1 };
-        let mut seen = pd.pd.watch_global_config(cx(), &watch).await.expect("the stream opens");
-        let told = seen.next().await.expect("no error").expect("changes");
-        assert_eq!((error_of(&told.header), told.revision), (None, from + 1));
-        assert_eq!(told.changes.iter().map(|item| &item.payload[..]).collect::<Vec<_>>(), [b"2", b"2"]);
+        let mut stream = pd.pd.watch_global_config(cx(), &watch).await.expect("the stream opens");
+        let update = stream.next().await.expect("no error").expect("changes");
+        assert_eq!((error_of(&update.header), update.revision), (None, from + 1));
+        assert_eq!(update.changes.iter().map(|item| &item.payload[..]).collect::<Vec<_>>(), [b"2", b"2"]);
         store(&pd, "", vec![GlobalConfigItem { kind: EventType::Delete.into(), ..item("b", "") }]).await;
-        let told = seen.next().await.expect("no error").expect("changes");
-        assert_eq!((told.changes.len(), told.changes[0].kind()), (1, EventType::Delete));
+        let update = stream.next().await.expect("no error").expect("changes");
+        assert_eq!((update.changes.len(), update.changes[0].kind()), (1, EventType::Delete));
 
-        let compact = CompactionRequest { revision: told.revision, physical: false };
+        let compact = CompactionRequest { revision: update.revision, physical: false };
         pd.kv.compact(cx(), &compact).await.expect("compacts");
         let mut late = pd.pd.watch_global_config(cx(), &watch).await.expect("the stream opens");
-        let told = late.next().await.expect("no error").expect("an answer");
-        assert_eq!(error_of(&told.header).map(|(kind, _)| kind), Some(ErrorType::DataCompacted));
-        assert_eq!(late.next().await, Ok(None), "and it ends");
+        let update = late.next().await.expect("no error").expect("a response");
+        assert_eq!(error_of(&update.header).map(|(kind, _)| kind), Some(ErrorType::DataCompacted));
+        assert_eq!(late.next().await, Ok(None), "the stream ends");
     });
 }

@@ -1,6 +1,5 @@
-//! What is called on the port of a placement driver that is alone: by stores and stock clients of every age, by etcd's
-//! clients, and by tools over HTTP. `service` goes through all of it once; the others go point by point: who asks, and
-//! what they depend on. One program, since each would compile the member anew.
+//! The APIs of a single PD member, as stores, old and new stock clients, etcd clients and HTTP tools use them.
+//! `service` covers each API once. The other modules cover the details on which particular callers depend.
 
 mod clients;
 mod etcd;

@@ -1,4 +1,4 @@
-//! What clients newer than release 8.5 call on `pdpb.PD`.
+//! The `pdpb.PD` RPCs that clients newer than release 8.5 use.
 
 use crate::common::{cx, region, with_pd};
 use prost::Message;
@@ -50,17 +50,17 @@ struct Ids {
 fn many_regions_are_queried_on_one_stream() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
-        let (requests, mut answers) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
+        let (requests, mut responses) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
         for region in [region(2, "", "b", 2), region(3, "b", "", 2)] {
             let leader = region.peers.first().cloned();
-            let beat =
+            let heartbeat =
                 RegionHeartbeatRequest { header: pd.header(), region: Some(region), leader, ..Default::default() };
-            requests.send(&beat).await.expect("sent");
+            requests.send(&heartbeat).await.expect("sent");
         }
         requests.close();
-        answers.next().await.expect("taken");
+        responses.next().await.expect("accepted");
 
-        let (requests, mut answers) =
+        let (requests, mut responses) =
             call::stream::<Query, Found>(&pd.channel, "/pdpb.PD/QueryRegion", cx()).await.expect("the stream opens");
         for _ in 0..2 {
             let query = Query {
@@ -70,24 +70,25 @@ fn many_regions_are_queried_on_one_stream() {
                 prev_keys: vec!["a".into(), "c".into()],
             };
             requests.send(&query).await.expect("sent");
-            let found = answers.next().await.expect("no error").expect("an answer");
+            let found = responses.next().await.expect("no error").expect("a response");
             assert_eq!((found.key_id_map, found.prev_key_id_map), (vec![2, 3, 2], vec![0, 2]));
             assert_eq!(found.regions_by_id.keys().copied().collect::<Vec<_>>(), [2, 3]);
             assert!(found.regions_by_id[&3].region.is_some() && found.regions_by_id[&3].leader.is_some());
         }
         requests.send(&Query::default()).await.expect("sent");
-        assert!(answers.next().await.expect_err("no cluster id").message.starts_with("mismatch cluster id"));
+        assert!(responses.next().await.expect_err("no cluster id").message.starts_with("mismatch cluster id"));
     });
 }
 
 #[test]
-fn ids_are_given_in_runs() {
+fn ids_are_allocated_in_batches() {
     with_pd(|pd| async move {
-        for (count, last, told) in [(0, 1, 0), (5, 6, 5), (3_000, 3_006, 3_000), (1, 3_007, 0)] {
+        for (count, last, returned_count) in [(0, 1, 0), (5, 6, 5), (3_000, 3_006, 3_000), (1, 3_007, 0)] {
             let request = Ids { header: pd.header(), second: count, third: 0 };
-            let answer = pd.channel.unary("/pdpb.PD/AllocID", cx(), request.encode_to_vec().into()).await.expect("ids");
-            let answer = Ids::decode(answer).expect("decodes");
-            assert_eq!((answer.second, answer.third), (last, told));
+            let response =
+                pd.channel.unary("/pdpb.PD/AllocID", cx(), request.encode_to_vec().into()).await.expect("ids");
+            let response = Ids::decode(response).expect("decodes");
+            assert_eq!((response.second, response.third), (last, returned_count));
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Replicas and leaders: what leaders are asked for over their streams, and what operators and settings can be changed.
+//! Scheduling through the APIs: commands on heartbeat streams, admin operators and settings.
 
 use crate::common::{Pd, cx, error_of, peer, region, store, with_pd};
 use proto::metapb::{self, PeerRole, StoreState};
@@ -7,13 +7,14 @@ use proto::rpc::{Inbound, Outbound};
 use serde_json::{Value, json};
 use std::time::Duration;
 
+//RENAME store_beat heartbeat_store
 async fn store_beat(pd: &Pd, store_id: u64) {
     let stats =
         StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, region_count: 1, ..StoreStats::default() };
     pd.beat(stats).await;
 }
 
-/// Stores 1, 3 and 4, all heard.
+/// Registers stores 1, 3 and 4 and sends a heartbeat for each.
 async fn three_stores(pd: &Pd) {
     pd.bootstrap().await;
     for id in [3, 4] {
@@ -24,19 +25,19 @@ async fn three_stores(pd: &Pd) {
     }
 }
 
-/// A leader of region 2 that does what it is told.
+/// A leader of region 2 that executes PD's commands.
 struct Leader<'a> {
     pd: &'a Pd,
     meta: metapb::Region,
     leader: metapb::Peer,
     requests: Outbound<RegionHeartbeatRequest>,
-    answers: Inbound<RegionHeartbeatResponse>,
+    responses: Inbound<RegionHeartbeatResponse>,
 }
 
 impl<'a> Leader<'a> {
     async fn new(pd: &'a Pd) -> Leader<'a> {
-        let (requests, answers) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
-        Leader { pd, meta: region(2, "", "", 1), leader: peer(20, 1), requests, answers }
+        let (requests, responses) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
+        Leader { pd, meta: region(2, "", "", 1), leader: peer(20, 1), requests, responses }
     }
 
     async fn report(&self) {
@@ -51,28 +52,32 @@ impl<'a> Leader<'a> {
         self.requests.send(&request).await.expect("sent");
     }
 
-    /// The next order that is for the region as it is now; older ones may have been asked for again.
+    /// Returns the next command for the current epoch, skipping resent older ones.
+    //RENAME order next_command
     async fn order(&mut self) -> RegionHeartbeatResponse {
         loop {
-            let next = executor::timeout(Duration::from_secs(30), self.answers.next()).await.expect("an order in time");
-            let order = next.expect("no error").expect("an order");
-            assert_eq!(error_of(&order.header), None);
-            if order.region_epoch == self.meta.region_epoch && order.region_id == 2 {
-                return order;
+            let next =
+                executor::timeout(Duration::from_secs(30), self.responses.next()).await.expect("a command in time");
+            let command = next.expect("no error").expect("a command");
+            assert_eq!(error_of(&command.header), None);
+            if command.region_epoch == self.meta.region_epoch && command.region_id == 2 {
+                return command;
             }
         }
     }
 
-    /// Does the next order, which is about peers, and reports.
+    /// Executes the next command, which must be a conf change, and sends a heartbeat.
+    //RENAME obey execute_next
     async fn obey(&mut self) {
-        let order = self.order().await;
-        self.change(&order);
+        let command = self.order().await;
+        self.change(&command);
         self.report().await;
     }
 
-    /// Does what an order says about peers.
-    fn change(&mut self, order: &RegionHeartbeatResponse) {
-        for change in &order.change_peer_v2.as_ref().expect("a change of peers").changes {
+    /// Applies a command's conf change.
+    //RENAME change apply_conf_change
+    fn change(&mut self, command: &RegionHeartbeatResponse) {
+        for change in &command.change_peer_v2.as_ref().expect("a conf change").changes {
             let peer = change.peer.expect("a peer");
             self.meta.peers.retain(|known| known.id != peer.id);
             if change.change_type() != proto::eraftpb::ConfChangeType::RemoveNode {
@@ -84,7 +89,7 @@ impl<'a> Leader<'a> {
 }
 
 #[test]
-fn a_region_gets_its_replicas_when_there_are_stores_for_them() {
+fn region_gets_its_replicas_once_there_are_enough_stores() {
     with_pd(|pd| async move {
         three_stores(&pd).await;
         let mut leader = Leader::new(&pd).await;
@@ -92,22 +97,22 @@ fn a_region_gets_its_replicas_when_there_are_stores_for_them() {
         for (stores, role) in
             [(2, PeerRole::Learner), (2, PeerRole::Voter), (3, PeerRole::Learner), (3, PeerRole::Voter)]
         {
-            let order = leader.order().await;
-            assert_eq!(order.target_peer, Some(leader.leader));
-            leader.change(&order);
+            let command = leader.order().await;
+            assert_eq!(command.target_peer, Some(leader.leader));
+            leader.change(&command);
             let newest = leader.meta.peers.last().expect("a peer");
             assert!(newest.id > 0 && newest.store_id != 1, "{newest:?}");
             assert_eq!((leader.meta.peers.len(), newest.role()), (stores, role));
             leader.report().await;
         }
-        let ended = async || {
-            let answer = pd.pd.get_operator(cx(), &GetOperatorRequest { header: pd.header(), region_id: 2 }).await;
-            answer.expect("answer")
+        let operator = async || {
+            let response = pd.pd.get_operator(cx(), &GetOperatorRequest { header: pd.header(), region_id: 2 }).await;
+            response.expect("response")
         };
-        while ended().await.status() == OperatorStatus::Running {
+        while operator().await.status() == OperatorStatus::Running {
             executor::sleep(Duration::from_millis(5)).await;
         }
-        let last = ended().await;
+        let last = operator().await;
         assert_eq!((last.desc.as_ref(), last.status()), (&b"make-up-replica"[..], OperatorStatus::Success));
         let text = pd.get_json("/pd/api/v1/operators/2").await;
         assert!(
@@ -121,10 +126,10 @@ fn a_region_gets_its_replicas_when_there_are_stores_for_them() {
 }
 
 #[test]
-fn operators_come_from_people_and_go_by_their_word() {
+fn admin_operators_are_created_listed_and_cancelled() {
     with_pd(|pd| async move {
         three_stores(&pd).await;
-        // Nothing happens by itself here.
+        // Disable the replica checker.
         assert_eq!(pd.http("POST", "/pd/api/v1/config", r#"{"replica-schedule-limit":0}"#).await.0, 200);
         let mut leader = Leader::new(&pd).await;
         leader.report().await;
@@ -132,7 +137,7 @@ fn operators_come_from_people_and_go_by_their_word() {
         let post = async |body: &str| pd.http("POST", "/pd/api/v1/operators", body).await;
         let add = r#"{"name":"add-peer","region_id":2,"store_id":3}"#;
         assert_eq!(post(add).await, (200, "\"The operator is created.\"".into()));
-        assert_eq!(post(add).await.0, 500, "there is one already");
+        assert_eq!(post(add).await.0, 500, "the region already has an operator");
         let shown = pd.get_json("/pd/api/v1/operators").await;
         assert!(shown[0].as_str().is_some_and(|text| text.contains("admin-add-peer")), "{shown}");
         assert_eq!(pd.get_json("/pd/api/v1/operators?kind=leader").await, json!([]));
@@ -142,8 +147,8 @@ fn operators_come_from_people_and_go_by_their_word() {
             executor::sleep(Duration::from_millis(5)).await;
         }
         assert_eq!(post(r#"{"name":"transfer-leader","region_id":2,"to_store_id":3}"#).await.0, 200);
-        let order = leader.order().await.transfer_leader.expect("a transfer");
-        assert_eq!(order.peer.map(|peer| peer.store_id), Some(3));
+        let command = leader.order().await.transfer_leader.expect("a transfer");
+        assert_eq!(command.peer.map(|peer| peer.store_id), Some(3));
         assert_eq!(pd.http("DELETE", "/pd/api/v1/operators/2", "").await.0, 200);
         assert_eq!(pd.http("DELETE", "/pd/api/v1/operators/2", "").await.0, 404);
         assert_eq!(pd.http("DELETE", "/pd/api/v1/operators", "").await.0, 200);
@@ -171,7 +176,7 @@ fn operators_come_from_people_and_go_by_their_word() {
 }
 
 #[test]
-fn settings_are_changed_kept_and_told() {
+fn settings_are_changed_persisted_and_reported() {
     crate::common::on_core(|path| async move {
         let pd = crate::common::start(&path).await;
         pd.bootstrap().await;
@@ -201,8 +206,8 @@ fn settings_are_changed_kept_and_told() {
             ("schedulers/balance-region-scheduler", json!({ "delay": 60 }), 200),
             ("schedulers/dance-scheduler", json!({ "delay": 60 }), 404),
         ] {
-            let (got, answer) = pd.http("POST", &format!("/pd/api/v1/{path}"), &body.to_string()).await;
-            assert_eq!(got, status, "{path} {body}: {answer}");
+            let (got, response) = pd.http("POST", &format!("/pd/api/v1/{path}"), &body.to_string()).await;
+            assert_eq!(got, status, "{path} {body}: {response}");
         }
         let names = json!(["balance-leader-scheduler", "balance-region-scheduler", "evict-leader-scheduler"]);
         assert_eq!(pd.get_json("/pd/api/v1/schedulers").await, names);
@@ -224,9 +229,9 @@ fn settings_are_changed_kept_and_told() {
             ("schedulers", "", names),
             ("scheduler-config/evict-leader-scheduler/list", "/store-id-ranges/1/0/start-key", json!("")),
         ];
-        for (path, place, expected) in table {
-            let answer = pd.get_json(&format!("/pd/api/v1/{path}")).await;
-            assert_eq!(answer.pointer(place), Some(&expected), "{path}: {answer}");
+        for (path, pointer, expected) in table {
+            let response = pd.get_json(&format!("/pd/api/v1/{path}")).await;
+            assert_eq!(response.pointer(pointer), Some(&expected), "{path}: {response}");
         }
         for (path, status) in [
             ("schedulers/evict-leader-scheduler-1", 200),
@@ -243,28 +248,28 @@ fn settings_are_changed_kept_and_told() {
 }
 
 #[test]
-fn a_store_that_leaves_is_drained_and_then_a_tombstone() {
+fn offline_store_is_drained_and_becomes_a_tombstone() {
     with_pd(|pd| async move {
         three_stores(&pd).await;
         assert_eq!(pd.http("POST", "/pd/api/v1/config", r#"{"max-replicas":1}"#).await.0, 200);
         let mut leader = Leader::new(&pd).await;
         assert_eq!(pd.http("DELETE", "/pd/api/v1/store/1", "").await.0, 200);
         leader.report().await;
-        // A learner elsewhere, its vote, the leadership, and then the last peer goes.
+        // Add a learner elsewhere, promote it, transfer the leadership, then remove the old peer.
         leader.obey().await;
         leader.obey().await;
         let to = leader.order().await.transfer_leader.and_then(|transfer| transfer.peer).expect("a transfer");
         leader.leader = to;
         leader.report().await;
-        let order = leader.order().await;
-        assert_eq!(order.target_peer.map(|peer| peer.store_id), Some(to.store_id));
-        leader.change(&order);
+        let command = leader.order().await;
+        assert_eq!(command.target_peer.map(|peer| peer.store_id), Some(to.store_id));
+        leader.change(&command);
         assert_eq!(leader.meta.peers.iter().map(|peer| peer.store_id).collect::<Vec<_>>(), [to.store_id]);
         leader.report().await;
         let get = async || {
             pd.beat(StoreStats { store_id: 1, ..StoreStats::default() }).await;
             let request = GetStoreRequest { header: pd.header(), store_id: 1 };
-            pd.pd.get_store(cx(), &request).await.expect("answer").store.expect("a store").state()
+            pd.pd.get_store(cx(), &request).await.expect("response").store.expect("a store").state()
         };
         while get().await != StoreState::Tombstone {
             executor::sleep(Duration::from_millis(5)).await;
@@ -272,7 +277,7 @@ fn a_store_that_leaves_is_drained_and_then_a_tombstone() {
     });
 }
 
-/// Two small regions of one replica, which could be merged; one of them asks for the ids of a split.
+/// Two single-replica regions are small enough to merge, but one of them has just requested split ids.
 #[test]
 fn a_region_that_is_about_to_split_is_not_merged() {
     with_pd(|pd| async move {
@@ -281,19 +286,19 @@ fn a_region_that_is_about_to_split_is_not_merged() {
         let settings = json!({ "max-replicas": 1, "split-merge-interval": "1500ms" }).to_string();
         assert_eq!(pd.http("POST", "/pd/api/v1/config", &settings).await.0, 200);
         executor::sleep(Duration::from_millis(1_600)).await;
-        // The report of what became of it is lost.
-        let asked = executor::now();
-        let ask = AskBatchSplitRequest {
+        // The split report is lost.
+        let requested_at = executor::now();
+        let request = AskBatchSplitRequest {
             header: pd.header(),
             region: Some(region(2, "", "", 1)),
             split_count: 1,
             ..Default::default()
         };
-        let answer = pd.pd.ask_batch_split(cx(), &ask).await.expect("answer");
-        assert_eq!(error_of(&answer.header), None);
-        let new = answer.ids[0].new_region_id;
-        let (requests, mut answers) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
-        while executor::now().since(asked) < Duration::from_secs(30) {
+        let response = pd.pd.ask_batch_split(cx(), &request).await.expect("response");
+        assert_eq!(error_of(&response.header), None);
+        let new = response.ids[0].new_region_id;
+        let (requests, mut responses) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
+        while executor::now().since(requested_at) < Duration::from_secs(30) {
             for meta in [region(new, "", "m", 2), region(2, "m", "", 2)] {
                 let report = RegionHeartbeatRequest {
                     header: pd.header(),
@@ -306,9 +311,9 @@ fn a_region_that_is_about_to_split_is_not_merged() {
                 };
                 requests.send(&report).await.expect("sent");
             }
-            let next = executor::timeout(Duration::from_millis(50), answers.next()).await;
-            if next.is_ok_and(|next| next.expect("no error").expect("an order").merge.is_some()) {
-                let passed = executor::now().since(asked);
+            let next = executor::timeout(Duration::from_millis(50), responses.next()).await;
+            if next.is_ok_and(|next| next.expect("no error").expect("a command").merge.is_some()) {
+                let passed = executor::now().since(requested_at);
                 assert!(passed >= Duration::from_millis(1_500), "merged after {passed:?}");
                 return;
             }

@@ -1,4 +1,4 @@
-//! The paths over HTTP/1.1: what tools, TiDB and tests read of them.
+//! The REST API, as tools, TiDB and tests use it.
 
 use crate::common::{Pd, cx, peer, region, store, with_pd};
 use proto::pdpb::*;
@@ -14,11 +14,11 @@ fn ids(list: &Value) -> Vec<u64> {
 }
 
 #[test]
-fn every_path_that_tools_read_has_its_shape() {
+fn routes_return_the_json_that_tools_expect() {
     with_pd(|pd| async move {
         with_three_regions(&pd).await;
         let url = pd.server.url().to_owned();
-        // Path, a place inside of the answer, and what stands there.
+        // Path, JSON pointer into the response, and expected value.
         let table: Vec<(&str, &str, Value)> = vec![
             ("/pd/api/v1/status", "/version", json!("v8.1.0")),
             ("/pd/api/v1/version", "/version", json!("v8.1.0")),
@@ -79,9 +79,9 @@ fn every_path_that_tools_read_has_its_shape() {
             ("/pd/api/v2/keyspaces", "/keyspaces/0/name", json!("DEFAULT")),
             ("/pd/api/v2/keyspaces/DEFAULT", "/state", json!("ENABLED")),
         ];
-        for (path, place, expected) in table {
-            let answer = pd.get_json(path).await;
-            assert_eq!(answer.pointer(place), Some(&expected), "{path}: {answer}");
+        for (path, pointer, expected) in table {
+            let response = pd.get_json(path).await;
+            assert_eq!(response.pointer(pointer), Some(&expected), "{path}: {response}");
         }
         assert_eq!(pd.http("GET", "/pd/api/v1/ping", "").await, (200, String::new()));
         for (method, path, status) in [
@@ -138,11 +138,11 @@ fn regions_are_listed_by_raw_and_by_hexadecimal_keys() {
 }
 
 #[test]
-fn regions_are_ranked_by_what_is_asked() {
+fn regions_are_ranked_by_the_requested_metric() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
-        let (requests, mut answers) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
-        // Each is first in one thing, and last or nearly so in the others.
+        let (requests, mut responses) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
+        // Each region ranks first in a different metric.
         let regions = [(2, "", "b", [9, 1, 2, 3]), (3, "b", "d", [3, 9, 1, 2]), (4, "f", "k", [2, 3, 9, 9])];
         for (id, start, end, [written, read, size, keys]) in regions {
             let request = RegionHeartbeatRequest {
@@ -158,7 +158,7 @@ fn regions_are_ranked_by_what_is_asked() {
             requests.send(&request).await.expect("sent");
         }
         requests.close();
-        assert_eq!(answers.next().await.expect("the stream ends well"), None);
+        assert_eq!(responses.next().await.expect("the stream ends cleanly"), None);
         for (path, expected) in [
             ("writeflow", vec![2, 3, 4]),
             ("readflow", vec![3, 4, 2]),
@@ -177,7 +177,7 @@ fn regions_are_ranked_by_what_is_asked() {
 }
 
 #[test]
-fn tombstones_are_forgotten_with_what_was_set_for_them() {
+fn removing_tombstones_removes_their_settings() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         assert_eq!(pd.put_store(store(3)).await, None);
@@ -186,18 +186,18 @@ fn tombstones_are_forgotten_with_what_was_set_for_them() {
         assert_eq!(pd.http("DELETE", "/pd/api/v1/store/3", "").await.0, 200);
         pd.beat(StoreStats { store_id: 3, ..StoreStats::default() }).await;
         assert_eq!(pd.get_json("/pd/api/v1/stores?state=2").await["count"], 1);
-        let forget = async || pd.http("DELETE", "/pd/api/v1/stores/remove-tombstone", "").await;
-        assert_eq!(forget().await, (200, json!("Remove tombstone successfully.").to_string()));
+        let remove_tombstones = async || pd.http("DELETE", "/pd/api/v1/stores/remove-tombstone", "").await;
+        assert_eq!(remove_tombstones().await, (200, json!("Remove tombstone successfully.").to_string()));
         assert_eq!(pd.http("GET", "/pd/api/v1/store/3", "").await.0, 404);
-        assert_eq!(pd.get_json("/pd/api/v1/stores").await["count"], 1, "who lives stays");
-        assert_eq!(forget().await.0, 200, "nothing to do is no error");
-        assert_eq!(pd.put_store(store(3)).await, None, "a stock store does not count its starts, and is new");
+        assert_eq!(pd.get_json("/pd/api/v1/stores").await["count"], 1, "the live store remains");
+        assert_eq!(remove_tombstones().await.0, 200, "succeeds without tombstones");
+        assert_eq!(pd.put_store(store(3)).await, None, "a store without a start count registers anew");
         assert_eq!(pd.get_json("/pd/api/v1/store/3").await["status"]["leader_weight"], 1.0);
     });
 }
 
 #[test]
-fn a_scheduler_moves_as_many_leaders_at_once_as_it_is_set_to() {
+fn scheduler_batch_size_is_configurable() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         for name in ["balance-leader-scheduler", "evict-leader-scheduler"] {
@@ -218,7 +218,7 @@ fn a_scheduler_moves_as_many_leaders_at_once_as_it_is_set_to() {
 }
 
 #[test]
-fn a_store_goes_and_comes_back() {
+fn offline_store_can_be_set_up_again() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         assert_eq!(pd.put_store(store(3)).await, None);
@@ -230,10 +230,10 @@ fn a_store_goes_and_comes_back() {
         assert_eq!(pd.get_json("/pd/api/v1/stores?state=1").await["count"], 1);
         assert_eq!(pd.http("POST", "/pd/api/v1/store/1/state?state=Up", "").await.0, 200);
         assert_eq!(state().await, "Up");
-        // One that will never come back does not.
+        // A physically destroyed store cannot be set up again.
         assert_eq!(pd.http("DELETE", "/pd/api/v1/store/1?force", "").await.0, 200);
         assert_eq!(pd.http("POST", "/pd/api/v1/store/1/state?state=Up", "").await.0, 400);
-        assert_eq!(pd.http("DELETE", "/pd/api/v1/store/3", "").await.0, 400, "nobody would be left");
+        assert_eq!(pd.http("DELETE", "/pd/api/v1/store/3", "").await.0, 400, "no up store would remain");
     });
 }
 
@@ -262,21 +262,21 @@ fn stores_are_found_by_their_labels() {
 }
 
 #[test]
-fn what_is_set_for_a_while_leaves_the_setting_as_it_was() {
+fn ttl_override_leaves_the_stored_setting_unchanged() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         let set = async |query: &str, body: Value| {
             pd.http("POST", &format!("/pd/api/v1/config{query}"), &body.to_string()).await.0
         };
-        let calm = json!({ "schedule.leader-schedule-limit": 0, "schedule.enable-location-replacement": "false" });
-        assert_eq!(set("?ttlSecond=60", calm.clone()).await, 200);
+        let overrides = json!({ "schedule.leader-schedule-limit": 0, "schedule.enable-location-replacement": "false" });
+        assert_eq!(set("?ttlSecond=60", overrides.clone()).await, 200);
         let shown = pd.get_json("/pd/api/v1/config/schedule").await;
         assert_eq!(
             (&shown["leader-schedule-limit"], &shown["enable-location-replacement"]),
             (&4.into(), &"true".into())
         );
-        assert_eq!(set("", json!({ "leader-schedule-limit": 9 })).await, 400, "it would be hidden");
-        assert_eq!(set("?ttlSecond=0", calm).await, 200);
+        assert_eq!(set("", json!({ "leader-schedule-limit": 9 })).await, 400, "the override would hide it");
+        assert_eq!(set("?ttlSecond=0", overrides).await, 200);
         assert_eq!(set("", json!({ "leader-schedule-limit": 9 })).await, 200);
         assert_eq!(set("?ttlSecond=60", json!({ "replication.max-replicas": 1 })).await, 400);
         assert_eq!(set("?ttlSecond=soon", json!({})).await, 400);
@@ -285,32 +285,32 @@ fn what_is_set_for_a_while_leaves_the_setting_as_it_was() {
 }
 
 #[test]
-fn a_cluster_from_a_backup_gets_numbers_above_those_that_it_has() {
+fn restored_cluster_can_raise_its_ids_and_timestamps() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         let post = async |path: &str, body: Value| {
             pd.http("POST", &format!("/pd/api/v1/admin/{path}"), &body.to_string()).await.0
         };
         let mark = "cluster/markers/snapshot-recovering";
-        assert_eq!(post("base-alloc-id", json!({ "id": "5000" })).await, 403, "it is not marked");
+        assert_eq!(post("base-alloc-id", json!({ "id": "5000" })).await, 403, "the marker is not set");
         assert_eq!(post(mark, Value::Null).await, 200);
         assert_eq!(pd.get_json(&format!("/pd/api/v1/admin/{mark}")).await["marked"], true);
         for (id, status) in [("5000", 200), ("50", 200), ("x", 400), ("18446744073709551615", 400)] {
             assert_eq!(post("base-alloc-id", json!({ "id": id })).await, status, "{id}");
         }
         let request = AllocIdRequest { header: pd.header() };
-        assert!(pd.pd.alloc_id(cx(), &request).await.expect("answer").id > 5000);
+        assert!(pd.pd.alloc_id(cx(), &request).await.expect("response").id > 5000);
         assert_eq!(pd.http("DELETE", &format!("/pd/api/v1/admin/{mark}"), "").await.0, 200);
         assert_eq!(pd.get_json(&format!("/pd/api/v1/admin/{mark}")).await["marked"], false);
 
         let newest = async || {
-            let answer = pd.pd.get_min_ts(cx(), &GetMinTsRequest { header: pd.header() }).await.expect("answer");
-            let timestamp = answer.timestamp.expect("a timestamp");
+            let response = pd.pd.get_min_ts(cx(), &GetMinTsRequest { header: pd.header() }).await.expect("response");
+            let timestamp = response.timestamp.expect("a timestamp");
             u64::try_from(timestamp.physical << 18 | timestamp.logical).expect("positive")
         };
         let now = newest().await;
         let (hour, days) = (now + (3_600_000 << 18), now + (200_000_000 << 18));
-        for (tso, insists, status) in [
+        for (tso, force, status) in [
             (now, false, 403),
             (hour, false, 200),
             (hour, false, 403),
@@ -318,8 +318,8 @@ fn a_cluster_from_a_backup_gets_numbers_above_those_that_it_has() {
             (days, true, 200),
             (u64::MAX, true, 403),
         ] {
-            let body = json!({ "tso": tso.to_string(), "force-use-larger": insists });
-            assert_eq!(post("reset-ts", body).await, status, "{tso} {insists}");
+            let body = json!({ "tso": tso.to_string(), "force-use-larger": force });
+            assert_eq!(post("reset-ts", body).await, status, "{tso} {force}");
             assert!(status != 200 || newest().await > tso, "{tso}");
         }
         assert_eq!(post("reset-ts", json!({ "tso": 7 })).await, 400);

@@ -1,4 +1,4 @@
-//! A placement driver on a core of its own, with stubs to call it.
+//! Runs a PD member on its own core, with client stubs.
 
 use executor::io::{AsyncReadExt, AsyncWriteExt};
 use executor::{IoChoice, LogFile};
@@ -21,11 +21,11 @@ pub(crate) struct Pd {
     pub watch: etcdserverpb::WatchClient<Channel>,
 }
 
-/// Runs `test` on a core. `data_dir` outlives it.
+/// Runs `test` on a core with a temporary data directory.
 pub(crate) fn on_core<F: Future<Output = ()> + 'static>(test: impl FnOnce(std::path::PathBuf) -> F + Send + 'static) {
     LogFile::allow_buffered(true);
-    let folder = tempfile::tempdir().expect("a folder for the journal");
-    let path = folder.path().to_owned();
+    let dir = tempfile::tempdir().expect("a data directory");
+    let path = dir.path().to_owned();
     executor::run_one(IoChoice::Epoll, move || test(path));
 }
 
@@ -64,17 +64,17 @@ impl Pd {
         Some(pdpb::RequestHeader { cluster_id: self.server.cluster_id().0, sender_id: 0 })
     }
 
-    /// Bootstraps with store 1 and region 2, and reports the region's leader.
+    /// Bootstraps with store 1 and region 2.
     pub(crate) async fn bootstrap(&self) {
         let request =
             pdpb::BootstrapRequest { header: self.header(), store: Some(store(1)), region: Some(region(2, "", "", 1)) };
-        let answer = self.pd.bootstrap(cx(), &request).await.expect("bootstrap");
-        assert_eq!(error_of(&answer.header), None);
+        let response = self.pd.bootstrap(cx(), &request).await.expect("bootstrap");
+        assert_eq!(error_of(&response.header), None);
     }
 
-    /// Has each region reported by its first peer, as one store's stream brings it, and waits until all are taken.
+    /// Sends a heartbeat for each region, led by its first peer, on one stream. Waits until all are applied.
     pub(crate) async fn report(&self, regions: &[metapb::Region]) {
-        let (requests, mut answers) = self.pd.region_heartbeat(cx()).await.expect("the stream opens");
+        let (requests, mut responses) = self.pd.region_heartbeat(cx()).await.expect("the stream opens");
         for region in regions {
             let request = pdpb::RegionHeartbeatRequest {
                 header: self.header(),
@@ -85,51 +85,55 @@ impl Pd {
                 term: 6,
                 ..pdpb::RegionHeartbeatRequest::default()
             };
-            requests.send(&request).await.expect("the heartbeat goes out");
+            requests.send(&request).await.expect("sent");
         }
         requests.close();
-        assert_eq!(answers.next().await.expect("the stream ends well"), None);
+        assert_eq!(responses.next().await.expect("the stream ends cleanly"), None);
     }
 
-    /// Reports regions 2, 3 and 4 with bounds b and d.
+    /// Reports regions 2, 3 and 4, split at b and d.
     pub(crate) async fn split_in_three(&self) {
         self.report(&[region(2, "", "b", 3), region(3, "b", "d", 3), region(4, "d", "", 3)]).await;
     }
 
-    /// A store's heartbeat.
+    /// Sends a store heartbeat.
+    //RENAME beat store_heartbeat
     pub(crate) async fn beat(&self, stats: pdpb::StoreStats) -> pdpb::StoreHeartbeatResponse {
         let request = pdpb::StoreHeartbeatRequest { header: self.header(), stats: Some(stats), ..Default::default() };
-        self.pd.store_heartbeat(cx(), &request).await.expect("answer")
+        self.pd.store_heartbeat(cx(), &request).await.expect("response")
     }
 
-    /// Registers a store; the refusal, if there is one.
+    /// Registers a store. Returns the error, if any.
     pub(crate) async fn put_store(&self, store: metapb::Store) -> Option<(pdpb::ErrorType, String)> {
         let request = pdpb::PutStoreRequest { header: self.header(), store: Some(store) };
-        error_of(&self.pd.put_store(cx(), &request).await.expect("answer").header)
+        error_of(&self.pd.put_store(cx(), &request).await.expect("response").header)
     }
 
-    /// Waits until `id` is led from `store`.
+    /// Waits until the leader of region `id` is on `store`.
+    //RENAME leader_is wait_for_leader
     pub(crate) async fn leader_is(&self, id: u64, store: u64) {
         self.until(id, |found| found.leader.is_some_and(|leader| leader.store_id == store)).await;
     }
 
-    /// Waits until `id` has the epoch `version`.
+    /// Waits until region `id` has the epoch `version`.
+    //RENAME epoch_is wait_for_version
     pub(crate) async fn epoch_is(&self, id: u64, version: u64) {
         let epoch = |region: &metapb::Region| region.region_epoch.map(|epoch| epoch.version);
         self.until(id, |found| found.region.as_ref().and_then(epoch) == Some(version)).await;
     }
 
+    //RENAME until wait_for_region
     async fn until(&self, region_id: u64, holds: impl Fn(&pdpb::GetRegionResponse) -> bool) {
         let request = pdpb::GetRegionByIdRequest { header: self.header(), region_id, need_buckets: false };
         let wait = async {
-            while !holds(&self.pd.get_region_by_id(cx(), &request).await.expect("answer")) {
+            while !holds(&self.pd.get_region_by_id(cx(), &request).await.expect("response")) {
                 executor::sleep(Duration::from_millis(2)).await;
             }
         };
-        executor::timeout(Duration::from_secs(30), wait).await.expect("the report is taken");
+        executor::timeout(Duration::from_secs(30), wait).await.expect("the heartbeat is applied");
     }
 
-    /// An HTTP request; status and body.
+    /// Sends an HTTP request. Returns the status and the body.
     pub(crate) async fn http(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         http(self.server.addr(), method, path, body).await
     }
@@ -141,7 +145,7 @@ impl Pd {
     }
 }
 
-/// An HTTP request to a member; status and body.
+/// Sends an HTTP request to a member. Returns the status and the body.
 pub(crate) async fn http(addr: std::net::SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
     let mut stream = executor::net::TcpStream::connect(addr).await.expect("connects");
     let request = format!(
@@ -149,17 +153,17 @@ pub(crate) async fn http(addr: std::net::SocketAddr, method: &str, path: &str, b
         body.len()
     );
     stream.write_all(request.as_bytes()).await.expect("writes");
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.expect("reads");
-    let answer = String::from_utf8(answer).expect("text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.expect("reads");
+    let response = String::from_utf8(response).expect("text");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     (status, body.to_owned())
 }
 
-/// The error in a header: its type and text.
+/// Returns the type and the message of a header's error.
 pub(crate) fn error_of(header: &Option<pdpb::ResponseHeader>) -> Option<(pdpb::ErrorType, String)> {
-    let header = header.as_ref().expect("every answer has a header");
+    let header = header.as_ref().expect("every response has a header");
     assert_ne!(header.cluster_id, 0, "every header has the cluster's id");
     header.error.as_ref().map(|error| (error.r#type(), error.message.clone()))
 }

@@ -1,4 +1,4 @@
-//! Members of a group as clients see them, changes of who they are, and folders of former versions.
+//! PD groups: what clients see, membership changes, and data directories of older versions.
 
 mod bootstrap;
 mod changes;
@@ -19,58 +19,58 @@ fn forwarded_to(url: &str) -> CallContext {
 }
 
 #[test]
-fn every_member_tells_who_leads_and_only_the_leader_answers() {
+fn every_member_names_the_leader_and_only_the_leader_serves() {
     on_core(|path| async move {
         let group = Group::start(&path).await;
         let leader = group.leader().await;
-        for at in 0..3 {
-            let answer = group.knows(at, leader).await;
-            let names: Vec<_> = answer.members.iter().map(|member| member.name.as_str()).collect();
+        for index in 0..3 {
+            let response = group.knows(index, leader).await;
+            let names: Vec<_> = response.members.iter().map(|member| member.name.as_str()).collect();
             assert_eq!(names, ["pd-0", "pd-1", "pd-2"]);
-            assert_eq!(answer.leader, answer.etcd_leader);
-            let urls: Vec<_> = answer.members.iter().flat_map(|member| member.client_urls.clone()).collect();
+            assert_eq!(response.leader, response.etcd_leader);
+            let urls: Vec<_> = response.members.iter().flat_map(|member| member.client_urls.clone()).collect();
             assert_eq!(urls, group.cluster.iter().map(|(_, url)| url.clone()).collect::<Vec<_>>());
-            let etcd = etcdserverpb::ClusterClient::new(group.channel(at));
+            let etcd = etcdserverpb::ClusterClient::new(group.channel(index));
             let listed = etcd.member_list(cx(), &etcdserverpb::MemberListRequest::default()).await.expect("members");
             let listed: Vec<u64> = listed.members.iter().map(|member| member.id).collect();
-            assert_eq!(listed, answer.members.iter().map(|member| member.member_id).collect::<Vec<_>>());
+            assert_eq!(listed, response.members.iter().map(|member| member.member_id).collect::<Vec<_>>());
         }
         let follower = (leader + 1) % 3;
         let request = pdpb::AllocIdRequest { header: group.header(leader) };
-        let refused = group.pd(follower).alloc_id(cx(), &request).await.expect_err("it does not lead");
+        let refused = group.pd(follower).alloc_id(cx(), &request).await.expect_err("not the leader");
         assert_eq!(refused.code, Code::Unavailable);
         assert!(refused.message.contains("not leader"), "{refused}");
-        let (requests, mut answers) = group.pd(follower).tso(cx()).await.expect("the stream opens");
+        let (requests, mut responses) = group.pd(follower).tso(cx()).await.expect("the stream opens");
         drop(requests);
-        assert!(answers.next().await.expect_err("no timestamps here").message.contains("not leader"));
-        // A call that names the leader goes to it, as do streams.
+        assert!(responses.next().await.expect_err("a follower serves no timestamps").message.contains("not leader"));
+        // Unary RPCs and streams that name the leader are forwarded to it.
         let url = &group.cluster[leader].1;
-        let id = group.pd(follower).alloc_id(forwarded_to(url), &request).await.expect("passed on").id;
-        let next = group.pd(leader).alloc_id(cx(), &request).await.expect("the leader's").id;
+        let id = group.pd(follower).alloc_id(forwarded_to(url), &request).await.expect("forwarded").id;
+        let next = group.pd(leader).alloc_id(cx(), &request).await.expect("served").id;
         assert_eq!(next, id + 1);
-        let (requests, mut answers) = group.pd(follower).tso(forwarded_to(url)).await.expect("the stream opens");
-        let ask = pdpb::TsoRequest { header: group.header(leader), count: 7, dc_location: String::new() };
-        requests.send(&ask).await.expect("sent");
-        assert_eq!(answers.next().await.expect("no error").expect("an answer").count, 7);
+        let (requests, mut responses) = group.pd(follower).tso(forwarded_to(url)).await.expect("the stream opens");
+        let tso_request = pdpb::TsoRequest { header: group.header(leader), count: 7, dc_location: String::new() };
+        requests.send(&tso_request).await.expect("sent");
+        assert_eq!(responses.next().await.expect("no error").expect("a response").count, 7);
         requests.close();
-        assert_eq!(answers.next().await, Ok(None));
+        assert_eq!(responses.next().await, Ok(None));
     });
 }
 
 #[test]
-fn rest_requests_are_answered_by_any_member() {
+fn any_member_serves_rest_requests() {
     on_core(|path| async move {
         let group = Group::start(&path).await;
         let leader = group.leader().await;
-        for at in 0..3 {
-            group.knows(at, leader).await;
-            let (status, members) = group.http(at, "GET", "/pd/api/v1/members").await;
+        for index in 0..3 {
+            group.knows(index, leader).await;
+            let (status, members) = group.http(index, "GET", "/pd/api/v1/members").await;
             assert_eq!((status, members["members"].as_array().map(Vec::len)), (200, Some(3)));
             assert_eq!(members["leader"]["name"], group.cluster[leader].0);
-            let (_, health) = group.http(at, "GET", "/pd/api/v1/health").await;
+            let (_, health) = group.http(index, "GET", "/pd/api/v1/health").await;
             let healthy = health.as_array().expect("a list").iter().filter(|member| member["health"] == true).count();
             assert_eq!(healthy, 3, "{health}");
-            let (status, config) = group.http(at, "GET", "/pd/api/v1/config").await;
+            let (status, config) = group.http(index, "GET", "/pd/api/v1/config").await;
             assert_eq!((status, &config["name"]), (200, &group.cluster[leader].0.as_str().into()));
         }
         let to = (leader + 1) % 3;
@@ -84,21 +84,21 @@ fn rest_requests_are_answered_by_any_member() {
 }
 
 #[test]
-fn a_member_that_stops_hands_over_and_catches_up_by_a_snapshot() {
+fn stopped_leader_transfers_and_catches_up_by_snapshot() {
     on_core(|path| async move {
         let mut group = Group::start(&path).await;
         let first = group.leader().await;
-        let kv = |group: &Group, at| etcdserverpb::KvClient::new(group.channel(at));
+        let kv = |group: &Group, index| etcdserverpb::KvClient::new(group.channel(index));
         let put = |key: String, bytes: usize| etcdserverpb::PutRequest {
             key: key.into(),
             value: vec![7; bytes].into(),
             ..Default::default()
         };
         kv(&group, first).put(cx(), &put("/k/first".into(), 10)).await.expect("acknowledged");
-        group.servers[first].take().expect("it runs").stop().await.expect("it stops");
+        group.servers[first].take().expect("running").stop().await.expect("stops");
         let second = group.leader().await;
         assert_ne!(second, first);
-        // More than the leader's log keeps for those that lag.
+        // Write more than the leader's log retains for lagging members.
         for number in 0..40 {
             kv(&group, second).put(cx(), &put(format!("/k/{number}"), 300_000)).await.expect("acknowledged");
         }
@@ -106,8 +106,9 @@ fn a_member_that_stops_hands_over_and_catches_up_by_a_snapshot() {
         let revision = async {
             let request = etcdserverpb::StatusRequest::default();
             loop {
-                let of = |at| etcdserverpb::MaintenanceClient::new(group.channel(at));
-                let (ours, theirs) = (of(first).status(cx(), &request).await, of(second).status(cx(), &request).await);
+                let maintenance = |index| etcdserverpb::MaintenanceClient::new(group.channel(index));
+                let (ours, theirs) =
+                    (maintenance(first).status(cx(), &request).await, maintenance(second).status(cx(), &request).await);
                 if let (Ok(ours), Ok(theirs)) = (ours, theirs)
                     && ours.raft_applied_index == theirs.raft_applied_index
                     && ours.db_size == theirs.db_size
@@ -118,7 +119,7 @@ fn a_member_that_stops_hands_over_and_catches_up_by_a_snapshot() {
             }
         };
         assert!(executor::timeout(PATIENCE, revision).await.expect("it catches up") > 12_000_000);
-        // It can lead with all of that.
+        // As the leader, it serves all the keys.
         let path = format!("/pd/api/v1/leader/transfer/pd-{first}");
         assert_eq!(group.http(second, "POST", &path).await.0, 200);
         assert_eq!(group.leader().await, first);
@@ -133,28 +134,27 @@ fn a_member_that_stops_hands_over_and_catches_up_by_a_snapshot() {
 }
 
 #[test]
-fn a_folder_belongs_to_its_group() {
+fn data_directory_of_another_member_is_rejected() {
     on_core(|path| async move {
         let mut group = Group::start(&path).await;
         let leader = group.leader().await;
-        group.servers[leader].take().expect("it runs").stop().await.expect("it stops");
+        group.servers[leader].take().expect("running").stop().await.expect("stops");
         let mut other = group.config(leader);
         other.name = group.cluster[(leader + 1) % 3].0.clone();
-        assert!(PdServer::start(other).await.is_err(), "it is another member's folder");
+        assert!(PdServer::start(other).await.is_err(), "the directory belongs to another member");
     });
 }
 
-/// `data_dir_v1` was written by the version before members had a raft log: a cluster with a store, a region, five keys, an
-/// id, a timestamp.
+/// `data_dir_v1` predates PD's Raft log. It holds a cluster with a store, a region, five keys, an id and a timestamp.
 #[test]
-fn a_folder_of_the_first_version_is_taken_over() {
+fn v1_data_directory_is_upgraded() {
     on_core(|path| async move {
         let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v1");
         for name in ["image", "journal-0000000000000001"] {
-            let bytes = executor::fs::read(&from.join(name)).await.expect("it is there");
+            let bytes = executor::fs::read(&from.join(name)).await.expect("the fixture exists");
             executor::fs::write_atomic(&path.join(name), &bytes).await.expect("copied");
         }
-        // The second start reads what the first one made of it.
+        // The second start reads the upgraded directory.
         for start in 0..2 {
             let pd = common::start(&path).await;
             assert_eq!(pd.server.cluster_id().0, 7_711_102_392_888_683_661);
@@ -167,63 +167,63 @@ fn a_folder_of_the_first_version_is_taken_over() {
             let values: Vec<_> = found.iter().map(|kv| kv.value.clone()).collect();
             assert_eq!(values, ["value 0", "value 1", "value 2", "value 3", "value 4"]);
             let region = pdpb::GetRegionByIdRequest { header: pd.header(), region_id: 2, need_buckets: false };
-            assert!(pd.pd.get_region_by_id(cx(), &region).await.expect("answer").region.is_some());
+            assert!(pd.pd.get_region_by_id(cx(), &region).await.expect("response").region.is_some());
             let id = pd.pd.alloc_id(cx(), &pdpb::AllocIdRequest { header: pd.header() }).await.expect("an id").id;
             assert_eq!(id, 1_001 + 1_000 * start);
-            let (requests, mut answers) = pd.pd.tso(cx()).await.expect("the stream opens");
+            let (requests, mut responses) = pd.pd.tso(cx()).await.expect("the stream opens");
             requests
                 .send(&pdpb::TsoRequest { header: pd.header(), count: 1, ..Default::default() })
                 .await
                 .expect("sent");
-            let timestamp = answers.next().await.expect("no error").expect("an answer").timestamp.expect("one");
+            let timestamp = responses.next().await.expect("no error").expect("a response").timestamp.expect("one");
             assert!(timestamp.physical > 1_795_380_933_418);
-            pd.server.stop().await.expect("it stops");
+            pd.server.stop().await.expect("stops");
         }
     });
 }
 
 #[test]
-fn a_folder_of_the_first_version_is_no_member_of_three() {
+fn v1_data_directory_cannot_be_a_member_of_three() {
     on_core(|path| async move {
         let group = Group::start(&path.join("group")).await;
         let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v1");
         let mut config = group.config(0);
         config.data_dir = path.join("old");
         config.listen = "127.0.0.1:0".parse().expect("an address");
-        executor::fs::create_dir_all(&config.data_dir).await.expect("a folder");
-        let bytes = executor::fs::read(&from.join("image")).await.expect("it is there");
+        executor::fs::create_dir_all(&config.data_dir).await.expect("a directory");
+        let bytes = executor::fs::read(&from.join("image")).await.expect("the fixture exists");
         executor::fs::write_atomic(&config.data_dir.join("image"), &bytes).await.expect("copied");
-        let error = PdServer::start(config).await.expect_err("it is of a group of one").to_string();
+        let error = PdServer::start(config).await.expect_err("it belongs to a group of one").to_string();
         assert!(error.contains("belongs to a group of"), "{error}");
     });
 }
 
-/// `data_dir_v2` was written by the version whose members could not change: a group of one, with a setting.
+/// `data_dir_v2` predates membership changes. It holds a group of one with a changed setting.
 #[test]
-fn a_folder_of_before_members_could_change_is_taken_over() {
+fn v2_data_directory_is_upgraded() {
     on_core(|path| async move {
         let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v2");
         for name in ["image", "journal-0000000000000001"] {
-            let bytes = executor::fs::read(&from.join(name)).await.expect("it is there");
+            let bytes = executor::fs::read(&from.join(name)).await.expect("the fixture exists");
             executor::fs::write_atomic(&path.join(name), &bytes).await.expect("copied");
         }
-        // The second start reads what the first one made of it.
-        let mut numbers = Vec::new();
+        // The second start reads the upgraded directory.
+        let mut member_ids = Vec::new();
         for _ in 0..2 {
             let pd = common::start(&path).await;
             assert_eq!(pd.server.cluster_id().0, 7_711_167_288_574_090_862);
             assert_eq!(pd.get_json("/pd/api/v1/config/schedule").await["leader-schedule-limit"], 17);
             let members = pd.get_json("/pd/api/v1/members").await["members"].clone();
-            numbers.push(members[0]["member_id"].as_u64().expect("a number"));
-            // Others may join it now.
+            member_ids.push(members[0]["member_id"].as_u64().expect("a member id"));
+            // The upgraded group accepts new members.
             let learner = r#"{"url": "http://127.0.0.1:1", "learner": true}"#;
             let (status, added) = pd.http("POST", "/pd/api/v1/members", learner).await;
             let added: serde_json::Value = serde_json::from_str(&added).expect("JSON");
             assert_eq!(status, 200, "{added}");
             let path = format!("/pd/api/v1/members/id/{}", added["member_id"]);
             assert_eq!(pd.http("DELETE", &path, "").await.0, 200);
-            pd.server.stop().await.expect("it stops");
+            pd.server.stop().await.expect("stops");
         }
-        assert_eq!(numbers[0], numbers[1]);
+        assert_eq!(member_ids[0], member_ids[1]);
     });
 }

@@ -1,9 +1,9 @@
-//! Members' nodes against an adversary, three at first, then whoever was added and not removed: messages that are late, lost, doubled and out of order, members cut off in
-//! one direction or both, crashes that take what was not written, disks that are slow, pauses.
+//! Model test of PD's Raft nodes. A group starts with three members and may change. Faults are delayed, lost,
+//! duplicated and reordered messages, one-way and full partitions, crashes that lose unwritten data, slow disks and
+//! pauses.
 //!
-//! After each millisecond: at most one member may answer as a leader; whoever begins to lead knows of all that was ever
-//! answered; all members apply the same. And when the adversary rests, a leader is there within seconds, and all members
-//! come to the same state.
+//! Every millisecond the test checks that at most one member holds a lease, and that a new leader has all acknowledged
+//! writes. Once the faults stop, a leader must emerge within seconds and all members must converge.
 
 mod world;
 
@@ -21,12 +21,13 @@ fn run(seed: u64, faults: Faults) -> Counts {
     world.counts()
 }
 
-/// Seeds that once ended without a leader: of two voters one had read of its own removal and the other one had forgotten it (853,
-/// 1743); the answer to a snapshot was lost (2789).
+/// Regression seeds that ended without a leader. In 853 and 1743, one of two voters had seen its own removal and the
+/// other had lost it. In 2789, the response to a snapshot was lost.
+//RENAME FOUND REGRESSION_SEEDS
 const FOUND: [u64; 3] = [853, 1743, 2789];
 
 #[test]
-fn one_leader_at_a_time_and_nothing_answered_is_lost() {
+fn one_leader_at_a_time_and_no_acknowledged_write_is_lost() {
     let seeds = std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(60);
     let mut sum = Counts::default();
     for seed in (0..seeds).chain(FOUND) {
@@ -41,12 +42,12 @@ fn one_leader_at_a_time_and_nothing_answered_is_lost() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn runs_are_deterministic() {
     assert_eq!(run(3, Faults::default()), run(3, Faults::default()));
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_found() {
     for (name, faults) in planted() {
         let finds = |seed| catch_unwind(AssertUnwindSafe(|| run(seed, faults))).is_err();
         let first = (0..200).find(|seed| finds(*seed));
@@ -55,10 +56,11 @@ fn planted_mistakes_are_found() {
     }
 }
 
+//RENAME planted injected_bugs
 fn planted() -> [(&'static str, Faults); 3] {
     let none = Faults::default();
     [
-        ("promise before persist", Faults { promise_before_persist: true, ..none }),
+        ("send before persist", Faults { promise_before_persist: true, ..none }),
         ("lease unchecked", Faults { lease_unchecked: true, ..none }),
         ("vote after restart", Faults { vote_after_restart: true, ..none }),
     ]

@@ -1,21 +1,21 @@
-//! What must hold when a run is over.
+//! The conditions that must hold at the end of a run.
 
 use super::world::{Checked, World};
 use proto::metapb::PeerRole;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Each region has `replicas` voters, and no other peers.
+/// Checks that each region has `replicas` voters and no other peers.
 pub(crate) fn replicas_are(world: &World, replicas: usize) -> Checked {
     for (id, region) in &world.regions {
         let voters = region.meta.peers.iter().filter(|peer| peer.role() == PeerRole::Voter).count();
         if (voters, region.meta.peers.len()) != (replicas, replicas) {
-            return Err(format!("region {id} has not {replicas} voters: {:?}", region.meta.peers));
+            return Err(format!("region {id} does not have {replicas} voters: {:?}", region.meta.peers));
         }
     }
     Ok(())
 }
 
-/// No store leads more than a tenth more or less than the mean of `stores`, or one leader if that is more.
+/// Checks that each store's leader count is within 10% of the mean, or within one if that is more.
 pub(crate) fn leaders_are_even(world: &World, stores: &[u64]) -> Checked {
     let mut leaders: BTreeMap<u64, usize> = stores.iter().map(|store| (*store, 0)).collect();
     for region in world.regions.values() {
@@ -32,16 +32,16 @@ pub(crate) fn leaders_are_even(world: &World, stores: &[u64]) -> Checked {
     Ok(())
 }
 
-/// No peer is on `store`.
+/// Checks that `store` has no peers.
 pub(crate) fn is_empty(world: &World, store: u64) -> Checked {
-    let here = world.regions.values().filter(|region| region.meta.peers.iter().any(|peer| peer.store_id == store));
-    match here.count() {
+    let on_store = world.regions.values().filter(|region| region.meta.peers.iter().any(|peer| peer.store_id == store));
+    match on_store.count() {
         0 => Ok(()),
         count => Err(format!("{count} regions are still on store {store}")),
     }
 }
 
-/// No two peers of a region are in one zone.
+/// Checks that no region has two peers in one zone.
 pub(crate) fn zones_differ(world: &World) -> Checked {
     for (id, region) in &world.regions {
         let zones: BTreeSet<u64> = region.meta.peers.iter().map(|peer| world.stores[&peer.store_id].zone).collect();
@@ -52,11 +52,11 @@ pub(crate) fn zones_differ(world: &World) -> Checked {
     Ok(())
 }
 
-/// The data of the stores differ by less than `most` MiB.
+/// Checks that the stores' data sizes differ by at most `most` MiB.
 pub(crate) fn data_are_even(world: &World, stores: &[u64], most: u64) -> Checked {
     let load = |store: &u64| -> u64 {
-        let here = world.regions.values().filter(|r| r.meta.peers.iter().any(|peer| peer.store_id == *store));
-        here.map(|region| region.size_mib).sum()
+        let on_store = world.regions.values().filter(|r| r.meta.peers.iter().any(|peer| peer.store_id == *store));
+        on_store.map(|region| region.size_mib).sum()
     };
     let loads: Vec<u64> = stores.iter().map(load).collect();
     let (least, largest) = (loads.iter().min().copied(), loads.iter().max().copied());
@@ -66,7 +66,7 @@ pub(crate) fn data_are_even(world: &World, stores: &[u64], most: u64) -> Checked
     Ok(())
 }
 
-/// No more than `most` operators were needed.
+/// Checks that at most `most` operators were created.
 pub(crate) fn operators_are_at_most(world: &World, most: u64) -> Checked {
     match world.created("") {
         count if count <= most => Ok(()),

@@ -1,6 +1,6 @@
-//! The scheduler against a naive cluster: it brings the cluster to where it should be, never costs a quorum, and ends.
+//! Runs the scheduler against a model cluster. It must reach the desired placement, keep every quorum and terminate.
 //!
-//! Every check is shown to be able to fail, by a fault that is planted in the model.
+//! Faults injected into the model show that each check can fail.
 
 mod checks;
 mod world;
@@ -16,45 +16,47 @@ const REGIONS: u64 = 60;
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A scenario by its seed, with a fault or without.
+/// A scenario, run with a seed and an optional injected fault.
 type Scenario = fn(u64, Option<Plant>) -> Checked;
 
-/// Runs a scenario over all seeds.
+/// Asserts that a scenario passes for all seeds.
+//RENAME holds assert_passes
 fn holds(scenario: Scenario) {
     for seed in 0..SEEDS {
         scenario(seed, None).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
-/// The check whose words these are fails with the fault, at least for one seed.
-fn fails(scenario: Scenario, plant: Plant, words: &str) {
+/// Asserts that, with the fault, at least one seed fails with an error that contains `expected`.
+//RENAME fails assert_fails
+fn fails(scenario: Scenario, fault: Plant, expected: &str) {
     let mut found = Vec::new();
     for seed in 0..SEEDS {
-        match scenario(seed, Some(plant)) {
-            Err(error) if error.contains(words) => return,
+        match scenario(seed, Some(fault)) {
+            Err(error) if error.contains(expected) => return,
             other => found.push(other),
         }
     }
-    panic!("{plant:?} should end with {words:?}: {found:?}");
+    panic!("{fault:?} should fail with {expected:?}: {found:?}");
 }
 
 fn no_merges() -> ScheduleConfig {
     ScheduleConfig { max_merge_region_size: 0, ..ScheduleConfig::default() }
 }
 
-/// A cluster of `stores`, each a zone of its own, on which the regions have spread.
-fn spread(seed: u64, stores: u64, plant: Option<Plant>) -> Result<World, String> {
+/// Returns a balanced cluster of `stores` stores, each in its own zone.
+fn spread(seed: u64, stores: u64, fault: Option<Plant>) -> Result<World, String> {
     let mut world = World::new(seed, REGIONS, 10, no_merges(), None);
     (2..=stores).for_each(|store| world.join(store, store));
     world.run_until_quiet(2 * HOUR)?;
     replicas_are(&world, 3)?;
-    world.plant = plant;
+    world.plant = fault;
     Ok(world)
 }
 
-/// Two nodes join one that has everything. One message in ten is lost on the way.
-fn grow(seed: u64, plant: Option<Plant>) -> Checked {
-    let mut world = World::new(seed, REGIONS, 10, no_merges(), plant);
+/// Two stores join a one-store cluster. With odd seeds, one message in ten is lost.
+fn grow(seed: u64, fault: Option<Plant>) -> Checked {
+    let mut world = World::new(seed, REGIONS, 10, no_merges(), fault);
     world.loss = if seed.is_multiple_of(2) { 0 } else { 10 };
     world.run_for(5 * MINUTE)?;
     operators_are_at_most(&world, 0)?;
@@ -65,7 +67,7 @@ fn grow(seed: u64, plant: Option<Plant>) -> Checked {
     world.run_until_quiet(2 * HOUR)?;
     replicas_are(&world, 3)?;
     leaders_are_even(&world, &[1, 2, 3])?;
-    // Two new peers and two thirds of a leader for each region, and what lost messages cost.
+    // Each region needs two new peers and 2/3 of a leader transfer, plus retries for lost messages.
     operators_are_at_most(&world, 5 * REGIONS)
 }
 
@@ -75,15 +77,15 @@ fn one_node_becomes_three() {
 }
 
 #[test]
-fn leaders_that_stay_or_are_left_alone_and_peers_that_do_not_come_are_found() {
-    fails(grow, Plant::LeadersStay, "it does not end");
+fn ignored_transfers_ignored_adds_and_disabled_balancing_are_detected() {
+    fails(grow, Plant::LeadersStay, "scheduling does not terminate");
     fails(grow, Plant::NoBalance, "the leaders are not even");
-    fails(grow, Plant::AddsVanish, "it does not end");
+    fails(grow, Plant::AddsVanish, "scheduling does not terminate");
 }
 
-/// A node is taken out.
-fn drain(seed: u64, plant: Option<Plant>) -> Checked {
-    let mut world = spread(seed, 4, plant)?;
+/// A store is set offline.
+fn drain(seed: u64, fault: Option<Plant>) -> Checked {
+    let mut world = spread(seed, 4, fault)?;
     world.stores.get_mut(&2).expect("a store").state = StoreState::Offline;
     let before = world.created("");
     world.run_until_quiet(2 * HOUR)?;
@@ -94,26 +96,26 @@ fn drain(seed: u64, plant: Option<Plant>) -> Checked {
 }
 
 #[test]
-fn a_node_that_leaves_is_emptied() {
+fn offline_store_is_drained() {
     holds(drain);
 }
 
 #[test]
-fn peers_that_do_not_go_are_found() {
-    fails(drain, Plant::RemovesVanish, "it does not end");
+fn ignored_removals_are_detected() {
+    fails(drain, Plant::RemovesVanish, "scheduling does not terminate");
 }
 
-/// A node dies.
-fn die(seed: u64, plant: Option<Plant>) -> Checked {
+/// A store dies.
+fn die(seed: u64, fault: Option<Plant>) -> Checked {
     let mut world = spread(seed, 4, None)?;
     world.kill(3);
-    let patience = world.scheduler.config().max_store_down_time;
-    if plant == Some(Plant::Impatient) {
+    let down_time = world.scheduler.config().max_store_down_time;
+    if fault == Some(Plant::Impatient) {
         world.configure(|config| config.max_store_down_time = MINUTE);
     }
-    world.run_for(patience - MINUTE)?;
+    world.run_for(down_time - MINUTE)?;
     if world.created("replace-down-replica") > 0 {
-        return Err("peers were replaced before their time".into());
+        return Err("peers were replaced too early".into());
     }
     world.run_for(2 * MINUTE)?;
     world.run_until_quiet(2 * HOUR)?;
@@ -123,22 +125,22 @@ fn die(seed: u64, plant: Option<Plant>) -> Checked {
 }
 
 #[test]
-fn a_dead_nodes_peers_are_replaced_after_its_time() {
+fn dead_stores_peers_are_replaced_after_the_down_time() {
     holds(die);
 }
 
 #[test]
-fn impatience_is_found() {
-    fails(die, Plant::Impatient, "before their time");
+fn early_replacement_is_detected() {
+    fails(die, Plant::Impatient, "too early");
 }
 
-/// Regions of five voters, of which two stores are dead, shall have three.
-fn shrink(seed: u64, plant: Option<Plant>) -> Checked {
+/// `max-replicas` drops from five to three while two stores are dead.
+fn shrink(seed: u64, fault: Option<Plant>) -> Checked {
     let mut world = World::new(seed, REGIONS, 10, ScheduleConfig { max_replicas: 5, ..no_merges() }, None);
     (2..=5).for_each(|store| world.join(store, store));
     world.run_until_quiet(2 * HOUR)?;
     replicas_are(&world, 5)?;
-    world.plant = plant;
+    world.plant = fault;
     world.kill(2);
     world.kill(4);
     world.run_for(2 * MINUTE)?;
@@ -150,20 +152,20 @@ fn shrink(seed: u64, plant: Option<Plant>) -> Checked {
 }
 
 #[test]
-fn the_sick_go_before_the_healthy() {
+fn unhealthy_peers_are_removed_first() {
     holds(shrink);
 }
 
 #[test]
-fn a_lost_quorum_is_found() {
+fn lost_quorum_is_detected() {
     fails(shrink, Plant::AllSeemAlive, "lost its quorum");
 }
 
-/// Six nodes in three zones.
-fn zones(seed: u64, plant: Option<Plant>) -> Checked {
+/// Six stores in three zones.
+fn zones(seed: u64, fault: Option<Plant>) -> Checked {
     let config = ScheduleConfig { location_labels: vec!["zone".into()], ..no_merges() };
-    let mut world = World::new(seed, REGIONS, 10, config, plant);
-    // The second node comes to the first one's zone; at the time there is nowhere else to go.
+    let mut world = World::new(seed, REGIONS, 10, config, fault);
+    // The second store shares the first one's zone, so replicas cannot be isolated yet.
     world.join(2, 1);
     world.join(3, 2);
     world.run_until_quiet(2 * HOUR)?;
@@ -172,7 +174,7 @@ fn zones(seed: u64, plant: Option<Plant>) -> Checked {
     world.run_until_quiet(2 * HOUR)?;
     replicas_are(&world, 3)?;
     zones_differ(&world)?;
-    // With the isolation level set, a zone that is lost is not made up for in another.
+    // With the isolation level set, an offline store's replicas do not move into an occupied zone.
     world.configure(|config| config.isolation_level = "zone".into());
     world.stores.get_mut(&5).expect("a store").state = StoreState::Offline;
     world.run_until_quiet(2 * HOUR)?;
@@ -186,16 +188,16 @@ fn replicas_go_to_different_zones() {
 }
 
 #[test]
-fn zones_that_are_not_told_are_found() {
+fn missing_labels_are_detected() {
     fails(zones, Plant::NoLabels, "two peers in one zone");
 }
 
-/// Two empty nodes join three full ones.
-fn balance(seed: u64, plant: Option<Plant>) -> Checked {
-    let mut world = spread(seed, 3, plant)?;
+/// Two empty stores join three loaded ones.
+fn balance(seed: u64, fault: Option<Plant>) -> Checked {
+    let mut world = spread(seed, 3, fault)?;
     world.join(4, 4);
     world.join(5, 5);
-    if plant == Some(Plant::NoBalance) {
+    if fault == Some(Plant::NoBalance) {
         world.configure(|config| config.schedulers.balance_region = false);
     }
     let before = world.created("");
@@ -212,48 +214,49 @@ fn data_spread_over_new_nodes() {
 }
 
 #[test]
-fn running_for_ever_is_found() {
-    fails(balance, Plant::SizesFlicker, "it does not end");
+fn endless_or_disabled_balancing_is_detected() {
+    fails(balance, Plant::SizesFlicker, "scheduling does not terminate");
     fails(balance, Plant::NoBalance, "the data are not even");
 }
 
-/// Small regions come together.
-fn merge(seed: u64, plant: Option<Plant>) -> Checked {
+/// Small regions are merged.
+fn merge(seed: u64, fault: Option<Plant>) -> Checked {
     let config = ScheduleConfig { split_merge_interval: 20 * MINUTE, ..ScheduleConfig::default() };
-    let mut world = World::new(seed, REGIONS, 10, config, plant);
+    let mut world = World::new(seed, REGIONS, 10, config, fault);
     (2..=4).for_each(|store| world.join(store, store));
     world.run_for(19 * MINUTE)?;
     if world.regions.len() as u64 != REGIONS {
-        return Err("regions were merged before their time".into());
+        return Err("regions were merged too early".into());
     }
     world.run_for(2 * MINUTE)?;
     world.run_until_quiet(4 * HOUR)?;
     replicas_are(&world, 3)?;
     let sizes: Vec<u64> = world.regions.values().map(|region| region.size_mib).collect();
     if world.regions.len() as u64 > REGIONS / 5 || sizes.iter().any(|size| *size > 108) {
-        return Err(format!("the sizes are not what they should be: {sizes:?}"));
+        return Err(format!("unexpected region sizes: {sizes:?}"));
     }
     operators_are_at_most(&world, 20 * REGIONS)
 }
 
 #[test]
-fn small_neighbours_become_one() {
+fn small_neighbours_are_merged() {
     holds(merge);
-    fails(merge, Plant::Impatient, "merged before their time");
+    fails(merge, Plant::Impatient, "merged too early");
 }
 
-/// Messages are lost, leaders change, nodes are away for a while, one leaves: in the end all is as it should be.
-fn storm(seed: u64, plant: Option<Plant>) -> Checked {
-    let mut world = spread(seed, 5, plant)?;
+/// Messages are lost, leaders change, stores go down for a while and one goes offline. The cluster must converge.
+//RENAME storm chaos
+fn storm(seed: u64, fault: Option<Plant>) -> Checked {
+    let mut world = spread(seed, 5, fault)?;
     (world.loss, world.unrest) = (4, 2_000);
     for _ in 0..6 {
         let store = 1 + world.prng.below(5);
         world.kill(store);
-        let away = world.prng.below(2_400);
-        world.run_for(Duration::from_secs(away))?;
+        let down_s = world.prng.below(2_400);
+        world.run_for(Duration::from_secs(down_s))?;
         world.revive(store);
-        let back = world.prng.below(600);
-        world.run_for(Duration::from_secs(20 + back))?;
+        let up_s = world.prng.below(600);
+        world.run_for(Duration::from_secs(20 + up_s))?;
     }
     world.stores.get_mut(&5).expect("a store").state = StoreState::Offline;
     world.run_for(30 * MINUTE)?;
@@ -265,13 +268,13 @@ fn storm(seed: u64, plant: Option<Plant>) -> Checked {
 }
 
 #[test]
-fn a_storm_passes() {
+fn cluster_converges_after_mixed_faults() {
     holds(storm);
 }
 
-/// A node is emptied of leaders, and gets them back.
-fn restart(seed: u64, plant: Option<Plant>) -> Checked {
-    let mut world = spread(seed, 3, plant)?;
+/// A store's leaders are evicted, and later balanced back.
+fn restart(seed: u64, fault: Option<Plant>) -> Checked {
+    let mut world = spread(seed, 3, fault)?;
     world.configure(|config| config.schedulers.evict_leader.extend([2]));
     world.run_until_quiet(HOUR)?;
     leaders_are_even(&world, &[1, 3])?;
@@ -281,14 +284,14 @@ fn restart(seed: u64, plant: Option<Plant>) -> Checked {
 }
 
 #[test]
-fn a_node_that_restarts_is_emptied_of_leaders() {
+fn evicted_store_loses_and_regains_its_leaders() {
     holds(restart);
-    fails(restart, Plant::LeadersStay, "it does not end");
+    fails(restart, Plant::LeadersStay, "scheduling does not terminate");
 }
 
-/// Every region is scattered over six nodes of which three were empty.
-fn scatter(seed: u64, plant: Option<Plant>) -> Checked {
-    let mut world = spread(seed, 3, plant)?;
+/// All regions are scattered over six stores, three of which were empty.
+fn scatter(seed: u64, fault: Option<Plant>) -> Checked {
+    let mut world = spread(seed, 3, fault)?;
     world.configure(|config| {
         (config.schedulers.balance_leader, config.schedulers.balance_region) = (false, false);
         config.default_store_limit.add_peer = 10_000.0;
@@ -303,33 +306,33 @@ fn scatter(seed: u64, plant: Option<Plant>) -> Checked {
 }
 
 #[test]
-fn scattered_regions_are_everywhere() {
+fn scatter_spreads_regions_over_all_stores() {
     holds(scatter);
     fails(scatter, Plant::AddsVanish, "the data are not even");
 }
 
-/// With one node, or two, and three replicas wanted, nothing is done: not one operator, not one order.
+/// With fewer stores than `max-replicas`, there are no operators and no commands.
 #[test]
 fn a_small_cluster_is_left_alone() {
     for nodes in 1..=2 {
         let mut world = World::new(1, REGIONS, 10, ScheduleConfig::default(), None);
         (2..=nodes).for_each(|store| world.join(store, store));
-        world.run_for(HOUR).expect("nothing can go wrong");
+        world.run_for(HOUR).expect("no check fails");
         assert_eq!((world.orders, world.created("")), (0, 0), "{nodes} nodes");
     }
 }
 
-/// Checks that are always right in the scenarios see what is wrong.
+/// Shows that the checks that never fail in the scenarios can fail.
 #[test]
-fn wrong_expectations_are_found() {
+fn wrong_expectations_are_detected() {
     let world = spread(1, 3, None).expect("spreads");
-    assert!(operators_are_at_most(&world, 2 * REGIONS - 1).is_err(), "two peers came for each region");
+    assert!(operators_are_at_most(&world, 2 * REGIONS - 1).is_err(), "each region got two new peers");
     assert!(replicas_are(&world, 2).is_err() && is_empty(&world, 3).is_err());
     assert!(leaders_are_even(&world, &[1, 2]).is_err());
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn runs_are_deterministic() {
     let run = || {
         let mut world = spread(3, 4, None).expect("spreads");
         (world.loss, world.unrest) = (5, 1_000);

@@ -1,4 +1,4 @@
-//! A naive cluster that does what it is told, as stores would: late, not always, and with leaders that change.
+//! A model cluster that executes PD's commands as stores would: late, unreliably and across leader changes.
 
 use base::{Instant, Prng};
 use pd::directory::Directory;
@@ -10,37 +10,45 @@ use proto::pdpb::{self, RegionHeartbeatResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// One step of the world.
+/// Simulated time per step.
 const STEP: Duration = Duration::from_secs(1);
-/// Stores tell that they live this often.
+/// The store heartbeat interval.
+//RENAME STORE_BEAT STORE_HEARTBEAT_INTERVAL
 const STORE_BEAT: Duration = Duration::from_secs(10);
-/// Leaders report this often, besides after each change.
+/// The region heartbeat interval. Leaders also report after each change.
+//RENAME REGION_BEAT REGION_HEARTBEAT_INTERVAL
 const REGION_BEAT: Duration = Duration::from_secs(20);
-/// Without a leader, another one is there after so long.
+/// Duration of an election.
 const ELECTION: Duration = Duration::from_secs(5);
-/// A leader tells that a peer is down after so long.
+/// A leader reports a peer as down after this long.
 const PEER_DOWN: Duration = Duration::from_secs(600);
-/// Nothing has begun for so long: it is over.
+/// Scheduling counts as finished after this long without a new operator.
 const QUIET: Duration = Duration::from_secs(180);
 
-/// Faults in the model itself: with each of them some check must fail.
+/// A fault injected into the model. Each must make some check fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+//RENAME Plant Fault
 pub(crate) enum Plant {
-    /// Leaders are not transferred.
+    /// Leader transfers are ignored.
+    //RENAME LeadersStay IgnoreTransfers
     LeadersStay,
-    /// New peers do not come.
+    /// Peer additions are ignored.
+    //RENAME AddsVanish IgnoreAdds
     AddsVanish,
-    /// Peers do not go.
+    /// Peer removals are ignored.
+    //RENAME RemovesVanish IgnoreRemovals
     RemovesVanish,
-    /// The scheduler is told that every store lives.
+    /// Dead stores keep sending heartbeats.
     AllSeemAlive,
-    /// The scheduler is told no labels.
+    /// Stores report no labels.
     NoLabels,
-    /// The sizes that are told change with each report.
+    /// Reported sizes are random.
+    //RENAME SizesFlicker RandomSizes
     SizesFlicker,
-    /// The scheduler waits a minute where it should wait longer.
+    /// The down time and the split-merge interval are cut to one minute.
+    //RENAME Impatient ShortTimeouts
     Impatient,
-    /// The scheduler balances nothing.
+    /// Balancing is disabled.
     NoBalance,
 }
 
@@ -49,6 +57,7 @@ pub(crate) struct Store {
     pub(crate) state: StoreState,
     pub(crate) zone: u64,
     died: Instant,
+    //RENAME heard last_heartbeat
     heard: Instant,
 }
 
@@ -58,7 +67,7 @@ pub(crate) struct Region {
     pub(crate) size_mib: u64,
     term: u64,
     leaderless_since: Instant,
-    /// Peers that wait for their snapshot, and until when.
+    /// Peers that are waiting for a snapshot, and when it arrives.
     pending: BTreeMap<u64, Instant>,
     next_report: Instant,
 }
@@ -70,32 +79,36 @@ pub(crate) struct World {
     pub(crate) regions: BTreeMap<u64, Region>,
     pub(crate) directory: Directory,
     pub(crate) scheduler: Scheduler,
-    /// One message in so many is lost; 0 for none.
+    /// One in this many messages is lost; 0 for none.
     pub(crate) loss: u64,
-    /// A leader changes by itself once in so many steps; 0 for never.
+    /// Each region has a spontaneous election once in this many steps; 0 for never.
+    //RENAME unrest leader_churn
     pub(crate) unrest: u64,
+    //RENAME plant fault
     pub(crate) plant: Option<Plant>,
+    //RENAME orders commands_sent
     pub(crate) orders: u64,
     next_id: u64,
     next_tick: Instant,
+    //RENAME under_way in_flight
     under_way: Vec<(Instant, Order)>,
     created: u64,
     last_created: Instant,
 }
 
-/// What a check found wrong.
+/// The result of a check, with a description of the failure.
 pub(crate) type Checked = Result<(), String>;
 
 impl World {
-    /// `count` regions of `size_mib`, each with one peer on store 1, which is there.
-    pub(crate) fn new(seed: u64, count: u64, size_mib: u64, config: ScheduleConfig, plant: Option<Plant>) -> World {
+    /// Creates store 1 with `count` single-peer regions of `size_mib`.
+    pub(crate) fn new(seed: u64, count: u64, size_mib: u64, config: ScheduleConfig, fault: Option<Plant>) -> World {
         let start = Instant(1_000_000_000_000);
         let mut config = config;
-        if plant == Some(Plant::Impatient) {
+        if fault == Some(Plant::Impatient) {
             config.max_store_down_time = Duration::from_secs(60);
             config.split_merge_interval = Duration::from_secs(60);
         }
-        if plant == Some(Plant::NoBalance) {
+        if fault == Some(Plant::NoBalance) {
             config.schedulers.balance_leader = false;
         }
         let mut world = World {
@@ -107,7 +120,7 @@ impl World {
             scheduler: Scheduler::new(config, start),
             loss: 0,
             unrest: 0,
-            plant,
+            plant: fault,
             orders: 0,
             next_id: 10_000,
             next_tick: start,
@@ -116,13 +129,14 @@ impl World {
             last_created: start,
         };
         world.join(1, 1);
-        let key = |at: u64| if at == 0 || at == count { Vec::new() } else { format!("{at:05}").into_bytes() };
-        for at in 0..count {
-            let peer = Peer { id: 1_000 + at, store_id: 1, ..Peer::default() };
+        let key =
+            |index: u64| if index == 0 || index == count { Vec::new() } else { format!("{index:05}").into_bytes() };
+        for index in 0..count {
+            let peer = Peer { id: 1_000 + index, store_id: 1, ..Peer::default() };
             let meta = metapb::Region {
-                id: 1 + at,
-                start_key: key(at).into(),
-                end_key: key(at + 1).into(),
+                id: 1 + index,
+                start_key: key(index).into(),
+                end_key: key(index + 1).into(),
                 region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
                 peers: vec![peer],
                 ..metapb::Region::default()
@@ -136,7 +150,7 @@ impl World {
                 pending: BTreeMap::new(),
                 next_report: start,
             };
-            world.regions.insert(1 + at, region);
+            world.regions.insert(1 + index, region);
         }
         world
     }
@@ -162,7 +176,7 @@ impl World {
         self.scheduler.set_config(config);
     }
 
-    /// Goes on for so long.
+    /// Runs for `time`.
     pub(crate) fn run_for(&mut self, time: Duration) -> Checked {
         let end = self.now + time;
         while self.now < end {
@@ -171,37 +185,37 @@ impl World {
         Ok(())
     }
 
-    /// Goes on until nothing has begun for a while.
+    /// Runs until no operator is running and none was created for `QUIET`.
     pub(crate) fn run_until_quiet(&mut self, longest: Duration) -> Checked {
         let end = self.now + longest;
         self.last_created = self.now;
         while self.now.since(self.last_created) < QUIET || self.scheduler.controller().operators().next().is_some() {
             self.step()?;
             if self.now >= end {
-                return Err(format!("it does not end: {:?}", self.scheduler.controller().counts()));
+                return Err(format!("scheduling does not terminate: {:?}", self.scheduler.controller().counts()));
             }
         }
         let influence = &self.scheduler.controller().influence;
-        if influence.is_empty() { Ok(()) } else { Err(format!("something is expected for ever: {influence:?}")) }
+        if influence.is_empty() { Ok(()) } else { Err(format!("influence remains without operators: {influence:?}")) }
     }
 
     /// Scatters every region, as one group.
     pub(crate) fn scatter(&mut self) -> Checked {
         let ids: Vec<u64> = self.regions.keys().copied().collect();
         for id in ids {
-            let order = loop {
+            let command = loop {
                 match self.scheduler.scatter(self.now, &self.directory, id, "all") {
-                    Ok(order) => break order,
+                    Ok(command) => break command,
                     Err(pd::schedule::Refused::NoIds | pd::schedule::Refused::Busy(_)) => self.step()?,
                     Err(refused) => return Err(format!("region {id} is not scattered: {refused}")),
                 }
             };
-            order.into_iter().for_each(|order| self.send(order));
+            command.into_iter().for_each(|command| self.send(command));
         }
         Ok(())
     }
 
-    /// Operators created so far, of one name or all.
+    /// Returns the number of operators created so far with `name`, or of all if `name` is empty.
     pub(crate) fn created(&self, name: &str) -> u64 {
         let counts = self.scheduler.controller().counts().iter();
         counts
@@ -217,9 +231,9 @@ impl World {
         self.deliver()?;
         self.report();
         if self.now >= self.next_tick {
-            let ticked = self.scheduler.tick(self.now, &self.directory, &mut self.prng);
-            self.next_tick = self.now + ticked.wait;
-            ticked.orders.into_iter().for_each(|order| self.send(order));
+            let output = self.scheduler.tick(self.now, &self.directory, &mut self.prng);
+            self.next_tick = self.now + output.wait;
+            output.orders.into_iter().for_each(|command| self.send(command));
         }
         let wanted = self.scheduler.controller().ids_wanted() as u64;
         if wanted > 0 {
@@ -233,23 +247,24 @@ impl World {
         Ok(())
     }
 
+    //RENAME beat_stores heartbeat_stores
     fn beat_stores(&mut self) {
-        let (now, plant) = (self.now, self.plant);
+        let (now, fault) = (self.now, self.plant);
         let mut views = BTreeMap::new();
         for (id, store) in &mut self.stores {
             if store.alive && now.since(store.heard) >= STORE_BEAT {
                 store.heard = now;
             }
             let mut labels = BTreeMap::new();
-            if plant != Some(Plant::NoLabels) {
+            if fault != Some(Plant::NoLabels) {
                 labels.insert("zone".to_owned(), format!("z{}", store.zone));
             }
-            let heard = if plant == Some(Plant::AllSeemAlive) { now } else { store.heard };
+            let last_heartbeat = if fault == Some(Plant::AllSeemAlive) { now } else { store.heard };
             let (capacity, available) = (1 << 40, 1 << 39);
             let view = StoreView {
                 id: *id,
                 state: store.state,
-                heard,
+                heard: last_heartbeat,
                 silent_before: Duration::ZERO,
                 has_reported: true,
                 labels,
@@ -266,12 +281,12 @@ impl World {
         self.stores.get(&peer.store_id).is_some_and(|store| store.alive && store.state != StoreState::Tombstone)
     }
 
-    /// Whether both of a region's configurations have a living majority; there is one unless it is joint.
+    /// Returns whether the voters have a live quorum; in a joint configuration, both sets of voters.
     fn has_quorum(&self, peers: &[Peer], pending: &BTreeMap<u64, Instant>) -> bool {
         let majority = |roles: [PeerRole; 2]| {
             let voters: Vec<&Peer> = peers.iter().filter(|peer| roles.contains(&peer.role())).collect();
-            let able = voters.iter().filter(|peer| self.is_alive(peer) && !pending.contains_key(&peer.id)).count();
-            able * 2 > voters.len()
+            let eligible = voters.iter().filter(|peer| self.is_alive(peer) && !pending.contains_key(&peer.id)).count();
+            eligible * 2 > voters.len()
         };
         majority([PeerRole::Voter, PeerRole::DemotingVoter]) && majority([PeerRole::Voter, PeerRole::IncomingVoter])
     }
@@ -282,18 +297,18 @@ impl World {
             let region = &self.regions[&id];
             let leader = region.meta.peers.iter().find(|peer| Some(peer.id) == region.leader);
             let lost = leader.is_none_or(|leader| !self.is_alive(leader));
-            let restless = self.prng.one_in(self.unrest);
+            let churns = self.prng.one_in(self.unrest);
             let quorum = self.has_quorum(&region.meta.peers, &region.pending);
-            let able = |peer: &&Peer| {
+            let eligible = |peer: &&Peer| {
                 peer.role() != PeerRole::Learner && self.is_alive(peer) && !region.pending.contains_key(&peer.id)
             };
-            let able: Vec<Peer> = region.meta.peers.iter().filter(able).copied().collect();
+            let eligible: Vec<Peer> = region.meta.peers.iter().filter(eligible).copied().collect();
             let waited = self.now.since(region.leaderless_since) >= ELECTION;
-            let (now, chosen) = (self.now, self.prng.pick(&able).copied());
+            let (now, chosen) = (self.now, self.prng.pick(&eligible).copied());
             let region = self.regions.get_mut(&id).expect("a region");
             if lost && region.leader.is_some() {
                 (region.leader, region.leaderless_since) = (None, now);
-            } else if quorum && (restless || (region.leader.is_none() && waited)) {
+            } else if quorum && (churns || (region.leader.is_none() && waited)) {
                 region.leader = chosen.map(|peer| peer.id);
                 region.term += 1;
                 region.next_report = now;
@@ -307,7 +322,7 @@ impl World {
         for id in due {
             let now = self.now;
             let lost = self.prng.one_in(self.loss);
-            let flicker = (self.plant == Some(Plant::SizesFlicker)).then(|| self.prng.range(1, 2_000));
+            let random_size = (self.plant == Some(Plant::SizesFlicker)).then(|| self.prng.range(1, 2_000));
             let region = self.regions.get_mut(&id).expect("a region");
             region.next_report = now + REGION_BEAT;
             region.pending.retain(|_, until| *until > now);
@@ -331,24 +346,24 @@ impl World {
                 leader: Some(*leader),
                 down_peers: down.collect(),
                 pending_peers: pending.copied().collect(),
-                approximate_size: flicker.unwrap_or(region.size_mib) << 20,
+                approximate_size: random_size.unwrap_or(region.size_mib) << 20,
                 approximate_keys: 100,
                 term: region.term,
                 ..Default::default()
             };
-            let Ok(taken) = self.directory.heartbeat(&request, 0) else { continue };
-            taken.overlapped.iter().for_each(|gone| self.scheduler.region_gone(now, *gone));
-            if let Some(order) = self.scheduler.heartbeat(now, &self.directory, id) {
-                self.send(order);
+            let Ok(update) = self.directory.heartbeat(&request, 0) else { continue };
+            update.overlapped.iter().for_each(|removed| self.scheduler.region_gone(now, *removed));
+            if let Some(command) = self.scheduler.heartbeat(now, &self.directory, id) {
+                self.send(command);
             }
         }
     }
 
-    fn send(&mut self, order: Order) {
+    fn send(&mut self, command: Order) {
         self.orders += 1;
         if !self.prng.one_in(self.loss) {
-            let late = Duration::from_millis(self.prng.below(3_000));
-            self.under_way.push((self.now + late, order));
+            let delay = Duration::from_millis(self.prng.below(3_000));
+            self.under_way.push((self.now + delay, command));
         }
     }
 
@@ -357,24 +372,25 @@ impl World {
         let (due, later) = std::mem::take(&mut self.under_way).into_iter().partition(|(at, _)| *at <= now);
         self.under_way = later;
         let due: Vec<(Instant, Order)> = due;
-        due.into_iter().try_for_each(|(_, order)| self.carry_out(&order.message))
+        due.into_iter().try_for_each(|(_, command)| self.carry_out(&command.message))
     }
 
-    fn carry_out(&mut self, order: &RegionHeartbeatResponse) -> Checked {
-        let Some(region) = self.regions.get(&order.region_id) else { return Ok(()) };
-        let leads = region.leader.is_some() && order.target_peer.map(|peer| peer.id) == region.leader;
-        let fresh = order.region_epoch == region.meta.region_epoch;
-        if !leads || !fresh || !self.has_quorum(&region.meta.peers, &region.pending) {
+    //RENAME carry_out execute
+    fn carry_out(&mut self, command: &RegionHeartbeatResponse) -> Checked {
+        let Some(region) = self.regions.get(&command.region_id) else { return Ok(()) };
+        let is_leader = region.leader.is_some() && command.target_peer.map(|peer| peer.id) == region.leader;
+        let fresh = command.region_epoch == region.meta.region_epoch;
+        if !is_leader || !fresh || !self.has_quorum(&region.meta.peers, &region.pending) {
             return Ok(());
         }
-        let id = order.region_id;
-        if let Some(change) = &order.change_peer_v2 {
+        let id = command.region_id;
+        if let Some(change) = &command.change_peer_v2 {
             return self.change_peers(id, &change.changes);
         }
-        if let Some(to) = order.transfer_leader.as_ref().and_then(|transfer| transfer.peer) {
+        if let Some(to) = command.transfer_leader.as_ref().and_then(|transfer| transfer.peer) {
             self.transfer(id, &to);
         }
-        if let Some(target) = order.merge.as_ref().and_then(|merge| merge.target.as_ref()) {
+        if let Some(target) = command.merge.as_ref().and_then(|merge| merge.target.as_ref()) {
             self.merge(id, target.id)?;
         }
         Ok(())
@@ -391,7 +407,7 @@ impl World {
         }
     }
 
-    /// What is refused by a store is refused here; what would cost the quorum is an error of who asked for it.
+    /// Ignores the changes that a store would reject. A change that loses the quorum fails the check.
     fn change_peers(&mut self, id: u64, changes: &[pdpb::ChangePeer]) -> Checked {
         let snapshot = self.now + Duration::from_millis(500 + self.prng.below(20_000));
         let now = self.now;
@@ -428,15 +444,15 @@ impl World {
                         peers.push(peer);
                         pending.insert(peer.id, snapshot);
                     }
-                    (ConfChangeType::AddNode, Some(at)) if peers[at].id == peer.id => {
-                        peers[at].set_role(PeerRole::Voter);
+                    (ConfChangeType::AddNode, Some(index)) if peers[index].id == peer.id => {
+                        peers[index].set_role(PeerRole::Voter);
                     }
-                    (ConfChangeType::RemoveNode, Some(at))
-                        if peers[at].id == peer.id
+                    (ConfChangeType::RemoveNode, Some(index))
+                        if peers[index].id == peer.id
                             && region.leader != Some(peer.id)
                             && self.plant != Some(Plant::RemovesVanish) =>
                     {
-                        peers.remove(at);
+                        peers.remove(index);
                     }
                     _ => return Ok(()),
                 }
@@ -448,7 +464,9 @@ impl World {
                     match change.change_type() {
                         ConfChangeType::AddNode => known.set_role(PeerRole::IncomingVoter),
                         ConfChangeType::AddLearnerNode => known.set_role(PeerRole::DemotingVoter),
-                        ConfChangeType::RemoveNode => return Err(format!("region {id}: a joint change removes")),
+                        ConfChangeType::RemoveNode => {
+                            return Err(format!("region {id}: a joint change removes a peer"));
+                        }
                     }
                 }
             }
@@ -473,19 +491,19 @@ impl World {
         let in_front = region.meta.end_key == other.meta.start_key && !region.meta.end_key.is_empty();
         let behind = other.meta.end_key == region.meta.start_key && !other.meta.end_key.is_empty();
         if !in_front && !behind {
-            return Err(format!("regions {source} and {target} are no neighbours"));
+            return Err(format!("regions {source} and {target} are not adjacent"));
         }
-        let gone = self.regions.remove(&source).expect("a region");
+        let removed = self.regions.remove(&source).expect("a region");
         let (now, version) = (self.now, |region: &Region| region.meta.region_epoch.map_or(0, |epoch| epoch.version));
         let region = self.regions.get_mut(&target).expect("a region");
-        let newer = version(&gone).max(version(region)) + 1;
+        let newer = version(&removed).max(version(region)) + 1;
         if in_front {
-            region.meta.start_key = gone.meta.start_key;
+            region.meta.start_key = removed.meta.start_key;
         } else {
-            region.meta.end_key = gone.meta.end_key;
+            region.meta.end_key = removed.meta.end_key;
         }
         region.meta.region_epoch.as_mut().expect("an epoch").version = newer;
-        region.size_mib += gone.size_mib;
+        region.size_mib += removed.size_mib;
         region.next_report = now;
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! How the node's client finds and follows the leader. The members are mocks that behave as the stock PD: they answer
-//! GetMembers at once with the leader that they know, and the client may not ping them often.
+//! How the node's PD client finds and follows the leader. The members are mocks of the stock PD: they respond to
+//! GetMembers immediately with the leader that they know, and the client must not ping them often.
 
 use executor::Class;
 use executor::net::TcpListener;
@@ -15,22 +15,23 @@ use std::time::Duration;
 const CLUSTER: u64 = 7;
 const SECOND: Duration = Duration::from_secs(1);
 
-fn url(at: usize) -> String {
-    format!("http://10.0.0.{}:2379", at + 1)
+fn url(index: usize) -> String {
+    format!("http://10.0.0.{}:2379", index + 1)
 }
 
-/// What the members agree on, and what they have served.
+/// The state that the mock members share.
 #[derive(Default)]
 struct Group {
     listed: RefCell<Vec<usize>>,
     leader: Cell<usize>,
-    /// The place at which a single member of another cluster listens.
+    /// The index of an address at which a member of another cluster listens.
     foreign: Cell<Option<usize>>,
-    /// The members that took the last unary call, timestamp request and stream of heartbeats.
+    /// The members that served the last unary RPC, TSO request and heartbeat stream.
     served: [Cell<Option<usize>>; 3],
 }
 
 struct Member {
+    //RENAME at index
     at: usize,
     group: Rc<Group>,
 }
@@ -40,7 +41,7 @@ impl Member {
         self.group.foreign.get() == Some(self.at)
     }
 
-    /// Admits a call that is for the leader: at the leader, or at a member that is told to forward it there.
+    /// Accepts a leader-only RPC if this member is the leader or the RPC asks to be forwarded to it.
     fn admit(&self, cx: &CallContext) -> Result<(), Status> {
         if self.is_foreign() {
             return Err(Status::failed_precondition("mismatch cluster id"));
@@ -60,7 +61,7 @@ impl Pd for Member {
             true => (CLUSTER + 1, vec![self.at], self.at),
             false => (CLUSTER, self.group.listed.borrow().clone(), self.group.leader.get()),
         };
-        let member = |at| pdpb::Member { client_urls: vec![url(at)], ..Default::default() };
+        let member = |index| pdpb::Member { client_urls: vec![url(index)], ..Default::default() };
         Ok(pdpb::GetMembersResponse {
             header: Some(pdpb::ResponseHeader { cluster_id, error: None }),
             members: listed.into_iter().map(member).collect(),
@@ -118,27 +119,28 @@ struct World {
 }
 
 impl World {
-    /// Four places that listen. `listed` are members, and the first of them leads.
+    /// Starts four servers. Those in `listed` are members, and the first of them is the leader.
     fn new(listed: &[usize]) -> World {
         let sim = Sim::new(1, SimConfig::default());
-        let add = |at: usize| sim.add_node(&format!("n{at}"), format!("10.0.0.{}", at + 1).parse().expect("an IP"));
+        let add =
+            |index: usize| sim.add_node(&format!("n{index}"), format!("10.0.0.{}", index + 1).parse().expect("an IP"));
         let (members, client) = ((0..4).map(add).collect(), add(9));
         let world = World { sim, group: Rc::default(), members, client };
         world.group.listed.replace(listed.to_vec());
         world.group.leader.set(listed[0]);
-        (0..4).for_each(|at| world.start(at));
+        (0..4).for_each(|index| world.start(index));
         world.sim.start(client, 1, |_| Box::pin(std::future::pending()));
         world
     }
 
-    fn start(&self, at: usize) {
+    fn start(&self, index: usize) {
         let group = Rc::clone(&self.group);
-        self.sim.start(self.members[at], 1, move |_| {
-            let service = PdService::new(Rc::new(Member { at, group: Rc::clone(&group) }));
+        self.sim.start(self.members[index], 1, move |_| {
+            let service = PdService::new(Rc::new(Member { at: index, group: Rc::clone(&group) }));
             Box::pin(async move {
                 let router = net::Router::new().add(Rc::new(service));
                 let server = net::Server::new(Rc::new(router), None, ServerConfig::default(), Rc::default());
-                let address = format!("10.0.0.{}:2379", at + 1).parse().expect("an address");
+                let address = format!("10.0.0.{}:2379", index + 1).parse().expect("an address");
                 let listener = TcpListener::bind(address).await.expect("a free port");
                 while let Ok((stream, _)) = listener.accept().await {
                     let server = server.clone();
@@ -148,7 +150,7 @@ impl World {
         });
     }
 
-    /// Connects a client, which then stays. A busy one makes unary calls and takes timestamps all the time.
+    /// Connects a client and keeps it alive. A busy client continuously allocates ids and timestamps.
     fn connect(&self, endpoints: &[usize], options: PdOptions, is_busy: bool) -> Result<(), PdClientError> {
         let endpoints: Vec<String> = endpoints.iter().copied().map(url).collect();
         let connect = async move {
@@ -169,10 +171,10 @@ impl World {
         self.sim.block_on(self.client, connect, SECOND).expect("no member holds the client up")
     }
 
-    /// Whether all kinds of calls arrive at a member within `limit` of simulated time.
-    fn arrive_at(&self, at: usize, limit: Duration) -> bool {
-        self.group.served.iter().for_each(|served| served.set(served.get().filter(|other| *other == at)));
-        self.sim.run_until(limit, || self.group.served.iter().all(|served| served.get() == Some(at)))
+    /// Returns whether all three kinds of RPC reach a member within `limit` of simulated time.
+    fn arrive_at(&self, index: usize, limit: Duration) -> bool {
+        self.group.served.iter().for_each(|served| served.set(served.get().filter(|other| *other == index)));
+        self.sim.run_until(limit, || self.group.served.iter().all(|served| served.get() == Some(index)))
     }
 }
 
@@ -208,7 +210,7 @@ fn a_member_of_another_cluster_is_skipped() {
     assert!(matches!(alone, Err(PdClientError::OtherCluster { ours: CLUSTER, .. })), "{alone:?}");
     world.connect(&[0, 2], PdOptions::default(), true).expect("a leader");
     assert!(world.arrive_at(1, SECOND));
-    // Now it has the address of the former leader.
+    // The foreign member takes over the former leader's address.
     world.sim.kill(world.members[0]);
     world.group.foreign.set(Some(1));
     world.group.leader.set(3);
@@ -216,9 +218,9 @@ fn a_member_of_another_cluster_is_skipped() {
 }
 
 #[test]
-fn a_frozen_leader_is_left_for_its_successor() {
+fn client_switches_from_a_frozen_leader_to_its_successor() {
     for (is_busy, enable_forwarding) in [(true, false), (false, false), (true, true)] {
-        // Followers go on naming the frozen one until the election.
+        // Followers keep naming the frozen leader until the election.
         for election in [SECOND / 2, 2 * SECOND, 7 * SECOND] {
             let world = World::new(&[0, 1, 2]);
             let options = PdOptions { enable_forwarding, ..PdOptions::default() };
@@ -229,9 +231,9 @@ fn a_frozen_leader_is_left_for_its_successor() {
             world.group.leader.set(2);
             world.group.served.iter().for_each(|served| served.set(None));
             let has_heartbeats = || world.group.served[2].get() == Some(2);
-            let is_left =
+            let has_switched =
                 if is_busy { world.arrive_at(2, SECOND) } else { world.sim.run_until(SECOND, has_heartbeats) };
-            assert!(is_left, "busy {is_busy}, forwarding {enable_forwarding}, election after {election:?}");
+            assert!(has_switched, "busy {is_busy}, forwarding {enable_forwarding}, election after {election:?}");
         }
     }
 }
@@ -254,7 +256,7 @@ fn calls_are_forwarded_if_enabled_and_only_while_the_leader_is_unreachable() {
         world.sim.partition(world.client, world.members[0]);
         assert_eq!(world.arrive_at(1, 3 * SECOND), enable_forwarding);
         world.sim.heal_all();
-        // Without forwarding, the stream of heartbeats has stayed where it was.
+        // Without forwarding, the heartbeat stream never moved.
         assert!(!enable_forwarding || world.arrive_at(0, 4 * SECOND), "the direct path is used again");
     }
 }

@@ -1,5 +1,4 @@
-//! Members in the simulator, one or a group, with clients that know only their URLs: power failures, clocks that step,
-//! networks that part.
+//! PD members in the simulator, alone or in a group, under power failures, clock steps and network partitions.
 
 mod discovery;
 mod group;
@@ -11,13 +10,13 @@ use base::Prng;
 use executor::sim::{Sim, SimConfig};
 use proto::metapb;
 
-/// An empty world. Those of odd seeds have settings that are drawn.
+/// Creates an empty simulation. Odd seeds randomize its configuration.
 fn empty_world(seed: u64, prng: &mut Prng) -> Sim {
     let config = if seed.is_multiple_of(2) { SimConfig::default() } else { SimConfig::arbitrary(prng) };
     Sim::new(seed, config)
 }
 
-/// The region that a cluster begins with: one peer, on store 1.
+/// Returns the bootstrap region, with one peer on store 1.
 fn first_region() -> metapb::Region {
     metapb::Region {
         id: 2,

@@ -1,4 +1,4 @@
-//! Calls that are no part of the node's client.
+//! Requests that the node's PD client does not implement.
 
 use executor::io::{AsyncReadExt, AsyncWriteExt};
 use net::{Channel, ChannelConfig};
@@ -6,16 +6,17 @@ use proto::etcdserverpb::{KvClient, PutRequest, RangeRequest};
 use proto::rpc::{CallContext, Status};
 use std::time::Duration;
 
-/// How long a client waits for an answer.
+//RENAME PATIENCE REQUEST_TIMEOUT
 const PATIENCE: Duration = Duration::from_secs(3);
 
 fn cx() -> CallContext {
     CallContext::with_deadline(executor::now() + PATIENCE)
 }
 
-/// etcd's calls on members: each is tried at one member after the other until one leads.
+/// An etcd KV client that moves on to the next member after each error.
 pub(crate) struct Kv {
     stubs: Vec<KvClient<Channel>>,
+    //RENAME at current
     at: std::cell::Cell<usize>,
 }
 
@@ -25,7 +26,7 @@ impl Kv {
         Kv { stubs: addresses.into_iter().map(stub).collect(), at: std::cell::Cell::new(0) }
     }
 
-    /// Puts once: what an error leaves behind is unknown, unless it says that nobody leads there.
+    /// Sends one put. After an error other than "not leader", the outcome is unknown.
     pub(crate) async fn put(&self, key: &str, value: u64) -> Result<(), Status> {
         let put = PutRequest { key: key.to_owned().into(), value: value.to_string().into(), ..PutRequest::default() };
         let outcome = self.stubs[self.at.get()].put(cx(), &put).await.map(drop);
@@ -35,7 +36,7 @@ impl Kv {
         outcome
     }
 
-    /// The value of a key, 0 for none; `None` if the member cannot be asked.
+    /// Returns a key's value (0 if it is absent), or `None` if the request failed.
     pub(crate) async fn get(&self, key: &str) -> Option<u64> {
         let range = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         match self.stubs[self.at.get()].range(cx(), &range).await {
@@ -55,7 +56,8 @@ impl Kv {
     }
 }
 
-/// A REST request to a member: status and body; `None` if it cannot be asked.
+/// Sends a REST request to a member. Returns the status and the body, or `None` if there is no response.
+//RENAME ask http_request
 pub(crate) async fn ask(address: &str, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
     let request = async {
         let address = address.parse().expect("an address");
@@ -65,10 +67,10 @@ pub(crate) async fn ask(address: &str, method: &str, path: &str, body: &str) -> 
             body.len()
         );
         stream.write_all(text.as_bytes()).await.ok()?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.ok()?;
-        let answer = String::from_utf8(answer).ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.ok()?;
+        let response = String::from_utf8(response).ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     };
     executor::timeout(PATIENCE, request).await.ok().flatten()

@@ -1,4 +1,4 @@
-//! A member that is alone, and the node's client for it.
+//! A single PD member and the node's PD client.
 
 use super::rpc::Kv;
 use super::{empty_world, first_region};
@@ -16,13 +16,14 @@ use std::time::Duration;
 
 const ADDRESS: &str = "10.0.0.1:2379";
 
-/// What the clients were told. It lives outside of the simulated machines.
+/// The responses that clients have observed. It lives outside the simulated machines, so it survives crashes.
 #[derive(Default)]
+//RENAME Told Observed
 struct Told {
     timestamps: Cell<u64>,
     last_timestamp: Cell<u64>,
     last_id: Cell<u64>,
-    /// Keys with the newest value that was acknowledged, and one that may have been written.
+    /// For each key, the last acknowledged value and a value whose write has an unknown outcome.
     acknowledged: RefCell<BTreeMap<u64, (u64, Option<u64>)>>,
     writes: Cell<u64>,
 }
@@ -55,7 +56,7 @@ fn name(key: u64) -> String {
     format!("/k/{key:02}")
 }
 
-async fn take_timestamps(told: Rc<Told>) {
+async fn take_timestamps(observed: Rc<Told>) {
     let Ok(client) = PdClient::connect(&[ADDRESS.to_owned()], ChannelConfig::default()).await else {
         return;
     };
@@ -63,36 +64,36 @@ async fn take_timestamps(told: Rc<Told>) {
         let count = executor::with_rng(|prng| 1 + prng.below(1_000) as u32);
         if let Ok(largest) = client.timestamps(count).await {
             let first = largest - u64::from(count) + 1;
-            assert!(first > told.last_timestamp.get(), "{first} was given out before");
-            told.last_timestamp.set(largest);
-            told.timestamps.set(told.timestamps.get() + 1);
+            assert!(first > observed.last_timestamp.get(), "{first} was allocated before");
+            observed.last_timestamp.set(largest);
+            observed.timestamps.set(observed.timestamps.get() + 1);
         }
         if let Ok(id) = client.alloc_id().await {
-            assert!(id > told.last_id.get(), "id {id} was given out before");
-            told.last_id.set(id);
+            assert!(id > observed.last_id.get(), "id {id} was allocated before");
+            observed.last_id.set(id);
         }
         executor::sleep(Duration::from_millis(15)).await;
     }
 }
 
-async fn write_keys(told: Rc<Told>) {
+async fn write_keys(observed: Rc<Told>) {
     let kv = kv();
     loop {
         let (key, value) = executor::with_rng(|prng| (prng.below(40), prng.next_u64()));
-        let known = told.acknowledged.borrow().get(&key).map(|(value, _)| *value);
-        told.acknowledged.borrow_mut().insert(key, (known.unwrap_or(0), Some(value)));
+        let known = observed.acknowledged.borrow().get(&key).map(|(value, _)| *value);
+        observed.acknowledged.borrow_mut().insert(key, (known.unwrap_or(0), Some(value)));
         match kv.put(&name(key), value).await {
             Ok(()) => {
-                told.acknowledged.borrow_mut().insert(key, (value, None));
-                told.writes.set(told.writes.get() + 1);
+                observed.acknowledged.borrow_mut().insert(key, (value, None));
+                observed.writes.set(observed.writes.get() + 1);
             }
-            // It may or may not be there: this key is left alone from here on.
+            // The outcome is unknown. Read the key until a read resolves it.
             Err(_) => loop {
                 executor::sleep(Duration::from_millis(20)).await;
                 if let Some(found) = kv.get(&name(key)).await {
                     let possible = [known.unwrap_or(0), value];
                     assert!(possible.contains(&found), "key {key} has {found}, none of {possible:?}");
-                    told.acknowledged.borrow_mut().insert(key, (found, None));
+                    observed.acknowledged.borrow_mut().insert(key, (found, None));
                     break;
                 }
             },
@@ -101,8 +102,8 @@ async fn write_keys(told: Rc<Told>) {
     }
 }
 
-fn check_keys(sim: &Sim, client: SimNode, told: &Rc<Told>, seed: u64) {
-    let expected = told.acknowledged.borrow().clone();
+fn check_keys(sim: &Sim, client: SimNode, observed: &Rc<Told>, seed: u64) {
+    let expected = observed.acknowledged.borrow().clone();
     let check = async move {
         let kv = kv();
         for (key, (value, maybe)) in expected {
@@ -115,15 +116,15 @@ fn check_keys(sim: &Sim, client: SimNode, told: &Rc<Told>, seed: u64) {
             assert!(found == value || Some(found) == maybe, "key {key} has {found}, not {value} or {maybe:?}");
         }
     };
-    assert!(sim.block_on(client, check, Duration::from_secs(60)).is_some(), "seed {seed}: the member cannot be asked");
+    assert!(sim.block_on(client, check, Duration::from_secs(60)).is_some(), "seed {seed}: the member does not respond");
 }
 
 fn run(seed: u64) -> (u64, u64, u64) {
     let (sim, pd, client) = world(seed);
-    let told = Rc::new(Told::default());
+    let observed = Rc::new(Told::default());
     start_pd(&sim, pd);
-    sim.spawn_on(client, take_timestamps(Rc::clone(&told)));
-    sim.spawn_on(client, write_keys(Rc::clone(&told)));
+    sim.spawn_on(client, take_timestamps(Rc::clone(&observed)));
+    sim.spawn_on(client, write_keys(Rc::clone(&observed)));
     let mut prng = Prng::new(seed ^ 0xFA17);
     for _ in 0..12 {
         sim.run_for(Duration::from_millis(100 + prng.below(3_000)));
@@ -149,12 +150,12 @@ fn run(seed: u64) -> (u64, u64, u64) {
     sim.kill(client);
     sim.kill(pd);
     start_pd(&sim, pd);
-    check_keys(&sim, client, &told, seed);
-    (sim.event_hash(), told.timestamps.get(), told.writes.get())
+    check_keys(&sim, client, &observed, seed);
+    (sim.event_hash(), observed.timestamps.get(), observed.writes.get())
 }
 
 #[test]
-fn nothing_that_was_told_is_lost_or_told_twice() {
+fn nothing_acknowledged_is_lost_or_allocated_twice() {
     let (mut timestamps, mut writes) = (0, 0);
     for seed in 0..16 {
         let (_, more_timestamps, more_writes) = run(seed);
@@ -169,19 +170,19 @@ fn nothing_that_was_told_is_lost_or_told_twice() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn runs_are_deterministic() {
     assert_eq!(run(7), run(7));
 }
 
 #[test]
-fn a_damaged_record_that_was_acknowledged_keeps_the_member_from_starting() {
+fn corrupt_acknowledged_record_prevents_the_start() {
     let (sim, pd, client) = world(2);
-    let told = Rc::new(Told::default());
+    let observed = Rc::new(Told::default());
     start_pd(&sim, pd);
-    sim.spawn_on(client, write_keys(Rc::clone(&told)));
+    sim.spawn_on(client, write_keys(Rc::clone(&observed)));
     sim.run_for(Duration::from_secs(2));
     sim.kill(client);
-    // Time enough for the journal to be sealed.
+    // Wait until the journal is sealed.
     sim.run_for(Duration::from_millis(200));
     sim.kill(pd);
     let disk = sim.disk(pd);
@@ -190,7 +191,7 @@ fn a_damaged_record_that_was_acknowledged_keeps_the_member_from_starting() {
     let bytes = disk.bytes(&journal).expect("its bytes");
     let last = (0..bytes.len() / 4096).rev().find(|block| bytes[block * 4096] != 0).expect("a record");
     assert!(last > 3, "records were written");
-    // The last one is the seal; the one in front was acknowledged.
+    // The last record is the seal, and the one before it was acknowledged.
     assert!(disk.corrupt(&journal, (last as u64 - 1) * 4096 + 70, b"!!!!"));
     let open = async {
         let config = PdConfig {
@@ -198,14 +199,14 @@ fn a_damaged_record_that_was_acknowledged_keeps_the_member_from_starting() {
             data_dir: PathBuf::from("/pd"),
             ..PdConfig::default()
         };
-        pd::PdServer::start(config).await.map(drop).expect_err("damage is no torn tail").to_string()
+        pd::PdServer::start(config).await.map(drop).expect_err("corruption is not a torn tail").to_string()
     };
-    let error = sim.block_on(pd, open, Duration::from_secs(5)).expect("an answer");
+    let error = sim.block_on(pd, open, Duration::from_secs(5)).expect("a response");
     assert!(error.contains("journal"), "{error}");
 }
 
 #[test]
-fn the_stream_of_heartbeats_comes_back_and_asks_for_reports() {
+fn heartbeat_stream_reconnects_and_triggers_reports() {
     let (sim, pd, client) = world(4);
     start_pd(&sim, pd);
     let connected = Rc::new(Cell::new(0));
@@ -250,7 +251,7 @@ fn the_stream_of_heartbeats_comes_back_and_asks_for_reports() {
 }
 
 #[test]
-fn a_quiet_stream_of_heartbeats_shows_life_every_minute() {
+fn idle_heartbeat_stream_gets_a_keepalive_every_minute() {
     let (sim, pd, client) = world(6);
     start_pd(&sim, pd);
     let (alive, others) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
@@ -259,8 +260,8 @@ fn a_quiet_stream_of_heartbeats_shows_life_every_minute() {
         let client = PdClient::connect(&[ADDRESS.to_owned()], ChannelConfig::default()).await.expect("a leader");
         client.listen(move |event| match event {
             PdEvent::Connected => {}
-            PdEvent::Operator(order)
-                if order.region_id == 0 && order.header.as_ref().is_some_and(|h| h.error.is_none()) =>
+            PdEvent::Operator(response)
+                if response.region_id == 0 && response.header.as_ref().is_some_and(|h| h.error.is_none()) =>
             {
                 seen.set(seen.get() + 1);
             }

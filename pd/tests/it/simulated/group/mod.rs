@@ -1,4 +1,4 @@
-//! A group: three or five members at first, then those that were added and not removed. Some stand still for a while.
+//! Randomized faults on a PD group that starts with three or five members and changes its membership.
 
 mod clients;
 mod world;
@@ -9,10 +9,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use world::World;
 
-/// The group may take so long to serve again after the last fault.
+/// The group must serve again within this time after the last fault.
+//RENAME WHOLE_AGAIN RECOVERY_TIMEOUT
 const WHOLE_AGAIN: Duration = Duration::from_secs(5);
 
-/// Runs one seed: its hash, batches of timestamps, writes, members removed.
+/// Runs one seed. Returns the event hash and the counts of timestamp batches, writes and removed members.
 fn run(seed: u64, faults: Faults) -> (u64, u64, u64, u64) {
     let world = World::new(seed, faults);
     world.start_all();
@@ -24,16 +25,19 @@ fn run(seed: u64, faults: Faults) -> (u64, u64, u64, u64) {
     }
     world.end_of_disturbance();
     let before = world.told.timestamps.get();
-    let again = || world.told.timestamps.get() > before + 5;
-    assert!(world.sim.run_until(WHOLE_AGAIN, again), "seed {seed}: nobody leads {WHOLE_AGAIN:?} after the last fault");
+    let has_recovered = || world.told.timestamps.get() > before + 5;
+    assert!(
+        world.sim.run_until(WHOLE_AGAIN, has_recovered),
+        "seed {seed}: no leader {WHOLE_AGAIN:?} after the last fault"
+    );
     world.sim.run_for(Duration::from_secs(2));
     world.check();
-    let told = &world.told;
-    (world.sim.event_hash(), told.timestamps.get(), told.writes.get(), told.removed.get())
+    let observed = &world.told;
+    (world.sim.event_hash(), observed.timestamps.get(), observed.writes.get(), observed.removed.get())
 }
 
 #[test]
-fn nothing_that_was_told_is_lost_or_told_twice() {
+fn nothing_acknowledged_is_lost_or_allocated_twice() {
     let seeds = std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(12);
     let (mut timestamps, mut writes, mut removed) = (0, 0, 0);
     for seed in 0..seeds {
@@ -51,19 +55,19 @@ fn nothing_that_was_told_is_lost_or_told_twice() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn runs_are_deterministic() {
     assert_eq!(run(5, Faults::default()), run(5, Faults::default()));
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_found() {
     let none = Faults::default();
-    let planted = [
-        ("bound of timestamps not persisted", Faults { bound_not_persisted: true, ..none }),
-        ("answer before commit", Faults { answer_before_commit: true, ..none }),
+    let injected = [
+        ("TSO upper bound not persisted", Faults { bound_not_persisted: true, ..none }),
+        ("reply before commit", Faults { answer_before_commit: true, ..none }),
         ("lease unchecked", Faults { lease_unchecked: true, ..none }),
     ];
-    for (name, faults) in planted {
+    for (name, faults) in injected {
         let first = (0..40).find(|seed| catch_unwind(AssertUnwindSafe(|| run(*seed, faults))).is_err());
         println!("{name}: first found by seed {first:?}");
         assert!(first.is_some(), "{name} was not found");

@@ -1,4 +1,4 @@
-//! The machines of the group and of its clients, and what is done to them.
+//! The simulated machines of the group and its clients, and the faults injected into them.
 
 use super::clients::{self, Told};
 use crate::simulated::empty_world;
@@ -13,49 +13,56 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Places of members: those that the group begins with, and those that come later.
+/// Number of machines for members, initial or added later.
+//RENAME PLACES SLOTS
 pub(crate) const PLACES: usize = 5;
 
-/// How many members the group of a seed begins with.
+/// Returns the number of initial members for a seed.
+//RENAME founders initial_members
 fn founders(seed: u64) -> usize {
     if seed % 3 == 2 { 5 } else { 3 }
 }
 
-/// Where each member listens.
-pub(crate) fn address(at: usize) -> String {
-    format!("10.0.0.{}:2379", at + 1)
+/// Returns the address of the member in a slot.
+pub(crate) fn address(index: usize) -> String {
+    format!("10.0.0.{}:2379", index + 1)
 }
 
 pub(crate) fn addresses() -> Vec<String> {
     (0..PLACES).map(address).collect()
 }
 
-/// The name of the member that is the `life`th at a place.
-fn name(at: usize, life: u32) -> String {
-    format!("pd-{at}-{life}")
+/// Returns the name of a slot's member in the given generation.
+fn name(index: usize, generation: u32) -> String {
+    format!("pd-{index}-{generation}")
 }
 
 fn pairs<'a>(hit: &'a [usize], others: &'a [usize]) -> impl Iterator<Item = (usize, usize)> + 'a {
-    hit.iter().flat_map(|at| others.iter().map(|other| (*at, *other)))
+    hit.iter().flat_map(|index| others.iter().map(|other| (*index, *other)))
 }
 
-/// What became of a place.
+/// The state of one member machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+//RENAME Place Slot
 struct Place {
-    /// Members that there have been, this one included. Each has a folder of its own.
+    /// Number of earlier members in this slot. Each generation has its own data directory.
+    //RENAME life generation
     life: u32,
-    /// It is a member, or was when it was heard last.
+    /// Whether the slot has a member, as far as that member knows.
+    //RENAME taken is_occupied
     taken: bool,
 }
 
 pub(crate) struct World {
     pub(crate) sim: Sim,
+    //RENAME told observed
     pub(crate) told: Rc<Told>,
     members: Vec<SimNode>,
+    //RENAME places slots
     places: Rc<RefCell<[Place; PLACES]>>,
     clients: Vec<SimNode>,
     faults: Faults,
-    /// The member that said last that it leads.
+    /// The member that most recently reported being the leader.
     leader: Rc<Cell<usize>>,
     seed: u64,
     journal_bytes: u64,
@@ -66,20 +73,20 @@ impl World {
     pub(crate) fn new(seed: u64, faults: Faults) -> World {
         let mut prng = Prng::new(seed);
         let sim = empty_world(seed, &mut prng);
-        let node = |kind: &str, at: usize, ip: usize| {
+        let node = |kind: &str, index: usize, ip: usize| {
             let ip = format!("10.0.0.{ip}").parse().expect("an address");
-            sim.add_node(&format!("{kind}-{at}"), ip)
+            sim.add_node(&format!("{kind}-{index}"), ip)
         };
-        let members = (0..PLACES).map(|at| node("pd", at, at + 1)).collect();
-        let place = |at| Place { life: 0, taken: at < founders(seed) };
-        let clients = (0..2).map(|at| node("client", at, at + 11)).collect();
-        // Small journals: images, truncated logs and snapshots come up.
+        let members = (0..PLACES).map(|index| node("pd", index, index + 1)).collect();
+        let slot = |index| Place { life: 0, taken: index < founders(seed) };
+        let clients = (0..2).map(|index| node("client", index, index + 11)).collect();
+        // Small journals exercise images, log truncation and snapshots.
         let journal_bytes = if prng.one_in(2) { 256 << 10 } else { 4 << 20 };
         World {
             sim,
             told: Rc::default(),
             members,
-            places: Rc::new(RefCell::new(std::array::from_fn(place))),
+            places: Rc::new(RefCell::new(std::array::from_fn(slot))),
             clients,
             faults,
             leader: Rc::default(),
@@ -90,56 +97,57 @@ impl World {
     }
 
     pub(crate) fn start_all(&self) {
-        self.taken().into_iter().for_each(|at| self.start(at));
+        self.taken().into_iter().for_each(|index| self.start(index));
     }
 
-    /// The places of members.
+    /// Returns the slots that have a member.
+    //RENAME taken occupied
     pub(crate) fn taken(&self) -> Vec<usize> {
-        (0..PLACES).filter(|at| self.places.borrow()[*at].taken).collect()
+        (0..PLACES).filter(|index| self.places.borrow()[*index].taken).collect()
     }
 
-    pub(crate) fn start(&self, at: usize) {
+    pub(crate) fn start(&self, index: usize) {
         let (faults, leader, journal_bytes) = (self.faults, Rc::clone(&self.leader), self.journal_bytes);
-        let founders = founders(self.seed);
-        let (places, life) = (Rc::clone(&self.places), self.places.borrow()[at].life);
-        self.sim.start(self.members[at], 1, move |_| {
-            let (leader, places) = (Rc::clone(&leader), Rc::clone(&places));
-            let first = |at: usize| (name(at, 0), format!("http://{}", address(at)));
-            let is_first = at < founders && life == 0;
-            let initial_cluster = if is_first { (0..founders).map(first).collect() } else { Vec::new() };
+        let initial_count = founders(self.seed);
+        let (slots, generation) = (Rc::clone(&self.places), self.places.borrow()[index].life);
+        self.sim.start(self.members[index], 1, move |_| {
+            let (leader, slots) = (Rc::clone(&leader), Rc::clone(&slots));
+            let first = |index: usize| (name(index, 0), format!("http://{}", address(index)));
+            let is_first = index < initial_count && generation == 0;
+            let initial_cluster = if is_first { (0..initial_count).map(first).collect() } else { Vec::new() };
             let join = if is_first { Vec::new() } else { addresses() };
             Box::pin(async move {
                 let mut config = PdConfig {
-                    listen: address(at).parse().expect("an address"),
-                    data_dir: PathBuf::from(format!("/pd-{life}")),
-                    name: name(at, life),
+                    listen: address(index).parse().expect("an address"),
+                    data_dir: PathBuf::from(format!("/pd-{generation}")),
+                    name: name(index, generation),
                     initial_cluster,
                     join,
                     faults,
                     ..PdConfig::default()
                 };
                 config.journal.file_bytes = journal_bytes;
-                let ends = || places.borrow_mut()[at].taken = false;
+                let free_slot = || slots.borrow_mut()[index].taken = false;
                 let mut server = loop {
                     match PdServer::start(config.clone()).await {
                         Ok(server) => break server,
-                        // It is not a member yet, and nobody has time for it; or it was one.
+                        // The group cannot accept a new member right now.
                         Err(PdError::Join(_)) => executor::sleep(Duration::from_millis(100)).await,
-                        Err(PdError::Group(GroupError::Removed)) => return ends(),
-                        Err(error) => panic!("member {at} does not start: {error}"),
+                        Err(PdError::Group(GroupError::Removed)) => return free_slot(),
+                        Err(error) => panic!("member {index} does not start: {error}"),
                     }
                 };
                 {
                     let mut stop = std::pin::pin!(executor::shutdown_signal().fuse());
                     loop {
                         if server.is_leader() {
-                            leader.set(at);
+                            leader.set(index);
                         }
                         futures_util::select_biased! {
                             () = stop => break,
                             error = server.failed().fuse() => {
-                                assert!(matches!(error, PdError::Removed), "member {at} fails: {error}");
-                                return ends();
+                                assert!(matches!(error, PdError::Removed), "member {index} fails: {error}");
+                                return free_slot();
                             }
                             () = executor::sleep(Duration::from_millis(20)).fuse() => {}
                         }
@@ -151,42 +159,44 @@ impl World {
     }
 
     pub(crate) fn start_clients(&self) {
-        for (at, client) in self.clients.iter().enumerate() {
+        for (index, client) in self.clients.iter().enumerate() {
             self.sim.spawn_on(*client, clients::take_timestamps(Rc::clone(&self.told)));
             self.sim.spawn_on(*client, clients::take_ids(Rc::clone(&self.told)));
-            self.sim.spawn_on(*client, clients::write_keys(Rc::clone(&self.told), at as u64));
+            self.sim.spawn_on(*client, clients::write_keys(Rc::clone(&self.told), index as u64));
         }
         self.sim.spawn_on(self.clients[0], clients::register_stores(Rc::clone(&self.told)));
         self.sim.spawn_on(self.clients[1], clients::change_settings(Rc::clone(&self.told)));
         self.sim.spawn_on(self.clients[1], clients::read_keys(Rc::clone(&self.told)));
     }
 
-    /// One fault, sometimes with its end. Of five members it may hit two.
+    /// Injects one fault, and for some kinds also heals it. With five members it may hit two.
+    //RENAME disturb inject_fault
     pub(crate) fn disturb(&self, prng: &mut Prng) {
         let sim = &self.sim;
-        for at in self.down.take() {
-            self.start(at);
+        for index in self.down.take() {
+            self.start(index);
         }
-        let taken = self.taken();
-        let any = taken[prng.below(taken.len() as u64) as usize];
-        let leader = Some(self.leader.get()).filter(|at| taken.contains(at)).unwrap_or(any);
+        let occupied = self.taken();
+        let any = occupied[prng.below(occupied.len() as u64) as usize];
+        let leader = Some(self.leader.get()).filter(|index| occupied.contains(index)).unwrap_or(any);
         let kind = prng.below(20);
         let first = if matches!(kind, 1 | 2 | 8 | 17) { any } else { leader };
-        let second = if taken.len() == 5 && prng.one_in(2) { taken[prng.below(5) as usize] } else { first };
-        let (hit, others): (Vec<usize>, Vec<usize>) = taken.iter().partition(|at| [first, second].contains(at));
+        let second = if occupied.len() == 5 && prng.one_in(2) { occupied[prng.below(5) as usize] } else { first };
+        let (hit, others): (Vec<usize>, Vec<usize>) =
+            occupied.iter().partition(|index| [first, second].contains(index));
         match kind {
             0 => self.leave_down(&hit),
-            1 => hit.iter().for_each(|at| {
-                sim.kill_process(self.members[*at]);
-                self.start(*at);
+            1 => hit.iter().for_each(|index| {
+                sim.kill_process(self.members[*index]);
+                self.start(*index);
             }),
             2 => {
-                hit.iter().for_each(|at| sim.kill(self.members[*at]));
+                hit.iter().for_each(|index| sim.kill(self.members[*index]));
                 sim.run_for(Duration::from_millis(prng.below(300)));
-                hit.iter().for_each(|at| self.start(*at));
+                hit.iter().for_each(|index| self.start(*index));
             }
             3 => {
-                taken.iter().for_each(|at| sim.kill(self.members[*at]));
+                occupied.iter().for_each(|index| sim.kill(self.members[*index]));
                 sim.run_for(Duration::from_millis(prng.below(500)));
                 self.start_all();
             }
@@ -194,121 +204,127 @@ impl World {
                 sim.step_clock(*member, prng.below(40_000_000_000) as i64 - 20_000_000_000);
             }),
             5 | 6 => {
-                // The leader, and perhaps another member, is cut off from the others, but not from its clients, or not from all of them.
-                pairs(&hit, &others).for_each(|(at, other)| sim.partition(self.members[at], self.members[other]));
+                // Partition the leader, and perhaps another member, from the rest. Some clients still reach it.
+                pairs(&hit, &others).for_each(|(index, other)| sim.partition(self.members[index], self.members[other]));
                 if prng.one_in(2) {
-                    hit.iter().for_each(|at| sim.partition(self.members[*at], self.clients[1]));
+                    hit.iter().for_each(|index| sim.partition(self.members[*index], self.clients[1]));
                 }
                 sim.run_for(Duration::from_millis(prng.below(4_000)));
                 sim.heal_all();
             }
             7 => {
                 pairs(&hit, &others)
-                    .for_each(|(at, other)| sim.partition_one_way(self.members[other], self.members[at]));
+                    .for_each(|(index, other)| sim.partition_one_way(self.members[other], self.members[index]));
                 sim.run_for(Duration::from_millis(prng.below(4_000)));
                 sim.heal_all();
             }
             8 => {
-                hit.iter().for_each(|at| sim.isolate(self.members[*at]));
+                hit.iter().for_each(|index| sim.isolate(self.members[*index]));
                 sim.run_for(Duration::from_millis(prng.below(4_000)));
                 sim.heal_all();
             }
             9 if prng.one_in(2) => {
                 let pause = Duration::from_millis(prng.below(3_000));
-                hit.iter().for_each(|at| sim.pause(self.members[*at], pause));
+                hit.iter().for_each(|index| sim.pause(self.members[*index], pause));
             }
             9 => self.stand_still(prng, &hit, &others),
             10 => {
-                hit.iter().for_each(|at| sim.step_clock(self.members[*at], 20_000_000_000));
+                hit.iter().for_each(|index| sim.step_clock(self.members[*index], 20_000_000_000));
                 sim.run_for(Duration::from_millis(prng.below(3_000)));
                 self.leave_down(&hit);
             }
             11 => {
-                let life = self.places.borrow()[any].life;
+                let generation = self.places.borrow()[any].life;
                 let path = if prng.one_in(2) {
                     "/pd/api/v1/leader/resign".to_owned()
                 } else {
-                    format!("/pd/api/v1/leader/transfer/{}", name(any, life))
+                    format!("/pd/api/v1/leader/transfer/{}", name(any, generation))
                 };
                 sim.spawn_on(self.clients[0], async move { drop(ask(&address(any), "POST", &path, "").await) });
             }
             16 | 17 => self.stall_disks(prng, &hit),
-            18 => self.stall_disks(prng, &taken),
-            19 => hit.iter().for_each(|at| sim.step_clock(self.members[*at], -3_600_000_000_000)),
-            _ => self.change_members(prng, any, taken.len()),
+            18 => self.stall_disks(prng, &occupied),
+            19 => hit.iter().for_each(|index| sim.step_clock(self.members[*index], -3_600_000_000_000)),
+            _ => self.change_members(prng, any, occupied.len()),
         }
     }
 
-    /// Their disks are slow for a while, or as good as hung. A member may lose its power before the disk answers.
+    /// Slows down or nearly hangs the disks of `hit` for a while. A member may lose power before its write finishes.
     fn stall_disks(&self, prng: &mut Prng, hit: &[usize]) {
         let delay = Duration::from_millis(100 + prng.below(2_000));
-        hit.iter().for_each(|at| self.sim.disk(self.members[*at]).slow(delay));
+        hit.iter().for_each(|index| self.sim.disk(self.members[*index]).slow(delay));
         self.sim.run_for(Duration::from_millis(prng.below(4_000)));
-        hit.iter().for_each(|at| self.sim.disk(self.members[*at]).slow(Duration::ZERO));
+        hit.iter().for_each(|index| self.sim.disk(self.members[*index]).slow(Duration::ZERO));
         if prng.one_in(4) {
             self.leave_down(&hit[..1]);
         }
         self.sim.run_for(delay * 2);
     }
 
-    /// They lose their power until the next fault.
+    /// Powers the members off until the next fault.
+    //RENAME leave_down power_off
     fn leave_down(&self, hit: &[usize]) {
-        hit.iter().for_each(|at| self.sim.kill(self.members[*at]));
+        hit.iter().for_each(|index| self.sim.kill(self.members[*index]));
         self.down.borrow_mut().extend(hit);
     }
 
-    /// The leader, and perhaps another member, stands still while others are elected and answer, and goes on without having heard of it: it has the clients
-    /// that reach nobody else, whose questions wait for it.
+    /// Pauses the leader, and perhaps another member, while the others elect a new leader and serve. It resumes unaware
+    /// of that, with pending requests from clients that can reach no other member.
+    //RENAME stand_still pause_through_election
     fn stand_still(&self, prng: &mut Prng, hit: &[usize], others: &[usize]) {
-        pairs(hit, others).for_each(|(at, other)| self.sim.partition(self.members[at], self.members[other]));
+        pairs(hit, others).for_each(|(index, other)| self.sim.partition(self.members[index], self.members[other]));
         others.iter().for_each(|other| self.sim.partition(self.clients[1], self.members[*other]));
         let pause = Duration::from_millis(1_500 + prng.below(1_500));
-        hit.iter().for_each(|at| self.sim.pause(self.members[*at], pause));
+        hit.iter().for_each(|index| self.sim.pause(self.members[*index], pause));
         self.sim.run_for(pause + Duration::from_millis(prng.below(1_500)));
         self.sim.heal_all();
     }
 
-    /// A member comes, or goes, whatever else is going on.
-    fn change_members(&self, prng: &mut Prng, any: usize, taken: usize) {
-        let free = (0..PLACES).find(|at| !self.places.borrow()[*at].taken && !self.sim.running(self.members[*at]));
+    /// Adds or removes a member, regardless of other faults.
+    fn change_members(&self, prng: &mut Prng, any: usize, occupied: usize) {
+        let free =
+            (0..PLACES).find(|index| !self.places.borrow()[*index].taken && !self.sim.running(self.members[*index]));
         match free {
-            Some(at) if prng.below(PLACES as u64) >= taken as u64 - 1 => {
-                let mut places = self.places.borrow_mut();
-                places[at] = Place { life: places[at].life + 1, taken: true };
-                drop(places);
-                self.start(at);
+            Some(index) if prng.below(PLACES as u64) >= occupied as u64 - 1 => {
+                let mut slots = self.places.borrow_mut();
+                slots[index] = Place { life: slots[index].life + 1, taken: true };
+                drop(slots);
+                self.start(index);
             }
             _ => {
                 let path = format!("/pd/api/v1/members/name/{}", name(any, self.places.borrow()[any].life));
-                let told = Rc::clone(&self.told);
+                let observed = Rc::clone(&self.told);
                 self.sim.spawn_on(self.clients[0], async move {
-                    let answer = ask(&address(any), "DELETE", &path, "").await;
-                    told.removed.set(told.removed.get() + u64::from(answer.is_some_and(|(status, _)| status == 200)));
+                    let response = ask(&address(any), "DELETE", &path, "").await;
+                    observed
+                        .removed
+                        .set(observed.removed.get() + u64::from(response.is_some_and(|(status, _)| status == 200)));
                 });
             }
         }
     }
 
-    /// Everybody runs, and all is connected.
+    /// Heals the network and starts all stopped members.
+    //RENAME end_of_disturbance stop_faults
     pub(crate) fn end_of_disturbance(&self) {
         self.sim.heal_all();
-        for at in self.taken() {
-            if !self.sim.running(self.members[at]) {
-                self.start(at);
+        for index in self.taken() {
+            if !self.sim.running(self.members[index]) {
+                self.start(index);
             }
         }
         self.down.take();
     }
 
-    /// Everything that was acknowledged is there, also after a power failure of all.
+    /// Checks that all acknowledged writes survive a power failure of all members.
     pub(crate) fn check(&self) {
         self.clients.iter().for_each(|client| self.sim.kill(*client));
-        self.taken().iter().for_each(|at| self.sim.kill(self.members[*at]));
+        self.taken().iter().for_each(|index| self.sim.kill(self.members[*index]));
         self.start_all();
-        // Whoever was removed and has not heard of it does now.
+        // Let removed members learn of their removal.
         self.sim.run_for(Duration::from_secs(5));
-        let (told, members) = (Rc::clone(&self.told), self.taken());
-        let done = self.sim.block_on(self.clients[0], clients::check_all(told, members), Duration::from_secs(60));
-        assert!(done.is_some(), "seed {}: the group cannot be asked", self.seed);
+        let (observed, members) = (Rc::clone(&self.told), self.taken());
+        let done = self.sim.block_on(self.clients[0], clients::check_all(observed, members), Duration::from_secs(60));
+        assert!(done.is_some(), "seed {}: the group does not respond", self.seed);
     }
 }

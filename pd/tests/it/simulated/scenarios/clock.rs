@@ -1,11 +1,11 @@
-//! Wall clocks that step.
+//! Wall clock steps.
 
 use super::{Cluster, cx, secs, stub};
 use proto::pdpb;
 
 const HOUR_NS: i64 = 3_600_000_000_000;
 
-/// Milliseconds by which the physical part of timestamps advances in ten seconds.
+/// Returns the milliseconds by which the physical part of timestamps advances in ten seconds.
 fn advance(cluster: &Cluster) -> u64 {
     let physical = || cluster.timestamps.borrow().last().expect("a timestamp").1 >> 18;
     cluster.sim.run_for(secs(4));
@@ -30,7 +30,7 @@ fn timestamps_advance_while_the_wall_clock_is_behind() {
         let old = cluster.leader(0);
         cluster.sim.kill(cluster.machines[old]);
         cluster.start(old);
-        assert!((9_400..9_600).contains(&advance(&cluster)), "the next leader goes on in the same way");
+        assert!((9_400..9_600).contains(&advance(&cluster)), "the next leader continues at the same rate");
 
         step_all(2 * HOUR_NS);
         assert!((9_900..10_100).contains(&advance(&cluster)));
@@ -39,7 +39,7 @@ fn timestamps_advance_while_the_wall_clock_is_behind() {
 }
 
 #[test]
-fn a_service_safe_point_keeps_its_time_to_live_through_a_step_and_its_correction() {
+fn service_safe_point_ttl_is_unaffected_by_clock_steps() {
     let cluster = Cluster::new(1);
     cluster.bootstrap();
     let header = cluster.header();
@@ -48,7 +48,7 @@ fn a_service_safe_point_keeps_its_time_to_live_through_a_step_and_its_correction
     cluster.run(async move {
         let request =
             pdpb::UpdateServiceGcSafePointRequest { header, service_id: "backup".into(), ttl: 60, safe_point: 5 };
-        stub(0).update_service_gc_safe_point(cx(), &request).await.expect("an answer");
+        stub(0).update_service_gc_safe_point(cx(), &request).await.expect("a response");
     });
     cluster.sim.step_clock(cluster.machines[0], HOUR_NS);
     cluster.sim.run_for(secs(50));

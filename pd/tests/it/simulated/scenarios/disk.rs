@@ -1,4 +1,4 @@
-//! Disks that hang or are slow.
+//! Hung and slow disks.
 
 use super::{Cluster, cx, region_heartbeat, secs, stub};
 use pd::raft::Faults;
@@ -35,13 +35,13 @@ fn an_idle_leader_ends_its_streams_and_leads_again_after_the_stall() {
     let (old, header) = (cluster.leader(0), cluster.header());
     cluster.slow_disk(old, HANG);
     let ends = cluster.run(async move {
-        let (reports, mut orders) = stub(old).region_heartbeat(CallContext::default()).await.expect("opens");
-        let (requests, mut answers) = stub(old).tso(cx()).await.expect("opens");
+        let (reports, mut commands) = stub(old).region_heartbeat(CallContext::default()).await.expect("opens");
+        let (requests, mut responses) = stub(old).tso(cx()).await.expect("opens");
         requests.send(&pdpb::TsoRequest { header, count: 1, ..Default::default() }).await.expect("sent");
         reports.send(&region_heartbeat(header, 1, 6)).await.expect("sent");
-        [answers.next().await.map(drop), orders.next().await.map(drop)]
+        [responses.next().await.map(drop), commands.next().await.map(drop)]
     });
-    assert_eq!(ends.map(|end| end.expect_err("it ends").message), ["not leader", "not leader"]);
+    assert_eq!(ends.map(|end| end.expect_err("the stream ends").message), ["not leader", "not leader"]);
     let new = cluster.leader(old);
     assert_ne!(new, old);
     let metrics = ["pd_journal_stalled", "pd_journal_stalls_total", "pd_stall_transfers_total"];
@@ -73,7 +73,7 @@ fn a_leader_that_hangs_in_an_image_is_replaced() {
 }
 
 #[test]
-fn a_handover_that_fails_does_not_leave_the_stalled_leader_in_place() {
+fn stalled_leader_is_replaced_after_a_failed_transfer() {
     let cluster = Cluster::new(5);
     let old = cluster.leader(0);
     let dead = (old + 1) % 5;
@@ -109,8 +109,8 @@ fn a_leader_stays_and_serves_when_all_disks_are_slow() {
         let term = cluster.metric(leader, "pd_raft_term");
         cluster.take_timestamps();
         cluster.sim.run_for(secs(1));
-        (0..3).for_each(|at| cluster.slow_disk(at, delay));
-        // The window of timestamps adapts to the first slow saves.
+        (0..3).for_each(|index| cluster.slow_disk(index, delay));
+        // The TSO window adapts to the first slow saves.
         cluster.sim.run_for(secs(25));
         assert!(cluster.longest_gap(secs(50)) < Duration::from_millis(200), "{delay:?}");
         assert_eq!(cluster.metric(leader, "pd_raft_term"), term);
@@ -122,7 +122,7 @@ fn a_leader_stays_and_serves_when_all_disks_are_slow() {
 fn members_with_slow_disks_elect_a_leader() {
     let cluster = Cluster::new(3);
     let old = cluster.leader(0);
-    (0..3).for_each(|at| cluster.slow_disk(at, Duration::from_millis(600)));
+    (0..3).for_each(|index| cluster.slow_disk(index, Duration::from_millis(600)));
     cluster.sim.kill(cluster.machines[old]);
     cluster.sim.run_for(secs(20));
     cluster.take_timestamps();
@@ -130,7 +130,7 @@ fn members_with_slow_disks_elect_a_leader() {
 }
 
 #[test]
-fn a_leader_that_nobody_could_replace_waits_for_its_disk() {
+fn leader_without_a_replacement_waits_for_its_disk() {
     for members in [1, 3] {
         let cluster = Cluster::new(members);
         let leader = cluster.leader(0);

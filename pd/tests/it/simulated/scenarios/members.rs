@@ -1,4 +1,4 @@
-//! Calls by way of a follower, and the replacement of a member.
+//! Forwarding through a follower, and member replacement.
 
 use super::{Cluster, address, region_heartbeat, secs, stub};
 use proto::pdpb;
@@ -18,33 +18,33 @@ fn a_follower_forwards_for_a_client_that_is_cut_from_the_leader() {
         let pd = stub(follower);
         let stats = Some(pdpb::StoreStats { store_id: 1, ..Default::default() });
         let heartbeat = pdpb::StoreHeartbeatRequest { header, stats, ..Default::default() };
-        let answer = pd.store_heartbeat(cx(), &heartbeat).await.expect("forwarded");
-        assert_eq!(answer.header.expect("a header").error, None);
+        let response = pd.store_heartbeat(cx(), &heartbeat).await.expect("forwarded");
+        assert_eq!(response.header.expect("a header").error, None);
 
-        let (reports, mut orders) = pd.region_heartbeat(cx()).await.expect("opens");
+        let (reports, mut commands) = pd.region_heartbeat(cx()).await.expect("opens");
         reports.send(&region_heartbeat(header, 2, 7)).await.expect("sent");
-        // A stale report shows that answers come back.
+        // The rejection of a stale heartbeat shows that responses are forwarded too.
         reports.send(&region_heartbeat(header, 1, 6)).await.expect("sent");
-        let refusal = orders.next().await.expect("no error").expect("an answer");
-        assert!(refusal.region_id == 2 && refusal.header.expect("a header").error.is_some());
+        let rejection = commands.next().await.expect("no error").expect("a response");
+        assert!(rejection.region_id == 2 && rejection.header.expect("a header").error.is_some());
         let request = pdpb::GetRegionByIdRequest { header, region_id: 2, need_buckets: false };
         let found = pd.get_region_by_id(cx(), &request).await.expect("forwarded");
         assert_eq!(found.leader.map(|peer| peer.store_id), Some(2));
 
-        let (requests, mut answers) = pd.tso(cx()).await.expect("opens");
+        let (requests, mut responses) = pd.tso(cx()).await.expect("opens");
         for count in 1..4 {
             requests.send(&pdpb::TsoRequest { header, count, ..Default::default() }).await.expect("sent");
-            assert_eq!(answers.next().await.expect("no error").expect("an answer").count, count);
+            assert_eq!(responses.next().await.expect("no error").expect("a response").count, count);
             executor::sleep(secs(4)).await;
         }
-        super::ask(&address(follower), "POST", "/pd/api/v1/leader/resign", "").await.expect("an answer");
-        [answers.next().await.map(drop), orders.next().await.map(drop)]
+        super::ask(&address(follower), "POST", "/pd/api/v1/leader/resign", "").await.expect("a response");
+        [responses.next().await.map(drop), commands.next().await.map(drop)]
     });
-    assert_eq!(ends.map(|end| end.expect_err("it ends").message), ["not leader", "not leader"]);
+    assert_eq!(ends.map(|end| end.expect_err("the stream ends").message), ["not leader", "not leader"]);
 }
 
 #[test]
-fn timestamps_go_on_while_a_member_is_replaced() {
+fn tso_stays_available_while_a_member_is_replaced() {
     for offset in [0, 1] {
         let cluster = Cluster::new(3);
         let removed = (cluster.leader(0) + offset) % 3;
@@ -55,7 +55,7 @@ fn timestamps_go_on_while_a_member_is_replaced() {
         assert!(cluster.longest_gap(secs(3)) < secs(1));
         cluster.start(3);
         assert!(cluster.longest_gap(secs(8)) < secs(1));
-        // The new member votes: the group survives the loss of another.
+        // The new member is a voter, so the group survives the loss of another.
         cluster.sim.kill(cluster.machines[other]);
         assert!(cluster.longest_gap(secs(6)) < secs(3));
         assert_eq!(cluster.members(3).members.len(), 3);

@@ -1,4 +1,4 @@
-//! One fault at a time, in virtual time, with what must follow from it.
+//! Scenarios that inject one fault at a time, in simulated time, and check its consequences.
 
 mod clock;
 mod disk;
@@ -24,12 +24,12 @@ const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn address(at: usize) -> String {
-    format!("10.0.0.{}:2379", at + 1)
+fn address(index: usize) -> String {
+    format!("10.0.0.{}:2379", index + 1)
 }
 
-fn stub(at: usize) -> pdpb::PdClient<Channel> {
-    pdpb::PdClient::new(Channel::new(address(at), ChannelConfig::default()))
+fn stub(index: usize) -> pdpb::PdClient<Channel> {
+    pdpb::PdClient::new(Channel::new(address(index), ChannelConfig::default()))
 }
 
 fn cx() -> CallContext {
@@ -45,43 +45,44 @@ struct Cluster {
     sim: Sim,
     machines: Vec<SimNode>,
     client: SimNode,
+    //RENAME founders initial_count
     founders: usize,
     faults: Faults,
-    /// The timestamps that the client has got, with when.
+    /// The timestamps that the client has received, with their arrival times.
     timestamps: Rc<RefCell<Vec<(Instant, u64)>>>,
 }
 
 impl Cluster {
-    fn new(founders: usize) -> Cluster {
-        Cluster::with(0, founders, Faults::default())
+    fn new(initial_count: usize) -> Cluster {
+        Cluster::with(0, initial_count, Faults::default())
     }
 
-    fn with(seed: u64, founders: usize, faults: Faults) -> Cluster {
+    fn with(seed: u64, initial_count: usize, faults: Faults) -> Cluster {
         let sim = Sim::new(seed, SimConfig::default());
         let add = |name: &str, host: usize| sim.add_node(name, format!("10.0.0.{host}").parse().expect("an address"));
-        let machines = (0..=founders).map(|at| add(&format!("pd-{at}"), at + 1)).collect();
+        let machines = (0..=initial_count).map(|index| add(&format!("pd-{index}"), index + 1)).collect();
         let client = add("client", 11);
-        let cluster = Cluster { sim, machines, client, founders, faults, timestamps: Rc::default() };
-        (0..founders).for_each(|at| cluster.start(at));
+        let cluster = Cluster { sim, machines, client, founders: initial_count, faults, timestamps: Rc::default() };
+        (0..initial_count).for_each(|index| cluster.start(index));
         cluster.sim.run_for(secs(4));
         cluster
     }
 
-    /// Starts a founder, or joins the spare machine to the group.
-    fn start(&self, at: usize) {
-        let founders = (0..self.founders).map(|at| (format!("pd-{at}"), address(at)));
-        let is_founder = at < self.founders;
+    /// Starts an initial member, or joins the spare machine to the group.
+    fn start(&self, index: usize) {
+        let initial_members = (0..self.founders).map(|index| (format!("pd-{index}"), address(index)));
+        let is_initial = index < self.founders;
         let mut config = PdConfig {
-            listen: address(at).parse().expect("an address"),
-            name: format!("pd-{at}"),
+            listen: address(index).parse().expect("an address"),
+            name: format!("pd-{index}"),
             data_dir: "/pd".into(),
-            initial_cluster: founders.clone().filter(|_| is_founder).collect(),
-            join: founders.map(|(_, url)| url).filter(|_| !is_founder).collect(),
+            initial_cluster: initial_members.clone().filter(|_| is_initial).collect(),
+            join: initial_members.map(|(_, url)| url).filter(|_| !is_initial).collect(),
             faults: self.faults,
             ..PdConfig::default()
         };
         config.schedule.max_store_down_time = secs(120);
-        self.sim.start(self.machines[at], 1, move |_| {
+        self.sim.start(self.machines[index], 1, move |_| {
             let config = config.clone();
             Box::pin(async move {
                 let error = PdServer::start(config).await.expect("the member starts").failed().await;
@@ -94,36 +95,38 @@ impl Cluster {
         self.sim.block_on(self.client, future, secs(60)).expect("the client finishes")
     }
 
-    fn rest(&self, at: usize, method: &'static str, path: &str, body: &'static str) -> String {
+    fn rest(&self, index: usize, method: &'static str, path: &str, body: &'static str) -> String {
         let path = path.to_owned();
-        let (status, text) = self.run(async move { ask(&address(at), method, &path, body).await }).expect("an answer");
+        let (status, text) =
+            self.run(async move { ask(&address(index), method, &path, body).await }).expect("a response");
         assert_eq!(status, 200, "{text}");
         text
     }
 
-    fn get(&self, at: usize, path: &str) -> Value {
-        serde_json::from_str(&self.rest(at, "GET", &format!("/pd/api/v1/{path}"), "")).expect("JSON")
+    fn get(&self, index: usize, path: &str) -> Value {
+        serde_json::from_str(&self.rest(index, "GET", &format!("/pd/api/v1/{path}"), "")).expect("JSON")
     }
 
-    fn metric(&self, at: usize, name: &str) -> u64 {
-        let text = self.rest(at, "GET", "/metrics", "");
+    fn metric(&self, index: usize, name: &str) -> u64 {
+        let text = self.rest(index, "GET", "/metrics", "");
         text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()).expect(name)
     }
 
-    fn members(&self, at: usize) -> pdpb::GetMembersResponse {
-        self.run(async move { stub(at).get_members(cx(), &pdpb::GetMembersRequest::default()).await }).expect("members")
+    fn members(&self, index: usize) -> pdpb::GetMembersResponse {
+        self.run(async move { stub(index).get_members(cx(), &pdpb::GetMembersRequest::default()).await })
+            .expect("members")
     }
 
-    /// The leader, as a member names it.
-    fn leader(&self, at: usize) -> usize {
-        self.members(at).leader.expect("a leader").name["pd-".len()..].parse().expect("a number")
+    /// Returns the index of the leader, according to one member.
+    fn leader(&self, index: usize) -> usize {
+        self.members(index).leader.expect("a leader").name["pd-".len()..].parse().expect("a number")
     }
 
     fn header(&self) -> Option<pdpb::RequestHeader> {
         Some(pdpb::RequestHeader { cluster_id: self.members(0).header.expect("a header").cluster_id, sender_id: 0 })
     }
 
-    /// Registers stores 1 to 3.
+    /// Bootstraps the cluster and registers stores 1 to 3.
     fn bootstrap(&self) {
         let addresses: Vec<String> = (0..self.founders).map(address).collect();
         self.run(async move {
@@ -135,7 +138,7 @@ impl Cluster {
         });
     }
 
-    /// From now on the client takes a timestamp every 20 ms.
+    /// Spawns a client task that requests a timestamp every 20 ms.
     fn take_timestamps(&self) {
         let addresses: Vec<String> = (0..=self.founders).map(address).collect();
         let timestamps = Rc::clone(&self.timestamps);
@@ -143,7 +146,7 @@ impl Cluster {
             let client = PdClient::connect(&addresses, ChannelConfig::default()).await.expect("a leader");
             loop {
                 if let Ok(ts) = client.timestamps(1).await {
-                    assert!(timestamps.borrow().last().is_none_or(|(_, last)| *last < ts), "timestamps rise");
+                    assert!(timestamps.borrow().last().is_none_or(|(_, last)| *last < ts), "timestamps increase");
                     timestamps.borrow_mut().push((executor::now(), ts));
                 }
                 executor::sleep(Duration::from_millis(20)).await;
@@ -154,21 +157,21 @@ impl Cluster {
     /// Runs for `duration`; returns the longest time within it without a timestamp.
     fn longest_gap(&self, duration: Duration) -> Duration {
         let now = || self.run(async { executor::now() });
-        let mut moments = vec![now()];
+        let mut times = vec![now()];
         let known = self.timestamps.borrow().len();
         self.sim.run_for(duration);
-        moments.extend(self.timestamps.borrow()[known..].iter().map(|(at, _)| *at));
-        moments.push(now());
-        moments.windows(2).map(|pair| pair[1].since(pair[0])).max().expect("two moments")
+        times.extend(self.timestamps.borrow()[known..].iter().map(|(at, _)| *at));
+        times.push(now());
+        times.windows(2).map(|pair| pair[1].since(pair[0])).max().expect("two times")
     }
 
-    /// Adds `delay` to each operation of a member's disk. A write of the journal is two.
-    fn slow_disk(&self, at: usize, delay: Duration) {
-        self.sim.disk(self.machines[at]).slow(delay);
+    /// Adds `delay` to each operation of a member's disk. A journal write takes two operations.
+    fn slow_disk(&self, index: usize, delay: Duration) {
+        self.sim.disk(self.machines[index]).slow(delay);
     }
 }
 
-/// The heartbeat of region 2, with a peer on each of stores 1 to 3.
+/// Returns a heartbeat of region 2, with a peer on each of stores 1 to 3.
 fn region_heartbeat(header: Option<pdpb::RequestHeader>, leader: u64, term: u64) -> pdpb::RegionHeartbeatRequest {
     let peer = |store_id: u64| metapb::Peer { id: 2 + store_id, store_id, ..metapb::Peer::default() };
     let region = metapb::Region {

@@ -1,17 +1,17 @@
-//! Stores that die.
+//! Store failures.
 
 use super::{Cluster, cx, region_heartbeat, secs, stub};
 use proto::pdpb;
 
 impl Cluster {
-    /// Runs for `seconds`, in which the stores `alive` send a heartbeat every five.
+    /// Runs for `seconds`, while the stores in `alive` send a heartbeat every five seconds.
     fn heartbeats(&self, alive: &[u64], seconds: u64) {
         for _ in 0..seconds / 5 {
             let (leader, header) = (self.leader(0), self.header());
             for store_id in alive.iter().copied() {
                 let stats = Some(pdpb::StoreStats { store_id, ..Default::default() });
                 let request = pdpb::StoreHeartbeatRequest { header, stats, ..Default::default() };
-                self.run(async move { stub(leader).store_heartbeat(cx(), &request).await }).expect("an answer");
+                self.run(async move { stub(leader).store_heartbeat(cx(), &request).await }).expect("a response");
             }
             self.sim.run_for(secs(5));
         }
@@ -24,30 +24,31 @@ impl Cluster {
     fn restart_after(&self, seconds: u64) {
         self.machines.iter().for_each(|machine| self.sim.kill(*machine));
         self.sim.run_for(secs(seconds));
-        (0..self.founders).for_each(|at| self.start(at));
+        (0..self.founders).for_each(|index| self.start(index));
         self.sim.run_for(secs(3));
     }
 
+    //RENAME lead report_leader
     fn lead(&self, store: u64, term: u64) {
         let report = region_heartbeat(self.header(), store, term);
         self.run(async move {
-            let (reports, mut orders) = stub(0).region_heartbeat(cx()).await.expect("opens");
+            let (reports, mut commands) = stub(0).region_heartbeat(cx()).await.expect("opens");
             reports.send(&report).await.expect("sent");
             reports.close();
-            while orders.next().await.expect("no error").is_some() {}
+            while commands.next().await.expect("no error").is_some() {}
         });
     }
 
     /// Reports a store's resolved timestamp; returns the cluster's.
     fn resolve(&self, store_id: u64, min_resolved_ts: u64) -> u64 {
         let request = pdpb::ReportMinResolvedTsRequest { header: self.header(), store_id, min_resolved_ts };
-        self.run(async move { stub(0).report_min_resolved_ts(cx(), &request).await }).expect("an answer");
+        self.run(async move { stub(0).report_min_resolved_ts(cx(), &request).await }).expect("a response");
         self.get(0, "min-resolved-ts")["min_resolved_ts"].as_u64().expect("a number")
     }
 }
 
 #[test]
-fn a_dead_store_is_disconnected_and_then_down_whoever_leads() {
+fn dead_store_becomes_disconnected_then_down_across_pd_restarts() {
     for members in [1, 3] {
         let cluster = Cluster::new(members);
         cluster.bootstrap();
@@ -73,12 +74,12 @@ fn a_dead_store_is_disconnected_and_then_down_whoever_leads() {
         cluster.restart_after(0);
         assert_eq!(cluster.state_names(), ["Up", "Up", "Up"]);
         cluster.heartbeats(&[1, 3], 25);
-        assert_eq!(cluster.state_names(), ["Up", "Disconnected", "Up"], "it died while nobody led");
+        assert_eq!(cluster.state_names(), ["Up", "Disconnected", "Up"], "store 2 died while PD had no leader");
     }
 }
 
 #[test]
-fn the_wall_clock_has_no_say_in_liveness() {
+fn wall_clock_steps_do_not_affect_liveness() {
     for hours in [-1, 1] {
         let cluster = Cluster::new(1);
         cluster.bootstrap();
@@ -97,7 +98,7 @@ fn the_minimum_resolved_timestamp_follows_the_leaders() {
     cluster.lead(3, 6);
     assert_eq!(cluster.resolve(1, 90), u64::MAX, "the leader's store has not reported");
     assert_eq!(cluster.resolve(3, 20), 20);
-    // Store 3 dies. The report of store 1 may be older than its peer.
+    // Store 3 dies. The last report of store 1 may predate its peer.
     cluster.lead(1, 7);
     assert_eq!(cluster.resolve(2, 95), 20);
     assert_eq!(cluster.resolve(1, 30), 30);
