@@ -42,40 +42,13 @@ impl Query {
 
 /// Decodes percent escapes, and `+` as a space if `plus` is set. Malformed escapes are kept literally.
 pub(super) fn unescape(text: &str, plus: bool) -> Vec<u8> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let escaped = tail.get(..2).filter(|_| *first == b'%').and_then(unhex);
-        match escaped {
-            Some(byte) => {
-                out.extend_from_slice(&byte);
-                rest = &tail[2..];
-            }
-            None => {
-                out.push(if plus && *first == b'+' { b' ' } else { *first });
-                rest = tail;
-            }
-        }
-    }
-    out
+    let text = if plus { &text.replace('+', " ") } else { text };
+    percent_encoding::percent_decode_str(text).collect()
 }
 
-/// Upper-case hexadecimal digits.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    let mut out = String::with_capacity(2 * bytes.len());
-    bytes.iter().for_each(|byte| write!(out, "{byte:02X}").expect("writing to a String cannot fail"));
-    out
-}
-
-/// Bytes of hexadecimal digits in either case.
+/// Decodes hex digits of either case.
 pub(super) fn unhex(digits: &[u8]) -> Option<Bytes> {
-    let digit = |digit: u8| (digit as char).to_digit(16);
-    let pairs = digits.chunks(2).map(|pair| match pair {
-        [high, low] => u8::try_from(digit(*high)? << 4 | digit(*low)?).ok(),
-        _ => None,
-    });
-    pairs.collect::<Option<Vec<u8>>>().map(Bytes::from)
+    hex::decode(digits).ok().map(Bytes::from)
 }
 
 /// Formats a size with four significant digits, such as `1.8TiB`.
@@ -105,22 +78,10 @@ pub(super) fn go_duration(nanos: u64) -> String {
     duration::print(Duration::from_nanos(nanos))
 }
 
-/// `2026-08-05T12:00:00.000000001Z`.
-///
-/// Source: days to a civil date by Howard Hinnant, "chrono-Compatible Low-Level Date Algorithms".
+/// Formats a time in UTC with nine fractional digits, such as `2026-08-05T12:00:00.000000001Z`.
 pub(super) fn rfc3339(time: UnixTime) -> String {
-    let (days, second) = (time.seconds() / 86_400, time.seconds() % 86_400);
-    let shifted = days + 719_468;
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    let year = year_of_era + era * 400 + u64::from(month <= 2);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    let nanos = time.0 % 1_000_000_000;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{nanos:09}Z")
+    let time = jiff::Timestamp::from_nanosecond(time.0.into()).expect("u64 nanoseconds end in the year 2554");
+    format!("{time:.9}")
 }
 
 #[cfg(test)]
@@ -138,6 +99,7 @@ mod tests {
         assert_eq!(go_duration(0), "0s");
         assert_eq!(rfc3339(UnixTime(951_782_400_000_000_001)), "2000-02-29T00:00:00.000000001Z");
         assert_eq!(rfc3339(UnixTime(0)), "1970-01-01T00:00:00.000000000Z");
+        assert_eq!(rfc3339(UnixTime(u64::MAX)), "2554-07-21T23:34:33.709551615Z");
     }
 
     #[test]
@@ -148,6 +110,6 @@ mod tests {
         assert_eq!(Query::parse("format=hex&key=7A00fF").key("key"), Some(Bytes::from_static(b"z\0\xff")));
         assert_eq!(Query::parse("format=hex&key=7A0").key("key"), None);
         assert_eq!(unescape("a+b%", false), b"a+b%");
-        assert_eq!(hex(b"z\xff"), "7AFF");
+        assert_eq!(unescape("%%41%+1%fF%4", true), b"%A% 1\xff%4");
     }
 }

@@ -1,6 +1,6 @@
 //! `/regions`, `/region` and `/stats/region`.
 
-use super::encoding::{Query, hex, unescape, unhex};
+use super::encoding::{Query, unescape, unhex};
 use super::{Answer, Failure, ok};
 use crate::directory::{Directory, Region};
 use crate::schedule::view::{is_pending, leads, peer_on, voters};
@@ -124,7 +124,7 @@ fn top(directory: &Directory, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Re
 
 /// `/regions/range-holes`: the key ranges that no known region covers.
 fn holes(directory: &Directory) -> Answer {
-    let holes: Vec<_> = directory.holes().iter().map(|hole| [hex(&hole.start), hex(&hole.end)]).collect();
+    let holes: Vec<_> = directory.holes().iter().map(|hole| [&hole.start, &hole.end].map(hex::encode_upper)).collect();
     ok(json!(holes))
 }
 
@@ -283,8 +283,8 @@ pub(super) fn number(text: &str) -> Result<u64, Failure> {
 fn to_json(region: &Region) -> Value {
     let mut json = json!({
         "id": region.meta.id,
-        "start_key": hex(&region.meta.start_key),
-        "end_key": hex(&region.meta.end_key),
+        "start_key": hex::encode_upper(&region.meta.start_key),
+        "end_key": hex::encode_upper(&region.meta.end_key),
         "epoch": { "conf_ver": region.conf_ver(), "version": region.version() },
         "peers": region.meta.peers.iter().map(peer_to_json).collect::<Vec<_>>(),
         "leader": region.leader.as_ref().map_or_else(|| json!({ "role_name": "Voter" }), peer_to_json),

@@ -20,8 +20,31 @@ pub enum BootstrapError {
     //RENAME Already AlreadyBootstrapped
     Already,
     /// The first store or the first region is invalid.
-    #[error("{0}")]
-    Invalid(String),
+    #[error(transparent)]
+    Invalid(#[from] InvalidBootstrap),
+}
+
+/// What is wrong with a bootstrap request. The texts are PD's, and most end with the cluster id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidBootstrap {
+    /// The request has no store.
+    #[error("missing store meta for bootstrap {0}")]
+    MissingStore(u64),
+    /// The request has no region.
+    #[error("missing region meta for bootstrap {0}")]
+    MissingRegion(u64),
+    /// The id of the store, the region or the peer is 0.
+    #[error("invalid zero {0} id")]
+    ZeroId(&'static str),
+    /// The region does not cover all keys.
+    #[error("invalid first region key range, must all be empty for bootstrap {0}")]
+    KeyRange(u64),
+    /// The region has this many peers instead of one.
+    #[error("invalid first region peer count {0}, must be 1 for bootstrap {1}")]
+    PeerCount(usize, u64),
+    /// The peer's store id differs from the store's id.
+    #[error("invalid peer store id {0} != {1} for bootstrap {2}")]
+    PeerStore(u64, u64, u64),
 }
 
 /// Why a cluster or store request is rejected.
@@ -73,7 +96,7 @@ impl State {
             return Err(BootstrapError::Already);
         }
         let id = self.cluster_id;
-        let (store, region) = check_first(store, region, id.0).map_err(BootstrapError::Invalid)?;
+        let (store, region) = check_first(store, region, id.0)?;
         let cluster = metapb::Cluster { id: id.0, max_peer_count };
         let store = metapb::Store { node_state: NodeState::Serving.into(), last_heartbeat: 0, ..store.clone() };
         self.commit(vec![
@@ -402,29 +425,26 @@ fn check_first<'a>(
     store: Option<&'a metapb::Store>,
     region: Option<&'a metapb::Region>,
     cluster_id: u64,
-) -> Result<(&'a metapb::Store, &'a metapb::Region), String> {
-    let store = store.ok_or_else(|| format!("missing store meta for bootstrap {cluster_id}"))?;
+) -> Result<(&'a metapb::Store, &'a metapb::Region), InvalidBootstrap> {
+    let store = store.ok_or(InvalidBootstrap::MissingStore(cluster_id))?;
     if store.id == 0 {
-        return Err(String::from("invalid zero store id"));
+        return Err(InvalidBootstrap::ZeroId("store"));
     }
-    let region = region.ok_or_else(|| format!("missing region meta for bootstrap {cluster_id}"))?;
+    let region = region.ok_or(InvalidBootstrap::MissingRegion(cluster_id))?;
     if !region.start_key.is_empty() || !region.end_key.is_empty() {
-        return Err(format!("invalid first region key range, must all be empty for bootstrap {cluster_id}"));
+        return Err(InvalidBootstrap::KeyRange(cluster_id));
     }
     if region.id == 0 {
-        return Err(String::from("invalid zero region id"));
+        return Err(InvalidBootstrap::ZeroId("region"));
     }
     let [peer] = region.peers.as_slice() else {
-        return Err(format!(
-            "invalid first region peer count {}, must be 1 for bootstrap {cluster_id}",
-            region.peers.len()
-        ));
+        return Err(InvalidBootstrap::PeerCount(region.peers.len(), cluster_id));
     };
     if peer.store_id != store.id {
-        return Err(format!("invalid peer store id {} != {} for bootstrap {cluster_id}", peer.store_id, store.id));
+        return Err(InvalidBootstrap::PeerStore(peer.store_id, store.id, cluster_id));
     }
     if peer.id == 0 {
-        return Err(String::from("invalid zero peer id"));
+        return Err(InvalidBootstrap::ZeroId("peer"));
     }
     Ok((store, region))
 }

@@ -14,7 +14,7 @@ mod keyspace;
 mod store_starts;
 mod version;
 
-pub use cluster::{BootstrapError, ClusterError};
+pub use cluster::{BootstrapError, ClusterError, InvalidBootstrap};
 pub use gc::{Barrier, GcError, GcScope, GcState, MIN_START_TS_PREFIX, ServiceSafePoint, TxnAdvance};
 pub use keys::Keys;
 pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError};
