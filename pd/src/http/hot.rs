@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 /// Minimum bytes and keys per second of a hot peer, as in PD.
 const WRITTEN_MIN: (f64, f64) = (1024.0, 32.0);
 const READ_MIN: (f64, f64) = (8192.0, 128.0);
-/// Maximum number of hot peers listed per store.
 //RENAME TOP HOT_PEERS_MAX
 const TOP: usize = 60;
 
@@ -25,7 +24,6 @@ struct Flow<'a> {
     keys: f64,
 }
 
-/// Handles `GET /hotspot/*`.
 pub(super) fn get(core: &Core, path: &[&str], query: &Query) -> Answer {
     match path {
         ["regions", "write"] => ok(peers(core, query, written, WRITTEN_MIN)),

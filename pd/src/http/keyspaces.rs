@@ -32,7 +32,6 @@ struct SetConfig {
     config: BTreeMap<String, Option<String>>,
 }
 
-/// Handles `/pd/api/v2/keyspaces/*`.
 pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], query: &Query) -> Answer {
     let now = executor::unix_time();
     match (request.method.as_str(), path) {

@@ -166,7 +166,6 @@ pub(super) fn one(core: &Core, region: &str) -> Answer {
     ok(json!(format!("status: {}, operator: {}", record.status.as_str_name(), record.text)))
 }
 
-/// `DELETE /operators/{region}`.
 pub(super) fn remove(core: &Core, region: &str) -> Answer {
     if !core.scheduler_mut().controller_mut().cancel(number(region)?, executor::now()) {
         return Err(Failure::new(404, "operator not found"));
@@ -174,7 +173,6 @@ pub(super) fn remove(core: &Core, region: &str) -> Answer {
     ok(json!("The pending operator is canceled."))
 }
 
-/// `DELETE /operators`.
 pub(super) fn remove_all(core: &Core) -> Answer {
     let now = executor::now();
     let mut scheduler = core.scheduler_mut();

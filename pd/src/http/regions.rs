@@ -25,7 +25,6 @@ const HISTOGRAM_KEYS_MIN: u64 = 1000;
 /// Maximum length of a list by rank, as in PD.
 const TOP_MAX: usize = 10_240;
 
-/// Handles `GET /regions/*`.
 pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Answer {
     let regions: Vec<Rc<Region>> = {
         let directory = core.directory.borrow();
@@ -191,7 +190,6 @@ pub(super) fn by_id(core: &Core, id: &str) -> Answer {
     ok(to_json(directory.by_id(number(id)?).map_or(&Region::default(), Rc::as_ref)))
 }
 
-/// `/region/key/{key}`.
 pub(super) fn by_key(core: &Core, key: &str, query: &Query) -> Answer {
     let mut key = Bytes::from(unescape(key, true));
     if query.text("format") == Some("hex") {

@@ -81,7 +81,6 @@ pub(super) async fn add(core: &Core, request: &HttpRequest) -> Answer {
     ok(json!("The scheduler is created."))
 }
 
-/// `DELETE /schedulers/{name}`.
 pub(super) async fn remove(core: &Core, name: &str) -> Answer {
     let runs = core.scheduler().schedulers().iter().any(|running| running == name);
     let evicts = name == EVICT_LEADER && !core.scheduler().config().schedulers.evict_leader.is_empty();

@@ -9,7 +9,6 @@ use base::UnixTime;
 use net::HttpRequest;
 use serde_json::{Value, json};
 
-/// Handles `GET /config/*`.
 pub(super) fn get(core: &Core, path: &[&str]) -> Answer {
     match path {
         [] => ok(all(core)),

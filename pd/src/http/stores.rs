@@ -70,7 +70,6 @@ pub(super) async fn labelled(core: &Core, query: &Query) -> Answer {
     ok(listed(core, stores.into_iter().filter(|store| store.labels.iter().any(is_match))))
 }
 
-/// `/store/{id}`.
 //RENAME one by_id
 pub(super) async fn one(core: &Core, id: &str) -> Answer {
     let id = number(id)?;
@@ -146,7 +145,6 @@ pub(super) async fn forget_tombstones(core: &Core) -> Answer {
     Err(Failure::new(500, format!("failed stores: {}", referenced.join(", "))))
 }
 
-/// `GET /stores/limit`.
 pub(super) async fn limits(core: &Core) -> Answer {
     let stores = core.read(|state| state.stores()).await?;
     ok(limits_of(&core.settings(), &stores))
@@ -207,7 +205,6 @@ pub(super) async fn set_weight(core: &Core, id: &str, request: &HttpRequest) -> 
     ok(json!("The store's weight is updated."))
 }
 
-/// Parses a store id and checks that the store exists.
 //RENAME known existing_store
 fn known(core: &Core, id: &str) -> Result<u64, Failure> {
     let id = number(id)?;

@@ -8,9 +8,7 @@ use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Maximum number of location labels.
 const LABELS_MAX: usize = 16;
-/// Maximum number of replicas per region.
 const REPLICAS_MAX: u64 = 63;
 
 /// Settings that accept a TTL. Backups and imports pause scheduling this way, since they may crash before undoing it.

@@ -19,12 +19,10 @@ use std::time::Duration;
 
 /// Maximum number of running operators, including admin operators.
 const OPERATORS_MAX: usize = 4096;
-/// Maximum number of finished operators on record.
 const RECORDS_MAX: usize = 1024;
 /// A step is sent again after this long unless a heartbeat shows it as done, as in PD.
 //RENAME ASK_AGAIN RESEND_INTERVAL
 const ASK_AGAIN: Duration = Duration::from_secs(5);
-/// Maximum number of operators that one tick checks.
 //RENAME LOOKS_MAX CHECKS_PER_TICK
 const LOOKS_MAX: usize = 256;
 /// How long a region is not scheduled after its operator has failed.
@@ -35,7 +33,6 @@ const REST_AFTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long two regions are excluded from balancing after each move that co-locates them for a merge.
 //RENAME MEETING COLOCATION_HOLD
 const MEETING: Duration = Duration::from_secs(600);
-/// Peer ids allocated at a time.
 //RENAME IDS_FETCHED ID_BATCH
 const IDS_FETCHED: usize = 64;
 
@@ -390,7 +387,6 @@ impl Controller {
     }
 }
 
-/// Returns the store limit that a step counts against.
 //RENAME taken_by charged_limit
 fn taken_by(step: &Step) -> Option<(u64, Way)> {
     match step {

@@ -9,7 +9,6 @@ use std::time::Duration;
 /// Timeout of an operator that only transfers the leadership.
 //RENAME LEADER_TIME LEADER_TIMEOUT
 const LEADER_TIME: Duration = Duration::from_secs(60);
-/// Timeout of any other operator.
 //RENAME REGION_TIME REGION_TIMEOUT
 const REGION_TIME: Duration = Duration::from_secs(600);
 

@@ -81,7 +81,6 @@ fn is_ours(ctx: &Scene<'_>, peer: &Peer) -> bool {
     ctx.cluster.stores.get(&peer.store_id).is_none_or(|store| store.is_tikv())
 }
 
-/// Returns why a peer must be replaced, if it must.
 //RENAME loss replacement_reason
 fn loss(ctx: &Scene<'_>, region: &Region, peer: &Peer) -> Option<Repair> {
     let Some(store) = ctx.cluster.stores.get(&peer.store_id).filter(|store| store.is_up()) else {
@@ -166,7 +165,6 @@ fn usable_learner<'a>(ctx: &Scene<'_>, region: &Region, learners: &'a [Peer]) ->
     })
 }
 
-/// Removes an orphan learner.
 fn surplus_learner(ctx: &Scene<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
     if is_off(ctx, Repair::Extra) {
         return None;

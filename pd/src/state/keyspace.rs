@@ -13,7 +13,6 @@ pub const DEFAULT_KEYSPACE_NAME: &str = "DEFAULT";
 const ID_MAX: u64 = 0xFF_FFFF;
 /// Keyspace ids are reserved durably in windows of this size, as in PD.
 const ID_WINDOW: u64 = 100;
-/// Maximum length of a name.
 const NAME_LEN_MAX: usize = 20;
 /// Maximum number of entries in a keyspace's configuration.
 const CONFIG_MAX: usize = 128;

@@ -12,7 +12,6 @@ const IDS: [&str; 4] = ["backup", "cdc", "lightning", "native_br"];
 /// Timestamp and expiry in seconds, by barrier id.
 type Barriers = BTreeMap<&'static str, (u64, i64)>;
 
-/// The reference model.
 #[derive(Default)]
 //RENAME Twin Model
 struct Twin {

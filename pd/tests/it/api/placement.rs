@@ -74,7 +74,6 @@ impl<'a> Leader<'a> {
         self.report().await;
     }
 
-    /// Applies a command's conf change.
     //RENAME change apply_conf_change
     fn change(&mut self, command: &RegionHeartbeatResponse) {
         for change in &command.change_peer_v2.as_ref().expect("a conf change").changes {

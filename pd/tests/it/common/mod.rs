@@ -96,7 +96,6 @@ impl Pd {
         self.report(&[region(2, "", "b", 3), region(3, "b", "d", 3), region(4, "d", "", 3)]).await;
     }
 
-    /// Sends a store heartbeat.
     //RENAME beat store_heartbeat
     pub(crate) async fn beat(&self, stats: pdpb::StoreStats) -> pdpb::StoreHeartbeatResponse {
         let request = pdpb::StoreHeartbeatRequest { header: self.header(), stats: Some(stats), ..Default::default() };
@@ -109,13 +108,11 @@ impl Pd {
         error_of(&self.pd.put_store(cx(), &request).await.expect("response").header)
     }
 
-    /// Waits until the leader of region `id` is on `store`.
     //RENAME leader_is wait_for_leader
     pub(crate) async fn leader_is(&self, id: u64, store: u64) {
         self.until(id, |found| found.leader.is_some_and(|leader| leader.store_id == store)).await;
     }
 
-    /// Waits until region `id` has the epoch `version`.
     //RENAME epoch_is wait_for_version
     pub(crate) async fn epoch_is(&self, id: u64, version: u64) {
         let epoch = |region: &metapb::Region| region.region_epoch.map(|epoch| epoch.version);
@@ -133,7 +130,6 @@ impl Pd {
         executor::timeout(Duration::from_secs(30), wait).await.expect("the heartbeat is applied");
     }
 
-    /// Sends an HTTP request. Returns the status and the body.
     pub(crate) async fn http(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         http(self.server.addr(), method, path, body).await
     }
@@ -161,7 +157,6 @@ pub(crate) async fn http(addr: std::net::SocketAddr, method: &str, path: &str, b
     (status, body.to_owned())
 }
 
-/// Returns the type and the message of a header's error.
 pub(crate) fn error_of(header: &Option<pdpb::ResponseHeader>) -> Option<(pdpb::ErrorType, String)> {
     let header = header.as_ref().expect("every response has a header");
     assert_ne!(header.cluster_id, 0, "every header has the cluster's id");

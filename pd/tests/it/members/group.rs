@@ -61,7 +61,6 @@ impl Group {
         executor::timeout(PATIENCE, found).await.expect("a leader")
     }
 
-    /// Waits until a member reports `leader` as the leader.
     //RENAME knows wait_until_leader_known
     pub(crate) async fn knows(&self, index: usize, leader: usize) -> pdpb::GetMembersResponse {
         let found = async {

@@ -11,7 +11,6 @@ use pd::raft::Faults;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::{Counts, World};
 
-/// Runs one seed.
 fn run(seed: u64, faults: Faults) -> Counts {
     let mut world = World::new(seed, faults);
     for _ in 0..20_000 {

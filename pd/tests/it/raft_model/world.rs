@@ -17,7 +17,6 @@ const MEMBERS: usize = 3;
 /// Maximum number of members at a time. The slot of a removed member may be reused.
 //RENAME PLACES SLOTS
 const PLACES: usize = 5;
-/// The group id.
 const GROUP: u64 = 77;
 /// Time that the group gets to recover after the last fault.
 //RENAME REST_MS RECOVERY_MS
@@ -66,7 +65,6 @@ pub(crate) struct World {
     prng: Prng,
     seed: u64,
     faults: Faults,
-    /// The tick interval.
     tick_ms: u64,
     /// Whether the membership changes, which it does for odd seeds.
     has_changes: bool,
@@ -158,7 +156,6 @@ impl World {
         Counts { answered: self.answered.len() as u64, snapshots: self.snapshots, changed: self.changed }
     }
 
-    /// Returns the slots that have a member.
     //RENAME taken occupied
     fn taken(&self) -> Vec<usize> {
         (0..PLACES).filter(|index| self.places[*index].id != 0).collect()
@@ -193,7 +190,6 @@ impl World {
         self.check_rights();
     }
 
-    /// Injects a random fault, occasionally.
     //RENAME disturb inject_fault
     fn disturb(&mut self) {
         if !self.prng.one_in(300) {
@@ -271,7 +267,6 @@ impl World {
         self.places[leader].node.as_mut().expect("the leader runs").propose_change(self.proposed, &change);
     }
 
-    /// Handles the outcome of a proposed membership change.
     //RENAME note_change finish_change
     fn note_change(&mut self, index: usize, proposal: u64, is_done: bool) {
         // A change that was proposed before a crash has no entry.
@@ -550,7 +545,6 @@ impl World {
         assert!(leaders.len() < 2, "members {leaders:?} hold a lease at the same time");
     }
 
-    /// Describes each member's state.
     fn describe(&self) -> String {
         let line = |slot: &Place| match &slot.node {
             None => format!("member {} does not run\n", slot.id),
@@ -597,10 +591,8 @@ impl World {
     }
 }
 
-/// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// Acknowledged proposals.
     //RENAME answered acknowledged
     pub(crate) answered: u64,
     /// Installed snapshots.
@@ -622,7 +614,6 @@ fn tick_ms(seed: u64) -> u64 {
     if seed.is_multiple_of(2) { 100 } else { 50 }
 }
 
-/// Returns the initial membership.
 //RENAME first_roster initial_membership
 fn first_roster() -> Roster {
     let member = |id| MemberRecord { id, role: MemberRole::Voter, name: format!("m{id}"), url: String::new() };

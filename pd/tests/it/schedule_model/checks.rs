@@ -32,7 +32,6 @@ pub(crate) fn leaders_are_even(world: &World, stores: &[u64]) -> Checked {
     Ok(())
 }
 
-/// Checks that `store` has no peers.
 pub(crate) fn is_empty(world: &World, store: u64) -> Checked {
     let on_store = world.regions.values().filter(|region| region.meta.peers.iter().any(|peer| peer.store_id == store));
     match on_store.count() {
@@ -41,7 +40,6 @@ pub(crate) fn is_empty(world: &World, store: u64) -> Checked {
     }
 }
 
-/// Checks that no region has two peers in one zone.
 pub(crate) fn zones_differ(world: &World) -> Checked {
     for (id, region) in &world.regions {
         let zones: BTreeSet<u64> = region.meta.peers.iter().map(|peer| world.stores[&peer.store_id].zone).collect();
@@ -66,7 +64,6 @@ pub(crate) fn data_are_even(world: &World, stores: &[u64], most: u64) -> Checked
     Ok(())
 }
 
-/// Checks that at most `most` operators were created.
 pub(crate) fn operators_are_at_most(world: &World, most: u64) -> Checked {
     match world.created("") {
         count if count <= most => Ok(()),

@@ -19,7 +19,6 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// A scenario, run with a seed and an optional injected fault.
 type Scenario = fn(u64, Option<Plant>) -> Checked;
 
-/// Asserts that a scenario passes for all seeds.
 //RENAME holds assert_passes
 fn holds(scenario: Scenario) {
     for seed in 0..SEEDS {
@@ -105,7 +104,6 @@ fn ignored_removals_are_detected() {
     fails(drain, Plant::RemovesVanish, "scheduling does not terminate");
 }
 
-/// A store dies.
 fn die(seed: u64, fault: Option<Plant>) -> Checked {
     let mut world = spread(seed, 4, None)?;
     world.kill(3);
@@ -219,7 +217,6 @@ fn endless_or_disabled_balancing_is_detected() {
     fails(balance, Plant::NoBalance, "the data are not even");
 }
 
-/// Small regions are merged.
 fn merge(seed: u64, fault: Option<Plant>) -> Checked {
     let config = ScheduleConfig { split_merge_interval: 20 * MINUTE, ..ScheduleConfig::default() };
     let mut world = World::new(seed, REGIONS, 10, config, fault);

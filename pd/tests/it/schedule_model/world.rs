@@ -12,7 +12,6 @@ use std::time::Duration;
 
 /// Simulated time per step.
 const STEP: Duration = Duration::from_secs(1);
-/// The store heartbeat interval.
 //RENAME STORE_BEAT STORE_HEARTBEAT_INTERVAL
 const STORE_BEAT: Duration = Duration::from_secs(10);
 /// The region heartbeat interval. Leaders also report after each change.
@@ -29,26 +28,20 @@ const QUIET: Duration = Duration::from_secs(180);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 //RENAME Plant Fault
 pub(crate) enum Plant {
-    /// Leader transfers are ignored.
     //RENAME LeadersStay IgnoreTransfers
     LeadersStay,
-    /// Peer additions are ignored.
     //RENAME AddsVanish IgnoreAdds
     AddsVanish,
-    /// Peer removals are ignored.
     //RENAME RemovesVanish IgnoreRemovals
     RemovesVanish,
     /// Dead stores keep sending heartbeats.
     AllSeemAlive,
-    /// Stores report no labels.
     NoLabels,
-    /// Reported sizes are random.
     //RENAME SizesFlicker RandomSizes
     SizesFlicker,
     /// The down time and the split-merge interval are cut to one minute.
     //RENAME Impatient ShortTimeouts
     Impatient,
-    /// Balancing is disabled.
     NoBalance,
 }
 
@@ -176,7 +169,6 @@ impl World {
         self.scheduler.set_config(config);
     }
 
-    /// Runs for `time`.
     pub(crate) fn run_for(&mut self, time: Duration) -> Checked {
         let end = self.now + time;
         while self.now < end {

@@ -16,7 +16,6 @@ use std::time::Duration;
 pub(crate) struct Told {
     pub(crate) timestamps: Cell<u64>,
     pub(crate) writes: Cell<u64>,
-    /// Members that were removed.
     pub(crate) removed: Cell<u64>,
     /// The highest timestamp that any client received.
     highest: Cell<u64>,

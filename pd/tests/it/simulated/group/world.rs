@@ -17,13 +17,11 @@ use std::time::Duration;
 //RENAME PLACES SLOTS
 pub(crate) const PLACES: usize = 5;
 
-/// Returns the number of initial members for a seed.
 //RENAME founders initial_members
 fn founders(seed: u64) -> usize {
     if seed % 3 == 2 { 5 } else { 3 }
 }
 
-/// Returns the address of the member in a slot.
 pub(crate) fn address(index: usize) -> String {
     format!("10.0.0.{}:2379", index + 1)
 }
@@ -100,7 +98,6 @@ impl World {
         self.taken().into_iter().for_each(|index| self.start(index));
     }
 
-    /// Returns the slots that have a member.
     //RENAME taken occupied
     pub(crate) fn taken(&self) -> Vec<usize> {
         (0..PLACES).filter(|index| self.places.borrow()[*index].taken).collect()
