@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use basalt_tests::sim::{Fault, Focus, OLD_SEEDS, Plan, Report, STORIES, World, planted};
+use basalt_tests::sim::{Fault, Focus, OLD_SEEDS, Plan, Report, STORIES, World, injected_bugs};
 use clap::Parser;
 use shard::InjectedBug;
 use tracing_subscriber::filter::LevelFilter;
@@ -159,8 +159,8 @@ fn work(args: &Args, next: &AtomicU64, end: u64, sums: &Mutex<Sums>) {
         let focus = if args.scenario.is_some() { Focus::Leaders } else { usual.focus };
         let usual = Plan { focus, txn: args.txn, only: args.scenario, ..usual };
         let usual = if args.txn { usual.of_transactions() } else { usual };
-        let plan = args.plant.map_or(usual, planted::plan);
-        let plan = args.story.map_or(plan, |fault| Plan { planted: None, ..planted::plan(fault) });
+        let plan = args.plant.map_or(usual, injected_bugs::plan);
+        let plan = args.story.map_or(plan, |fault| Plan { planted: None, ..injected_bugs::plan(fault) });
         let plan = Plan { only: args.scenario.or(plan.only), ..plan };
         let quiet = args.quiet.map(std::time::Duration::from_secs);
         let result = catch_unwind(AssertUnwindSafe(|| {
@@ -194,7 +194,7 @@ fn plant(args: &Args) {
     let faults = InjectedBug::ALL.into_iter().filter(|fault| args.plant.is_none_or(|only| only == *fault));
     let mut is_missed = false;
     for fault in faults {
-        let finds = planted::finder(fault, args.scenario);
+        let finds = injected_bugs::finder(fault, args.scenario);
         let started = Instant::now();
         let (next, end) = (AtomicU64::new(args.from), args.from + args.count);
         let found = Mutex::new(Vec::new());

@@ -14,7 +14,7 @@ mod backoff;
 mod batch;
 mod pd;
 mod raw;
-mod regions;
+mod region_cache;
 mod selector;
 mod sender;
 mod store;
@@ -28,12 +28,12 @@ use base::Prng;
 use proto::rpc::{CallContext, Status};
 
 pub(crate) use backoff::{Backoff, Wait};
-pub(crate) use regions::CachedRegion;
+pub(crate) use region_cache::CachedRegion;
 pub(crate) use selector::Route;
 pub(crate) use sender::{Call, Failure, Next, Stub};
 
 use pd::Pd;
-use regions::RegionCache;
+use region_cache::RegionCache;
 use store::Store;
 
 /// What became of a call.

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use proto::metapb;
 
-use super::regions::CachedRegion;
+use super::region_cache::CachedRegion;
 use super::store::Store;
 
 /// Attempts at a leader before its followers are tried. Each of them gets one.

@@ -10,7 +10,7 @@ use proto::rpc::{CallContext, Status};
 use proto::{errorpb, kvrpcpb, tikvpb};
 
 use super::backoff::{Backoff, Wait};
-use super::regions::CachedRegion;
+use super::region_cache::CachedRegion;
 use super::selector::{Route, Selector, Target};
 use super::store::Transport;
 use super::{Client, Version, within};

@@ -7,7 +7,7 @@ use base::Prng;
 use executor::sim::{Link, SimNode};
 
 use super::Focus;
-use super::world::World;
+use super::cluster::World;
 
 /// A fault, with how often it is drawn in each kind of run.
 struct Chance {
@@ -43,7 +43,7 @@ pub enum Fault {
     FailingSyncs,
     /// The engine of a node fails, which ends the node.
     EngineError,
-    /// A block of a node's log is damaged while it is down. See `damage.rs`.
+    /// A block of a node's log is damaged while it is down. See `log_corruption.rs`.
     DamagedBlock,
     /// Clients do not reach the node.
     Unreachable,
@@ -57,7 +57,7 @@ pub enum Fault {
     SlowRestart,
     /// Helpers of a node take long to begin what they are given: reads from the disk hang.
     SlowHelpers,
-    /// What may have granted a lease is restarted at once. See `scripts.rs` for this and the next eight.
+    /// What may have granted a lease is restarted at once. See `multi_step_faults.rs` for this and the next eight.
     RestartBehindCut,
     /// The leader is cut off until another one leads.
     CutUntilReplaced,
@@ -75,7 +75,7 @@ pub enum Fault {
     ThereAndBack,
     /// The leader hears nobody, and all others hear it.
     DeafLeader,
-    /// A PD member's disk hangs or is slow. See `partial.rs` for this and all that follow.
+    /// A PD member's disk hangs or is slow. See `partial_failures.rs` for this and all that follow.
     PdDiskStall,
     /// A PD member is added, removed or replaced.
     PdMembers,

@@ -3,36 +3,36 @@
 //! A run is a function of its seed. It ends after at least [`Plan::operations`] operations and [`Plan::duration`] of
 //! virtual time, with a check of every key, of the histories of all hot keys, and of all replicas. Panics name what is wrong; the seed replays it.
 
-mod corruption;
-mod damage;
-mod durable;
+mod balance_scenario;
+mod cluster;
+mod durability;
+mod engines;
+mod failure_scenarios;
 mod faults;
-mod hot;
-mod lead;
-mod orders;
-mod partial;
+mod hot_keys;
+pub mod injected_bugs;
+mod invariants;
+mod leader;
+mod liveness_scenarios;
+mod log_corruption;
+mod multi_step_faults;
+mod operators;
+mod partial_failures;
 mod pd_group;
-pub mod planted;
-mod progress;
-mod scripts;
-mod spread;
-mod stories;
-mod trouble;
-mod twins;
+mod scenarios;
+mod sst_corruption;
 mod txn;
-mod watch;
 mod workload;
-mod world;
 
 use std::time::Duration;
 
 use base::Prng;
 use shard::InjectedBug;
 
+pub use cluster::World;
+pub use engines::start_calm_node;
 pub use faults::{Fault, OLD_SEEDS};
-pub use stories::STORIES;
-pub use twins::start_calm_node;
-pub use world::World;
+pub use scenarios::STORIES;
 
 /// What a run is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use pd::{PdConfig, PdError, PdServer};
 use proto::etcdserverpb;
 use shard::InjectedBug;
 
-use super::world::{RECOVERY_LIMIT, World};
-use super::{Focus, orders};
+use super::cluster::{RECOVERY_LIMIT, World};
+use super::{Focus, operators};
 use crate::client::{Client, within};
 
 /// Machines for PD members.
@@ -141,7 +141,7 @@ impl World {
         let name = name(at, self.pd[at].generation);
         self.operate("removes a member", async move |client| {
             // The list of members tells whether it was done.
-            drop(executor::timeout(TIMEOUT, orders::remove_pd_member(&name)).await);
+            drop(executor::timeout(TIMEOUT, operators::remove_pd_member(&name)).await);
             client.pd.members().await.ok()?.members.iter().all(|member| member.name != name).then_some(())
         });
         let machine = self.pd[at].sim;

@@ -13,8 +13,8 @@ use base::Prng;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::durable::Disks;
-use super::hot::Hot;
+use super::durability::Disks;
+use super::hot_keys::Hot;
 use super::pd_group::PD_ENDPOINTS;
 use crate::client::{Client, Fate, Outcome};
 

@@ -1,4 +1,4 @@
 //! The tests that run in the simulator, in one binary so that they are compiled and linked once.
 
-mod pd_events;
+mod pd_heartbeats;
 mod simulator;

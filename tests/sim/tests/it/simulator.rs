@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use basalt_tests::sim::{Fault, Focus, Plan, Report, STORIES, World, planted, run};
+use basalt_tests::sim::{Fault, Focus, Plan, Report, STORIES, World, injected_bugs, run};
 use shard::InjectedBug;
 
 /// Seeds that found a bug once; each line says which.
@@ -230,7 +230,7 @@ const TRIES: usize = 24;
 #[test]
 fn mistakes_that_are_planted_are_found() {
     for fault in InjectedBug::ALL {
-        let finds = planted::finder(fault, None);
+        let finds = injected_bugs::finder(fault, None);
         let first = (1..).take(TRIES).find(|seed| finds(*seed));
         let first = first.unwrap_or_else(|| panic!("no seed of {TRIES} finds {fault:?}"));
         println!("{fault:?} is found by seed {first}");
@@ -240,7 +240,7 @@ fn mistakes_that_are_planted_are_found() {
 #[test]
 fn stories_of_mistakes_hold_without_them() {
     for fault in STORIES {
-        let plan = planted::plan(fault);
+        let plan = injected_bugs::plan(fault);
         (1..6).for_each(|seed| World::new(seed, Plan { planted: None, ..plan }).tell(fault));
     }
 }

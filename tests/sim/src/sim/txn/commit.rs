@@ -14,8 +14,8 @@ use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 
 use super::coordinator::{Change, Coordinator, End};
+use super::lock_resolver::Settled;
 use super::requests::Lost;
-use super::resolve::Settled;
 use crate::client::{Backoff, Call, Failure, Next, Route};
 
 /// How long the prewrites of a transaction, or the commit of its primary, may take.

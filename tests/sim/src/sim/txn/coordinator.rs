@@ -14,8 +14,8 @@ use checkers::txn::{Fate, Read, Scan, Txn};
 use executor::Class;
 use proto::kvrpcpb as kv;
 
+use super::lock_resolver::Settled;
 use super::requests::{Lost, Requests, STALE_FROM, part_end};
-use super::resolve::Settled;
 
 /// How long a transaction tries one thing.
 const LIMIT: Duration = Duration::from_secs(4);

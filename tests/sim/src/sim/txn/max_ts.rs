@@ -7,9 +7,9 @@ use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use super::requests::{Lost, Requests, encode};
-use super::stories::{at_once, commit};
-use crate::sim::progress::OUTAGE_MAX;
-use crate::sim::world::{RECOVERY_LIMIT, World};
+use super::scenarios::{at_once, commit};
+use crate::sim::cluster::{RECOVERY_LIMIT, World};
+use crate::sim::liveness_scenarios::OUTAGE_MAX;
 
 /// How far a client's clock is ahead, as a difference of timestamps: 30 s.
 const AHEAD: u64 = 30_000 << 18;

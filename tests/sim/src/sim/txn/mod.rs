@@ -13,18 +13,18 @@
 //! A transaction's fate may be unknown to its client. In the end all are settled, at their primaries, so that each read of the
 //! run has one right answer.
 
-mod collect;
+mod checks;
 mod commit;
 mod coordinator;
+mod delete_range;
+mod gc;
 mod history;
-mod judge;
+mod lock_resolver;
 mod max_ts;
-mod ranges;
 mod requests;
-mod resolve;
 mod run;
-mod stories;
+mod scenarios;
 mod workload;
 
-pub(super) use collect::{BEHIND, RaisedBy};
+pub(super) use gc::{BEHIND, RaisedBy};
 pub(super) use run::{CLIENTS, TxnRun, TxnSums};

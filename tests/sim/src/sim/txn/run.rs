@@ -10,15 +10,15 @@ use checkers::keys::{self, FIRST, LAST};
 use checkers::txn::{Fate, Scan, Txn};
 use proto::kvrpcpb as kv;
 
-use super::collect::{self, RaisedBy};
+use super::checks;
+use super::delete_range::Ranges;
+use super::gc::{self, RaisedBy};
 use super::history::TxnHistory;
-use super::judge;
-use super::ranges::Ranges;
+use super::lock_resolver::Settled;
 use super::requests::{Late, Lost, Mishaps, Requests, encode};
-use super::resolve::Settled;
 use super::workload::Client;
+use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::workload::History;
-use crate::sim::world::RECOVERY_LIMIT;
 
 /// Clients that run transactions.
 pub(in crate::sim) const CLIENTS: u64 = 7;
@@ -110,7 +110,7 @@ impl TxnRun {
     ) -> Option<impl Future<Output = ()> + 'static> {
         let requests = Requests::new(pd, 2, Mishaps::default(), &self.late);
         let (txns, history, stop) = (self.history.clone(), history.clone(), stop.clone());
-        self.collects.map(|by| collect::run(by, requests, txns, history, stop))
+        self.collects.map(|by| gc::run(by, requests, txns, history, stop))
     }
 
     /// Who removes whole ranges, if anybody does.
@@ -167,7 +167,7 @@ impl TxnRun {
     /// # Errors
     /// An anomaly.
     pub(in crate::sim) fn check(&self) -> Result<TxnSums, String> {
-        let findings = judge::check(&self.history.txns.borrow())?;
+        let findings = checks::check(&self.history.txns.borrow())?;
         let count = |fate| self.history.count(|told| told == fate);
         Ok(TxnSums {
             committed: self.history.count(|told| matches!(told, Fate::Committed(_))),

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::orders;
+use super::cluster::{RECOVERY_LIMIT, World};
+use super::operators;
 use super::pd_group::PD_ENDPOINTS;
-use super::world::{RECOVERY_LIMIT, World};
 use crate::client::{Client, Fate};
 
 /// The longest that service may be interrupted while a quorum is healthy.
@@ -120,11 +120,11 @@ impl World {
 
     /// Has the region of a stored key split there, and waits until all nodes have both parts and each has a leader.
     pub(super) fn split_at(&self, key: &[u8], limit: Duration) {
-        let order = orders::split(self.region_of(key).id, key);
+        let order = operators::split(self.region_of(key).id, key);
         let is_done = self.order_within(limit, &order, |pause| {
             self.run_for(pause);
             let has_split =
-                |view: &super::watch::NodeView| view.region_of(key).is_some_and(|region| region.start_key == key);
+                |view: &super::invariants::NodeView| view.region_of(key).is_some_and(|region| region.start_key == key);
             self.views().iter().all(has_split) && self.lead_of(key).is_some() && self.lead_of(b"").is_some()
         });
         assert!(is_done, "seed {}: no split within {limit:?}", self.seed);

@@ -11,7 +11,7 @@ use executor::sim::{Sim, SimNode};
 use executor::{Io, IoKind};
 use server::{EngineSource, Node, NodeConfig, run_core};
 
-use super::watch::Leaders;
+use super::invariants::Leaders;
 
 /// The engines' disks of one node: what survives a kill of the twin, and the engines that a kill must end.
 #[derive(Clone, Default)]

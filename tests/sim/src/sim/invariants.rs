@@ -9,7 +9,7 @@ use engine::{Engine, data_range};
 use proto::metapb;
 use shard::{StoredPair, StoredPeer, live_data, stored_peers};
 
-use super::world::Member;
+use super::cluster::Member;
 
 /// All leaders that there were.
 #[derive(Debug, Default)]

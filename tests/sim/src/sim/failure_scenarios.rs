@@ -8,9 +8,9 @@ use executor::sim::SimDisk;
 use server::DiskConfig;
 use shard::InjectedBug;
 
+use super::cluster::{RECOVERY_LIMIT, World};
+use super::invariants;
 use super::pd_group::PD_ENDPOINTS;
-use super::watch;
-use super::world::{RECOVERY_LIMIT, World};
 use crate::client::{Client, Fate};
 
 /// Until a node has looked at its disk, told the others, and handed its leaders away.
@@ -29,7 +29,7 @@ impl World {
         self.must_put(&client, "first", RECOVERY_LIMIT);
         let is_whole = || {
             let region = self.views().iter().find_map(|view| view.region_of(b"first"));
-            region.is_some_and(|region| self.is_whole(&region)) && watch::compare(&self.views()).is_ok()
+            region.is_some_and(|region| self.is_whole(&region)) && invariants::compare(&self.views()).is_ok()
         };
         let whole = self.sim.run_until(RECOVERY_LIMIT, is_whole);
         assert!(whole, "seed {}: not every region has all its replicas", self.seed);
@@ -244,7 +244,7 @@ impl World {
         disks.iter().for_each(|disk| disk.set_full(false));
         self.sim.run_for(NOTICED);
         self.must_put(&client, "third", NOTICED);
-        let equal = self.sim.run_until(RECOVERY_LIMIT, || watch::compare(&self.views()).is_ok());
+        let equal = self.sim.run_until(RECOVERY_LIMIT, || invariants::compare(&self.views()).is_ok());
         assert!(equal, "seed {}: replicas differ after all is over", self.seed);
     }
 }

@@ -17,14 +17,14 @@ use server::{DEFAULT_MAILBOX_CAPACITY, DiskConfig, Node, NodeConfig, NodeReady, 
 use shard::spread::BalanceConfig;
 use shard::{ApiMode, InjectedBug, MessageFaults, ShardConfig, SnapshotConfig};
 
-use super::durable::{Disks, NodeDisks};
-use super::hot::{self, Habit};
+use super::durability::{Disks, NodeDisks};
+use super::engines::TwinSource;
+use super::hot_keys::{self, Habit};
+use super::invariants::{self, Leaders, Lives, NodeView};
 use super::pd_group::{PD_ENDPOINTS, PdMachine};
-use super::twins::TwinSource;
 use super::txn::{BEHIND, CLIENTS, RaisedBy, TxnRun, TxnSums};
-use super::watch::{self, Leaders, Lives, NodeView};
 use super::workload::{self, History, Hush, Worker};
-use super::{Fault, Focus, Plan, Report, orders};
+use super::{Fault, Focus, Plan, Report, operators};
 use crate::client::{Client, Fate};
 
 /// The first node; the others follow at 10.0.1.1.
@@ -298,7 +298,7 @@ impl World {
             _ => &[all, all],
         };
         for habit in habits {
-            self.sim.spawn_on(self.client, hot::run(self.prng.next_u64(), history(), stop(), *habit));
+            self.sim.spawn_on(self.client, hot_keys::run(self.prng.next_u64(), history(), stop(), *habit));
         }
         WORKERS + CLOCKS + habits.len() as u64 + self.start_orders(history(), stop())
     }
@@ -334,14 +334,14 @@ impl World {
             _ => self.prng.range(200, 10_000),
         };
         let pause = Duration::from_millis(pause);
-        let orders = orders::run(self.prng.next_u64(), history, stop, pause, self.plan);
+        let orders = operators::run(self.prng.next_u64(), history, stop, pause, self.plan);
         self.sim.spawn_on(self.client, orders);
         1
     }
 
     /// The key that faults of several steps are about, as it is stored.
     pub(super) fn hot_key(&self) -> Vec<u8> {
-        if self.plan.txn { TxnRun::hot() } else { hot::KEYS[0].into() }
+        if self.plan.txn { TxnRun::hot() } else { hot_keys::KEYS[0].into() }
     }
 
     /// Lets time pass, and looks at the cluster now and then.
@@ -530,7 +530,7 @@ impl World {
 
     /// Waits until all replicas are equal; answers with the number of regions and of replicas.
     fn check_equal(&self) -> (u64, u64) {
-        self.run_until_right(EQUAL_LIMIT, watch::compare)
+        self.run_until_right(EQUAL_LIMIT, invariants::compare)
     }
 
     /// Waits until all nodes serve and `check` finds nothing wrong with them.

@@ -11,9 +11,9 @@ use engine::sim::SimEngineFaults;
 use proto::metapb;
 use shard::InjectedBug;
 
-use super::lead::Lead;
-use super::world::{RECOVERY_LIMIT, World};
-use super::{orders, watch};
+use super::cluster::{RECOVERY_LIMIT, World};
+use super::leader::Lead;
+use super::{invariants, operators};
 use crate::client::Fate;
 
 /// The mistakes that have a story.
@@ -53,7 +53,7 @@ const SMALL_LOG: u64 = 256 << 10;
 const MANY_WRITES: usize = 200;
 
 impl World {
-    /// Tells the story of `mistake`, one of [`STORIES`], on the cluster of its [`plan`](super::planted::plan).
+    /// Tells the story of `mistake`, one of [`STORIES`], on the cluster of its [`plan`](super::injected_bugs::plan).
     ///
     /// # Panics
     /// If the mistake was made, or has no story.
@@ -92,7 +92,7 @@ impl World {
             let regions = views.iter().flat_map(|view| view.regions());
             match regions.into_iter().find(|region| !self.is_whole(region)) {
                 Some(region) => Err(format!("region {} lacks replicas", region.id)),
-                None => watch::compare(views).map(drop),
+                None => invariants::compare(views).map(drop),
             }
         });
     }
@@ -145,7 +145,7 @@ impl World {
         let (members, others): (Vec<usize>, Vec<usize>) = (0..self.nodes.len()).partition(is_member);
         let (from, to) = (members[self.prng.below(members.len() as u64) as usize], others[0]);
         if self.prng.one_in(3) {
-            return (orders::split(region.id, key), from);
+            return (operators::split(region.id, key), from);
         }
         (self.order_of_move(region.id, from, to), if self.prng.one_in(2) { from } else { to })
     }
@@ -184,7 +184,7 @@ impl World {
         }
         let client = self.begin_story();
         let first = self.region_of(b"first");
-        self.begin_event(&orders::split(first.id, b"other"), self.must_lead().at);
+        self.begin_event(&operators::split(first.id, b"other"), self.must_lead().at);
         self.wait_until_whole();
         let (first, lead) = (self.region_of(b"first"), self.must_lead());
         let is_member = |at: &usize| {

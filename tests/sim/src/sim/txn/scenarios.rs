@@ -13,8 +13,8 @@ use proto::kvrpcpb::prewrite_request::PessimisticAction;
 use shard::InjectedBug;
 
 use super::requests::{Lost, Mishaps, Requests, STALE_FROM};
+use crate::sim::cluster::{RECOVERY_LIMIT, World};
 use crate::sim::pd_group::PD_ENDPOINTS;
-use crate::sim::world::{RECOVERY_LIMIT, World};
 
 /// How often a story is told that waits for the right moment.
 const TIMES: u64 = 12;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use super::requests::{Late, Lost, Mishaps, Requests, part_end};
-use super::stories::at_once;
+use super::scenarios::at_once;
 use crate::client::Route;
 use crate::sim::workload::{History, Hush, count};
 

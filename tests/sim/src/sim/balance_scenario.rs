@@ -10,8 +10,8 @@ use bytes::Bytes;
 use shard::spread::BalanceConfig;
 use shard::stored_peers;
 
+use super::cluster::{RECOVERY_LIMIT, World};
 use super::workload::count;
-use super::world::{RECOVERY_LIMIT, World};
 use crate::client::Fate;
 
 /// Enough for a dozen regions of ten to twenty keys.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use executor::sim::SimNode;
 
+use super::cluster::World;
 use super::pd_group::PD_MACHINES;
-use super::world::World;
 
 /// The largest step of a clock, in milliseconds.
 const STEP_MS_MAX: u64 = 3_600_000;

@@ -16,10 +16,10 @@ use base::StoreId;
 use proto::metapb::{Peer, PeerRole, Region};
 use server::check_node_logs;
 
-use super::orders;
+use super::cluster::{RECOVERY_LIMIT, World};
+use super::operators;
 use super::pd_group::PD_ENDPOINTS;
 use super::workload::Hush;
-use super::world::{RECOVERY_LIMIT, World};
 use crate::client::Client;
 
 /// The unit of the log's blocks, in bytes, and how each block begins.
@@ -60,7 +60,7 @@ impl World {
     pub(super) fn damage_block(&mut self, at: usize) {
         // Or a member might be removed just then, and of two that are left one be damaged: perhaps as it was ordered minutes ago.
         self.hush.set(Hush::Orders);
-        let taken_back = orders::take_back();
+        let taken_back = operators::take_back();
         self.sim.spawn_on(self.client, async { drop(executor::timeout(Duration::from_secs(1), taken_back).await) });
         self.pass(1000, 3000);
         if self.disks_are_damaged.get() || !self.has_three_voters_everywhere() {
@@ -213,7 +213,7 @@ async fn replace(store: u64, damaged: Damaged) {
         for region in &left {
             let order = format!(r#"{{"name":"remove-peer","region_id":{region},"store_id":{store}}}"#);
             // A refused or lost one is sent again.
-            drop(executor::timeout(Duration::from_secs(2), orders::post(&order)).await);
+            drop(executor::timeout(Duration::from_secs(2), operators::post(&order)).await);
         }
         if left.is_empty() && !regions.is_empty() {
             return;

@@ -8,10 +8,10 @@ use base::{PeerId, RegionId};
 use bytes::Bytes;
 use proto::metapb;
 
-use super::orders;
+use super::cluster::World;
+use super::operators;
 use super::pd_group::PD_ENDPOINTS;
 use super::workload::Hush;
-use super::world::World;
 use crate::client::{Client, Fate};
 
 /// How long the placement driver may take to have an order carried out, and the pause after which it is asked again.
@@ -120,7 +120,7 @@ impl World {
             let order = order.to_owned();
             self.sim.spawn_on(self.client, async move {
                 // One that is lost is sent again.
-                drop(executor::timeout(ORDER_LIMIT, orders::post(&order)).await);
+                drop(executor::timeout(ORDER_LIMIT, operators::post(&order)).await);
             });
             if is_done(ORDER_PAUSE) {
                 return true;

@@ -9,8 +9,8 @@ use base::StoreId;
 use checkers::voters::{fewest, voters_of};
 use executor::sim::SimDisk;
 
-use super::twins::TwinSource;
-use super::watch::NodeView;
+use super::engines::TwinSource;
+use super::invariants::NodeView;
 use super::workload::count;
 
 /// One acknowledged write in so many is looked for: each look reads the logs of all nodes.

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use engine::Engine;
 use mvcc::Cf;
 
-use super::watch;
-use super::world::{RECOVERY_LIMIT, World};
+use super::cluster::{RECOVERY_LIMIT, World};
+use super::invariants;
 use crate::client::Fate;
 
 const KEYS: usize = 120;
@@ -59,7 +59,7 @@ impl World {
         let corrupted = (0..ROUNDS).map(|round| self.corrupt_one_node(round % self.nodes.len())).sum();
         stop.set(true);
         assert!(self.sim.run_until(RECOVERY_LIMIT, || is_done.get()), "seed {seed}: a write does not end");
-        self.run_until_right(RECOVERY_LIMIT, watch::compare);
+        self.run_until_right(RECOVERY_LIMIT, invariants::compare);
         self.ask(RECOVERY_LIMIT, async move {
             for (number, version) in versions.take().into_iter().enumerate() {
                 assert_eq!(client.get(&key(number), None).await, Fate::Done(Some(value(version))), "seed {seed}");

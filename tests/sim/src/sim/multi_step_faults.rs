@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use executor::sim::{Link, SimNode};
 
+use super::cluster::World;
 use super::workload::Hush;
-use super::world::World;
 
 impl World {
     /// Lets some time pass, in percent of the shortest election.
