@@ -1,7 +1,7 @@
-//! Integration tests: they look at everything, and nobody imports them.
+//! The deterministic cluster simulator. It depends on all server crates, and no crate depends on it.
 //!
-//! [`sim`] runs whole clusters in one thread under seeded faults and checks histories. [`client`] behaves as client-go
-//! does, on the executor. Tests against real processes are a crate of their own, `tests/wire`.
+//! [`sim`] runs whole clusters in one thread under seeded faults and checks histories. [`client`] imitates client-go on
+//! the executor. Tests against real processes are in a separate crate, `tests/wire`.
 
 pub mod client;
 pub mod sim;

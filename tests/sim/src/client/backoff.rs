@@ -1,11 +1,11 @@
-//! Waits between attempts, with client-go's curves.
+//! Backoff between attempts, with client-go's parameters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Instant;
 
-/// Why a client waits. Each reason has a curve of its own.
+/// The reason for a backoff. Each reason has its own curve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Wait {
     StoreRpc,
@@ -21,7 +21,7 @@ pub(crate) enum Wait {
 }
 
 impl Wait {
-    /// The first and the longest wait in milliseconds, and whether the second half of each wait is random.
+    /// Returns the base and the cap in milliseconds, and whether the second half of each wait is jittered.
     fn curve(self) -> (u64, u64, bool) {
         match self {
             Wait::StoreRpc => (100, 2000, true),
@@ -36,25 +36,25 @@ impl Wait {
     }
 }
 
-/// The retry budget of one call. It ends at a deadline, as a Go caller's context does.
+/// The retry budget of one call. It expires at a deadline, like a Go context.
 pub(crate) struct Backoff {
     deadline: Instant,
     waits: BTreeMap<Wait, u32>,
 }
 
 impl Backoff {
-    /// A budget that ends after `limit`. Zero allows a single attempt.
+    /// Creates a budget that expires after `limit`. Zero allows a single attempt.
     pub(crate) fn new(limit: Duration) -> Backoff {
         Backoff { deadline: executor::now() + limit, waits: BTreeMap::new() }
     }
 
-    pub(crate) fn is_spent(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         executor::now() >= self.deadline
     }
 
-    /// Waits twice as long as the last time for this reason. Returns whether another attempt may follow.
+    /// Waits twice as long as the previous wait for this reason. Returns whether another attempt may follow.
     pub(crate) async fn wait(&mut self, reason: Wait) -> bool {
-        if self.is_spent() {
+        if self.is_exhausted() {
             return false;
         }
         let (first, longest, has_jitter) = reason.curve();
@@ -63,6 +63,6 @@ impl Backoff {
         *count += 1;
         let millis = if has_jitter { executor::with_rng(|prng| prng.range(full / 2, full)) } else { full };
         executor::sleep_until(self.deadline.min(executor::now() + Duration::from_millis(millis))).await;
-        !self.is_spent()
+        !self.is_exhausted()
     }
 }

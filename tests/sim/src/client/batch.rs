@@ -1,4 +1,4 @@
-//! The client's end of a `BatchCommands` stream. Commands that are issued together share a message.
+//! The client side of a `BatchCommands` stream. Commands that are issued together share a message.
 //!
 //! A command that times out is not cancelled: the store may receive and apply it at any later time.
 
@@ -18,7 +18,7 @@ use proto::shallow::{self, Command, tag};
 /// client-go's default `max-batch-size`.
 const COMMANDS_PER_MESSAGE: usize = 128;
 
-/// The batch command for a method, if client-go sends it in batches. Compare-and-swap is always unary.
+/// Returns a method's batch command tag, if client-go batches the method. Compare-and-swap is always unary.
 pub(super) fn tag_of(path: &str) -> Option<u32> {
     Some(match path.strip_prefix("/tikvpb.Tikv/")? {
         "RawGet" => tag::RAW_GET,
@@ -46,7 +46,7 @@ pub(super) fn tag_of(path: &str) -> Option<u32> {
     })
 }
 
-/// One stream at a time to one store. A broken stream fails its commands, and the next command opens a new one.
+/// Keeps one stream to a store. A broken stream fails its commands, and the next command opens a new one.
 pub(super) struct Batcher {
     shared: Rc<Shared>,
     task: Option<Task<()>>,
@@ -74,8 +74,8 @@ impl Batcher {
         Batcher { shared, task: Some(task) }
     }
 
-    /// Queues a command and waits for its response. `is_sent` is set once the store may receive it. If the future is dropped
-    /// before that, the command is never sent.
+    /// Queues a command and waits for its response. `is_sent` is set once the store may receive the command. Dropping
+    /// the future before that cancels the command.
     pub(super) async fn call(&self, tag: u32, body: Bytes, is_sent: Rc<Cell<bool>>) -> Result<Bytes, Status> {
         let shared = &self.shared;
         let id = shared.last_id.get() + 1;
@@ -125,7 +125,7 @@ impl Shared {
         }
     }
 
-    /// Sends until the stream breaks, and returns why it did.
+    /// Sends until the stream breaks, and returns the error.
     async fn send(&self, outbound: Rc<dyn RawOutbound>) -> Status {
         loop {
             self.until_unsent().await;
@@ -140,7 +140,7 @@ impl Shared {
         }
     }
 
-    /// The next commands whose callers still wait, marked as sent.
+    /// Takes the next commands whose callers are still waiting, and marks them as sent.
     fn take_message(&self) -> Vec<Command> {
         let (mut unsent, mut pending) = (self.unsent.borrow_mut(), self.pending.borrow_mut());
         let count = unsent.len().min(COMMANDS_PER_MESSAGE);
@@ -156,7 +156,7 @@ impl Shared {
         commands
     }
 
-    /// Delivers responses until the stream breaks, and returns why it did.
+    /// Delivers responses until the stream breaks, and returns the error.
     ///
     /// # Panics
     /// If the store responds twice to a command, or with another kind of command.
@@ -165,12 +165,12 @@ impl Shared {
             let message = match poll_fn(|cx| inbound.poll_message(cx)).await {
                 Some(Ok(message)) => message,
                 Some(Err(status)) => return status,
-                None => return Status::unavailable("the store has ended the batch stream"),
+                None => return Status::unavailable("the store closed the batch stream"),
             };
             for Command { id, tag, body } in shallow::batch_answers(&message).expect("a valid batch of responses") {
                 let pending = self.pending.borrow_mut().remove(&id).expect("one response to each command");
                 assert!(tag == pending.tag || tag == 0, "the response to command {id} is of another kind");
-                // client-go takes a response without a command for a failed call.
+                // client-go treats a response without a command as a failed call.
                 let result = if tag == 0 { Err(Status::unavailable("a response without a command")) } else { Ok(body) };
                 drop(pending.response.send(result));
             }

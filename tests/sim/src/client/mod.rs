@@ -1,14 +1,14 @@
-//! A client that runs on the executor, and so in the simulator. It reads errors and retries as client-go does, in both versions
-//! that the interop tests pin, and sends what client-go batches over `BatchCommands`.
+//! A client that runs in the simulator. It handles errors and retries like the two client-go versions that the interop
+//! tests pin, and uses `BatchCommands` for the same methods.
 //!
 //! ```text
-//!   raw ─▶ sender ─▶ store ─▶ batch      the API; retries in one region; a connection; its stream
-//!            ├── selector, backoff       which peer is next, and when
-//!            └── regions ─▶ pd           the region cache
+//!   raw ─▶ sender ─▶ store ─▶ batch      API; retries within a region; connection; batch stream
+//!            ├── selector, backoff       the peer and the time of the next attempt
+//!            └── region_cache ─▶ pd      region lookups
 //! ```
 //!
-//! Only the limits are shorter than client-go's, so that a run of a minute reaches them: an attempt times out after 3 s instead
-//! of 30 s, and a call stops retrying 2 s later.
+//! The timeouts are shorter than client-go's, so that a one-minute run reaches them: an attempt times out after 3 s
+//! instead of 30 s, and a call stops retrying 2 s later.
 
 mod backoff;
 mod batch;
@@ -30,30 +30,29 @@ use proto::rpc::{CallContext, Status};
 pub(crate) use backoff::{Backoff, Wait};
 pub(crate) use region_cache::CachedRegion;
 pub(crate) use selector::Route;
-pub(crate) use sender::{Call, Failure, Next, Stub};
+pub(crate) use sender::{Call, Failure, NextStep, Stub};
 
 use pd::Pd;
 use region_cache::RegionCache;
 use store::Store;
 
-/// What became of a call.
+/// The result of a call, including its retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate<T> {
-    /// The client reports this result.
+pub enum CallResult<T> {
+    /// The call succeeded.
     Done(T),
-    /// The client reports an error, and every attempt was refused or never sent.
-    Refused(String),
-    /// The client reports an error, and an attempt may have been applied or may yet be.
+    /// The call failed, and every attempt was rejected or never sent.
+    Rejected(String),
+    /// The call failed, and an attempt may have been applied or may still be.
     Unknown(String),
 }
 
-/// What became of a write.
+/// The outcome of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome<T> {
-    /// What the client reports.
-    pub fate: Fate<T>,
-    /// Attempts that may have been applied or may yet be, apart from the one that gave a result. Each is an operation of its
-    /// own in a history.
+    /// The result that the client reports.
+    pub result: CallResult<T>,
+    /// Attempts with an unknown outcome. A history records each as a separate operation.
     pub unknown_attempts: u32,
 }
 
@@ -61,12 +60,12 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// How much longer than one attempt a call may retry.
 const RETRY_MARGIN: Duration = Duration::from_secs(2);
 
-/// The version of client-go whose behaviour is followed.
+/// The client-go version to imitate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Version {
-    /// Of December 2024.
+    /// December 2024.
     Oldest,
-    /// Of October 2025. It asks the leader after a follower's RegionNotFound, and does not retry an invalid `max_ts` update.
+    /// October 2025. Tries the leader after a follower's RegionNotFound. Does not retry an invalid `max_ts` update.
     Newest,
 }
 
@@ -76,21 +75,21 @@ pub struct Client {
     regions: RegionCache,
     stores: RefCell<BTreeMap<u64, Rc<Store>>>,
     version: Version,
-    /// False is client-go with `max-batch-size = 0`.
+    /// False corresponds to `max-batch-size = 0` in client-go.
     uses_batches: bool,
-    /// Attempts that failed, whatever the reason.
+    /// Number of failed attempts.
     pub retries: Cell<u64>,
-    /// The time-out of one attempt.
+    /// The timeout of one attempt.
     pub timeout: Cell<Duration>,
 }
 
-/// An RPC that ends after `limit`.
+/// Returns an RPC context that times out after `limit`.
 pub(crate) fn within(limit: Duration) -> CallContext {
     CallContext::with_deadline(executor::now() + limit)
 }
 
 impl Client {
-    /// A client of the cluster whose PD is at these addresses, which are separated by commas.
+    /// Creates a client from comma-separated PD addresses.
     pub fn new(pd: &str) -> Client {
         Client {
             pd: Pd::new(pd),
@@ -103,28 +102,28 @@ impl Client {
         }
     }
 
-    /// A client of either version. One in four makes only unary calls.
+    /// Creates a client of a random version. One in four makes only unary calls.
     pub fn arbitrary(pd: &str, prng: &mut Prng) -> Client {
         let version = if prng.one_in(2) { Version::Oldest } else { Version::Newest };
         Client { version, uses_batches: !prng.one_in(4), ..Client::new(pd) }
     }
 
-    /// A call with retries. The store may work on an attempt until it times out.
+    /// Creates a call with retries. The store may work on an attempt until it times out.
     pub(crate) fn call(&self, route: Route) -> Call {
         let timeout = self.timeout.get();
         let backoff = Backoff::new(timeout + RETRY_MARGIN);
         Call { backoff, route, timeout, max_execution: timeout, is_retry: false, unknown_attempts: 0 }
     }
 
-    /// A call of a write other than a raw put. client-go gives the store two thirds of the time-out for those.
+    /// Creates a call for a write other than a raw put. client-go gives the store two thirds of the timeout for those.
     pub(crate) fn write_call(&self, route: Route) -> Call {
         Call { max_execution: self.timeout.get() * 2 / 3, ..self.call(route) }
     }
 
-    /// The region of a stored key, from the cache or else from PD.
+    /// Returns the region of an encoded key, from the cache or else from PD.
     ///
     /// # Errors
-    /// PD's last error, once `backoff` is spent.
+    /// Returns PD's last error once `backoff` is exhausted.
     pub(crate) async fn locate(&self, key: &[u8], backoff: &mut Backoff) -> Result<Rc<CachedRegion>, Failure> {
         loop {
             if let Some(cached) = self.regions.find(key) {
@@ -133,7 +132,7 @@ impl Client {
             match self.pd.region(key).await {
                 Ok((region, leader_store)) => return Ok(self.regions.insert(region, leader_store)),
                 Err(_) if backoff.wait(Wait::PdRpc).await => {}
-                Err(status) => return Err(Failure { why: status.message, next: Next::GiveUp }),
+                Err(status) => return Err(Failure { reason: status.message, next: NextStep::GiveUp }),
             }
         }
     }
@@ -148,7 +147,6 @@ impl Client {
 }
 
 impl Call {
-    /// The same call without retries.
     pub(crate) fn once(self) -> Call {
         Call { backoff: Backoff::new(Duration::ZERO), ..self }
     }

@@ -1,4 +1,4 @@
-//! The client's calls to PD. They go to the leader, which is looked for again after any error.
+//! The client's PD RPCs. They go to the leader, which is rediscovered after any error.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use proto::{metapb, pdpb};
 use super::within;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long one member may take to name the leader.
+/// How long one member may take to report the leader.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Stub = pdpb::PdClient<net::Channel>;
@@ -18,7 +18,7 @@ type Stub = pdpb::PdClient<net::Channel>;
 /// A client of a PD group. Each method makes one attempt, and returns PD's error or the transport's.
 pub(crate) struct Pd {
     endpoints: Vec<String>,
-    /// The endpoint that is asked first for the leader: the last one that named it.
+    /// The endpoint to query first for the leader: the last one that reported it.
     first: Cell<usize>,
     channels: RefCell<BTreeMap<String, net::Channel>>,
     leader: RefCell<Option<net::Channel>>,
@@ -49,8 +49,8 @@ impl Pd {
 
     async fn find_leader(&self) -> Result<net::Channel, Status> {
         let (first, count) = (self.first.get(), self.endpoints.len());
-        for at in (first..first + count).map(|at| at % count) {
-            let member = Stub::new(self.channel(&self.endpoints[at]));
+        for index in (first..first + count).map(|index| index % count) {
+            let member = Stub::new(self.channel(&self.endpoints[index]));
             let Ok(members) = member.get_members(within(DISCOVERY_TIMEOUT), &Default::default()).await else {
                 continue;
             };
@@ -58,7 +58,7 @@ impl Pd {
             if let Some(url) = members.leader.as_ref().and_then(|leader| leader.client_urls.first())
                 && cluster_id != 0
             {
-                self.first.set(at);
+                self.first.set(index);
                 self.cluster_id.set(cluster_id);
                 return Ok(self.leader.borrow_mut().insert(self.channel(url)).clone());
             }
@@ -78,13 +78,13 @@ impl Pd {
         let header = pdpb::RequestHeader { cluster_id: self.cluster_id(), ..Default::default() };
         let result = call(Stub::new(leader), Some(header)).await;
         if result.is_err() && self.leader.take().is_some() {
-            // The member that named this leader may be cut off with it.
+            // The member that reported this leader may be in the same partition.
             self.first.set(self.first.get() + 1);
         }
         result
     }
 
-    /// The members and their leader, as a leader that serves knows them.
+    /// Returns the members and their leader, as reported by a leader that is serving.
     pub(crate) async fn members(&self) -> Result<pdpb::GetMembersResponse, Status> {
         self.timestamp().await?;
         self.call(async |pd, header| pd.get_members(within(TIMEOUT), &pdpb::GetMembersRequest { header }).await).await
@@ -97,7 +97,7 @@ impl Pd {
         Ok(response.await?.regions.into_iter().filter_map(|region| region.region).collect())
     }
 
-    /// The region of a stored key, and its leader's store or 0.
+    /// Returns the region of an encoded key, and its leader's store id or 0.
     pub(super) async fn region(&self, key: &[u8]) -> Result<(metapb::Region, u64), Status> {
         let response = self.call(async |pd, header| {
             let request = pdpb::GetRegionRequest { header, region_key: key.to_vec().into(), ..Default::default() };
@@ -105,7 +105,7 @@ impl Pd {
         });
         let response = response.await?;
         let region = response.region.filter(|region| !region.peers.is_empty());
-        let region = region.ok_or_else(|| Status::unavailable("PD knows no region of the key"))?;
+        let region = region.ok_or_else(|| Status::unavailable("PD has no region for the key"))?;
         Ok((region, response.leader.map_or(0, |leader| leader.store_id)))
     }
 
@@ -123,7 +123,7 @@ impl Pd {
         address.ok_or_else(|| Status::unavailable(format!("PD does not know store {store_id}")))
     }
 
-    /// Milliseconds since the epoch, shifted by 18 bits, and a counter.
+    /// Returns a TSO timestamp: milliseconds since the epoch, shifted left by 18 bits, plus a logical counter.
     pub(crate) async fn timestamp(&self) -> Result<u64, Status> {
         let response = self.call(async |pd, header| {
             let (requests, mut responses) = pd.tso(within(TIMEOUT)).await?;
@@ -135,8 +135,8 @@ impl Pd {
         Ok((timestamp.physical as u64) << 18 | timestamp.logical as u64)
     }
 
-    /// Keeps others from raising the safe point above `safe_point`. Each call replaces the one before.
-    pub(crate) async fn hold_safe_point(&self, safe_point: u64) -> Result<(), Status> {
+    /// Keeps the GC safe point from advancing past `safe_point`. Each call replaces the previous one.
+    pub(crate) async fn set_service_safe_point(&self, safe_point: u64) -> Result<(), Status> {
         let response = self.call(async |pd, header| {
             let service_id = "simulator".into();
             let request = pdpb::UpdateServiceGcSafePointRequest { header, service_id, ttl: 1 << 20, safe_point };
@@ -152,7 +152,7 @@ impl Pd {
         Ok(response.await?.safe_point)
     }
 
-    pub(crate) async fn raise_safe_point(&self, safe_point: u64) -> Result<(), Status> {
+    pub(crate) async fn advance_safe_point(&self, safe_point: u64) -> Result<(), Status> {
         let response = self.call(async |pd, header| {
             pd.update_gc_safe_point(within(TIMEOUT), &pdpb::UpdateGcSafePointRequest { header, safe_point }).await
         });

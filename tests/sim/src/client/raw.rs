@@ -1,21 +1,20 @@
-//! The raw API, as client-go's `rawkv` package has it, and single attempts at chosen peers.
+//! The raw API of client-go's `rawkv` package, plus single attempts at chosen peers.
 
 use bytes::Bytes;
 use proto::rpc::{CallContext, Status};
 use proto::{errorpb, kvrpcpb as kv, metapb};
 
-use super::{Call, Client, Fate, Next, Outcome, Route, Stub, Wait};
+use super::{Call, CallResult, Client, NextStep, Outcome, Route, Stub, Wait};
 
-/// Pairs in one response to a scan.
 const SCAN_LIMIT: usize = 1000;
-/// How the error of a write begins whose outcome the store does not know.
+/// Prefix of the error for a write whose outcome the store does not know.
 const UNDETERMINED: &str = "result undetermined";
 
 /// A response: its region error, its `error` text, and its result.
 type Response<T> = Result<(Option<errorpb::Error>, (String, T)), Status>;
 
 impl Client {
-    /// Locates `key` and sends the request, until there is a response or the call's budget is spent.
+    /// Locates `key` and sends the request until it gets a response or exhausts the call's budget.
     ///
     /// # Panics
     /// If the response has an error that a valid request cannot get.
@@ -27,29 +26,31 @@ impl Client {
     ) -> Outcome<T> {
         let result = loop {
             let result = match self.locate(key, &mut call.backoff).await {
-                Ok(place) => {
-                    self.send(&mut call, &place, async |stub, context, cx| rpc(stub, context, cx, &place.region).await)
-                        .await
+                Ok(cached) => {
+                    self.send(&mut call, &cached, async |stub, context, cx| {
+                        rpc(stub, context, cx, &cached.region).await
+                    })
+                    .await
                 }
                 Err(failure) => Err(failure),
             };
             match result {
-                Ok((error, result)) if error.is_empty() => break Ok(result),
+                Ok((error, value)) if error.is_empty() => break Ok(value),
                 Ok((error, _)) => {
-                    assert!(error.starts_with(UNDETERMINED), "a valid request fails: {error}");
+                    assert!(error.starts_with(UNDETERMINED), "a valid request failed: {error}");
                     call.unknown_attempts += 1;
                     break Err(error);
                 }
-                Err(failure) if failure.next != Next::GiveUp && call.backoff.wait(Wait::RegionMiss).await => {}
-                Err(failure) => break Err(failure.why),
+                Err(failure) if failure.next != NextStep::GiveUp && call.backoff.wait(Wait::RegionMiss).await => {}
+                Err(failure) => break Err(failure.reason),
             }
         };
-        let fate = match result {
-            Ok(result) => Fate::Done(result),
-            Err(why) if call.unknown_attempts > 0 => Fate::Unknown(why),
-            Err(why) => Fate::Refused(why),
+        let result = match result {
+            Ok(value) => CallResult::Done(value),
+            Err(reason) if call.unknown_attempts > 0 => CallResult::Unknown(reason),
+            Err(reason) => CallResult::Rejected(reason),
         };
-        Outcome { fate, unknown_attempts: call.unknown_attempts }
+        Outcome { result, unknown_attempts: call.unknown_attempts }
     }
 
     /// Sets `key`.
@@ -62,12 +63,12 @@ impl Client {
         self.write(Route::Leader, true, key, None, false).await
     }
 
-    /// Sets `key`, or removes it if there is no value, never in the middle of a compare-and-swap.
+    /// Sets `key`, or deletes it if `value` is `None`, atomically with respect to compare-and-swap.
     pub async fn write_atomically(&self, key: &Bytes, value: Option<&Bytes>) -> Outcome<()> {
         self.write(Route::Leader, true, key, value, true).await
     }
 
-    /// The same in one attempt at the region's peer with this number.
+    /// Like [`Client::write_atomically`], but makes a single attempt at the region's peer number `peer`.
     pub async fn write_once(&self, key: &Bytes, value: Option<&Bytes>, peer: usize) -> Outcome<()> {
         self.write(Route::AsLeader(peer), false, key, value, true).await
     }
@@ -95,28 +96,28 @@ impl Client {
         .await
     }
 
-    /// Reads `key` at the leader of its region or, with a `replica`, first at the peer with that number.
-    pub async fn get(&self, key: &Bytes, replica: Option<usize>) -> Fate<Option<Bytes>> {
+    /// Reads `key` from the leader or, if `replica` is set, first from the peer with that number.
+    pub async fn get(&self, key: &Bytes, replica: Option<usize>) -> CallResult<Option<Bytes>> {
         self.read(self.call(replica.map_or(Route::Leader, Route::ReplicaRead)), key).await
     }
 
-    /// Reads `key` in one attempt, from the region's peer with this number instead of its leader if there is one: a peer
-    /// that takes itself for the leader answers, with `is_replica` any other one as well.
-    pub async fn read_once(&self, key: &Bytes, peer: Option<usize>, is_replica: bool) -> Fate<Option<Bytes>> {
+    /// Reads `key` in a single attempt, from peer number `peer` if set and otherwise from the leader. The peer serves
+    /// the read if it believes it is the leader, or if `is_replica` is set.
+    pub async fn read_once(&self, key: &Bytes, peer: Option<usize>, is_replica: bool) -> CallResult<Option<Bytes>> {
         let route = peer.map_or(Route::Leader, if is_replica { Route::ReplicaRead } else { Route::AsLeader });
         self.read(self.call(route).once(), key).await
     }
 
-    async fn read(&self, call: Call, key: &Bytes) -> Fate<Option<Bytes>> {
+    async fn read(&self, call: Call, key: &Bytes) -> CallResult<Option<Bytes>> {
         let outcome = self.run(call, key, async |stub, context, cx, _| {
             let request = kv::RawGetRequest { context: Some(context), key: key.clone(), ..Default::default() };
             let response = stub.raw_get(cx, &request).await?;
             Ok((response.region_error, (response.error, (!response.not_found).then_some(response.value))))
         });
-        outcome.await.fate
+        outcome.await.result
     }
 
-    /// Sets `key` to `value` if it is `expected`. The result says whether it was, and what was found.
+    /// Sets `key` to `value` if it holds `expected`. The result is whether the swap succeeded, and the previous value.
     pub async fn swap(&self, key: &Bytes, expected: Option<Bytes>, value: &Bytes) -> Outcome<(bool, Option<Bytes>)> {
         self.run(self.write_call(Route::Leader), key, async |stub, context, cx, _| {
             let request = kv::RawCasRequest {
@@ -134,21 +135,21 @@ impl Client {
         .await
     }
 
-    /// All pairs from `start` on, over all regions.
-    pub async fn scan_all(&self, start: &Bytes) -> Fate<Vec<(Bytes, Bytes)>> {
+    /// Returns all pairs from `start` on, across regions.
+    pub async fn scan_all(&self, start: &Bytes) -> CallResult<Vec<(Bytes, Bytes)>> {
         self.scan(start, &Bytes::new()).await
     }
 
-    /// All pairs from `start` to below `end`; no end if that is empty.
-    pub async fn scan(&self, start: &Bytes, end: &Bytes) -> Fate<Vec<(Bytes, Bytes)>> {
-        let mut at = start.clone();
+    /// Returns all pairs in `[start, end)`. An empty `end` is unbounded.
+    pub async fn scan(&self, start: &Bytes, end: &Bytes) -> CallResult<Vec<(Bytes, Bytes)>> {
+        let mut cursor = start.clone();
         let mut pairs = Vec::new();
         loop {
-            let outcome = self.run(self.call(Route::Leader), &at, async |stub, context, cx, region| {
-                let upper = lower_end(&region.end_key, end);
+            let outcome = self.run(self.call(Route::Leader), &cursor, async |stub, context, cx, region| {
+                let upper = min_end_key(&region.end_key, end);
                 let request = kv::RawScanRequest {
                     context: Some(context),
-                    start_key: at.clone(),
+                    start_key: cursor.clone(),
                     end_key: upper.clone(),
                     limit: SCAN_LIMIT as u32,
                     ..Default::default()
@@ -156,30 +157,30 @@ impl Client {
                 let response = stub.raw_scan(cx, &request).await?;
                 Ok((response.region_error, (String::new(), (response.kvs, upper))))
             });
-            let (found, upper) = match outcome.await.fate {
-                Fate::Done(found) => found,
-                Fate::Refused(why) => return Fate::Refused(why),
-                Fate::Unknown(why) => return Fate::Unknown(why),
+            let (found, upper) = match outcome.await.result {
+                CallResult::Done(found) => found,
+                CallResult::Rejected(reason) => return CallResult::Rejected(reason),
+                CallResult::Unknown(reason) => return CallResult::Unknown(reason),
             };
             let is_full = found.len() == SCAN_LIMIT;
             pairs.extend(found.into_iter().map(|pair| (pair.key, pair.value)));
-            at = match pairs.last() {
+            cursor = match pairs.last() {
                 Some((last, _)) if is_full => [&last[..], &[0]].concat().into(),
-                _ if upper == *end => return Fate::Done(pairs),
+                _ if upper == *end => return CallResult::Done(pairs),
                 _ => upper,
             };
         }
     }
 
-    /// Removes what is from `start` to below `end`, region by region. If it fails after the first region, its fate is unknown.
+    /// Deletes `[start, end)` region by region. A failure after the first region has an unknown outcome.
     pub async fn delete_range(&self, start: &Bytes, end: &Bytes) -> Outcome<()> {
-        let (mut at, mut unknown_attempts) = (start.clone(), 0);
-        while at < *end {
-            let outcome = self.run(self.write_call(Route::Leader), &at, async |stub, context, cx, region| {
-                let upper = lower_end(&region.end_key, end);
+        let (mut cursor, mut unknown_attempts) = (start.clone(), 0);
+        while cursor < *end {
+            let outcome = self.run(self.write_call(Route::Leader), &cursor, async |stub, context, cx, region| {
+                let upper = min_end_key(&region.end_key, end);
                 let request = kv::RawDeleteRangeRequest {
                     context: Some(context),
-                    start_key: at.clone(),
+                    start_key: cursor.clone(),
                     end_key: upper.clone(),
                     ..Default::default()
                 };
@@ -188,20 +189,22 @@ impl Client {
             });
             let outcome = outcome.await;
             unknown_attempts += outcome.unknown_attempts;
-            match outcome.fate {
-                Fate::Done(upper) => at = upper,
-                Fate::Refused(why) if at == *start => return Outcome { fate: Fate::Refused(why), unknown_attempts },
-                Fate::Refused(why) | Fate::Unknown(why) => {
-                    return Outcome { fate: Fate::Unknown(why), unknown_attempts: unknown_attempts.max(1) };
+            match outcome.result {
+                CallResult::Done(upper) => cursor = upper,
+                CallResult::Rejected(reason) if cursor == *start => {
+                    return Outcome { result: CallResult::Rejected(reason), unknown_attempts };
+                }
+                CallResult::Rejected(reason) | CallResult::Unknown(reason) => {
+                    return Outcome { result: CallResult::Unknown(reason), unknown_attempts: unknown_attempts.max(1) };
                 }
             }
         }
-        Outcome { fate: Fate::Done(()), unknown_attempts }
+        Outcome { result: CallResult::Done(()), unknown_attempts }
     }
 }
 
-/// The lower one of two ends of ranges, of which an empty one is no end.
-fn lower_end(a: &Bytes, b: &Bytes) -> Bytes {
+/// Returns the smaller of two end keys. An empty key is unbounded.
+fn min_end_key(a: &Bytes, b: &Bytes) -> Bytes {
     match (a.is_empty(), b.is_empty()) {
         (true, _) => b.clone(),
         (_, true) => a.clone(),

@@ -6,10 +6,10 @@ use std::rc::Rc;
 
 use proto::metapb;
 
-/// A region as the client knows it. Calls that are under way share it.
+/// A cached region, shared by the calls in flight.
 pub(crate) struct CachedRegion {
     pub(crate) region: metapb::Region,
-    /// The index of the peer that is taken for the leader.
+    /// The index of the presumed leader in the region's peers.
     pub(super) leader: Cell<usize>,
     is_valid: Cell<bool>,
 }
@@ -19,7 +19,7 @@ impl CachedRegion {
         self.is_valid.get()
     }
 
-    /// The next look-up of its keys asks PD.
+    /// Makes the next lookup of the region's keys query PD.
     pub(super) fn invalidate(&self) {
         self.is_valid.set(false);
     }
@@ -36,7 +36,7 @@ impl RegionCache {
         (cached.is_valid() && contains(&cached.region, key)).then(|| cached.clone())
     }
 
-    /// Replaces all that `region` overlaps. Its leader is the peer on `leader_store`, or else its first peer.
+    /// Inserts `region` and evicts overlapping entries. The leader is the peer on `leader_store`, or else the first.
     pub(super) fn insert(&self, region: metapb::Region, leader_store: u64) -> Rc<CachedRegion> {
         let mut regions = self.0.borrow_mut();
         regions.retain(|start, old| !contains(&region, start) && !contains(&old.region, &region.start_key));

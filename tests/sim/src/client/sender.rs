@@ -1,7 +1,8 @@
-//! One request to one region, with client-go's reaction to every error.
+//! Sends one request to one region, and handles every error as client-go does.
 //!
-//! client-go takes a region error to mean that nothing was applied, and retries nearly all of them. It also retries after a
-//! transport error or a time-out, though the store may apply that attempt at any time. [`Call::unknown_attempts`] counts those.
+//! client-go assumes that a region error means nothing was applied, and retries nearly all of them. It also retries
+//! after a transport error or a timeout, although the store may still apply that attempt. [`Call::unknown_attempts`]
+//! counts those attempts.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,92 +16,89 @@ use super::selector::{Route, Selector, Target};
 use super::store::Transport;
 use super::{Client, Version, within};
 
-/// A store's stub for one attempt.
 pub(crate) type Stub = tikvpb::TikvClient<Transport>;
 
-/// One call of the application, over all its attempts and regions.
+/// One application call, across all its attempts and regions.
 pub(crate) struct Call {
     pub(crate) backoff: Backoff,
     pub(crate) route: Route,
-    /// The time-out of each attempt.
     pub(crate) timeout: Duration,
     /// How long the store may work on an attempt.
     pub(crate) max_execution: Duration,
-    /// Whether the request has been sent before.
     pub(crate) is_retry: bool,
-    /// Attempts that may have been applied, or may yet be.
+    /// Attempts that may have been applied, or may still be.
     pub(crate) unknown_attempts: u32,
 }
 
-/// Why a region gave no response.
+/// The reason that a request to a region failed.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
-    pub(crate) why: String,
-    pub(crate) next: Next,
+    pub(crate) reason: String,
+    pub(crate) next: NextStep,
 }
 
-/// What the caller does about a [`Failure`].
+/// The caller's reaction to a [`Failure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// It waits, and locates its keys again.
+pub(crate) enum NextStep {
+    /// Back off and locate the keys again.
     Relocate,
-    /// The same, but the cache has the new regions already: transactions do not wait.
+    /// Locate the keys again. The cache already has the new regions, so transactions do not back off.
     UseNewRegions,
-    /// It returns an error to the application.
+    /// Return an error to the application.
     GiveUp,
 }
 
-/// What the sender does about an error.
+/// The sender's reaction to an error.
 enum Step {
     Retry,
     RetryAfter(Wait),
     RelocateAfter(Wait),
-    Return(Next),
+    Return(NextStep),
 }
 
 impl Client {
-    /// Sends a request to the peers of `place` until one responds without a region error.
+    /// Sends a request to the peers of `cached` until one responds without a region error.
     ///
     /// # Errors
-    /// The last error, and what follows from it.
+    /// Returns the last error and the caller's next step.
     pub(crate) async fn send<T>(
         &self,
         call: &mut Call,
-        place: &Rc<CachedRegion>,
+        cached: &Rc<CachedRegion>,
         rpc: impl AsyncFn(Stub, kvrpcpb::Context, CallContext) -> Result<(Option<errorpb::Error>, T), Status>,
     ) -> Result<T, Failure> {
-        let mut selector = Selector::new(place.clone(), call.route);
-        let mut why = format!("no store of region {} is reachable", place.region.id);
+        let mut selector = Selector::new(cached.clone(), call.route);
+        let mut reason = format!("no store of region {} is reachable", cached.region.id);
         let next = loop {
             let target = selector.next(|store| self.stores.borrow().get(&store).cloned());
             let owes_wait = match target {
-                Some(target) => std::mem::take(&mut selector.replicas[target.at].is_busy),
+                Some(target) => std::mem::take(&mut selector.replicas[target.index].is_busy),
                 None => selector.replicas.iter().any(|replica| replica.is_busy),
             };
             if owes_wait && !call.backoff.wait(Wait::ServerBusy).await {
-                break Next::GiveUp;
+                break NextStep::GiveUp;
             }
-            let Some(target) = target else { break Next::Relocate };
+            let Some(target) = target else { break NextStep::Relocate };
             let step;
-            (step, why) = match self.attempt(call, &mut selector, target, &rpc).await {
+            (step, reason) = match self.attempt(call, &mut selector, target, &rpc).await {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
             self.retries.set(self.retries.get() + 1);
             match step {
-                _ if call.backoff.is_spent() => break Next::GiveUp,
+                _ if call.backoff.is_exhausted() => break NextStep::GiveUp,
                 Step::Retry => {}
                 Step::RetryAfter(wait) if call.backoff.wait(wait).await => {}
-                Step::RelocateAfter(wait) if call.backoff.wait(wait).await => break Next::Relocate,
-                Step::RetryAfter(_) | Step::RelocateAfter(_) => break Next::GiveUp,
+                Step::RelocateAfter(wait) if call.backoff.wait(wait).await => break NextStep::Relocate,
+                Step::RetryAfter(_) | Step::RelocateAfter(_) => break NextStep::GiveUp,
                 Step::Return(next) => break next,
             }
         };
-        if next == Next::GiveUp {
-            // A call of a single attempt has no other way to get past a wrong leader.
-            place.invalidate();
+        if next == NextStep::GiveUp {
+            // Otherwise calls without retries would keep using a wrong leader.
+            cached.invalidate();
         }
-        Err(Failure { why, next })
+        Err(Failure { reason, next })
     }
 
     async fn attempt<T>(
@@ -110,13 +108,13 @@ impl Client {
         target: Target,
         rpc: &impl AsyncFn(Stub, kvrpcpb::Context, CallContext) -> Result<(Option<errorpb::Error>, T), Status>,
     ) -> Result<T, (Step, String)> {
-        let (place, peer) = (selector.place.clone(), selector.replicas[target.at].peer);
+        let (cached, peer) = (selector.cached.clone(), selector.replicas[target.index].peer);
         let store =
             self.store(peer.store_id).await.map_err(|status| (Step::RelocateAfter(Wait::PdRpc), status.message))?;
         let context = kvrpcpb::Context {
             cluster_id: self.pd.cluster_id(),
-            region_id: place.region.id,
-            region_epoch: place.region.region_epoch,
+            region_id: cached.region.id,
+            region_epoch: cached.region.region_epoch,
             peer: Some(peer),
             replica_read: target.is_replica_read,
             stale_read: target.is_stale_read,
@@ -128,14 +126,14 @@ impl Client {
         match rpc(Stub::new(transport.clone()), context, within(call.timeout)).await {
             Ok((None, response)) => {
                 if !target.is_replica_read && !target.is_stale_read {
-                    place.leader.set(target.at);
+                    cached.leader.set(target.index);
                 }
                 Ok(response)
             }
-            Ok((Some(error), _)) => Err((self.on_region_error(selector, target.at, &error), error.message)),
+            Ok((Some(error), _)) => Err((self.on_region_error(selector, target.index, &error), error.message)),
             Err(status) => {
                 call.unknown_attempts += u32::from(transport.may_have_sent());
-                if !call.backoff.is_spent() {
+                if !call.backoff.is_exhausted() {
                     store.check_liveness().await;
                 }
                 Err((Step::RetryAfter(Wait::StoreRpc), status.message))
@@ -143,16 +141,16 @@ impl Client {
         }
     }
 
-    /// The fields are tested in client-go's order, which matters if a store sets several.
-    fn on_region_error(&self, selector: &mut Selector, at: usize, error: &errorpb::Error) -> Step {
-        let place = selector.place.clone();
+    /// Tests the fields in client-go's order, which matters if a store sets several.
+    fn on_region_error(&self, selector: &mut Selector, index: usize, error: &errorpb::Error) -> Step {
+        let cached = selector.cached.clone();
         let relocate = |step| {
-            place.invalidate();
+            cached.invalidate();
             step
         };
         let is_newest = self.version == Version::Newest;
         if let Some(not_leader) = &error.not_leader {
-            selector.replicas[at].is_not_leader = true;
+            selector.replicas[index].is_not_leader = true;
             let Some(leader) = &not_leader.leader else { return Step::RetryAfter(Wait::RegionScheduling) };
             selector.follow(leader);
             Step::Retry
@@ -163,33 +161,33 @@ impl Client {
         } else if error.is_witness.is_some() {
             relocate(Step::RelocateAfter(Wait::IsWitness))
         } else if error.flashback_in_progress.is_some() || error.flashback_not_prepared.is_some() {
-            Step::Return(Next::GiveUp)
+            Step::Return(NextStep::GiveUp)
         } else if error.region_not_found.is_some() {
             selector.route = Route::Leader;
             relocate(if is_newest && selector.has_untried_leader() {
                 Step::Retry
             } else {
-                Step::Return(Next::Relocate)
+                Step::Return(NextStep::Relocate)
             })
         } else if error.key_not_in_region.is_some() {
-            relocate(Step::Return(Next::Relocate))
+            relocate(Step::Return(NextStep::Relocate))
         } else if let Some(mismatch) = &error.epoch_not_match {
-            self.on_epoch_not_match(&place, selector.replicas[at].peer.store_id, mismatch)
+            self.on_epoch_not_match(&cached, selector.replicas[index].peer.store_id, mismatch)
         } else if error.bucket_version_not_match.is_some() {
-            Step::Return(Next::Relocate)
+            Step::Return(NextStep::Relocate)
         } else if error.server_is_busy.is_some() {
             if selector.route == Route::Leader && selector.is_leader_candidate() {
                 return Step::RetryAfter(Wait::ServerBusy);
             }
-            selector.replicas[at].is_busy = true;
+            selector.replicas[index].is_busy = true;
             Step::Retry
         } else if error.stale_command.is_some() {
             Step::Retry
         } else if error.store_not_match.is_some() {
-            self.stores.borrow_mut().remove(&selector.replicas[at].peer.store_id);
-            relocate(Step::Return(Next::Relocate))
+            self.stores.borrow_mut().remove(&selector.replicas[index].peer.store_id);
+            relocate(Step::Return(NextStep::Relocate))
         } else if error.raft_entry_too_large.is_some() {
-            Step::Return(Next::GiveUp)
+            Step::Return(NextStep::GiveUp)
         } else if error.max_timestamp_not_synced.is_some() {
             Step::RetryAfter(Wait::MaxTsNotSynced)
         } else if error.region_not_initialized.is_some() {
@@ -197,29 +195,29 @@ impl Client {
         } else if error.read_index_not_ready.is_some() || error.proposal_in_merging_mode.is_some() {
             Step::RetryAfter(Wait::RegionScheduling)
         } else if error.data_is_not_ready.is_some() {
-            selector.replicas[at].has_no_data_yet = true;
+            selector.replicas[index].is_data_not_ready = true;
             Step::Retry
         } else if error.mismatch_peer_id.is_some() {
-            relocate(Step::Return(Next::Relocate))
+            relocate(Step::Return(NextStep::Relocate))
         } else if is_newest && error.message.contains("invalid max_ts update") {
-            Step::Return(Next::GiveUp)
+            Step::Return(NextStep::GiveUp)
         } else {
             Step::Retry
         }
     }
 
-    fn on_epoch_not_match(&self, place: &CachedRegion, store: u64, mismatch: &errorpb::EpochNotMatch) -> Step {
-        let known = place.region.region_epoch.unwrap_or_default();
-        let own = mismatch.current_regions.iter().find(|region| region.id == place.region.id);
-        let epoch = own.and_then(|region| region.region_epoch);
+    fn on_epoch_not_match(&self, cached: &CachedRegion, store: u64, mismatch: &errorpb::EpochNotMatch) -> Step {
+        let known = cached.region.region_epoch.unwrap_or_default();
+        let current = mismatch.current_regions.iter().find(|region| region.id == cached.region.id);
+        let epoch = current.and_then(|region| region.region_epoch);
         if epoch.is_some_and(|epoch| epoch.conf_ver < known.conf_ver || epoch.version < known.version) {
             // The store is behind the cache.
             return Step::RetryAfter(Wait::RegionMiss);
         }
-        place.invalidate();
+        cached.invalidate();
         for region in &mismatch.current_regions {
             self.regions.insert(region.clone(), store);
         }
-        Step::Return(if mismatch.current_regions.is_empty() { Next::Relocate } else { Next::UseNewRegions })
+        Step::Return(if mismatch.current_regions.is_empty() { NextStep::Relocate } else { NextStep::UseNewRegions })
     }
 }

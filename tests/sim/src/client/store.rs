@@ -13,7 +13,7 @@ use proto::rpc::{CallContext, Channel, LocalFuture, Status, Streams};
 use super::batch::{self, Batcher};
 use super::within;
 
-/// The time-out of a health check, and the pause between two of an unreachable store.
+/// The timeout of a health check, and the interval between checks of an unreachable store.
 const HEALTH_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct Store {
@@ -34,7 +34,7 @@ impl Store {
         self.is_reachable.get()
     }
 
-    /// Checks the store's health after a transport error. If that fails, the store is unreachable until a later check passes.
+    /// Checks the store's health after a transport error. On failure it is unreachable until a later check passes.
     pub(super) async fn check_liveness(self: &Rc<Self>) {
         if self.is_reachable() && !is_serving(self.channel.clone()).await && self.is_reachable.replace(false) {
             executor::spawn_local(Class::Foreground, watch(Rc::downgrade(self), self.channel.clone()));
@@ -68,7 +68,7 @@ impl Transport {
         Transport { store, is_sent: Rc::default() }
     }
 
-    /// False if the request has certainly not left the client.
+    /// Returns false if the request has certainly not left the client.
     pub(super) fn may_have_sent(&self) -> bool {
         self.is_sent.get()
     }

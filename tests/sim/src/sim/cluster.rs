@@ -1,4 +1,4 @@
-//! The cluster of one run, and its checks.
+//! The cluster of one run: its configuration, its main loop, and its final checks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,134 +18,131 @@ use shard::spread::BalanceConfig;
 use shard::{ApiMode, InjectedBug, MessageFaults, ShardConfig, SnapshotConfig};
 
 use super::durability::{Disks, NodeDisks};
-use super::engines::TwinSource;
-use super::hot_keys::{self, Habit};
-use super::invariants::{self, Leaders, Lives, NodeView};
+use super::engines::SimEngineSource;
+use super::hot_keys::{self, ClientMode};
+use super::invariants::{self, Leaders, NodeView, PeerHistory};
 use super::pd_group::{PD_ENDPOINTS, PdMachine};
-use super::txn::{BEHIND, CLIENTS, RaisedBy, TxnRun, TxnSums};
-use super::workload::{self, History, Hush, Worker};
+use super::txn::{CLIENTS, GC_LIFE_TIME, GcDriver, TxnRun, TxnStats};
+use super::workload::{self, Blocked, History, Worker};
 use super::{Fault, Focus, Plan, Report, operators};
-use crate::client::{Client, Fate};
+use crate::client::{CallResult, Client};
 
-/// The first node; the others follow at 10.0.1.1.
+/// The first node's address. The other nodes start at 10.0.1.1.
 const NODE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
 const WORKERS: u64 = 4;
-const CLOCKS: u64 = 2;
+const TSO_CLIENTS: u64 = 2;
 /// How long the cluster may take to serve again after all faults are over.
 pub(super) const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
-/// How long replicas may take to become equal after that.
-const EQUAL_LIMIT: Duration = Duration::from_secs(300);
-/// How long it may take until all transactions are settled.
-const SETTLE_LIMIT: Duration = Duration::from_secs(600);
-/// How often the run is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How long replicas may take to converge after that.
+const CONVERGENCE_LIMIT: Duration = Duration::from_secs(300);
+const RESOLVE_LIMIT: Duration = Duration::from_secs(600);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// One node, over all its lives.
-pub(super) struct Member {
+/// One storage node, across its restarts.
+pub(super) struct ClusterNode {
     pub(super) sim: SimNode,
-    pub(super) twins: TwinSource,
+    pub(super) engines: SimEngineSource,
     pub(super) config: NodeConfig,
-    /// Its store's id while it serves, else 0.
-    pub(super) serves: Arc<AtomicU64>,
+    /// The node's store id while it serves, else 0.
+    pub(super) serving_store: Arc<AtomicU64>,
 }
 
-impl Member {
-    /// With true, nothing new fits on its disk.
+impl ClusterNode {
     pub(super) fn set_full(&self, sim: &Sim, is_full: bool) {
         sim.disk(self.sim).set_full(is_full);
-        self.twins.set_full(is_full);
+        self.engines.set_full(is_full);
     }
 }
 
-/// One run. See the module's text.
-pub struct World {
+/// The simulated cluster of one run.
+pub struct Cluster {
     pub(super) seed: u64,
     pub(super) plan: Plan,
     pub(super) prng: Prng,
     pub(super) sim: Sim,
     pub(super) pd: Vec<PdMachine>,
     pub(super) client: SimNode,
-    pub(super) nodes: Vec<Member>,
+    pub(super) nodes: Vec<ClusterNode>,
     pub(super) leaders: Arc<Mutex<Leaders>>,
-    lives: RefCell<Lives>,
+    peer_history: RefCell<PeerHistory>,
     pub(super) replicas: u64,
-    /// See [`History::hush`].
-    pub(super) hush: Rc<Cell<Hush>>,
+    /// See [`History::blocked`].
+    pub(super) blocked: Rc<Cell<Blocked>>,
     pub(super) faults: u64,
     restarts: u64,
-    /// When the last node goes on that was paused.
+    /// When the last paused node resumes.
     pub(super) paused_until: Instant,
-    /// A block was damaged, on one disk.
-    pub(super) disks_are_damaged: Rc<Cell<bool>>,
-    /// Replicas that wait to be replaced since their log was damaged: their regions and they.
-    pub(super) closed: Vec<(u64, u64)>,
-    /// The store of that disk until the damage is accepted: a shard that replays nothing has peers, too, that have ended.
-    pub(super) unreplayed: Option<StoreId>,
-    /// Replicas that must be replaced for it.
-    pub(super) damaged: u64,
-    /// The transactions, if clients run them.
+    /// Whether a node's log has been corrupted in this run.
+    pub(super) is_log_corrupted: Rc<Cell<bool>>,
+    /// Region and peer ids of the replicas that were closed for log corruption and await replacement.
+    pub(super) closed_peers: Vec<(u64, u64)>,
+    /// The corrupt store, until its data loss is accepted. It replays nothing, so it may hold destroyed peers.
+    pub(super) corrupt_store: Option<StoreId>,
+    /// Number of replicas that log corruption forced to be replaced.
+    pub(super) corrupt_replicas: u64,
+    /// Set if clients run transactions.
     txns: Option<TxnRun>,
 }
 
-impl World {
-    /// The world of `seed`, nothing started yet.
-    pub fn new(seed: u64, plan: Plan) -> World {
+impl Cluster {
+    /// Creates the cluster for `seed` without starting it.
+    pub fn new(seed: u64, plan: Plan) -> Cluster {
         let mut prng = Prng::new(seed);
-        let is_quiet = plan.focus == Focus::Quiet;
-        let seed_of_sim = prng.next_u64();
-        let sim = if is_quiet { SimConfig::default() } else { SimConfig::arbitrary(&mut prng) };
-        let sim = Sim::new(seed_of_sim, sim);
+        let is_fault_free = plan.focus == Focus::FaultFree;
+        let sim_seed = prng.next_u64();
+        let sim = if is_fault_free { SimConfig::default() } else { SimConfig::arbitrary(&mut prng) };
+        let sim = Sim::new(sim_seed, sim);
         let pd = PdMachine::all(&sim, plan.pd_members);
         let node = sim.add_node("node", NODE_IP);
         let client = sim.add_node("client", CLIENT_IP);
         let leaders = Arc::default();
-        let misses = plan.focus == Focus::Leaders;
-        let twins = TwinSource::new(&mut prng, &leaders, misses);
+        let is_cache_cold = plan.focus == Focus::Leaders;
+        let engines = SimEngineSource::new(&mut prng, &leaders, is_cache_cold);
         let mut config = node_config(&mut prng);
-        config.shard.message_faults = config.shard.message_faults.filter(|_| !is_quiet);
+        config.shard.message_faults = config.shard.message_faults.filter(|_| !is_fault_free);
         if plan.focus == Focus::Leaders {
-            config.shard.message_faults = config.shard.message_faults.map(|_| LATE);
-            // Entries are applied beside the turn if they are larger: a leader whose helpers hang would stand still.
+            config.shard.message_faults = config.shard.message_faults.map(|_| DELAYED_MESSAGES);
+            // Larger entries are applied on the blocking pool, so a slow pool would stall the leader.
             config.shard.entry_cut_bytes = 32 << 10;
         }
-        if !is_quiet {
-            odd_timing(&mut config, plan.focus, &mut prng);
-            config.snapshots = odd_snapshots(seed);
-            config.shard.row_cache_bytes = odd_rows(seed);
-            config.shard.precopy_bytes = odd_moves(seed);
-            config.shard.replay_batch_bytes = odd_replay(seed);
-            config.mailbox_capacity = odd_mail(seed);
-            config.pd_options = odd_pd_options(seed);
+        if !is_fault_free {
+            randomize_timing(&mut config, plan.focus, &mut prng);
+            config.snapshots = draw_snapshot_config(seed);
+            config.shard.row_cache_bytes = draw_row_cache_bytes(seed);
+            config.shard.precopy_bytes = draw_precopy_bytes(seed);
+            config.shard.replay_batch_bytes = draw_replay_batch_bytes(seed);
+            config.mailbox_capacity = draw_mailbox_capacity(seed);
+            config.pd_options = draw_pd_options(seed);
         }
-        // A round raises `max_ts`, which would hide the mistakes that calm stories are about.
-        config.shard.advance_ts_interval = if is_quiet { Duration::ZERO } else { odd_rounds(seed, plan.txn) };
-        if plan.only == Some(Fault::RestartBehindCut) {
-            // A start takes the same time whatever the ticks are: longer ones leave a lease the time to outlive it. Messages
-            // that come late let the moment pass.
+        // Advancing the resolved ts raises `max_ts`, which would hide the bugs that fault-free scenarios test for.
+        config.shard.advance_ts_interval =
+            if is_fault_free { Duration::ZERO } else { draw_ts_interval(seed, plan.txn) };
+        if plan.only_fault == Some(Fault::RestartDuringPartition) {
+            // Longer ticks let a lease outlast a restart. Delayed messages would miss that window.
             config.shard.message_faults = None;
             config.shard.tick = Duration::from_millis(150);
             config.shard.raft.election_ticks = 12;
         }
-        let collects = match seed % 6 {
-            2 if plan.txn => Some(RaisedBy::Client),
-            5 if plan.txn => Some(RaisedBy::Nodes),
+        let gc_driver = match seed % 6 {
+            2 if plan.txn => Some(GcDriver::Client),
+            5 if plan.txn => Some(GcDriver::Nodes),
             _ => None,
         };
-        if let Some(by) = collects {
+        if let Some(driver) = gc_driver {
             config.shard.gc.poll_interval = Duration::from_millis(500);
-            config.shard.gc.life_time = if by == RaisedBy::Nodes { BEHIND } else { Duration::ZERO };
+            config.shard.gc.life_time = if driver == GcDriver::Nodes { GC_LIFE_TIME } else { Duration::ZERO };
         }
         config.shard.raft.halts_on_loss = true;
         config.shard.leader_missing_timeout = Duration::from_millis(prng.range(2000, 20_000));
-        config.shard.injected_bug = plan.planted;
+        config.shard.injected_bug = plan.injected_bug;
         config.shard.merges = plan.merges;
-        if !is_quiet && prng.one_in(2) {
-            config.balance = odd_spread(&mut prng);
+        if !is_fault_free && prng.one_in(2) {
+            config.balance = draw_balance_config(&mut prng);
         }
-        config.log.injected_no_sync = plan.planted == Some(InjectedBug::NoSync);
-        config.log.injected_lost_hard_states = plan.planted == Some(InjectedBug::HardStateRecycled);
-        let mut nodes = vec![Member { sim: node, twins, config: config.clone(), serves: Arc::default() }];
+        config.log.injected_no_sync = plan.injected_bug == Some(InjectedBug::NoSync);
+        config.log.injected_lost_hard_states = plan.injected_bug == Some(InjectedBug::HardStateRecycled);
+        let mut nodes = vec![ClusterNode { sim: node, engines, config: config.clone(), serving_store: Arc::default() }];
         for number in 1..plan.nodes {
             let ip = IpAddr::V4(Ipv4Addr::new(10, 0, 1, number as u8));
             let config = NodeConfig {
@@ -153,13 +150,13 @@ impl World {
                 status_listen: SocketAddr::new(ip, 20180),
                 ..config.clone()
             };
-            let (twins, sim) =
-                (TwinSource::new(&mut prng, &leaders, misses), sim.add_node(&format!("node-{number}"), ip));
-            nodes.push(Member { sim, twins, config, serves: Arc::default() });
+            let (engines, sim) =
+                (SimEngineSource::new(&mut prng, &leaders, is_cache_cold), sim.add_node(&format!("node-{number}"), ip));
+            nodes.push(ClusterNode { sim, engines, config, serving_store: Arc::default() });
         }
         let replicas = if plan.nodes > 3 && prng.one_in(2) { 5 } else { 3 };
-        let txns = plan.txn.then(|| TxnRun::new(&mut prng, is_quiet, collects, seed.is_multiple_of(2)));
-        World {
+        let txns = plan.txn.then(|| TxnRun::new(&mut prng, is_fault_free, gc_driver, seed.is_multiple_of(2)));
+        Cluster {
             seed,
             plan,
             prng,
@@ -168,42 +165,42 @@ impl World {
             client,
             nodes,
             leaders,
-            lives: RefCell::default(),
+            peer_history: RefCell::default(),
             replicas,
-            hush: Rc::default(),
+            blocked: Rc::default(),
             faults: 0,
             restarts: 0,
             paused_until: Instant(0),
-            disks_are_damaged: Rc::default(),
-            closed: Vec::new(),
-            unreplayed: None,
-            damaged: 0,
+            is_log_corrupted: Rc::default(),
+            closed_peers: Vec::new(),
+            corrupt_store: None,
+            corrupt_replicas: 0,
             txns,
         }
     }
 
-    /// Prints what happens, step by step.
+    /// Prints every simulator event from now on.
     pub fn trace(&self) {
         self.sim.trace(|line| println!("{line}"));
     }
 
-    /// Runs to the end.
+    /// Runs the workload with faults until the plan is met, then checks the cluster.
     ///
     /// # Panics
     /// See [`super::run`].
     pub fn run(mut self) -> Report {
         self.start_pd();
-        (0..self.nodes.len()).for_each(|at| self.start_node(at));
+        (0..self.nodes.len()).for_each(|index| self.start_node(index));
         let history = self.history();
         let stop = Rc::new(Cell::new(false));
         let clients = self.start_clients(&history, &stop);
         let started = self.sim.now();
         loop {
-            let calm = match self.plan.focus {
+            let pause_ms = match self.plan.focus {
                 Focus::Any => self.prng.range(200, 6000),
                 _ => self.prng.range(200, 2000),
             };
-            self.run_for(Duration::from_millis(calm));
+            self.run_for(Duration::from_millis(pause_ms));
             let elapsed = self.sim.now().since(started);
             let enough = history.operations.get() >= self.plan.operations
                 && elapsed >= self.plan.duration
@@ -217,25 +214,25 @@ impl World {
                 self.seed,
                 history.operations.get()
             );
-            self.fault();
+            self.inject_fault();
         }
         stop.set(true);
         self.heal();
         let finished = self.sim.run_until(RECOVERY_LIMIT, || history.workers_done.get() == clients);
         assert!(finished, "seed {}: workers hang after all faults are over", self.seed);
-        assert!(history.timestamps.get() > 0, "seed {}: no timestamp was ever given out", self.seed);
+        assert!(history.timestamps.get() > 0, "seed {}: no timestamp was ever allocated", self.seed);
         self.verify(history)
     }
 
-    /// Runs for `duration` without a fault, after half a minute in which replicas are made: whoever led before leads in the
-    /// same term afterwards, and whoever was born meanwhile leads in its first one.
+    /// Runs without faults for `duration`, after 30 s in which replicas are created. Existing regions must keep their
+    /// leader and term, and new regions must keep their first leader.
     ///
     /// # Panics
-    /// If there was an election without a cause, or as [`super::run`].
-    pub fn run_quietly(mut self, duration: Duration) -> Report {
-        self.calm_links();
+    /// If there is an unexpected election, or for the reasons of [`super::run`].
+    pub fn run_fault_free(mut self, duration: Duration) -> Report {
+        self.make_links_reliable();
         self.start_pd();
-        (0..self.nodes.len()).for_each(|at| self.start_node(at));
+        (0..self.nodes.len()).for_each(|index| self.start_node(index));
         let history = self.history();
         let stop = Rc::new(Cell::new(false));
         let clients = self.start_clients(&history, &stop);
@@ -254,20 +251,20 @@ impl World {
     }
 
     fn history(&self) -> Rc<History> {
-        let disks = |node: &Member| NodeDisks {
+        let disks = |node: &ClusterNode| NodeDisks {
             disk: self.sim.disk(node.sim),
-            twins: node.twins.clone(),
-            serves: node.serves.clone(),
+            engines: node.engines.clone(),
+            serving_store: node.serving_store.clone(),
         };
-        let disks = Disks::new(self.nodes.iter().map(disks).collect(), self.disks_are_damaged.clone());
-        Rc::new(History::on(disks, self.hush.clone()))
+        let disks = Disks::new(self.nodes.iter().map(disks).collect(), self.is_log_corrupted.clone());
+        Rc::new(History::new(disks, self.blocked.clone()))
     }
 
     pub(super) fn terms(&self) -> BTreeMap<RegionId, Vec<u64>> {
         self.leaders.lock().unwrap_or_else(PoisonError::into_inner).terms()
     }
 
-    /// Starts those who use the cluster; answers with their number.
+    /// Starts the client tasks and returns their number.
     fn start_clients(&mut self, history: &Rc<History>, stop: &Rc<Cell<bool>>) -> u64 {
         let (history, stop) = (|| history.clone(), || stop.clone());
         if self.txns.is_some() {
@@ -277,174 +274,173 @@ impl World {
             let worker = Worker::new(number, self.prng.next_u64(), history(), stop());
             self.sim.spawn_on(self.client, worker.run());
         }
-        for _ in 0..CLOCKS {
-            let clock = workload::clock(self.prng.next_u64(), history(), stop());
-            self.sim.spawn_on(self.client, clock);
+        for _ in 0..TSO_CLIENTS {
+            let tso_client = workload::tso_client(self.prng.next_u64(), history(), stop());
+            self.sim.spawn_on(self.client, tso_client);
         }
-        let all = Habit::All(Duration::from_millis(self.prng.range(10, 300)));
-        let habits: &[Habit] = match self.plan.focus {
+        let mixed = ClientMode::Mixed(Duration::from_millis(self.prng.range(10, 300)));
+        let modes: &[ClientMode] = match self.plan.focus {
             Focus::Leaders => &[
-                all,
-                Habit::Read,
-                Habit::Read,
-                Habit::Read,
-                Habit::Write,
-                Habit::Write,
-                Habit::Write,
-                Habit::Swap,
-                Habit::Swap,
-                Habit::Swap,
+                mixed,
+                ClientMode::Read,
+                ClientMode::Read,
+                ClientMode::Read,
+                ClientMode::Write,
+                ClientMode::Write,
+                ClientMode::Write,
+                ClientMode::Swap,
+                ClientMode::Swap,
+                ClientMode::Swap,
             ],
-            _ => &[all, all],
+            _ => &[mixed, mixed],
         };
-        for habit in habits {
-            self.sim.spawn_on(self.client, hot_keys::run(self.prng.next_u64(), history(), stop(), *habit));
+        for mode in modes {
+            self.sim.spawn_on(self.client, hot_keys::run(self.prng.next_u64(), history(), stop(), *mode));
         }
-        WORKERS + CLOCKS + habits.len() as u64 + self.start_orders(history(), stop())
+        WORKERS + TSO_CLIENTS + modes.len() as u64 + self.start_operators(history(), stop())
     }
 
-    /// Starts those who run transactions instead.
+    /// Starts the client tasks of a transactional run and returns their number.
     fn start_txn_clients(&mut self, history: &Rc<History>, stop: &Rc<Cell<bool>>) -> u64 {
         let Some(txns) = &self.txns else { return 0 };
         for number in 0..CLIENTS {
-            let client = txns.client(number, PD_ENDPOINTS, &mut self.prng, history, stop);
-            self.sim.spawn_on(self.client, client);
+            let worker = txns.worker(number, PD_ENDPOINTS, &mut self.prng, history, stop);
+            self.sim.spawn_on(self.client, worker);
         }
-        let clock = workload::clock(self.prng.next_u64(), history.clone(), stop.clone());
-        self.sim.spawn_on(self.client, clock);
-        let (collector, remover) =
-            (txns.collector(PD_ENDPOINTS, history, stop), txns.remover(PD_ENDPOINTS, history, stop));
-        let others = u64::from(collector.is_some()) + u64::from(remover.is_some());
-        if let Some(collector) = collector {
-            self.sim.spawn_on(self.client, collector);
+        let tso_client = workload::tso_client(self.prng.next_u64(), history.clone(), stop.clone());
+        self.sim.spawn_on(self.client, tso_client);
+        let (gc_task, delete_range_task) =
+            (txns.gc_task(PD_ENDPOINTS, history, stop), txns.delete_range_task(PD_ENDPOINTS, history, stop));
+        let others = u64::from(gc_task.is_some()) + u64::from(delete_range_task.is_some());
+        if let Some(gc_task) = gc_task {
+            self.sim.spawn_on(self.client, gc_task);
         }
-        if let Some(remover) = remover {
-            self.sim.spawn_on(self.client, remover);
+        if let Some(delete_range_task) = delete_range_task {
+            self.sim.spawn_on(self.client, delete_range_task);
         }
-        CLIENTS + 1 + others + self.start_orders(history.clone(), stop.clone())
+        CLIENTS + 1 + others + self.start_operators(history.clone(), stop.clone())
     }
 
-    /// Starts who orders things of the placement driver, in most runs.
-    fn start_orders(&mut self, history: Rc<History>, stop: Rc<Cell<bool>>) -> u64 {
+    /// Starts the task that submits operators, in most runs. Returns the number of tasks started.
+    fn start_operators(&mut self, history: Rc<History>, stop: Rc<Cell<bool>>) -> u64 {
         let pause = match self.plan.focus {
-            Focus::Quiet => return 0,
+            Focus::FaultFree => return 0,
             Focus::Any if self.prng.one_in(4) => return 0,
-            Focus::Members => 500,
+            Focus::Membership => 500,
             Focus::Leaders => 2000,
             _ => self.prng.range(200, 10_000),
         };
         let pause = Duration::from_millis(pause);
-        let orders = operators::run(self.prng.next_u64(), history, stop, pause, self.plan);
-        self.sim.spawn_on(self.client, orders);
+        let operators = operators::run(self.prng.next_u64(), history, stop, pause, self.plan);
+        self.sim.spawn_on(self.client, operators);
         1
     }
 
-    /// The key that faults of several steps are about, as it is stored.
+    /// Returns the encoded key whose region multi-step faults target.
     pub(super) fn hot_key(&self) -> Vec<u8> {
-        if self.plan.txn { TxnRun::hot() } else { hot_keys::KEYS[0].into() }
+        if self.plan.txn { TxnRun::hot_key() } else { hot_keys::KEYS[0].into() }
     }
 
-    /// Lets time pass, and looks at the cluster now and then.
+    /// Runs the cluster for `duration`, and checks the invariants periodically.
     pub(super) fn run_for(&self, duration: Duration) {
         let mut left = duration;
         while !left.is_zero() {
-            let step = left.min(LOOK_EVERY);
+            let step = left.min(CHECK_INTERVAL);
             self.sim.run_for(step);
             left -= step;
-            self.look();
+            self.check_invariants();
         }
     }
 
-    /// What must hold at any time.
-    pub(super) fn look(&self) {
+    /// Checks the invariants that must hold at all times.
+    pub(super) fn check_invariants(&self) {
         let seed = self.seed;
-        if let Some(wrong) = &self.leaders.lock().unwrap_or_else(PoisonError::into_inner).wrong {
-            panic!("seed {seed}: {wrong}");
+        if let Some(violation) = &self.leaders.lock().unwrap_or_else(PoisonError::into_inner).violation {
+            panic!("seed {seed}: {violation}");
         }
-        for view in self.views().iter().filter(|view| self.unreplayed != Some(view.store)) {
-            let mut checked = view.check_overlaps(&self.closed);
-            if !self.disks_are_damaged.get() {
-                checked = checked.and_then(|()| self.lives.borrow_mut().note(view));
+        for view in self.views().iter().filter(|view| self.corrupt_store != Some(view.store)) {
+            let mut checked = view.check_overlaps(&self.closed_peers);
+            if !self.is_log_corrupted.get() {
+                checked = checked.and_then(|()| self.peer_history.borrow_mut().record(view));
             }
-            if let Err(wrong) = checked {
-                panic!("seed {seed}: {wrong}");
+            if let Err(violation) = checked {
+                panic!("seed {seed}: {violation}");
             }
         }
     }
 
-    /// The nodes that serve.
+    /// Returns views of the serving nodes.
     pub(super) fn views(&self) -> Vec<NodeView> {
         let serving = self.nodes.iter().filter(|node| self.sim.running(node.sim));
-        let views = serving.filter_map(|node| match node.serves.load(Ordering::Relaxed) {
+        let views = serving.filter_map(|node| match node.serving_store.load(Ordering::Relaxed) {
             0 => None,
-            store => Some(NodeView { store: StoreId(store), engines: node.twins.engines() }),
+            store => Some(NodeView { store: StoreId(store), engines: node.engines.current() }),
         });
         views.collect()
     }
 
-    /// Asks the node to stop while writes are under way, held back by a slow disk: each is answered, and the node does
-    /// not take the whole time that it may.
+    /// Stops the node gracefully while a slow disk delays writes in flight. The stop must wait only for those writes.
     ///
     /// # Panics
-    /// If it is not so.
-    pub fn stop_with_writes_under_way(mut self) {
+    /// If a write fails or is retried, or the node stops late.
+    pub fn stop_with_writes_in_flight(mut self) {
         const WRITES: usize = 20;
-        self.calm_links();
+        self.make_links_reliable();
         self.start_pd();
         self.start_node(0);
         let client = Rc::new(Client::new(PD_ENDPOINTS));
         let first = client.clone();
-        let serving = async move { while !matches!(put(&first, 0).await, Fate::Done(())) {} };
+        let serving = async move { while !matches!(put(&first, 0).await, CallResult::Done(())) {} };
         self.sim.block_on(self.client, serving, RECOVERY_LIMIT).expect("the cluster serves");
         let retries = client.retries.get();
         self.sim.disk(self.nodes[0].sim).slow(Duration::from_millis(300));
-        let fates: Rc<RefCell<Vec<Fate<()>>>> = Rc::default();
+        let results: Rc<RefCell<Vec<CallResult<()>>>> = Rc::default();
         for number in 1..=WRITES {
-            let (client, fates) = (client.clone(), fates.clone());
+            let (client, results) = (client.clone(), results.clone());
             self.sim.spawn_on(self.client, async move {
-                let fate = put(&client, number).await;
-                fates.borrow_mut().push(fate);
+                let result = put(&client, number).await;
+                results.borrow_mut().push(result);
             });
         }
         self.sim.run_for(Duration::from_millis(50));
-        assert!(fates.borrow().is_empty(), "seed {}: the writes are under way", self.seed);
+        assert!(results.borrow().is_empty(), "seed {}: the writes must still be in flight", self.seed);
         let (sim, node, seed) = (&self.sim, self.nodes[0].sim, self.seed);
         sim.stop(node);
-        let answered = sim.run_until(Duration::from_secs(4), || fates.borrow().len() == WRITES);
-        assert!(answered, "seed {seed}: {:?}", fates.borrow());
-        assert_eq!(*fates.borrow(), vec![Fate::Done(()); WRITES], "seed {seed}");
-        assert_eq!(client.retries.get(), retries, "seed {seed}: each at the first attempt");
+        let is_done = sim.run_until(Duration::from_secs(4), || results.borrow().len() == WRITES);
+        assert!(is_done, "seed {seed}: {:?}", results.borrow());
+        assert_eq!(*results.borrow(), vec![CallResult::Done(()); WRITES], "seed {seed}");
+        assert_eq!(client.retries.get(), retries, "seed {seed}: a write was retried");
         sim.disk(node).slow(Duration::ZERO);
         let stopped = sim.run_until(Duration::from_secs(2), || !sim.running(node));
-        assert!(stopped, "seed {seed}: the node stops once all is answered");
+        assert!(stopped, "seed {seed}: the node did not stop after its last response");
     }
 
-    pub(super) fn start_node(&mut self, at: usize) {
-        let mut config = self.nodes[at].config.clone();
-        if self.plan.focus != Focus::Quiet {
+    pub(super) fn start_node(&mut self, index: usize) {
+        let mut config = self.nodes[index].config.clone();
+        if self.plan.focus != Focus::FaultFree {
             config.cores = self.prng.range(1, 5) as usize;
         }
         let cores = config.cores;
         config.pd = self.pd_addresses();
         config.seed = self.prng.next_u64();
         let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };
-        let serves = self.nodes[at].serves.clone();
-        serves.store(0, Ordering::Relaxed);
-        let ready = move |ready: NodeReady| serves.store(ready.store_id, Ordering::Relaxed);
-        let node = Node::new(config, Arc::new(self.nodes[at].twins.clone()), io, ready);
-        self.sim.start(self.nodes[at].sim, cores, move |core| run_core(node.clone(), core));
+        let serving_store = self.nodes[index].serving_store.clone();
+        serving_store.store(0, Ordering::Relaxed);
+        let ready = move |ready: NodeReady| serving_store.store(ready.store_id, Ordering::Relaxed);
+        let node = Node::new(config, Arc::new(self.nodes[index].engines.clone()), io, ready);
+        self.sim.start(self.nodes[index].sim, cores, move |core| run_core(node.clone(), core));
     }
 
-    pub(super) fn restart_node(&mut self, at: usize) {
-        self.nodes[at].twins.kill();
+    pub(super) fn restart_node(&mut self, index: usize) {
+        self.nodes[index].engines.kill();
         self.restarts += 1;
-        self.start_node(at);
+        self.start_node(index);
     }
 
-    pub(super) fn restart_those_that_stopped(&mut self) {
-        for at in 0..self.nodes.len() {
-            if !self.sim.running(self.nodes[at].sim) {
-                self.restart_node(at);
+    pub(super) fn restart_stopped_nodes(&mut self) {
+        for index in 0..self.nodes.len() {
+            if !self.sim.running(self.nodes[index].sim) {
+                self.restart_node(index);
             }
         }
     }
@@ -456,147 +452,147 @@ impl World {
             node.set_full(&self.sim, false);
             self.sim.slow_helpers(node.sim, Duration::ZERO);
         }
-        self.calm_links();
-        self.restart_those_that_stopped();
+        self.make_links_reliable();
+        self.restart_stopped_nodes();
     }
 
-    pub(super) fn calm_links(&self) {
-        let ends = self.pd.iter().map(|machine| machine.sim).chain(self.nodes.iter().map(|node| node.sim));
-        let ends: Vec<SimNode> = ends.chain([self.client]).collect();
-        for (at, a) in ends.iter().enumerate() {
-            for b in &ends[at + 1..] {
-                self.sim.set_link(*a, *b, Link { reset_rate: 0.0, ..calm_link() });
+    pub(super) fn make_links_reliable(&self) {
+        let machines = self.pd.iter().map(|machine| machine.sim).chain(self.nodes.iter().map(|node| node.sim));
+        let machines: Vec<SimNode> = machines.chain([self.client]).collect();
+        for (index, a) in machines.iter().enumerate() {
+            for b in &machines[index + 1..] {
+                self.sim.set_link(*a, *b, Link { reset_rate: 0.0, ..reliable_link() });
             }
         }
     }
 
-    /// Reads everything back, restarts every node once more, reads everything again, and compares all replicas.
+    /// Reads all keys, restarts every node, reads all keys again, and compares all replicas.
     fn verify(mut self, history: Rc<History>) -> Report {
         self.check_all(&history, "at the end", false);
-        // Without another start, which might hide that somebody is stuck.
-        self.check_equal();
+        // Compare before the restart too, which could hide a stuck peer.
+        self.wait_until_equal();
         self.nodes.iter().for_each(|node| self.sim.kill(node.sim));
-        (0..self.nodes.len()).for_each(|at| self.restart_node(at));
+        (0..self.nodes.len()).for_each(|index| self.restart_node(index));
         self.check_all(&history, "after one more crash", true);
-        let undecided = match history.hot.check() {
+        let undecided = match history.hot_keys.check() {
             Ok(undecided) => undecided,
-            Err(wrong) => panic!("seed {}: {wrong}", self.seed),
+            Err(violation) => panic!("seed {}: {violation}", self.seed),
         };
-        let sums = match self.txns.as_ref().map_or(Ok(TxnSums::default()), TxnRun::check) {
-            Ok(sums) => sums,
-            Err(wrong) => panic!("seed {}: {wrong}", self.seed),
+        let stats = match self.txns.as_ref().map_or(Ok(TxnStats::default()), TxnRun::check) {
+            Ok(stats) => stats,
+            Err(violation) => panic!("seed {}: {violation}", self.seed),
         };
-        let (regions, replicas) = self.check_equal();
-        self.look();
+        let (regions, replicas) = self.wait_until_equal();
+        self.check_invariants();
         let report = Report {
             seed: self.seed,
             event_hash: self.sim.event_hash(),
             operations: history.operations.get(),
             acknowledged: history.acknowledged.get(),
             unknown: history.unknown.get(),
-            orders: history.orders.get(),
+            operators: history.operators.get(),
             faults: self.faults,
             restarts: self.restarts,
             regions,
             replicas,
             merged: self.merged(),
-            looked_for: history.disks.looked_for.get(),
-            damaged: self.damaged,
+            durability_checks: history.disks.durability_checks.get(),
+            corrupt_replicas: self.corrupt_replicas,
             undecided,
-            committed: sums.committed,
-            aborted: sums.aborted,
-            in_doubt: sums.unknown,
-            late: sums.late,
-            audits: sums.audits,
-            skews: sums.skews,
-            collections: sums.collections,
+            committed: stats.committed,
+            aborted: stats.aborted,
+            in_doubt: stats.unknown,
+            delayed_copies: stats.delayed_copies,
+            audits: stats.audits,
+            write_skews: stats.write_skews,
+            gc_rounds: stats.gc_rounds,
             steps: self.sim.steps(),
         };
-        let World { seed, sim, nodes, txns, .. } = self;
+        let Cluster { seed, sim, nodes, txns, .. } = self;
         drop((sim, history, txns));
-        for Member { twins, .. } in nodes {
-            // Every life of a node holds the source of its engines. What owns itself in a circle stays.
-            assert_eq!(twins.owners(), 1, "seed {seed}: nodes that are gone were never dropped");
+        for ClusterNode { engines, .. } in nodes {
+            // Every process of a node holds a clone of its engine source, so an extra clone reveals a reference cycle.
+            assert_eq!(engines.strong_count(), 1, "seed {seed}: a stopped node was leaked");
         }
         report
     }
 
-    /// Regions that had a leader and are gone.
+    /// Counts the regions that had a leader and no longer exist.
     fn merged(&self) -> u64 {
         let views = self.views();
-        let here: BTreeSet<u64> = views.iter().flat_map(|view| view.regions()).map(|region| region.id).collect();
-        self.terms().keys().filter(|region| !here.contains(&region.0)).count() as u64
+        let present: BTreeSet<u64> = views.iter().flat_map(|view| view.regions()).map(|region| region.id).collect();
+        self.terms().keys().filter(|region| !present.contains(&region.0)).count() as u64
     }
 
-    /// Waits until all replicas are equal; answers with the number of regions and of replicas.
-    fn check_equal(&self) -> (u64, u64) {
-        self.run_until_right(EQUAL_LIMIT, invariants::compare)
+    /// Waits until all replicas are equal. Returns the number of regions and of replicas.
+    fn wait_until_equal(&self) -> (u64, u64) {
+        self.run_until_ok(CONVERGENCE_LIMIT, invariants::compare)
     }
 
-    /// Waits until all nodes serve and `check` finds nothing wrong with them.
-    pub(super) fn run_until_right<T>(&self, limit: Duration, check: impl Fn(&[NodeView]) -> Result<T, String>) -> T {
-        let (mut waited, mut wrong) = (Duration::ZERO, String::new());
+    /// Waits until all nodes serve and `check` succeeds.
+    pub(super) fn run_until_ok<T>(&self, limit: Duration, check: impl Fn(&[NodeView]) -> Result<T, String>) -> T {
+        let (mut waited, mut violation) = (Duration::ZERO, String::new());
         while waited < limit {
-            self.run_for(LOOK_EVERY);
-            waited += LOOK_EVERY;
+            self.run_for(CHECK_INTERVAL);
+            waited += CHECK_INTERVAL;
             let views = self.views();
             if views.len() < self.nodes.len() {
-                wrong = format!("only {} nodes serve", views.len());
+                violation = format!("only {} nodes serve", views.len());
                 continue;
             }
             match check(&views) {
                 Ok(found) => return found,
-                Err(difference) => wrong = difference,
+                Err(difference) => violation = difference,
             }
         }
-        panic!("seed {}: after {limit:?} without a fault: {wrong}", self.seed);
+        panic!("seed {}: after {limit:?} without a fault: {violation}", self.seed);
     }
 
-    /// Reads all keys.
-    fn check_all(&self, history: &Rc<History>, when: &str, is_again: bool) {
+    /// Reads all keys and checks them against the history.
+    fn check_all(&self, history: &Rc<History>, when: &str, is_recheck: bool) {
         if let Some(txns) = &self.txns {
-            let settling = txns.settle(PD_ENDPOINTS, is_again);
-            return match self.sim.block_on(self.client, settling, SETTLE_LIMIT) {
+            let resolving = txns.resolve_and_verify(PD_ENDPOINTS, is_recheck);
+            return match self.sim.block_on(self.client, resolving, RESOLVE_LIMIT) {
                 Some(Ok(())) => {}
-                Some(Err(wrong)) => panic!("seed {}: {when}: {wrong}", self.seed),
-                None => panic!("seed {}: {when}: transactions are not settled", self.seed),
+                Some(Err(violation)) => panic!("seed {}: {when}: {violation}", self.seed),
+                None => panic!("seed {}: {when}: transactions are not resolved", self.seed),
             };
         }
         let history = history.clone();
         let read = async move {
             let client = Client::new(PD_ENDPOINTS);
-            let mut tries = 0;
+            let mut attempts = 0;
             loop {
                 let start = executor::now().0;
                 match client.scan_all(&bytes::Bytes::new()).await {
-                    Fate::Done(pairs) => {
-                        history.hot.note_last(start, &pairs);
+                    CallResult::Done(pairs) => {
+                        history.hot_keys.record_final_state(start, &pairs);
                         return history.check(&pairs);
                     }
-                    Fate::Refused(why) | Fate::Unknown(why) => {
-                        tries += 1;
-                        assert!(tries < 10, "cannot read everything back: {why}");
+                    CallResult::Rejected(reason) | CallResult::Unknown(reason) => {
+                        attempts += 1;
+                        assert!(attempts < 10, "cannot read everything back: {reason}");
                     }
                 }
             }
         };
         match self.sim.block_on(self.client, read, RECOVERY_LIMIT) {
             Some(Ok(())) => {}
-            Some(Err(wrong)) => panic!("seed {}: {when}: {wrong}", self.seed),
+            Some(Err(violation)) => panic!("seed {}: {when}: {violation}", self.seed),
             None => panic!("seed {}: {when}: the cluster does not serve", self.seed),
         }
     }
 }
 
-async fn put(client: &Client, number: usize) -> Fate<()> {
-    client.put(&format!("stop-{number}").into(), &"value".into()).await.fate
+async fn put(client: &Client, number: usize) -> CallResult<()> {
+    client.put(&format!("stop-{number}").into(), &"value".into()).await.result
 }
 
-fn calm_link() -> Link {
+fn reliable_link() -> Link {
     Link { latency: Duration::from_micros(100), jitter: Duration::from_micros(100), reset_rate: 0.0 }
 }
 
-/// Odd settings, so that everything happens often: small regions, a small log, early flushes.
+/// Draws a configuration that makes rare events frequent: small regions, a small log, early flushes.
 fn node_config(prng: &mut Prng) -> NodeConfig {
     let split_keys = prng.range(10, 100);
     let replay_cap = prng.range(256 << 10, 2 << 20);
@@ -608,7 +604,7 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         pd_options: PdOptions::default(),
         join_only: false,
         data_dir: PathBuf::from("/node"),
-        // A reserve file takes memory here: the stories about full disks ask for it.
+        // A reserve file uses memory in the simulator, so only the full disk scenarios enable it.
         disk: DiskConfig { reserve_bytes: Some(0), ..DiskConfig::default() },
         cores: 1,
         mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
@@ -623,12 +619,12 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
             split_check_diff_bytes: prng.range(100, 10_000),
             replay_cap_bytes: replay_cap,
             flush_at_bytes: replay_cap / 2,
-            // In one world of four the engine is often ahead of what the log knows.
+            // In a quarter of the runs, early flushes often put the engine ahead of the log's flush records.
             flush_bytes_min: if replay_cap.is_multiple_of(4) { replay_cap / 64 } else { u64::MAX },
             flush_age: Duration::from_millis(prng.range(500, 60_000)),
             entry_cut_bytes: prng.range(100, 4096) as usize,
             halts_on_divergence: true,
-            message_faults: line_faults(prng),
+            message_faults: draw_message_faults(prng),
             ..Default::default()
         },
         snapshots: SnapshotConfig::default(),
@@ -648,9 +644,8 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
     }
 }
 
-/// Elections that take from half to twice the usual time, and reports to the placement driver, whose answers are its orders,
-/// up to ten times as often.
-fn odd_timing(config: &mut NodeConfig, focus: Focus, prng: &mut Prng) {
+/// Draws the region heartbeat interval, which paces PD's operators, and in half of the runs the election timeout.
+fn randomize_timing(config: &mut NodeConfig, focus: Focus, prng: &mut Prng) {
     let longest = if focus == Focus::Leaders { 1000 } else { 10_000 };
     config.region_heartbeat = Duration::from_millis(prng.range(200, longest));
     if prng.one_in(2) {
@@ -659,9 +654,8 @@ fn odd_timing(config: &mut NodeConfig, focus: Focus, prng: &mut Prng) {
     }
 }
 
-/// Snapshots that come as files however small they are, or some of them, and wait for their bandwidth. Drawn apart from
-/// the rest, which stays as it was.
-fn odd_snapshots(seed: u64) -> SnapshotConfig {
+/// Draws the SST threshold and bandwidth of snapshots. Draws from `seed` use separate PRNGs, to keep the rest stable.
+fn draw_snapshot_config(seed: u64) -> SnapshotConfig {
     let mut prng = Prng::new(base::hash::fold(seed, 0x5AA5));
     let bytes_per_second = match prng.below(3) {
         0 => prng.range(10_000, 200_000),
@@ -671,40 +665,40 @@ fn odd_snapshots(seed: u64) -> SnapshotConfig {
     SnapshotConfig { bytes_per_second, small_bytes }
 }
 
-/// Room for no rows, a few, those of some keys or all. Drawn apart, too.
-fn odd_rows(seed: u64) -> u64 {
+/// Draws a row cache that holds no rows, a few, many or all.
+fn draw_row_cache_bytes(seed: u64) -> u64 {
     [0, 2 << 10, 64 << 10, 1 << 20][Prng::new(base::hash::fold(seed, 0x4095)).below(4) as usize]
 }
 
-/// Regions are copied while their peers go on, or when they are frozen. Drawn apart, too.
-fn odd_moves(seed: u64) -> u64 {
+/// Draws whether migrations pre-copy always, above a small size, or never.
+fn draw_precopy_bytes(seed: u64) -> u64 {
     [0, 2000, u64::MAX][Prng::new(base::hash::fold(seed, 0xA4EA)).below(3) as usize]
 }
 
-/// A replay in many batches, a few or one. Drawn apart, too.
-fn odd_replay(seed: u64) -> usize {
+/// Draws whether a replay uses many batches, a few or one.
+fn draw_replay_batch_bytes(seed: u64) -> usize {
     [500, 20_000, 32 << 20][Prng::new(base::hash::fold(seed, 0xBA7C)).below(3) as usize]
 }
 
-/// Regions are resolved as seldom as usual or, under transactions, all the time. Drawn apart, too.
-fn odd_rounds(seed: u64, txn: bool) -> Duration {
+/// Returns the default interval or, with transactions, possibly a much shorter one.
+fn draw_ts_interval(seed: u64, txn: bool) -> Duration {
     let choice = if txn { Prng::new(base::hash::fold(seed, 0x4E50)).below(3) } else { 0 };
     Duration::from_millis([20_000, 3000, 500][choice as usize])
 }
 
-/// Mailboxes that are often full, now and then, or never. Drawn apart, too.
-fn odd_mail(seed: u64) -> usize {
+/// Draws mailboxes that are full often, sometimes or never.
+fn draw_mailbox_capacity(seed: u64) -> usize {
     [2, 20, DEFAULT_MAILBOX_CAPACITY][Prng::new(base::hash::fold(seed, 0x3A11)).below(3) as usize]
 }
 
-/// PD's members are refreshed often, so that an operator need not wait long between two changes. Drawn apart, too.
-fn odd_pd_options(seed: u64) -> PdOptions {
+/// Draws frequent refreshes of PD's member list, so that membership changes need not wait long.
+fn draw_pd_options(seed: u64) -> PdOptions {
     let mut prng = Prng::new(base::hash::fold(seed, 0x9D09));
     PdOptions { update_interval: Duration::from_millis(prng.range(500, 2000)), enable_forwarding: prng.one_in(2) }
 }
 
-/// Regions that change their cores often.
-fn odd_spread(prng: &mut Prng) -> BalanceConfig {
+/// Draws a policy that migrates regions between cores often.
+fn draw_balance_config(prng: &mut Prng) -> BalanceConfig {
     BalanceConfig {
         interval: Duration::from_millis(prng.range(100, 2000)),
         rounds: prng.range(1, 4) as u32,
@@ -714,12 +708,12 @@ fn odd_spread(prng: &mut Prng) -> BalanceConfig {
     }
 }
 
-/// Messages that come late: what they say may not be true any more.
-const LATE: MessageFaults =
+/// Delays many Raft messages, so that their contents are stale on arrival.
+const DELAYED_MESSAGES: MessageFaults =
     MessageFaults { lose_one_in: 100, duplicate_one_in: 100, delay_one_in: 3, delay_max: Duration::from_millis(1500) };
 
-/// In half of the runs raft messages are lost, doubled and late, more than connections that break make them.
-fn line_faults(prng: &mut Prng) -> Option<MessageFaults> {
+/// In half of the runs, drops, duplicates and delays Raft messages beyond the effects of broken connections.
+fn draw_message_faults(prng: &mut Prng) -> Option<MessageFaults> {
     let mut rate = || [0, 10, 100, 1000][prng.below(4) as usize];
     let (lose_one_in, duplicate_one_in, delay_one_in) = (rate(), rate(), rate());
     let delay_max = Duration::from_millis(prng.range(1, 2000));

@@ -1,4 +1,4 @@
-//! The engines of a simulated node, over all its lives.
+//! The simulated engines of a node, across its restarts.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,105 +13,105 @@ use server::{EngineSource, Node, NodeConfig, run_core};
 
 use super::invariants::Leaders;
 
-/// The engines' disks of one node: what survives a kill of the twin, and the engines that a kill must end.
+/// Opens a node's engines. Holds their disks, which survive a kill, and the open engines, which do not.
 #[derive(Clone, Default)]
-pub(super) struct TwinSource {
-    twins: Arc<Mutex<Twins>>,
+pub(super) struct SimEngineSource {
+    state: Arc<Mutex<SourceState>>,
     leaders: Arc<Mutex<Leaders>>,
 }
 
 #[derive(Default)]
-struct Twins {
+struct SourceState {
     disks: BTreeMap<ShardId, SimEngineDisk>,
     open: Vec<SimEngine>,
-    lives: u64,
+    opens: u64,
     seed: u64,
     faults: SimEngineFaults,
 }
 
-impl TwinSource {
-    /// With `misses`, many reads are not answered from memory.
-    pub(super) fn new(prng: &mut Prng, leaders: &Arc<Mutex<Leaders>>, misses: bool) -> TwinSource {
-        let source = TwinSource { leaders: leaders.clone(), ..TwinSource::default() };
+impl SimEngineSource {
+    /// With `is_cache_cold`, many reads miss the block cache.
+    pub(super) fn new(prng: &mut Prng, leaders: &Arc<Mutex<Leaders>>, is_cache_cold: bool) -> SimEngineSource {
+        let source = SimEngineSource { leaders: leaders.clone(), ..SimEngineSource::default() };
         let faults = SimEngineFaults {
-            // These close the shard, which ends the node: they are faults of their own.
+            // These errors close the shard and stop the node, so they are injected as separate faults.
             flush_fails_one_in: 0,
             background_error_one_in: 0,
             ..SimEngineFaults::arbitrary(prng)
         };
-        let often = prng.range(2, 8);
-        let faults = if misses { SimEngineFaults { not_cached_one_in: often, ..faults } } else { faults };
-        source.with(|twins| {
-            twins.seed = prng.next_u64();
-            twins.faults = faults;
+        let one_in = prng.range(2, 8);
+        let faults = if is_cache_cold { SimEngineFaults { not_cached_one_in: one_in, ..faults } } else { faults };
+        source.with(|state| {
+            state.seed = prng.next_u64();
+            state.faults = faults;
         });
         source
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Twins) -> T) -> T {
-        work(&mut self.twins.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with<T>(&self, update: impl FnOnce(&mut SourceState) -> T) -> T {
+        update(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Ends the engines as the end of their process does.
+    /// Kills the open engines, as the end of their process would.
     pub(super) fn kill(&self) {
-        let open = self.with(|twins| std::mem::take(&mut twins.open));
+        let open = self.with(|state| std::mem::take(&mut state.open));
         open.iter().for_each(SimEngine::kill);
     }
 
-    /// From now on one write in so many finds that the engine has failed.
+    /// Makes one write in `one_in` hit a background error.
     pub(super) fn fail(&self, one_in: u64) {
-        self.have(&|faults| SimEngineFaults { background_error_one_in: one_in, ..faults });
+        self.update_faults(&|faults| SimEngineFaults { background_error_one_in: one_in, ..faults });
     }
 
-    /// With true, no flush has room.
+    /// Sets whether flushes fail for lack of space.
     pub(super) fn set_full(&self, is_full: bool) {
-        self.with(|twins| twins.disks.values().for_each(|disk| disk.set_full(is_full)));
+        self.with(|state| state.disks.values().for_each(|disk| disk.set_full(is_full)));
     }
 
-    /// Changes what befalls the engines of the node's present life.
-    pub(super) fn have(&self, change: &dyn Fn(SimEngineFaults) -> SimEngineFaults) {
-        let (engines, faults) = self.with(|twins| (twins.open.clone(), twins.faults));
+    /// Changes the fault rates of the open engines.
+    pub(super) fn update_faults(&self, change: &dyn Fn(SimEngineFaults) -> SimEngineFaults) {
+        let (engines, faults) = self.with(|state| (state.open.clone(), state.faults));
         engines.iter().for_each(|engine| engine.set_faults(change(faults)));
     }
 
-    /// Whether a durable value on any of the disks begins with `start`.
-    pub(super) fn holds_value(&self, start: &[u8]) -> bool {
-        let disks: Vec<SimEngineDisk> = self.with(|twins| twins.disks.values().cloned().collect());
-        disks.iter().any(|disk| disk.has_value_with_prefix(start))
+    /// Returns whether a durable value on any disk starts with `prefix`.
+    pub(super) fn has_durable_value(&self, prefix: &[u8]) -> bool {
+        let disks: Vec<SimEngineDisk> = self.with(|state| state.disks.values().cloned().collect());
+        disks.iter().any(|disk| disk.has_value_with_prefix(prefix))
     }
 
-    /// The engines of the node's present life.
-    pub(super) fn engines(&self) -> Vec<Engine> {
-        self.with(|twins| twins.open.iter().cloned().map(Engine::Sim).collect())
+    /// Returns the engines of the node's current process.
+    pub(super) fn current(&self) -> Vec<Engine> {
+        self.with(|state| state.open.iter().cloned().map(Engine::Sim).collect())
     }
 
-    /// How many own this, the caller included.
-    pub(super) fn owners(&self) -> usize {
-        Arc::strong_count(&self.twins)
+    /// Returns the number of clones of this source, including `self`.
+    pub(super) fn strong_count(&self) -> usize {
+        Arc::strong_count(&self.state)
     }
 }
 
-/// Starts a storage node without faults, for tests that set their own scene.
-pub fn start_calm_node(sim: &Sim, at: SimNode, config: NodeConfig) {
+/// Starts a storage node without faults, for tests that set up their own cluster.
+pub fn start_fault_free_node(sim: &Sim, machine: SimNode, config: NodeConfig) {
     let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };
     let cores = config.cores;
-    let node = Node::new(config, Arc::new(TwinSource::default()), io, |_| {});
-    sim.start(at, cores, move |core| run_core(node.clone(), core));
+    let node = Node::new(config, Arc::new(SimEngineSource::default()), io, |_| {});
+    sim.start(machine, cores, move |core| run_core(node.clone(), core));
 }
 
-impl EngineSource for TwinSource {
+impl EngineSource for SimEngineSource {
     fn open(&self, shard: ShardId, _dir: &Path) -> Result<Engine, String> {
-        self.with(|twins| {
-            twins.lives += 1;
-            let seed = base::hash::fold(twins.seed, twins.lives);
-            let disk = twins.disks.entry(shard).or_default();
-            let engine = SimEngine::open(disk, seed, twins.faults).map_err(|error| error.to_string())?;
-            twins.open.push(engine.clone());
+        self.with(|state| {
+            state.opens += 1;
+            let seed = base::hash::fold(state.seed, state.opens);
+            let disk = state.disks.entry(shard).or_default();
+            let engine = SimEngine::open(disk, seed, state.faults).map_err(|error| error.to_string())?;
+            state.open.push(engine.clone());
             Ok(engine.into())
         })
     }
 
     fn on_leader(&self, region: RegionId, peer: PeerId, term: u64) {
-        self.leaders.lock().unwrap_or_else(PoisonError::into_inner).note(region, peer, term);
+        self.leaders.lock().unwrap_or_else(PoisonError::into_inner).record(region, peer, term);
     }
 }

@@ -1,4 +1,4 @@
-//! Stories of one trouble each, without any other fault: what clients see of it, and that it ends.
+//! Scenarios with a single failure each. They check its effect on clients, and that the cluster recovers.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,200 +8,206 @@ use executor::sim::SimDisk;
 use server::DiskConfig;
 use shard::InjectedBug;
 
-use super::cluster::{RECOVERY_LIMIT, World};
+use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::invariants;
 use super::pd_group::PD_ENDPOINTS;
-use crate::client::{Client, Fate};
+use crate::client::{CallResult, Client};
 
-/// Until a node has looked at its disk, told the others, and handed its leaders away.
-const NOTICED: Duration = Duration::from_secs(3);
-/// Of the reserve of 5 GiB that disks of 100 GiB have by default.
+/// Time for a node to check its disk, report the usage to other stores, and transfer its leaders away.
+const DETECTION_DELAY: Duration = Duration::from_secs(3);
+/// Free bytes, relative to the default reserve of 5 GiB on a 100 GiB disk.
 const ALMOST_FULL: u64 = 4 << 30;
 const ALREADY_FULL: u64 = 1 << 30;
 
-impl World {
+impl Cluster {
     /// Starts the cluster and waits until its first region has all its replicas.
-    pub(super) fn begin_story(&mut self) -> Rc<Client> {
-        self.calm_links();
+    pub(super) fn start_scenario(&mut self) -> Rc<Client> {
+        self.make_links_reliable();
         self.start_pd();
-        (0..self.nodes.len()).for_each(|at| self.start_node(at));
+        (0..self.nodes.len()).for_each(|index| self.start_node(index));
         let client = Rc::new(Client::new(PD_ENDPOINTS));
         self.must_put(&client, "first", RECOVERY_LIMIT);
-        let is_whole = || {
+        let is_complete = || {
             let region = self.views().iter().find_map(|view| view.region_of(b"first"));
-            region.is_some_and(|region| self.is_whole(&region)) && invariants::compare(&self.views()).is_ok()
+            region.is_some_and(|region| self.is_replicated(&region)) && invariants::compare(&self.views()).is_ok()
         };
-        let whole = self.sim.run_until(RECOVERY_LIMIT, is_whole);
-        assert!(whole, "seed {}: not every region has all its replicas", self.seed);
+        let is_ready = self.sim.run_until(RECOVERY_LIMIT, is_complete);
+        assert!(is_ready, "seed {}: some regions lack replicas", self.seed);
         client
     }
 
-    /// Runs `ask` at the client's machine.
-    pub(super) fn ask<T: 'static>(&self, limit: Duration, ask: impl Future<Output = T> + 'static) -> T {
-        let answer = self.sim.block_on(self.client, ask, limit);
-        answer.unwrap_or_else(|| panic!("seed {}: no answer within {limit:?}", self.seed))
+    pub(super) fn block_on<T: 'static>(&self, limit: Duration, future: impl Future<Output = T> + 'static) -> T {
+        let response = self.sim.block_on(self.client, future, limit);
+        response.unwrap_or_else(|| panic!("seed {}: no response within {limit:?}", self.seed))
     }
 
     pub(super) fn must_put(&self, client: &Rc<Client>, key: impl Into<Bytes>, limit: Duration) {
         let (client, key) = (client.clone(), key.into());
-        self.ask(limit, async move { while client.put(&key, &"value".into()).await.fate != Fate::Done(()) {} });
+        self.block_on(
+            limit,
+            async move { while client.put(&key, &"value".into()).await.result != CallResult::Done(()) {} },
+        );
     }
 
-    /// A put that the cluster must refuse because disks are full: as often as a client tries within its patience.
+    /// Asserts that every attempt of a put is rejected because disks are full.
     fn must_not_put(&self, client: &Rc<Client>, key: &'static str) {
         let client = client.clone();
-        let fate = self.ask(RECOVERY_LIMIT, async move { client.put(&key.into(), &"value".into()).await.fate });
-        let is_refused = matches!(&fate, Fate::Refused(why) if why.contains("are full"));
-        assert!(is_refused, "seed {}: {key}: {fate:?}", self.seed);
+        let result =
+            self.block_on(RECOVERY_LIMIT, async move { client.put(&key.into(), &"value".into()).await.result });
+        let is_rejected = matches!(&result, CallResult::Rejected(reason) if reason.contains("are full"));
+        assert!(is_rejected, "seed {}: {key}: {result:?}", self.seed);
     }
 
     fn must_read(&self, client: &Rc<Client>, key: &'static str, value: Option<&'static str>) {
         let client = client.clone();
-        let fate = self.ask(RECOVERY_LIMIT, async move { client.get(&key.into(), None).await });
-        assert_eq!(fate, Fate::Done(value.map(Bytes::from)), "seed {}: {key}", self.seed);
+        let result = self.block_on(RECOVERY_LIMIT, async move { client.get(&key.into(), None).await });
+        assert_eq!(result, CallResult::Done(value.map(Bytes::from)), "seed {}: {key}", self.seed);
     }
 
     fn must_delete(&self, client: &Rc<Client>, key: &'static str) {
         let client = client.clone();
-        let fate = self.ask(RECOVERY_LIMIT, async move { client.delete(&key.into()).await.fate });
-        assert_eq!(fate, Fate::Done(()), "seed {}: {key}", self.seed);
+        let result = self.block_on(RECOVERY_LIMIT, async move { client.delete(&key.into()).await.result });
+        assert_eq!(result, CallResult::Done(()), "seed {}: {key}", self.seed);
     }
 
-    /// Which of the peers of `key`'s region is on node `at`.
-    fn peer_at(&self, key: &[u8], at: usize) -> usize {
-        self.find_peer(key, at).unwrap_or_else(|| panic!("seed {}: node {at} has no peer", self.seed))
+    /// Returns the position of node `index`'s peer among the peers of `key`'s region.
+    fn peer_number(&self, key: &[u8], index: usize) -> usize {
+        self.find_peer(key, index).unwrap_or_else(|| panic!("seed {}: node {index} has no peer", self.seed))
     }
 
-    /// The machine of a leader that may read is suspended, long enough for another one to be elected, and hears of nobody
-    /// when it wakes: it must not read by its old lease.
+    /// Suspends the machine of a leader that holds a lease until another peer is elected. The old leader is isolated
+    /// when it resumes, and must not serve reads under its old lease.
     ///
     /// # Panics
-    /// If it does.
-    pub(super) fn suspend_a_leader(&mut self) {
+    /// If the old leader serves a read.
+    pub(super) fn suspend_leader(&mut self) {
         const SUSPENDED: Duration = Duration::from_secs(20);
-        let client = self.begin_story();
-        let at = self.leader_of(b"first").unwrap_or_else(|| panic!("seed {}: nobody leads", self.seed));
-        let (peer, node) = (self.peer_at(b"first", at), self.nodes[at].sim);
+        let client = self.start_scenario();
+        let index = self.leader_node(b"first").unwrap_or_else(|| panic!("seed {}: no leader", self.seed));
+        let (peer, node) = (self.peer_number(b"first", index), self.nodes[index].sim);
         self.must_read(&client, "first", Some("value"));
         let others = self.nodes.iter().map(|other| other.sim).filter(|other| *other != node);
         others.for_each(|other| self.sim.partition(node, other));
         self.sim.suspend(node, SUSPENDED);
-        let wakes = self.sim.now() + SUSPENDED;
+        let resumes_at = self.sim.now() + SUSPENDED;
         let writer = client.clone();
-        self.ask(SUSPENDED, async move {
-            while writer.put(&"first".into(), &"newer".into()).await.fate != Fate::Done(()) {}
+        self.block_on(SUSPENDED, async move {
+            while writer.put(&"first".into(), &"newer".into()).await.result != CallResult::Done(()) {}
         });
-        assert!(self.sim.now() < wakes, "seed {}: the write took as long as the sleep", self.seed);
-        self.sim.run_for(wakes.since(self.sim.now()));
-        let fate = self.ask(RECOVERY_LIMIT, async move { client.read_once(&"first".into(), Some(peer), false).await });
-        assert!(!matches!(fate, Fate::Done(_)), "seed {}: a leader of long ago reads {fate:?}", self.seed);
+        assert!(self.sim.now() < resumes_at, "seed {}: the write outlasted the suspension", self.seed);
+        self.sim.run_for(resumes_at.since(self.sim.now()));
+        let result =
+            self.block_on(RECOVERY_LIMIT, async move { client.read_once(&"first".into(), Some(peer), false).await });
+        assert!(!matches!(result, CallResult::Done(_)), "seed {}: a deposed leader served {result:?}", self.seed);
     }
 
-    /// A leader hears nobody, and all others hear it: none of them wants another leader before it gives up by itself. That is soon,
-    /// and writes go on.
+    /// A leader receives no messages, but its heartbeats prevent an election. It must step down so that writes resume.
     ///
     /// # Panics
-    /// If it is not so.
-    pub fn deafen_a_leader(mut self) {
-        const SOON: Duration = Duration::from_secs(5);
-        let client = self.begin_story();
-        let lead = self.must_lead();
-        self.deafen(lead.at);
-        assert!(self.another_leads_within(&lead, SOON), "seed {}: a leader that hears nobody goes on", self.seed);
-        self.must_put(&client, "second", SOON);
+    /// If the leader is not replaced in time, or a write fails afterwards.
+    pub fn cut_leader_inbound(mut self) {
+        const LIMIT: Duration = Duration::from_secs(5);
+        let client = self.start_scenario();
+        let leader = self.must_get_leader();
+        self.block_inbound(leader.node);
+        assert!(self.wait_for_new_leader(&leader, LIMIT), "seed {}: the leader was not replaced", self.seed);
+        self.must_put(&client, "second", LIMIT);
     }
 
-    /// All links between nodes break while the placement driver is out of their reach, and stay so for longer than connections live.
-    /// When they are mended the nodes must find each other without it.
+    /// All links between nodes break for longer than connections survive, and PD is unreachable. Once the links heal,
+    /// the nodes must reconnect without PD.
     ///
     /// # Panics
-    /// If nobody is elected then.
-    pub fn mend_links_without_the_placement_driver(mut self) {
-        const CUT: Duration = Duration::from_secs(60);
-        self.begin_story();
+    /// If no leader is elected after the links heal.
+    pub fn heal_links_without_pd(mut self) {
+        const PARTITION_DURATION: Duration = Duration::from_secs(60);
+        self.start_scenario();
         let nodes: Vec<_> = self.nodes.iter().map(|node| node.sim).collect();
-        nodes.iter().for_each(|node| self.cut_from_pd(*node));
+        nodes.iter().for_each(|node| self.partition_from_pd(*node));
         let links =
-            || nodes.iter().enumerate().flat_map(|(at, one)| nodes[..at].iter().map(move |other| (*one, *other)));
+            || nodes.iter().enumerate().flat_map(|(index, one)| nodes[..index].iter().map(move |other| (*one, *other)));
         links().for_each(|(one, other)| self.sim.partition(one, other));
-        self.sim.run_for(CUT);
+        self.sim.run_for(PARTITION_DURATION);
         let before = self.terms();
         links().for_each(|(one, other)| self.sim.heal(one, other));
-        let is_led = self.sim.run_until(RECOVERY_LIMIT, || self.terms() != before);
-        assert!(is_led, "seed {}: the nodes do not find each other", self.seed);
+        let has_leader = self.sim.run_until(RECOVERY_LIMIT, || self.terms() != before);
+        assert!(has_leader, "seed {}: the nodes did not reconnect", self.seed);
     }
 
-    /// One of three replicas applies some entries otherwise than the others: the one that leads, or another one. It alone is closed,
-    /// and the others go on.
+    /// One of three replicas, the leader or a follower, applies some entries differently. Only that replica must close.
     ///
     /// # Panics
-    /// If it is not so.
-    pub fn let_one_replica_differ(mut self, leads: bool) {
-        const WRONG: usize = 0;
+    /// If the divergent replica keeps serving, or the others stop.
+    pub fn diverge_one_replica(mut self, is_leader: bool) {
+        const FAULTY: usize = 0;
         for node in &mut self.nodes {
             node.config.shard.halts_on_divergence = false;
         }
-        let fault = if leads { InjectedBug::LeadOtherwise } else { InjectedBug::ApplyOtherwise };
-        self.nodes[WRONG].config.shard.injected_bug = Some(fault);
-        let client = self.begin_story();
-        let lead = self.hot_lead().unwrap_or_else(|| panic!("seed {}: nobody leads", self.seed));
-        if leads != (lead.at == WRONG) {
-            assert!(self.hand_over(&lead, if leads { WRONG } else { 1 }), "seed {}: nobody else leads", self.seed);
+        let bug = if is_leader { InjectedBug::LeadOtherwise } else { InjectedBug::ApplyOtherwise };
+        self.nodes[FAULTY].config.shard.injected_bug = Some(bug);
+        let client = self.start_scenario();
+        let leader = self.hot_key_leader().unwrap_or_else(|| panic!("seed {}: no leader", self.seed));
+        if is_leader != (leader.node == FAULTY) {
+            assert!(
+                self.transfer_leader(&leader, if is_leader { FAULTY } else { 1 }),
+                "seed {}: the leader transfer failed",
+                self.seed
+            );
         }
-        let peer = self.peer_at(b"first", WRONG);
-        // Every fortieth entry is applied otherwise.
+        let peer = self.peer_number(b"first", FAULTY);
+        // The bug affects every fortieth entry.
         for _ in 0..80 {
             self.must_put(&client, "first", RECOVERY_LIMIT);
         }
-        // One that knows all peers by now.
+        // A new client, whose region cache will have all peers.
         let reader = Client::new(PD_ENDPOINTS);
-        let last = self.ask(RECOVERY_LIMIT, async move {
+        let last = self.block_on(RECOVERY_LIMIT, async move {
             let mut last = None;
             for _ in 0..200 {
-                let fate = reader.read_once(&"first".into(), Some(peer), false).await;
-                if let Fate::Refused(why) | Fate::Unknown(why) = &fate
-                    && why.contains("differs from the others")
+                let result = reader.read_once(&"first".into(), Some(peer), false).await;
+                if let CallResult::Rejected(reason) | CallResult::Unknown(reason) = &result
+                    && reason.contains("differs from the others")
                 {
                     return None;
                 }
-                last = Some(fate);
+                last = Some(result);
                 executor::sleep(Duration::from_millis(100)).await;
             }
             last
         });
-        assert_eq!(last, None, "seed {}: the replica that is wrong serves", self.seed);
+        assert_eq!(last, None, "seed {}: the divergent replica still serves", self.seed);
         self.must_put(&client, "last", RECOVERY_LIMIT);
-        assert_ne!(self.leader_of(b"first"), Some(WRONG), "seed {}: it leads still", self.seed);
+        assert_ne!(self.leader_node(b"first"), Some(FAULTY), "seed {}: faulty leader", self.seed);
     }
 
     fn disks(&self) -> Vec<SimDisk> {
         self.nodes.iter().map(|node| self.sim.disk(node.sim)).collect()
     }
 
-    /// The disk of the only node fills: it refuses writes and goes on with the rest, up to zero bytes free and through a
-    /// restart, and takes writes again when there is room.
+    /// The disk of the only node fills up. The node must reject puts but serve reads and deletes, even with zero bytes
+    /// free and after a restart. It must accept puts again once there is space.
     ///
     /// # Panics
-    /// If it is not so.
-    pub fn fill_the_only_disk(mut self) {
+    /// If a request has another result.
+    pub fn fill_single_disk(mut self) {
         let config = &mut self.nodes[0].config;
         config.disk = DiskConfig::default();
-        // In the last third of the story no flush has room, and one is due all the time.
+        // In the last of the three rounds, a flush is always due and never has space.
         config.shard.flush_age = Duration::from_secs(1);
-        let client = self.begin_story();
+        let client = self.start_scenario();
         let disk = self.disks().remove(0);
-        for (left, key) in [(ALMOST_FULL, "second"), (ALREADY_FULL, "third"), (0, "fourth")] {
+        for (free_bytes, key) in [(ALMOST_FULL, "second"), (ALREADY_FULL, "third"), (0, "fourth")] {
             self.must_put(&client, key, RECOVERY_LIMIT);
-            disk.leave_free(left);
-            self.nodes[0].twins.set_full(left == 0);
-            self.sim.run_for(NOTICED);
+            disk.leave_free(free_bytes);
+            self.nodes[0].engines.set_full(free_bytes == 0);
+            self.sim.run_for(DETECTION_DELAY);
             self.must_not_put(&client, "refused");
             self.must_read(&client, key, Some("value"));
             self.must_read(&client, "refused", None);
             self.must_delete(&client, key);
             self.must_read(&client, key, None);
-            if left == 0 {
-                // What it writes at its start is small, and in the end needs some room.
+            if free_bytes == 0 {
+                // A node needs a little space for its writes at startup.
                 disk.leave_free(1 << 20);
                 self.sim.kill(self.nodes[0].sim);
                 self.restart_node(0);
@@ -209,42 +215,42 @@ impl World {
                 self.must_not_put(&client, "refused");
             }
             self.nodes[0].set_full(&self.sim, false);
-            self.sim.run_for(NOTICED);
+            self.sim.run_for(DETECTION_DELAY);
         }
         self.must_put(&client, "fifth", RECOVERY_LIMIT);
         self.must_read(&client, "fifth", Some("value"));
     }
 
-    /// Disks of three nodes fill one after the other: with one that is full the leader leaves it and writes go on, with
-    /// two they are refused and deletes go on.
+    /// The disks of three nodes fill up one by one. With one full disk, the leader moves away and writes continue. With
+    /// two, puts are rejected and deletes continue.
     ///
     /// # Panics
-    /// If it is not so.
-    pub fn fill_disks_of_many(mut self) {
+    /// If a request has another result, or the replicas do not converge.
+    pub fn fill_replica_disks(mut self) {
         self.nodes.iter_mut().for_each(|node| node.config.disk = DiskConfig::default());
-        let client = self.begin_story();
+        let client = self.start_scenario();
         let disks = self.disks();
-        let at = self.leader_of(b"first").unwrap_or_else(|| panic!("seed {}: nobody leads", self.seed));
-        disks[at].leave_free(ALREADY_FULL);
-        self.sim.run_for(NOTICED);
-        self.must_put(&client, "second", NOTICED);
-        let next = self.leader_of(b"first");
-        assert!(next.is_some_and(|next| next != at), "seed {}: the leader stays on a full disk", self.seed);
-        let other = (0..3).find(|other| *other != at && Some(*other) != next).unwrap_or(at);
+        let index = self.leader_node(b"first").unwrap_or_else(|| panic!("seed {}: no leader", self.seed));
+        disks[index].leave_free(ALREADY_FULL);
+        self.sim.run_for(DETECTION_DELAY);
+        self.must_put(&client, "second", DETECTION_DELAY);
+        let next = self.leader_node(b"first");
+        assert!(next.is_some_and(|next| next != index), "seed {}: the leader stays on a full disk", self.seed);
+        let other = (0..3).find(|other| *other != index && Some(*other) != next).unwrap_or(index);
         disks[other].leave_free(ALREADY_FULL);
-        self.sim.run_for(NOTICED);
+        self.sim.run_for(DETECTION_DELAY);
         self.must_not_put(&client, "third");
         self.must_read(&client, "second", Some("value"));
         self.must_delete(&client, "second");
-        // The whole disk of one: the other two are a quorum for what frees room.
+        // With no space at all on one node, the other two are still a quorum for deletes.
         disks[other].leave_free(0);
-        self.sim.run_for(NOTICED);
+        self.sim.run_for(DETECTION_DELAY);
         self.must_delete(&client, "first");
         self.must_not_put(&client, "third");
         disks.iter().for_each(|disk| disk.set_full(false));
-        self.sim.run_for(NOTICED);
-        self.must_put(&client, "third", NOTICED);
+        self.sim.run_for(DETECTION_DELAY);
+        self.must_put(&client, "third", DETECTION_DELAY);
         let equal = self.sim.run_until(RECOVERY_LIMIT, || invariants::compare(&self.views()).is_ok());
-        assert!(equal, "seed {}: replicas differ after all is over", self.seed);
+        assert!(equal, "seed {}: replicas differ after the disks have space again", self.seed);
     }
 }

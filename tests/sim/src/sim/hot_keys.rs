@@ -1,8 +1,8 @@
-//! Keys that everybody writes and reads, and the history of all calls on them, which must be linearizable.
+//! Keys that all clients write and read, and the history of the calls on them, which must be linearizable.
 //!
-//! The history has what the client reports. An attempt that timed out or lost its connection is an operation of its own, whose
-//! outcome is unknown; one that got a region error is none. Single attempts ask any peer of the region, too: one that takes itself
-//! for the leader answers, and must not be wrong.
+//! The history records the client's view. An attempt that timed out or lost its connection is a separate operation with
+//! an unknown outcome. An attempt that got a region error is omitted. Single attempts also go to arbitrary peers: any
+//! peer that believes it is the leader responds, and its response must be correct.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,20 +14,20 @@ use bytes::Bytes;
 use checkers::linear::{self, Action, Call, Value, Verdict};
 
 use super::pd_group::PD_ENDPOINTS;
-use super::workload::{History, Hush, count};
-use crate::client::{Client, Fate, Outcome};
+use super::workload::{Blocked, History, count};
+use crate::client::{CallResult, Client, Outcome};
 
-/// They lie between the workers' keys.
+/// These keys sort between the workers' keys.
 pub(super) const KEYS: [&str; 4] = ["key-00020-hot", "key-00060-hot", "key-00100-hot", "key-00140-hot"];
-/// Steps of the search in the history of one key.
+/// Maximum search steps for the history of one key.
 const STEPS_MAX: usize = 300_000;
 
-/// What is shown of a history before the place where it breaks.
-const AROUND: Duration = Duration::from_millis(700);
+/// How much of a history is printed before a violation.
+const CONTEXT_WINDOW: Duration = Duration::from_millis(700);
 
 /// The calls on all hot keys.
 #[derive(Default)]
-pub(super) struct Hot {
+pub(super) struct HotKeys {
     calls: RefCell<BTreeMap<Bytes, Vec<Call>>>,
     written: Cell<u64>,
 }
@@ -36,7 +36,7 @@ fn now() -> u64 {
     executor::now().0
 }
 
-/// The value of a write's number; some are long.
+/// Returns the value for a write's number. Lengths vary.
 fn encode(number: u64) -> Bytes {
     format!("{number}:{}", "h".repeat((number * 37 % 101) as usize)).into()
 }
@@ -46,26 +46,27 @@ fn decode(value: &Option<Bytes>) -> Value {
     let text = std::str::from_utf8(value).unwrap_or_default();
     let number = text.split(':').next().and_then(|digits| digits.parse().ok());
     let number = number.filter(|number| encode(*number) == *value);
-    // No write has this number, so no order explains it.
+    // No write has this number, so the linearizability check fails.
     Some(number.unwrap_or(u64::MAX))
 }
 
-/// The calls that went on when a search got stuck, and just before: one to a line.
-fn around(calls: &[Call], stuck: &[Call]) -> String {
-    let Some(at) = stuck.iter().map(|call| call.start).min() else { return String::new() };
-    let from = at.saturating_sub(AROUND.as_nanos() as u64);
+/// Formats the calls that were in flight when the search got stuck, or shortly before, one per line.
+fn nearby_calls(calls: &[Call], stuck: &[Call]) -> String {
+    let Some(stuck_at) = stuck.iter().map(|call| call.start).min() else { return String::new() };
+    let from = stuck_at.saturating_sub(CONTEXT_WINDOW.as_nanos() as u64);
     let ends_before = |call: &&Call| call.end.is_some_and(|end| end < from);
-    let mut near: Vec<&Call> = calls.iter().filter(|call| call.start <= at + 1_000_000 && !ends_before(call)).collect();
+    let mut near: Vec<&Call> =
+        calls.iter().filter(|call| call.start <= stuck_at + 1_000_000 && !ends_before(call)).collect();
     near.sort_by_key(|call| call.start);
     near.iter().map(|call| format!("  {:?} from {} to {:?}\n", call.action, call.start, call.end)).collect()
 }
 
-impl Hot {
+impl HotKeys {
     pub(super) fn is_key(key: &[u8]) -> bool {
-        KEYS.iter().any(|hot| hot.as_bytes() == key)
+        KEYS.iter().any(|hot_key| hot_key.as_bytes() == key)
     }
 
-    fn note(&self, key: &Bytes, start: u64, end: Option<u64>, action: Action) {
+    fn record(&self, key: &Bytes, start: u64, end: Option<u64>, action: Action) {
         self.calls.borrow_mut().entry(key.clone()).or_default().push(Call { start, end, action });
     }
 
@@ -74,12 +75,12 @@ impl Hot {
         self.written.get()
     }
 
-    /// What was found, if there was an answer.
+    /// Returns the value read, or `None` if the read failed.
     async fn read(&self, client: &Client, key: &Bytes, peer: Option<usize>, is_replica: bool) -> Option<Value> {
         let start = now();
-        let Fate::Done(found) = client.read_once(key, peer, is_replica).await else { return None };
+        let CallResult::Done(found) = client.read_once(key, peer, is_replica).await else { return None };
         let found = decode(&found);
-        self.note(key, start, Some(now()), Action::Read(found));
+        self.record(key, start, Some(now()), Action::Read(found));
         Some(found)
     }
 
@@ -91,20 +92,20 @@ impl Hot {
             Some(peer) => client.write_once(key, value.as_ref(), peer).await,
             None => client.write_atomically(key, value.as_ref()).await,
         };
-        self.note_unknown(key, start, Action::Write(number), &outcome, history);
-        if outcome.fate == Fate::Done(()) {
+        self.record_unknown(key, start, Action::Write(number), &outcome, history);
+        if outcome.result == CallResult::Done(()) {
             count(&history.acknowledged);
-            self.note(key, start, Some(now()), Action::Write(number));
+            self.record(key, start, Some(now()), Action::Write(number));
         }
     }
 
-    /// Notes the attempts of a write whose outcome is unknown.
-    fn note_unknown<T>(&self, key: &Bytes, start: u64, action: Action, outcome: &Outcome<T>, history: &History) {
+    /// Records the attempts of a write that have an unknown outcome.
+    fn record_unknown<T>(&self, key: &Bytes, start: u64, action: Action, outcome: &Outcome<T>, history: &History) {
         if outcome.unknown_attempts > 0 {
             count(&history.unknown);
         }
         for _ in 0..outcome.unknown_attempts {
-            self.note(key, start, None, action);
+            self.record(key, start, None, action);
         }
     }
 
@@ -112,35 +113,35 @@ impl Hot {
         let (number, start) = (self.next_number(), now());
         let action = Action::Swap { expected, value: Some(number) };
         let outcome = client.swap(key, expected.map(encode), &encode(number)).await;
-        self.note_unknown(key, start, action, &outcome, history);
-        match outcome.fate {
-            Fate::Done((false, found)) => {
+        self.record_unknown(key, start, action, &outcome, history);
+        match outcome.result {
+            CallResult::Done((false, found)) => {
                 let found = decode(&found);
-                assert_ne!(found, expected, "a swap was refused though it found what it expected");
-                self.note(key, start, Some(now()), Action::Read(found));
+                assert_ne!(found, expected, "a swap failed although it found the expected value");
+                self.record(key, start, Some(now()), Action::Read(found));
                 return found;
             }
-            Fate::Done((true, _)) => {
+            CallResult::Done((true, _)) => {
                 count(&history.acknowledged);
-                self.note(key, start, Some(now()), action);
+                self.record(key, start, Some(now()), action);
             }
-            Fate::Refused(_) | Fate::Unknown(_) => {}
+            CallResult::Rejected(_) | CallResult::Unknown(_) => {}
         }
         Some(number)
     }
 
-    /// What the cluster holds in the end, read between `start` and now.
-    pub(super) fn note_last(&self, start: u64, pairs: &[(Bytes, Bytes)]) {
+    /// Records the final scan, which ran between `start` and now, as a read of each hot key.
+    pub(super) fn record_final_state(&self, start: u64, pairs: &[(Bytes, Bytes)]) {
         for key in KEYS {
             let found = pairs.iter().find(|(name, _)| name == key).map(|(_, value)| value.clone());
-            self.note(&key.into(), start, Some(now()), Action::Read(decode(&found)));
+            self.record(&key.into(), start, Some(now()), Action::Read(decode(&found)));
         }
     }
 
-    /// Looks for an order of the calls on each key; answers with the number of keys whose search was given up.
+    /// Checks each key's history for linearizability. Returns the number of keys whose search hit the step limit.
     ///
     /// # Errors
-    /// A key whose history no order explains.
+    /// Describes the first history that is not linearizable.
     pub(super) fn check(&self) -> Result<u64, String> {
         let mut undecided = 0;
         for (key, calls) in self.calls.borrow().iter() {
@@ -148,10 +149,10 @@ impl Hot {
                 Verdict::Linearizable => {}
                 Verdict::Undecided => undecided += 1,
                 Verdict::Broken(stuck) => {
-                    let around = around(calls, &stuck);
+                    let nearby_calls = nearby_calls(calls, &stuck);
                     let calls = calls.len();
                     return Err(format!(
-                        "{calls} calls on {key:?} have no order; it is stuck before {stuck:?}; around it:\n{around}"
+                        "{calls} calls on {key:?} are not linearizable at {stuck:?}; nearby calls:\n{nearby_calls}"
                     ));
                 }
             }
@@ -160,41 +161,39 @@ impl Hot {
     }
 }
 
-/// What a client does.
+/// The behaviour of a hot key client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Habit {
-    /// Everything, with pauses of up to so long.
-    All(Duration),
-    /// It asks any peer of the first key, one after the other, and waits for nobody: whoever leads and whoever led just now
-    /// hear of it at the same time. Now and then it asks for what a follower may answer, too.
+pub(super) enum ClientMode {
+    /// Reads, writes and swaps, with pauses of up to this long.
+    Mixed(Duration),
+    /// Reads the first key from random peers, including deposed leaders, with a short timeout. Some are replica reads.
     Read,
-    /// The same with writes.
+    /// Writes the first key in the same way.
     Write,
-    /// It swaps what it finds at the first key's leader.
+    /// Reads the first key from its leader and swaps the value.
     Swap,
 }
 
-/// A client that does nothing but this.
-pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, habit: Habit) {
-    let Habit::All(pause) = habit else { return probe(seed, history, stop, habit).await };
-    let (mut prng, hot) = (Prng::new(seed), &history.hot);
+pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, mode: ClientMode) {
+    let ClientMode::Mixed(pause) = mode else { return probe(seed, history, stop, mode).await };
+    let (mut prng, hot_keys) = (Prng::new(seed), &history.hot_keys);
     let client = Client::arbitrary(PD_ENDPOINTS, &mut prng);
     let mut seen: [Value; KEYS.len()] = Default::default();
     while !stop.get() {
-        let at = prng.below(KEYS.len() as u64) as usize;
-        let key = Bytes::from(KEYS[at]);
+        let index = prng.below(KEYS.len() as u64) as usize;
+        let key = Bytes::from(KEYS[index]);
         match prng.below(12) {
-            _ if history.hush.get() == Hush::All => {}
-            at if at <= 6 || history.hush.get() == Hush::Writes => {
+            _ if history.blocked.get() == Blocked::All => {}
+            draw if draw <= 6 || history.blocked.get() == Blocked::Writes => {
                 let peer = prng.one_in(2).then(|| prng.below(60) as usize);
-                hot.read(&client, &key, peer, false).await;
+                hot_keys.read(&client, &key, peer, false).await;
             }
-            7 | 8 => hot.write(&client, &key, true, None, &history).await,
-            9 if prng.one_in(4) => hot.write(&client, &key, false, None, &history).await,
+            7 | 8 => hot_keys.write(&client, &key, true, None, &history).await,
+            9 if prng.one_in(4) => hot_keys.write(&client, &key, false, None, &history).await,
             _ => {
-                // Again with what was found: most first ones come too late.
+                // Retry with the value found, because the first expected value is usually stale.
                 for _ in 0..2 {
-                    seen[at] = hot.swap(&client, &key, seen[at], &history).await;
+                    seen[index] = hot_keys.swap(&client, &key, seen[index], &history).await;
                 }
             }
         }
@@ -204,27 +203,27 @@ pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, h
     count(&history.workers_done);
 }
 
-async fn probe(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, habit: Habit) {
-    let (mut prng, hot) = (Prng::new(seed), &history.hot);
+async fn probe(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, mode: ClientMode) {
+    let (mut prng, hot_keys) = (Prng::new(seed), &history.hot_keys);
     let client = Client::arbitrary(PD_ENDPOINTS, &mut prng);
     client.timeout.set(Duration::from_millis(100));
-    // A swap that hangs on its way is to go on once it can: the node gives up what is past its deadline.
-    let patient = Client::new(PD_ENDPOINTS);
-    patient.timeout.set(Duration::from_secs(9));
+    // A stalled swap needs a long timeout to resume, because the node drops requests that are past their deadline.
+    let swap_client = Client::new(PD_ENDPOINTS);
+    swap_client.timeout.set(Duration::from_secs(9));
     while !stop.get() {
         let (key, peer) = (Bytes::from(KEYS[0]), Some(prng.below(60) as usize));
-        match habit {
-            _ if history.hush.get() == Hush::All => {}
-            Habit::Write | Habit::Swap if history.hush.get() == Hush::Writes => {}
-            Habit::Write => hot.write(&client, &key, true, peer, &history).await,
-            Habit::Swap => {
-                if let Some(found) = hot.read(&client, &key, None, false).await {
-                    hot.swap(&patient, &key, found, &history).await;
+        match mode {
+            _ if history.blocked.get() == Blocked::All => {}
+            ClientMode::Write | ClientMode::Swap if history.blocked.get() == Blocked::Writes => {}
+            ClientMode::Write => hot_keys.write(&client, &key, true, peer, &history).await,
+            ClientMode::Swap => {
+                if let Some(found) = hot_keys.read(&client, &key, None, false).await {
+                    hot_keys.swap(&swap_client, &key, found, &history).await;
                 }
             }
             _ => {
                 let is_replica = prng.one_in(4);
-                hot.read(&client, &key, peer, is_replica).await;
+                hot_keys.read(&client, &key, peer, is_replica).await;
             }
         }
         count(&history.operations);

@@ -1,62 +1,62 @@
-//! Which runs find which planted fault.
+//! Maps each injected bug to the runs that detect it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use shard::InjectedBug;
 
-use super::{Fault, Focus, Plan, STORIES, World};
+use super::{BUGS_WITH_SCENARIO, Cluster, Fault, Focus, Plan};
 
-/// A run that is about what `fault` breaks.
-pub fn plan(fault: InjectedBug) -> Plan {
-    use InjectedBug as F;
-    let (nodes, focus) = match fault {
-        // One more than replicas.
-        F::HardStateRecycled
-        | F::SplitBeforeRecord
-        | F::EngineBeforeRecord
-        | F::EndWithoutFlush
-        | F::EndKeepsData
-        | F::ReplayPastEnd
-        | F::NoRedo => (4, Focus::Quiet),
-        _ if STORIES.contains(&fault) => (3, Focus::Quiet),
-        F::AnswerBeforeLog
-        | F::NoSync
-        | F::ForgetTail
-        | F::ForgetSplit
-        | F::MoveUnfrozen
-        | F::FlushUnfinished
-        | F::NoLatches
-        | F::MoveWithoutHome => (1, Focus::Crashes),
-        F::RowsKeepOld => (1, Focus::Leaders),
-        F::ReadTooEarly => (1, Focus::Leaders),
-        F::AckBeforeSync | F::AnswerBeforeCommit | F::TimestampsFromClock => (3, Focus::Crashes),
-        F::VoteBeforePersist
-        | F::HardStateLost
-        | F::VoteAtOnce
-        | F::LeaseFromReceipt
-        | F::LeaseTooLong
-        | F::LeaseUnchecked
-        | F::TransferKeepsLease
-        | F::FollowerReads
-        | F::ReplicaReadUnasked
-        | F::UndecidedWriteRetried
-        | F::SwapAcrossTerms => (3, Focus::Leaders),
-        F::EpochUnchecked
-        | F::SnapshotHalfApplied
-        | F::SnapshotTooWide
-        | F::IngestWithoutFlush
-        | F::MergeWithoutCatchUp
-        | F::MoveWithoutTail
-        | F::MembersForgotten
-        | F::ApplyOtherwise
-        | F::LeadOtherwise
-        | F::StalePeerStays => (3, Focus::Members),
-        F::TxnReadUnasked => (3, Focus::Leaders),
+/// Returns a plan that injects `bug` and is likely to expose it.
+pub fn plan(bug: InjectedBug) -> Plan {
+    use InjectedBug as Bug;
+    let (nodes, focus) = match bug {
+        // These need one more node than replicas.
+        Bug::HardStateRecycled
+        | Bug::SplitBeforeRecord
+        | Bug::EngineBeforeRecord
+        | Bug::EndWithoutFlush
+        | Bug::EndKeepsData
+        | Bug::ReplayPastEnd
+        | Bug::NoRedo => (4, Focus::FaultFree),
+        _ if BUGS_WITH_SCENARIO.contains(&bug) => (3, Focus::FaultFree),
+        Bug::AnswerBeforeLog
+        | Bug::NoSync
+        | Bug::ForgetTail
+        | Bug::ForgetSplit
+        | Bug::MoveUnfrozen
+        | Bug::FlushUnfinished
+        | Bug::NoLatches
+        | Bug::MoveWithoutHome => (1, Focus::Crashes),
+        Bug::RowsKeepOld => (1, Focus::Leaders),
+        Bug::ReadTooEarly => (1, Focus::Leaders),
+        Bug::AckBeforeSync | Bug::AnswerBeforeCommit | Bug::TimestampsFromClock => (3, Focus::Crashes),
+        Bug::VoteBeforePersist
+        | Bug::HardStateLost
+        | Bug::VoteAtOnce
+        | Bug::LeaseFromReceipt
+        | Bug::LeaseTooLong
+        | Bug::LeaseUnchecked
+        | Bug::TransferKeepsLease
+        | Bug::FollowerReads
+        | Bug::ReplicaReadUnasked
+        | Bug::UndecidedWriteRetried
+        | Bug::SwapAcrossTerms => (3, Focus::Leaders),
+        Bug::EpochUnchecked
+        | Bug::SnapshotHalfApplied
+        | Bug::SnapshotTooWide
+        | Bug::IngestWithoutFlush
+        | Bug::MergeWithoutCatchUp
+        | Bug::MoveWithoutTail
+        | Bug::MembersForgotten
+        | Bug::ApplyOtherwise
+        | Bug::LeadOtherwise
+        | Bug::StalePeerStays => (3, Focus::Membership),
+        Bug::TxnReadUnasked => (3, Focus::Leaders),
         _ => (1, Focus::Any),
     };
-    let merges = fault == F::MergeWithoutCatchUp;
-    let pd_members = if fault == F::PdLeadsWithStalledDisk { 3 } else { 1 };
+    let merges = bug == Bug::MergeWithoutCatchUp;
+    let pd_members = if bug == Bug::PdLeadsWithStalledDisk { 3 } else { 1 };
     let plan = Plan {
         nodes,
         pd_members,
@@ -66,41 +66,40 @@ pub fn plan(fault: InjectedBug) -> Plan {
         duration: Duration::from_secs(40),
         ..Plan::default()
     };
-    let plan = if is_of_transactions(fault) { plan.of_transactions() } else { plan };
-    Plan { planted: Some(fault), only: scenario(fault), ..plan }
+    let plan = if needs_transactions(bug) { plan.with_transactions() } else { plan };
+    Plan { injected_bug: Some(bug), only_fault: triggering_fault(bug), ..plan }
 }
 
-/// Whether a mistake shows with transactions only.
-pub fn is_of_transactions(fault: InjectedBug) -> bool {
-    use InjectedBug as F;
-    (F::ReadsLeaveMaxTs..=F::SafeBeforeApplied).contains(&fault)
-        || matches!(fault, F::StaleReadRaisesMaxTs | F::MaxTsInvalidatedPerCore)
+/// Returns whether only transactions expose `bug`.
+pub fn needs_transactions(bug: InjectedBug) -> bool {
+    use InjectedBug as Bug;
+    (Bug::ReadsLeaveMaxTs..=Bug::SafeBeforeApplied).contains(&bug)
+        || matches!(bug, Bug::StaleReadRaisesMaxTs | Bug::MaxTsInvalidatedPerCore)
 }
 
-/// The fault of several steps that leads to what `fault` breaks, where chance alone takes too many seeds.
-fn scenario(fault: InjectedBug) -> Option<Fault> {
-    match fault {
-        InjectedBug::VoteAtOnce => Some(Fault::RestartBehindCut),
+/// Returns the multi-step fault that triggers `bug`, if random faults would need too many seeds.
+fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
+    match bug {
+        InjectedBug::VoteAtOnce => Some(Fault::RestartDuringPartition),
         InjectedBug::VoteBeforePersist => Some(Fault::LoseVote),
-        InjectedBug::LeaseTooLong => Some(Fault::CutUntilReplaced),
-        InjectedBug::SwapAcrossTerms => Some(Fault::ThereAndBack),
-        InjectedBug::LeaseFromReceipt => Some(Fault::LateAnswers),
-        InjectedBug::TransferKeepsLease => Some(Fault::HandOverBehindSlowLink),
+        InjectedBug::LeaseTooLong => Some(Fault::IsolateLeader),
+        InjectedBug::SwapAcrossTerms => Some(Fault::TransferAndBack),
+        InjectedBug::LeaseFromReceipt => Some(Fault::DelayedResponses),
+        InjectedBug::TransferKeepsLease => Some(Fault::TransferOverSlowLink),
         InjectedBug::UndecidedWriteRetried => Some(Fault::FrozenFollowers),
         _ => None,
     }
 }
 
-/// Tells of a seed whether its run finds `fault`: it panics, as a run must that finds something, and does not without it. `only`:
-/// with nothing but this fault, in place of what leads to the mistake.
-pub fn finder(fault: InjectedBug, only: Option<Fault>) -> impl Fn(u64) -> bool + Sync {
-    let plan = plan(fault);
-    let plan = Plan { only: only.or(plan.only), ..plan };
-    let run = if STORIES.contains(&fault) { World::tell } else { run };
-    let fails = move |seed, plan| catch_unwind(AssertUnwindSafe(|| run(World::new(seed, plan), fault))).is_err();
-    move |seed| fails(seed, plan) && !fails(seed, Plan { planted: None, ..plan })
+/// Returns a test of whether a seed panics with `bug` and passes without it. `only_fault` overrides the plan's.
+pub fn detector(bug: InjectedBug, only_fault: Option<Fault>) -> impl Fn(u64) -> bool + Sync {
+    let plan = plan(bug);
+    let plan = Plan { only_fault: only_fault.or(plan.only_fault), ..plan };
+    let run = if BUGS_WITH_SCENARIO.contains(&bug) { Cluster::run_scenario } else { run };
+    let fails = move |seed, plan| catch_unwind(AssertUnwindSafe(|| run(Cluster::new(seed, plan), bug))).is_err();
+    move |seed| fails(seed, plan) && !fails(seed, Plan { injected_bug: None, ..plan })
 }
 
-fn run(world: World, _: InjectedBug) {
-    world.run();
+fn run(cluster: Cluster, _: InjectedBug) {
+    cluster.run();
 }

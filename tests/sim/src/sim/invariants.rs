@@ -1,5 +1,4 @@
-//! What must hold over all nodes of a run: one leader in a term, no two peers of a node that share a key, and in the
-//! end replicas that are equal.
+//! Cluster-wide invariants: one leader per term, no overlapping or resurrected peers, and converging replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -9,31 +8,29 @@ use engine::{Engine, data_range};
 use proto::metapb;
 use shard::{StoredPair, StoredPeer, live_data, stored_peers};
 
-use super::cluster::Member;
+use super::cluster::ClusterNode;
 
-/// All leaders that there were.
+/// Every leader of the run, by region and term.
 #[derive(Debug, Default)]
 pub(super) struct Leaders {
     terms: BTreeMap<(RegionId, u64), PeerId>,
-    /// What was wrong first.
-    pub(super) wrong: Option<String>,
+    pub(super) violation: Option<String>,
 }
 
 impl Leaders {
-    /// `peer` leads `region` in `term`.
-    pub(super) fn note(&mut self, region: RegionId, peer: PeerId, term: u64) {
+    /// Records that `peer` is the leader of `region` in `term`.
+    pub(super) fn record(&mut self, region: RegionId, peer: PeerId, term: u64) {
         let first = *self.terms.entry((region, term)).or_insert(peer);
-        if first != peer && self.wrong.is_none() {
-            self.wrong = Some(format!("peers {first} and {peer} of region {region} both lead in term {term}"));
+        if first != peer && self.violation.is_none() {
+            self.violation = Some(format!("peers {first} and {peer} of region {region} both won term {term}"));
         }
     }
 
-    /// The last leader of `region`.
     pub(super) fn last(&self, region: RegionId) -> Option<PeerId> {
         self.terms.range((region, 0)..=(region, u64::MAX)).next_back().map(|(_, peer)| *peer)
     }
 
-    /// The terms that had a leader, by region.
+    /// Returns the terms that had a leader, by region.
     pub(super) fn terms(&self) -> BTreeMap<RegionId, Vec<u64>> {
         let mut terms: BTreeMap<RegionId, Vec<u64>> = BTreeMap::new();
         self.terms.keys().for_each(|(region, term)| terms.entry(*region).or_default().push(*term));
@@ -41,104 +38,107 @@ impl Leaders {
     }
 }
 
-/// The peers that each store has, and those that it had: regions and peers.
+/// The current and the destroyed peers of each store, as region and peer ids.
 #[derive(Debug, Default)]
-pub(super) struct Lives {
+pub(super) struct PeerHistory {
     stores: BTreeMap<StoreId, (Peers, Peers)>,
 }
 
 pub(super) type Peers = BTreeSet<(u64, u64)>;
 
-impl Lives {
-    /// A peer's end is durable before its node's engine knows of it, so it has ended for good, whatever befalls the node.
+impl PeerHistory {
+    /// Records a node's peers. A peer's destruction is durable before the engine shows it, so no fault may undo it.
     ///
     /// # Errors
-    /// Which one is back.
-    pub(super) fn note(&mut self, view: &NodeView) -> Result<(), String> {
-        // An engine that was closed meanwhile tells nothing.
-        let Ok(now) = view.peers() else { return Ok(()) };
-        let (here, gone) = self.stores.entry(view.store).or_default();
-        gone.extend(here.difference(&now));
-        *here = now;
-        match here.intersection(gone).next() {
-            Some((region, peer)) => Err(format!("peer {peer} of region {region} had ended on store {}", view.store)),
+    /// Names a destroyed peer that has reappeared.
+    pub(super) fn record(&mut self, view: &NodeView) -> Result<(), String> {
+        // Skip the node if an engine has closed in the meantime.
+        let Ok(current) = view.peers() else { return Ok(()) };
+        let (present, destroyed) = self.stores.entry(view.store).or_default();
+        destroyed.extend(present.difference(&current));
+        *present = current;
+        match present.intersection(destroyed).next() {
+            Some((region, peer)) => Err(format!("peer {peer} of region {region} reappeared on store {}", view.store)),
             None => Ok(()),
         }
     }
 }
 
-/// A node that serves, for one look at it.
+/// A short-lived view of a serving node's engines.
 pub(super) struct NodeView {
     pub(super) store: StoreId,
     pub(super) engines: Vec<Engine>,
 }
 
-struct Place<'a> {
+struct Replica<'a> {
     store: StoreId,
     engine: &'a Engine,
     peer: StoredPeer,
 }
 
 impl NodeView {
-    /// Whether this is what `node` holds.
-    pub(super) fn is_of(&self, node: &Member) -> bool {
-        node.serves.load(Ordering::Relaxed) == self.store.0
+    pub(super) fn belongs_to(&self, node: &ClusterNode) -> bool {
+        node.serving_store.load(Ordering::Relaxed) == self.store.0
     }
 
-    fn places(&self) -> Result<Vec<Place<'_>>, String> {
-        let mut places = Vec::new();
+    fn replicas(&self) -> Result<Vec<Replica<'_>>, String> {
+        let mut replicas = Vec::new();
         for engine in &self.engines {
             let peers = stored_peers(engine, self.store)?.into_iter();
-            places.extend(peers.map(|peer| Place { store: self.store, engine, peer }));
+            replicas.extend(peers.map(|peer| Replica { store: self.store, engine, peer }));
         }
-        Ok(places)
+        Ok(replicas)
     }
 
-    /// The member of `region` that is on this node.
-    fn own(&self, region: &metapb::Region) -> Option<u64> {
+    fn peer_id(&self, region: &metapb::Region) -> Option<u64> {
         region.peers.iter().find(|peer| peer.store_id == self.store.0).map(|peer| peer.id)
     }
 
-    /// The peers that are here.
+    /// Returns the peers on this node.
     ///
     /// # Errors
-    /// What an engine says.
+    /// Returns the engine's error.
     pub(super) fn peers(&self) -> Result<Peers, String> {
-        let places = self.places()?;
-        Ok(places.iter().filter_map(|place| Some((place.peer.region.id, self.own(&place.peer.region)?))).collect())
+        let replicas = self.replicas()?;
+        Ok(replicas
+            .iter()
+            .filter_map(|replica| Some((replica.peer.region.id, self.peer_id(&replica.peer.region)?)))
+            .collect())
     }
 
-    /// The regions that have a peer here.
+    /// Returns the regions that have a peer on this node.
     pub(super) fn regions(&self) -> Vec<metapb::Region> {
-        self.places().map_or_else(|_| Vec::new(), |places| places.into_iter().map(|place| place.peer.region).collect())
+        self.replicas()
+            .map_or_else(|_| Vec::new(), |replicas| replicas.into_iter().map(|replica| replica.peer.region).collect())
     }
 
-    /// The region that holds `key`, if it is here.
+    /// Returns the region that contains `key`, if it has a peer on this node.
     pub(super) fn region_of(&self, key: &[u8]) -> Option<metapb::Region> {
-        let places = self.places().ok()?.into_iter().map(|place| place.peer.region);
-        places.into_iter().find(|region| base::keys::contains(&region.start_key, &region.end_key, key))
+        let replicas = self.replicas().ok()?.into_iter().map(|replica| replica.peer.region);
+        replicas.into_iter().find(|region| base::keys::contains(&region.start_key, &region.end_key, key))
     }
 
-    /// Two peers of different regions that share a key, or two of one region that are not a move apart. Those that are `closed`
-    /// do nothing, and may not know what was split off from their regions.
+    /// Checks that no two peers overlap, except for the two copies of a migrating region. Ignores `closed_peers`, which
+    /// are inactive and may have missed a split.
     ///
     /// # Errors
-    /// Which.
-    pub(super) fn check_overlaps(&self, closed: &[(u64, u64)]) -> Result<(), String> {
-        // An engine that was closed meanwhile tells nothing.
-        let Ok(mut places) = self.places() else { return Ok(()) };
-        places.retain(|Place { peer, .. }| {
-            self.own(&peer.region).is_none_or(|id| !closed.contains(&(peer.region.id, id)))
+    /// Names the overlapping regions.
+    pub(super) fn check_overlaps(&self, closed_peers: &[(u64, u64)]) -> Result<(), String> {
+        // Skip the node if an engine has closed in the meantime.
+        let Ok(mut replicas) = self.replicas() else { return Ok(()) };
+        replicas.retain(|Replica { peer, .. }| {
+            self.peer_id(&peer.region).is_none_or(|id| !closed_peers.contains(&(peer.region.id, id)))
         });
-        places.sort_by(|a, b| a.peer.region.start_key.cmp(&b.peer.region.start_key));
-        for (at, first) in places.iter().enumerate() {
+        replicas.sort_by(|a, b| a.peer.region.start_key.cmp(&b.peer.region.start_key));
+        for (index, first) in replicas.iter().enumerate() {
             let a = &first.peer.region;
-            let later =
-                places[at + 1..].iter().take_while(|b| a.end_key.is_empty() || b.peer.region.start_key < a.end_key);
+            let later = replicas[index + 1..]
+                .iter()
+                .take_while(|b| a.end_key.is_empty() || b.peer.region.start_key < a.end_key);
             for second in later {
                 let b = &second.peer.region;
-                let is_move = a.id == b.id && first.peer.migration_number != second.peer.migration_number;
-                if !is_move && base::keys::overlaps(&a.start_key, &a.end_key, &b.start_key, &b.end_key) {
+                let is_migration = a.id == b.id && first.peer.migration_number != second.peer.migration_number;
+                if !is_migration && base::keys::overlaps(&a.start_key, &a.end_key, &b.start_key, &b.end_key) {
                     return Err(format!("store {} has peers of {} and {}", self.store, describe(a), describe(b)));
                 }
             }
@@ -155,99 +155,105 @@ fn describe(region: &metapb::Region) -> String {
     )
 }
 
-/// Compares all replicas of all regions, key by key, without garbage, which each collects by itself; answers with the number
-/// of regions and of replicas.
+/// Compares all replicas key by key, except garbage, which each collects independently. Counts regions and replicas.
 ///
 /// # Errors
-/// What is not equal, not there, or too much. It may be on its way.
+/// Describes data that differs, is missing or is outside all regions. The difference may be temporary.
 pub(super) fn compare(nodes: &[NodeView]) -> Result<(u64, u64), String> {
-    let mut regions: BTreeMap<u64, Vec<Place<'_>>> = BTreeMap::new();
+    let mut regions: BTreeMap<u64, Vec<Replica<'_>>> = BTreeMap::new();
     for node in nodes {
-        for place in node.places()? {
-            regions.entry(place.peer.region.id).or_default().push(place);
+        for replica in node.replicas()? {
+            regions.entry(replica.peer.region.id).or_default().push(replica);
         }
     }
-    check_cover(&regions)?;
+    check_coverage(&regions)?;
     let engines = || nodes.iter().flat_map(|node| &node.engines);
     let safe_point = engines().map(|engine| engine.gc_context().safe_point()).max().unwrap_or(0);
     let mut pairs = 0;
-    for places in regions.values() {
-        pairs += compare_region(places, safe_point)?;
+    for replicas in regions.values() {
+        pairs += compare_region(replicas, safe_point)?;
     }
-    let mut held = 0;
+    let mut stored = 0;
     for engine in engines() {
-        held += live_data(engine, base::keys::DATA_MIN, base::keys::DATA_MAX, safe_point)?.len();
+        stored += live_data(engine, base::keys::DATA_MIN, base::keys::DATA_MAX, safe_point)?.len();
     }
-    if held != pairs {
-        let outside = nodes.iter().map(|node| outside(node, safe_point)).collect::<Result<Vec<_>, _>>()?.concat();
-        return Err(format!("the nodes hold {held} pairs, of which {pairs} are in regions: {outside}"));
+    if stored != pairs {
+        let outside = nodes.iter().map(|node| stray_data(node, safe_point)).collect::<Result<Vec<_>, _>>()?.concat();
+        return Err(format!("the nodes hold {stored} pairs, of which {pairs} are in regions: {outside}"));
     }
-    Ok((regions.len() as u64, regions.values().map(|places| places.len() as u64).sum()))
+    Ok((regions.len() as u64, regions.values().map(|replicas| replicas.len() as u64).sum()))
 }
 
-/// What the engines of a node hold outside of the regions that they have, for people: the first pair of each engine.
-fn outside(node: &NodeView, safe_point: u64) -> Result<String, String> {
-    let (places, mut out) = (node.places()?, String::new());
+/// Describes each engine's first pair that is outside all of the engine's regions.
+fn stray_data(node: &NodeView, safe_point: u64) -> Result<String, String> {
+    let (replicas, mut out) = (node.replicas()?, String::new());
     for (shard, engine) in node.engines.iter().enumerate() {
-        let own = || places.iter().filter(|place| std::ptr::eq(place.engine, engine)).map(|place| &place.peer.region);
+        let regions = || {
+            replicas.iter().filter(|replica| std::ptr::eq(replica.engine, engine)).map(|replica| &replica.peer.region)
+        };
         let is_inside = |key: &[u8]| {
-            own()
+            regions()
                 .map(|region| data_range(&region.start_key, &region.end_key))
                 .any(|(start, end)| key >= &start[..] && key < &end[..])
         };
         let all = live_data(engine, base::keys::DATA_MIN, base::keys::DATA_MAX, safe_point)?;
-        let mut strange = all.iter().filter(|(_, key, _)| !is_inside(key));
-        if let Some((cf, key, value)) = strange.next() {
-            let (store, more, bytes) = (node.store, strange.count(), value.len());
+        let mut stray = all.iter().filter(|(_, key, _)| !is_inside(key));
+        if let Some((cf, key, value)) = stray.next() {
+            let (store, more, bytes) = (node.store, stray.count(), value.len());
             out += &format!("{cf}/{key:?} of {bytes} bytes and {more} more on shard {shard} of store {store}; ");
         }
     }
     Ok(out)
 }
 
-/// From the first key to the last, no key in two regions or in none.
-fn check_cover(regions: &BTreeMap<u64, Vec<Place<'_>>>) -> Result<(), String> {
-    let mut ranges: Vec<&metapb::Region> = regions.values().map(|places| &places[0].peer.region).collect();
+/// Checks that the regions cover the key space without gaps or overlaps.
+fn check_coverage(regions: &BTreeMap<u64, Vec<Replica<'_>>>) -> Result<(), String> {
+    let mut ranges: Vec<&metapb::Region> = regions.values().map(|replicas| &replicas[0].peer.region).collect();
     ranges.sort_by(|a, b| a.start_key.cmp(&b.start_key));
-    let mut at = Some(bytes::Bytes::new());
+    let mut next_start = Some(bytes::Bytes::new());
     for region in ranges {
-        if at.as_ref() != Some(&region.start_key) {
-            return Err(format!("{} begins where the one before it does not end, at {at:?}", describe(region)));
+        if next_start.as_ref() != Some(&region.start_key) {
+            return Err(format!("{} does not start at the previous region's end, {next_start:?}", describe(region)));
         }
-        at = Some(region.end_key.clone()).filter(|end| !end.is_empty());
+        next_start = Some(region.end_key.clone()).filter(|end| !end.is_empty());
     }
-    if at.is_some() { Err(format!("no region from {at:?} on")) } else { Ok(()) }
+    if next_start.is_some() { Err(format!("no region from {next_start:?} on")) } else { Ok(()) }
 }
 
-/// Answers with the pairs of all replicas together.
-fn compare_region(places: &[Place<'_>], safe_point: u64) -> Result<usize, String> {
-    let first = &places[0];
+/// Returns the total number of pairs across the replicas.
+fn compare_region(replicas: &[Replica<'_>], safe_point: u64) -> Result<usize, String> {
+    let first = &replicas[0];
     let region = &first.peer.region;
-    if places.len() != region.peers.len() {
-        return Err(format!("{} has {} members and {} peers", describe(region), region.peers.len(), places.len()));
+    if replicas.len() != region.peers.len() {
+        return Err(format!("{} lists {} peers but {} exist", describe(region), region.peers.len(), replicas.len()));
     }
     let (start, end) = data_range(&region.start_key, &region.end_key);
     let expected = live_data(first.engine, &start, &end, safe_point)?;
-    for place in &places[1..] {
-        if place.peer.region != *region {
-            return Err(format!("{} is {} on store {}", describe(region), describe(&place.peer.region), place.store));
+    for replica in &replicas[1..] {
+        if replica.peer.region != *region {
+            return Err(format!(
+                "{} is {} on store {}",
+                describe(region),
+                describe(&replica.peer.region),
+                replica.store
+            ));
         }
-        if place.peer.applied_index != first.peer.applied_index {
-            let (a, b) = (first.peer.applied_index, place.peer.applied_index);
+        if replica.peer.applied_index != first.peer.applied_index {
+            let (a, b) = (first.peer.applied_index, replica.peer.applied_index);
             return Err(format!(
                 "{} is applied up to {a} on store {}, and up to {b} on store {}",
                 describe(region),
                 first.store,
-                place.store
+                replica.store
             ));
         }
-        let held = live_data(place.engine, &start, &end, safe_point)?;
-        if held != expected {
-            let key = first_difference(&expected, &held);
-            return Err(format!("{} differs on stores {} and {}: {key}", describe(region), first.store, place.store));
+        let stored = live_data(replica.engine, &start, &end, safe_point)?;
+        if stored != expected {
+            let key = first_difference(&expected, &stored);
+            return Err(format!("{} differs on stores {} and {}: {key}", describe(region), first.store, replica.store));
         }
     }
-    Ok(expected.len() * places.len())
+    Ok(expected.len() * replicas.len())
 }
 
 fn first_difference(a: &[StoredPair], b: &[StoredPair]) -> String {

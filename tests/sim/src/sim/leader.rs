@@ -1,4 +1,4 @@
-//! Who leads the first hot key, and how a fault waits for that to change.
+//! Finds a region's leader, transfers the leadership, and waits for leader changes.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -8,131 +8,134 @@ use base::{PeerId, RegionId};
 use bytes::Bytes;
 use proto::metapb;
 
-use super::cluster::World;
+use super::cluster::Cluster;
 use super::operators;
 use super::pd_group::PD_ENDPOINTS;
-use super::workload::Hush;
-use crate::client::{Client, Fate};
+use super::workload::Blocked;
+use crate::client::{CallResult, Client};
 
-/// How long the placement driver may take to have an order carried out, and the pause after which it is asked again.
-const ORDER_LIMIT: Duration = Duration::from_secs(3);
-const ORDER_PAUSE: Duration = Duration::from_millis(100);
-/// How long a read that is to begin a lease may take: its question may have been lost, and is asked again after a second.
-const READ_PATIENCE: Duration = Duration::from_millis(2500);
-/// How often, and how many times, a region is looked at that is to have all its replicas.
-const WHOLE_PAUSE: Duration = Duration::from_millis(100);
-const WHOLE_LOOKS: u32 = 150;
+/// How long PD may take to run an operator, and the interval at which the operator is resubmitted.
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(3);
+const OPERATOR_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout of a read that starts a lease. Its ReadIndex request may be lost, and is retried after a second.
+const READ_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Interval and number of the polls that wait for a region to be fully replicated.
+const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REPLICATION_POLLS: u32 = 150;
 
-/// Who led a region at some time.
+/// A region's leader at some point in time.
 #[derive(Clone, Copy)]
-pub(super) struct Lead {
+pub(super) struct Leader {
     region: RegionId,
     peer: PeerId,
-    /// Its node.
-    pub(super) at: usize,
+    /// The index of the leader's node.
+    pub(super) node: usize,
 }
 
-impl World {
-    /// Who led the first hot key last.
-    pub(super) fn hot_lead(&self) -> Option<Lead> {
-        self.lead_of(&self.hot_key())
+impl Cluster {
+    pub(super) fn hot_key_leader(&self) -> Option<Leader> {
+        self.leader_of(&self.hot_key())
     }
 
-    /// The node that led the region of `key` last.
-    pub(super) fn leader_of(&self, key: &[u8]) -> Option<usize> {
-        self.lead_of(key).map(|lead| lead.at)
+    /// Returns the node of the latest leader of `key`'s region.
+    pub(super) fn leader_node(&self, key: &[u8]) -> Option<usize> {
+        self.leader_of(key).map(|leader| leader.node)
     }
 
-    /// Who led the region of a stored key last.
-    pub(super) fn lead_of(&self, key: &[u8]) -> Option<Lead> {
+    /// Returns the latest leader of an encoded key's region.
+    pub(super) fn leader_of(&self, key: &[u8]) -> Option<Leader> {
         let region = self.views().iter().find_map(|view| view.region_of(key))?;
         let id = RegionId(region.id);
         let peer = self.leaders.lock().unwrap_or_else(PoisonError::into_inner).last(id)?;
-        let store = region.peers.iter().find(|member| member.id == peer.0)?.store_id;
-        let at = self.nodes.iter().position(|node| node.serves.load(Ordering::Relaxed) == store)?;
-        Some(Lead { region: id, peer, at })
+        let store = region.peers.iter().find(|candidate| candidate.id == peer.0)?.store_id;
+        let index = self.nodes.iter().position(|node| node.serving_store.load(Ordering::Relaxed) == store)?;
+        Some(Leader { region: id, peer, node: index })
     }
 
-    /// From here on nobody begins a write, until [`hush`](World::hush) is over. Lets time pass until the region of the first
-    /// hot key has all its replicas, which vote and lack nothing, or some seconds: nobody is elected who lacks an entry. Whether it has.
-    pub(super) fn quieten(&mut self) -> bool {
-        self.hush.set(Hush::Writes);
-        let mut is_whole = false;
-        for _ in 0..WHOLE_LOOKS {
-            // The last change of members is the first to be known at its leader.
+    /// Blocks new writes until [`blocked`](Cluster::blocked) is reset, then waits up to 15 s for the first hot key's
+    /// region to be fully replicated, because a lagging peer cannot be elected. Returns whether it is fully replicated.
+    pub(super) fn quiesce(&mut self) -> bool {
+        self.blocked.set(Blocked::Writes);
+        let mut is_ready = false;
+        for _ in 0..REPLICATION_POLLS {
+            // Check every node's copy, because the leader learns of a conf change before the other peers.
             let regions: Vec<_> = self.views().iter().filter_map(|view| view.region_of(&self.hot_key())).collect();
-            is_whole = regions.len() as u64 >= self.replicas && regions.iter().all(|region| self.is_whole(region));
-            if is_whole {
+            is_ready = regions.len() as u64 >= self.replicas && regions.iter().all(|region| self.is_replicated(region));
+            if is_ready {
                 break;
             }
-            self.run_for(WHOLE_PAUSE);
+            self.run_for(REPLICATION_POLL_INTERVAL);
         }
-        self.pass_percent(30, 80);
-        is_whole
+        self.wait_election_percent(30, 80);
+        is_ready
     }
 
-    /// Whether a region has as many members as it is to have, all of which vote.
-    pub(super) fn is_whole(&self, region: &metapb::Region) -> bool {
+    /// Returns whether a region has the configured number of peers, all of them voters.
+    pub(super) fn is_replicated(&self, region: &metapb::Region) -> bool {
         let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
         region.peers.len() as u64 == self.replicas.min(self.nodes.len() as u64) && region.peers.iter().all(is_voter)
     }
 
-    /// Which of the peers of `key`'s region is on node `at`.
-    pub(super) fn find_peer(&self, key: &[u8], at: usize) -> Option<usize> {
+    /// Returns the position of node `index`'s peer among the peers of `key`'s region.
+    pub(super) fn find_peer(&self, key: &[u8], index: usize) -> Option<usize> {
         let region = self.views().iter().find_map(|view| view.region_of(key))?;
-        let store = self.nodes[at].serves.load(Ordering::Relaxed);
+        let store = self.nodes[index].serving_store.load(Ordering::Relaxed);
         region.peers.iter().position(|peer| peer.store_id == store)
     }
 
-    /// Whether the peer on node `at` answers a read as its region's leader, which gives it a lease if it had none: tried for a
-    /// while.
-    pub(super) fn reads_at(&self, at: usize) -> bool {
+    /// Returns whether the peer on node `index` serves a leader read in time. The read starts a lease if there is none.
+    pub(super) fn try_leader_read(&self, index: usize) -> bool {
         let key = Bytes::from(self.hot_key());
-        let Some(peer) = self.find_peer(&key, at) else { return false };
+        let Some(peer) = self.find_peer(&key, index) else { return false };
         let read = async move {
             let client = Client::new(PD_ENDPOINTS);
-            client.timeout.set(READ_PATIENCE);
+            client.timeout.set(READ_TIMEOUT);
             client.read_once(&key, Some(peer), false).await
         };
-        matches!(self.sim.block_on(self.client, read, READ_PATIENCE), Some(Fate::Done(_)))
+        matches!(self.sim.block_on(self.client, read, READ_TIMEOUT), Some(CallResult::Done(_)))
     }
 
-    /// Lets time pass until another peer leads the region, at most `limit`; whether one does.
-    pub(super) fn another_leads_within(&self, lead: &Lead, limit: Duration) -> bool {
+    /// Waits up to `limit` for another peer to become the region's leader. Returns whether one did.
+    pub(super) fn wait_for_new_leader(&self, leader: &Leader, limit: Duration) -> bool {
         let leaders = &self.leaders;
-        let last = || leaders.lock().unwrap_or_else(PoisonError::into_inner).last(lead.region);
-        let changed = self.sim.run_until(limit, || last() != Some(lead.peer));
-        self.look();
+        let last = || leaders.lock().unwrap_or_else(PoisonError::into_inner).last(leader.region);
+        let changed = self.sim.run_until(limit, || last() != Some(leader.peer));
+        self.check_invariants();
         changed
     }
 
-    /// Has the placement driver order that the peer on node `to` leads; whether another one than before does soon.
-    pub(super) fn hand_over(&mut self, lead: &Lead, to: usize) -> bool {
-        let (region, store) = (lead.region, self.nodes[to].serves.load(Ordering::Relaxed));
-        let order = format!(r#"{{"name":"transfer-leader","region_id":{region},"to_store_id":{store}}}"#);
-        self.order_within(ORDER_LIMIT, &order, |pause| self.another_leads_within(lead, pause))
+    /// Has PD transfer the leadership to node `to`. Returns whether the leader changed in time.
+    pub(super) fn transfer_leader(&mut self, leader: &Leader, to: usize) -> bool {
+        let (region, store) = (leader.region, self.nodes[to].serving_store.load(Ordering::Relaxed));
+        let operator = format!(r#"{{"name":"transfer-leader","region_id":{region},"to_store_id":{store}}}"#);
+        self.submit_until(OPERATOR_TIMEOUT, &operator, |pause| self.wait_for_new_leader(leader, pause))
     }
 
-    /// Gives the placement driver an order, again and again until it `is_done` within a pause, at most for `limit`; whether it is.
-    pub(super) fn order_within(&self, limit: Duration, order: &str, mut is_done: impl FnMut(Duration) -> bool) -> bool {
+    /// Submits an operator to PD repeatedly, for at most `limit`, until `is_done` returns true. `is_done` runs the
+    /// cluster for the given interval. Returns whether the operator took effect.
+    pub(super) fn submit_until(
+        &self,
+        limit: Duration,
+        operator: &str,
+        mut is_done: impl FnMut(Duration) -> bool,
+    ) -> bool {
         let mut waited = Duration::ZERO;
         while waited < limit {
-            let order = order.to_owned();
+            let operator = operator.to_owned();
             self.sim.spawn_on(self.client, async move {
-                // One that is lost is sent again.
-                drop(executor::timeout(ORDER_LIMIT, operators::post(&order)).await);
+                // The next iteration retries a lost operator.
+                drop(executor::timeout(OPERATOR_TIMEOUT, operators::post(&operator)).await);
             });
-            if is_done(ORDER_PAUSE) {
+            if is_done(OPERATOR_RETRY_INTERVAL) {
                 return true;
             }
-            waited += ORDER_PAUSE;
+            waited += OPERATOR_RETRY_INTERVAL;
         }
         false
     }
 
-    /// The shortest time after which a follower that hears of no leader wants to be elected. A lease lasts three quarters
-    /// of it.
-    pub(super) fn election(&self) -> Duration {
+    /// Returns the minimum election timeout. A lease lasts three quarters of it.
+    pub(super) fn election_timeout(&self) -> Duration {
         let shard = &self.nodes[0].config.shard;
         shard.tick * shard.raft.election_ticks
     }

@@ -1,4 +1,4 @@
-//! Scripted partial failures, each with a check that the healthy part of the cluster goes on. Limits are in virtual time.
+//! Scenarios that check that the healthy part of a cluster makes progress. Limits are in virtual time.
 
 use std::num::NonZeroU64;
 use std::rc::Rc;
@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cluster::{RECOVERY_LIMIT, World};
+use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::operators;
 use super::pd_group::PD_ENDPOINTS;
-use crate::client::{Client, Fate};
+use crate::client::{CallResult, Client};
 
 /// The longest that service may be interrupted while a quorum is healthy.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(3);
-/// How long PD is watched: longer than the timestamps last that a leader has reserved on its disk.
-const WATCHED: Duration = Duration::from_secs(15);
-/// A link of this many bytes per second, and a value that is four seconds long on it: several election time-outs.
-const NARROW: u64 = 128 << 10;
-const LARGE: usize = 512 << 10;
+/// Longer than the TSO window that a PD leader has persisted.
+const WINDOW: Duration = Duration::from_secs(15);
+/// The large value takes four seconds on the narrow link, which is several election timeouts.
+const NARROW_BYTES_PER_SECOND: u64 = 128 << 10;
+const LARGE_VALUE_BYTES: usize = 512 << 10;
 
-impl World {
-    /// Takes timestamps for [`WATCHED`]. Returns the longest time without one, and how far their physical part has advanced.
-    fn watch_timestamps(&self) -> (Duration, Duration) {
-        self.ask(RECOVERY_LIMIT, async {
+impl Cluster {
+    /// Requests timestamps for [`WINDOW`]. Returns the longest outage, and how far the physical part advanced.
+    fn observe_timestamps(&self) -> (Duration, Duration) {
+        self.block_on(RECOVERY_LIMIT, async {
             let (client, started) = (Client::new(PD_ENDPOINTS), executor::now());
             let (mut last, mut longest, mut millis) = (started, Duration::ZERO, Vec::new());
-            while executor::now().since(started) < WATCHED {
+            while executor::now().since(started) < WINDOW {
                 let timestamp = client.pd.timestamp().await;
                 longest = longest.max(executor::now().since(last));
                 if let Ok(timestamp) = timestamp {
@@ -34,110 +34,110 @@ impl World {
                 }
                 executor::sleep(Duration::from_millis(50)).await;
             }
-            assert!(millis.is_sorted(), "timestamps go back: {millis:?}");
+            assert!(millis.is_sorted(), "timestamps decreased: {millis:?}");
             (longest, Duration::from_millis(millis.last().zip(millis.first()).map_or(0, |(last, first)| last - first)))
         })
     }
 
-    /// The disk of PD's leader hangs. Another member gives out timestamps.
-    pub(super) fn stall_the_pd_leader(&mut self) {
-        self.begin_story();
-        self.pass(0, 3000);
-        self.sim.disk(self.pd[self.pd_leader()].sim).stall(2 * WATCHED);
-        let (outage, _) = self.watch_timestamps();
+    /// The disk of PD's leader stalls. Another member must take over the TSO.
+    pub(super) fn stall_pd_leader_disk(&mut self) {
+        self.start_scenario();
+        self.wait_ms(0, 3000);
+        self.sim.disk(self.pd[self.pd_leader()].sim).stall(2 * WINDOW);
+        let (outage, _) = self.observe_timestamps();
         assert!(outage <= OUTAGE_MAX, "seed {}: no timestamp for {outage:?}", self.seed);
     }
 
-    /// PD's wall clocks are set back an hour. The physical part of timestamps keeps advancing, so that locks expire.
+    /// Sets PD's wall clocks back an hour. The TSO's physical part must keep advancing, so that locks expire.
     ///
     /// # Panics
-    /// If it is not so.
+    /// If the TSO is unavailable for too long or advances at the wrong rate.
     pub fn set_pd_clocks_back(mut self) {
-        self.begin_story();
-        self.watch_timestamps();
+        self.start_scenario();
+        self.observe_timestamps();
         self.pd.iter().for_each(|machine| self.sim.step_clock(machine.sim, -3_600_000_000_000));
-        let (outage, advanced) = self.watch_timestamps();
+        let (outage, advanced) = self.observe_timestamps();
         assert!(outage <= OUTAGE_MAX, "seed {}: no timestamp for {outage:?}", self.seed);
-        let expected = WATCHED * 3 / 4..WATCHED;
-        assert!(expected.contains(&advanced), "seed {}: timestamps advance by {advanced:?} in {WATCHED:?}", self.seed);
+        let expected = WINDOW * 3 / 4..WINDOW;
+        assert!(expected.contains(&advanced), "seed {}: TSO advanced by {advanced:?} in {WINDOW:?}", self.seed);
     }
 
-    /// All PD members are replaced, one after the other. The nodes follow without a restart.
+    /// Replaces all PD members one by one. The nodes must find the new members without a restart.
     ///
     /// # Panics
-    /// If it is not so.
+    /// If a membership change fails or a node loses contact with PD.
     pub fn replace_all_pd_members(mut self) {
-        self.begin_story();
+        self.start_scenario();
         for old in self.pd_members() {
             self.add_pd_member();
             self.remove_pd_member(old);
         }
-        // Each node must take an order from PD to hand over.
+        // A node transfers its leadership only if it receives the operator from PD.
         for _ in 0..self.nodes.len() {
             self.change_leader();
         }
     }
 
-    /// A node reaches only PD's followers. With forwarding, its region still splits, for which it needs ids and an order from PD.
+    /// A node reaches only PD's followers. With forwarding it must still get an operator and ids to split a region.
     ///
     /// # Panics
-    /// If it is not so.
-    pub fn cut_a_node_from_the_pd_leader(mut self) {
+    /// If the region does not split or PD's leader changes.
+    pub fn partition_node_from_pd_leader(mut self) {
         self.nodes.iter_mut().for_each(|node| node.config.pd_options.enable_forwarding = true);
-        self.begin_story();
+        self.start_scenario();
         let leader = self.pd_leader();
-        self.sim.partition(self.nodes[self.must_lead().at].sim, self.pd[leader].sim);
-        self.split_at(b"second", WATCHED);
+        self.sim.partition(self.nodes[self.must_get_leader().node].sim, self.pd[leader].sim);
+        self.split_at(b"second", WINDOW);
         assert_eq!(self.pd_leader(), leader, "seed {}", self.seed);
     }
 
-    /// A large value is written over narrow links. It is stored at the first attempt, and neither its region nor an idle one
-    /// beside it has an election.
+    /// Writes a large value over narrow links. The first attempt must succeed, and neither its region nor an idle
+    /// region on the same nodes may have an election.
     pub(super) fn write_over_narrow_links(&mut self) {
         for node in &mut self.nodes {
-            let replay_cap = 16 * LARGE as u64;
+            let replay_cap = 16 * LARGE_VALUE_BYTES as u64;
             node.config.log.replay_cap_bytes = replay_cap;
             node.config.shard.replay_cap_bytes = replay_cap;
             node.config.shard.flush_at_bytes = replay_cap / 2;
         }
-        let client = self.begin_story();
-        let at = self.must_lead().at;
+        let client = self.start_scenario();
+        let index = self.must_get_leader().node;
         self.split_at(b"second", RECOVERY_LIMIT);
         for key in ["first", "second"] {
-            self.lead_at(key.as_bytes(), at);
+            self.ensure_leader_on(key.as_bytes(), index);
             self.must_put(&client, key, RECOVERY_LIMIT);
         }
         let before = self.terms();
-        self.set_bandwidth(at, &self.other_nodes(at), NonZeroU64::new(NARROW));
-        let value: Bytes = (0..LARGE).map(|_| self.prng.next_u64() as u8).collect();
+        self.set_bandwidth(index, &self.other_nodes(index), NonZeroU64::new(NARROW_BYTES_PER_SECOND));
+        let value: Bytes = (0..LARGE_VALUE_BYTES).map(|_| self.prng.next_u64() as u8).collect();
         let writer = Rc::clone(&client);
-        writer.timeout.set(WATCHED);
-        let outcome = self.ask(RECOVERY_LIMIT, async move { writer.put(&"second".into(), &value).await });
-        assert_eq!((outcome.fate, outcome.unknown_attempts), (Fate::Done(()), 0), "seed {}", self.seed);
+        writer.timeout.set(WINDOW);
+        let outcome = self.block_on(RECOVERY_LIMIT, async move { writer.put(&"second".into(), &value).await });
+        assert_eq!((outcome.result, outcome.unknown_attempts), (CallResult::Done(()), 0), "seed {}", self.seed);
         self.run_for(OUTAGE_MAX);
-        assert_eq!(self.terms(), before, "seed {}: elections over links that lose nothing", self.seed);
+        assert_eq!(self.terms(), before, "seed {}: lossless links caused an election", self.seed);
     }
 
-    /// Has the region of a stored key split there, and waits until all nodes have both parts and each has a leader.
+    /// Splits a region at an encoded key, and waits until all nodes have both halves and each half has a leader.
     pub(super) fn split_at(&self, key: &[u8], limit: Duration) {
-        let order = operators::split(self.region_of(key).id, key);
-        let is_done = self.order_within(limit, &order, |pause| {
+        let operator = operators::split(self.region_of(key).id, key);
+        let is_done = self.submit_until(limit, &operator, |pause| {
             self.run_for(pause);
             let has_split =
                 |view: &super::invariants::NodeView| view.region_of(key).is_some_and(|region| region.start_key == key);
-            self.views().iter().all(has_split) && self.lead_of(key).is_some() && self.lead_of(b"").is_some()
+            self.views().iter().all(has_split) && self.leader_of(key).is_some() && self.leader_of(b"").is_some()
         });
         assert!(is_done, "seed {}: no split within {limit:?}", self.seed);
-        // A new peer may still need a snapshot, and PD hears of that with the next heartbeat.
+        // A new peer may still need a snapshot, and PD learns of its progress from the next heartbeat.
         self.run_for(2 * self.nodes[0].config.region_heartbeat);
     }
 
-    /// Has node `at` lead the region of a stored key.
-    pub(super) fn lead_at(&mut self, key: &[u8], at: usize) {
-        let lead = self.lead_of(key).unwrap_or_else(|| panic!("seed {}: nobody leads", self.seed));
-        if lead.at != at {
-            self.hand_over(&lead, at);
+    /// Makes node `index` the leader of an encoded key's region.
+    pub(super) fn ensure_leader_on(&mut self, key: &[u8], index: usize) {
+        let leader = self.leader_of(key).unwrap_or_else(|| panic!("seed {}: no leader", self.seed));
+        if leader.node != index {
+            self.transfer_leader(&leader, index);
         }
-        assert_eq!(self.leader_of(key), Some(at), "seed {}: the leader does not move", self.seed);
+        assert_eq!(self.leader_node(key), Some(index), "seed {}: the leader transfer failed", self.seed);
     }
 }

@@ -1,7 +1,7 @@
-//! A block of a node's log is damaged while the node is down, after a stop or a crash, and what an operator does about it.
+//! Corrupts blocks of a stopped or crashed node's Raft log, and repairs the node as an administrator would.
 //!
-//! The node must notice: its shard neither votes nor serves. The operator accepts the damage, which makes the shard take
-//! records again, and has the placement driver remove the damaged replicas, in whose place it makes new ones.
+//! The node must detect the corruption: the affected shard neither votes nor serves. The administrator accepts the data
+//! loss, which makes the log writable again, and has PD remove the corrupt replicas. PD then creates new ones.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -16,112 +16,115 @@ use base::StoreId;
 use proto::metapb::{Peer, PeerRole, Region};
 use server::check_node_logs;
 
-use super::cluster::{RECOVERY_LIMIT, World};
+use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::operators;
 use super::pd_group::PD_ENDPOINTS;
-use super::workload::Hush;
+use super::workload::Blocked;
 use crate::client::Client;
 
-/// The unit of the log's blocks, in bytes, and how each block begins.
+/// The alignment of log blocks in bytes, and the magic number that starts each block.
 const UNIT: usize = 4096;
 const MAGIC: &[u8] = b"BRLG";
-/// A region's peers on the damaged node: its id and theirs.
-type Damaged = Vec<(u64, u64)>;
+/// Region and peer ids of the replicas on the corrupt node.
+type PeerList = Vec<(u64, u64)>;
 
-/// A block of a log on disk, as docs/formats.md describes it.
+/// A log block on disk. See docs/reference/formats.md.
 struct Block {
     path: PathBuf,
-    /// Where it begins in its file, and its length without the zeros behind it, up to the end of its first unit.
+    /// The block's offset in its file. `len` excludes padding and is capped at one unit.
     start: u64,
     len: u64,
     shard: u32,
     sequence: u64,
-    /// Up to this sequence everything was durable when this block was written.
+    /// The highest sequence number that was durable when this block was written.
     durable: u64,
 }
 
 impl Block {
     fn new(path: &Path, number: usize, unit: &[u8]) -> Block {
-        let number_at = |at: usize| u64::from_le_bytes(*unit[at..].first_chunk().expect("a whole unit"));
+        let u64_at = |offset: usize| u64::from_le_bytes(*unit[offset..].first_chunk().expect("a whole unit"));
         Block {
             path: path.to_owned(),
             start: (number * UNIT) as u64,
-            len: (96 + (number_at(12) & u64::from(u32::MAX))).min(UNIT as u64),
-            shard: number_at(16) as u32,
-            sequence: number_at(48),
-            durable: number_at(56),
+            len: (96 + (u64_at(12) & u64::from(u32::MAX))).min(UNIT as u64),
+            shard: u64_at(16) as u32,
+            sequence: u64_at(48),
+            durable: u64_at(56),
         }
     }
 }
 
-impl World {
-    /// Once in a run, and only while three voters of every region are there: with fewer, another fault may leave it without a quorum
-    /// for good, or what was acknowledged is nowhere else.
-    pub(super) fn damage_block(&mut self, at: usize) {
-        // Or a member might be removed just then, and of two that are left one be damaged: perhaps as it was ordered minutes ago.
-        self.hush.set(Hush::Orders);
-        let taken_back = operators::take_back();
-        self.sim.spawn_on(self.client, async { drop(executor::timeout(Duration::from_secs(1), taken_back).await) });
-        self.pass(1000, 3000);
-        if self.disks_are_damaged.get() || !self.has_three_voters_everywhere() {
-            self.hush.set(Hush::Nothing);
-            self.kill(at);
-            self.pass(0, 2000);
-            self.restart_node(at);
+impl Cluster {
+    /// Corrupts a log at most once per run, and only while every region has three voters. With fewer, another fault
+    /// could destroy the quorum permanently, or the log could hold the only copy of an acknowledged write.
+    pub(super) fn corrupt_log(&mut self, index: usize) {
+        // A pending operator, even one from minutes ago, could remove a peer and leave only two voters.
+        self.blocked.set(Blocked::Operators);
+        let cancellation = operators::cancel_all();
+        self.sim.spawn_on(self.client, async { drop(executor::timeout(Duration::from_secs(1), cancellation).await) });
+        self.wait_ms(1000, 3000);
+        if self.is_log_corrupted.get() || !self.has_three_voters_everywhere() {
+            self.blocked.set(Blocked::Nothing);
+            self.kill(index);
+            self.wait_ms(0, 2000);
+            self.restart_node(index);
             return;
         }
-        let (node, store) = (self.nodes[at].sim, self.nodes[at].serves.load(Ordering::Relaxed));
+        let (node, store) = (self.nodes[index].sim, self.nodes[index].serving_store.load(Ordering::Relaxed));
         let is_crash = self.seed % 2 == 1;
         if is_crash {
-            self.kill(at);
+            self.kill(index);
         } else {
-            // Stopped in peace, the log is sealed: what is damaged then never looks like a torn tail.
+            // A graceful stop seals the log, so corruption never looks like a torn tail.
             self.sim.stop(node);
             let stopped = self.sim.run_until(Duration::from_secs(60), || !self.sim.running(node));
-            assert!(stopped, "seed {}: the node does not stop when it is asked to", self.seed);
-            self.nodes[at].twins.kill();
+            assert!(stopped, "seed {}: the node did not stop on request", self.seed);
+            self.nodes[index].engines.kill();
         }
-        self.disks_are_damaged.set(true);
-        let blocks = self.blocks_of_logs(at, is_crash);
+        self.is_log_corrupted.set(true);
+        let blocks = self.corruptible_blocks(index, is_crash);
         for _ in 0..self.prng.range(2, 10) {
-            self.damage_one(at, &blocks);
+            self.corrupt_one_block(index, &blocks);
         }
-        self.unreplayed = Some(StoreId(store));
-        self.restart_node(at);
-        self.pass(100, 4000);
-        self.kill(at);
-        let damaged = self.accept_damage(at);
-        self.unreplayed = None;
-        self.damaged += damaged.len() as u64;
-        self.closed.clone_from(&damaged);
-        self.restart_node(at);
-        if !damaged.is_empty() {
-            let replacing = replace(store, damaged);
+        self.corrupt_store = Some(StoreId(store));
+        self.restart_node(index);
+        self.wait_ms(100, 4000);
+        self.kill(index);
+        let corrupt_peers = self.accept_data_loss(index);
+        self.corrupt_store = None;
+        self.corrupt_replicas += corrupt_peers.len() as u64;
+        self.closed_peers.clone_from(&corrupt_peers);
+        self.restart_node(index);
+        if !corrupt_peers.is_empty() {
+            let replacing = remove_peers(store, corrupt_peers);
             self.sim.spawn_on(self.client, replacing);
         }
-        self.pass(100, 4000);
-        self.hush.set(Hush::Nothing);
+        self.wait_ms(100, 4000);
+        self.blocked.set(Blocked::Nothing);
     }
 
     fn has_three_voters_everywhere(&self) -> bool {
         let views = self.views();
         let is_voter = |peer: &&Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::DemotingVoter);
-        // One that a split has named is not there before its store has split, too, or has a snapshot of it.
-        let is_there = |region: u64, peer: &Peer| {
-            views.iter().any(|view| view.store.0 == peer.store_id && view.regions().iter().any(|own| own.id == region))
+        // A peer that a split creates exists only once its store has applied the split or received a snapshot.
+        let exists = |region: u64, peer: &Peer| {
+            views
+                .iter()
+                .any(|view| view.store.0 == peer.store_id && view.regions().iter().any(|local| local.id == region))
         };
         let has_three = |region: &Region| {
             let voters = region.peers.iter().filter(is_voter);
-            voters.filter(|peer| is_there(region.id, peer)).count() >= 3
+            voters.filter(|peer| exists(region.id, peer)).count() >= 3
         };
         let mut regions = views.iter().flat_map(|view| view.regions()).peekable();
         views.len() == self.nodes.len() && regions.peek().is_some() && regions.all(|region| has_three(&region))
     }
 
-    /// The blocks that may be damaged: those that somebody can miss. After a crash no restart must take them for a write that was cut
-    /// off; after a stop the seal at the end stays, since without that and the block before it a log is whole, only shorter.
-    fn blocks_of_logs(&self, at: usize, is_crash: bool) -> Vec<Block> {
-        let disk = self.sim.disk(self.nodes[at].sim);
+    /// Returns the blocks whose corruption is detectable. After a crash, that excludes blocks that recovery could take
+    /// for a torn write. After a stop, it excludes the seal: without the seal and the block before it, a log looks
+    /// intact.
+    fn corruptible_blocks(&self, index: usize, is_crash: bool) -> Vec<Block> {
+        let disk = self.sim.disk(self.nodes[index].sim);
         let mut blocks: Vec<Block> = Vec::new();
         for (path, _) in disk.files() {
             let bytes = disk.durable_bytes(&path).unwrap_or_default();
@@ -130,36 +133,36 @@ impl World {
         }
         let shards: BTreeSet<u32> = blocks.iter().map(|block| block.shard).collect();
         let sealed = |shard| {
-            let own = blocks.iter().filter(|block| block.shard == shard);
-            own.map(|block| block.sequence).max().map_or(0, |seal| seal - 1)
+            let shard_blocks = blocks.iter().filter(|block| block.shard == shard);
+            shard_blocks.map(|block| block.sequence).max().map_or(0, |seal| seal - 1)
         };
-        let missed = |shard| if is_crash { known_durable(&blocks, shard) } else { sealed(shard) };
-        let missed: BTreeMap<u32, u64> = shards.into_iter().map(|shard| (shard, missed(shard))).collect();
-        blocks.retain(|block| block.sequence <= missed[&block.shard]);
+        let last_required = |shard| if is_crash { known_durable(&blocks, shard) } else { sealed(shard) };
+        let last_required: BTreeMap<u32, u64> = shards.into_iter().map(|shard| (shard, last_required(shard))).collect();
+        blocks.retain(|block| block.sequence <= last_required[&block.shard]);
         blocks
     }
 
-    /// Turns some bits of one of `blocks`.
-    fn damage_one(&mut self, at: usize, blocks: &[Block]) {
-        // What was written last is needed most often.
+    /// Overwrites eight bytes of one of `blocks` with noise.
+    fn corrupt_one_block(&mut self, index: usize, blocks: &[Block]) {
+        // Prefer the newest file, which recovery needs most often.
         let newest = blocks.iter().max_by_key(|block| block.sequence).map(|block| &block.path);
         let newest = newest.filter(|_| self.prng.one_in(2));
-        let some: Vec<&Block> =
+        let candidates: Vec<&Block> =
             blocks.iter().filter(|block| newest.is_none_or(|newest| block.path == *newest)).collect();
-        if some.is_empty() {
+        if candidates.is_empty() {
             return;
         }
-        let Block { path, start, len, .. } = some[self.prng.below(some.len() as u64) as usize];
+        let Block { path, start, len, .. } = candidates[self.prng.below(candidates.len() as u64) as usize];
         let offset = start + self.prng.below(len - 8);
         let noise = self.prng.next_u64().to_le_bytes();
-        self.sim.disk(self.nodes[at].sim).corrupt(path, offset, &noise);
+        self.sim.disk(self.nodes[index].sim).corrupt(path, offset, &noise);
     }
 
-    /// What `basalt ctl damage --accept` does; answers with the peers that must be replaced.
-    fn accept_damage(&self, at: usize) -> Damaged {
-        let node = &self.nodes[at];
-        node.twins.kill();
-        let known = self.ask(RECOVERY_LIMIT, async {
+    /// Does the work of `basalt ctl check-log --accept-data-loss`. Returns the peers that must be replaced.
+    fn accept_data_loss(&self, index: usize) -> PeerList {
+        let node = &self.nodes[index];
+        node.engines.kill();
+        let pd_regions = self.block_on(RECOVERY_LIMIT, async {
             let client = Client::new(PD_ENDPOINTS);
             loop {
                 if let Ok(regions) = client.pd.regions().await {
@@ -168,17 +171,17 @@ impl World {
                 executor::sleep(Duration::from_millis(100)).await;
             }
         });
-        let (folder, source, log) =
-            (node.config.data_dir.clone(), Arc::new(node.twins.clone()), node.config.log.clone());
-        let found: Rc<RefCell<Option<Damaged>>> = Rc::default();
+        let (dir, source, log) =
+            (node.config.data_dir.clone(), Arc::new(node.engines.clone()), node.config.log.clone());
+        let found: Rc<RefCell<Option<PeerList>>> = Rc::default();
         let reported = found.clone();
         self.sim.start(node.sim, 1, move |_| {
-            let (folder, source, log, reported) = (folder.clone(), source.clone(), log.clone(), reported.clone());
-            let known = known.clone();
+            let (dir, source, log, reported) = (dir.clone(), source.clone(), log.clone(), reported.clone());
+            let pd_regions = pd_regions.clone();
             Box::pin(async move {
-                let reports = match check_node_logs(&folder, source, &log, Some(&known)).await {
+                let reports = match check_node_logs(&dir, source, &log, Some(&pd_regions)).await {
                     Ok(reports) => reports,
-                    Err(error) => panic!("damage cannot be accepted: {error}"),
+                    Err(error) => panic!("failed to accept the data loss: {error}"),
                 };
                 let regions = reports.iter().flat_map(|(_, report)| &report.regions);
                 let closed = regions.filter(|region| !region.is_accepted);
@@ -186,36 +189,38 @@ impl World {
             })
         });
         let done = self.sim.run_until(Duration::from_secs(60), || found.borrow().is_some());
-        assert!(done, "seed {}: the damage is not accepted within a minute", self.seed);
-        self.sim.run_until(Duration::from_secs(5), || !self.sim.running(self.nodes[at].sim));
-        self.sim.kill(self.nodes[at].sim);
+        assert!(done, "seed {}: the log check did not finish within a minute", self.seed);
+        self.sim.run_until(Duration::from_secs(5), || !self.sim.running(self.nodes[index].sim));
+        self.sim.kill(self.nodes[index].sim);
         found.take().unwrap_or_default()
     }
 }
 
-/// Up to which sequence of a shard's log a crash leaves no doubt that it was durable: what the last block says that was surely
-/// written as a whole, since a later one knows of it.
+/// Returns the highest sequence number of a shard's log that is provably durable after a crash. It comes from the last
+/// block that a later block proves to be completely written.
 fn known_durable(blocks: &[Block], shard: u32) -> u64 {
-    let own = || blocks.iter().filter(|block| block.shard == shard);
-    let told = own().map(|block| block.durable).max().unwrap_or(0);
-    let whole = own().filter(|block| block.sequence <= told).map(|block| (block.sequence, Reverse(block.durable)));
-    whole.max().map_or(0, |(_, Reverse(durable))| durable)
+    let shard_blocks = || blocks.iter().filter(|block| block.shard == shard);
+    let max_durable = shard_blocks().map(|block| block.durable).max().unwrap_or(0);
+    let complete = shard_blocks()
+        .filter(|block| block.sequence <= max_durable)
+        .map(|block| (block.sequence, Reverse(block.durable)));
+    complete.max().map_or(0, |(_, Reverse(durable))| durable)
 }
 
-/// Has each damaged peer removed, until none is a member.
-async fn replace(store: u64, damaged: Damaged) {
+/// Submits remove-peer operators until no corrupt peer is left in its region.
+async fn remove_peers(store: u64, corrupt_peers: PeerList) {
     let client = Client::new(PD_ENDPOINTS);
     loop {
         executor::sleep(Duration::from_millis(500)).await;
         let Ok(regions) = client.pd.regions().await else { continue };
-        let members = regions.iter().flat_map(|region| region.peers.iter().map(|peer| (region.id, peer.id)));
-        let left: Vec<u64> = members.filter(|member| damaged.contains(member)).map(|(region, _)| region).collect();
-        for region in &left {
-            let order = format!(r#"{{"name":"remove-peer","region_id":{region},"store_id":{store}}}"#);
-            // A refused or lost one is sent again.
-            drop(executor::timeout(Duration::from_secs(2), operators::post(&order)).await);
+        let peers = regions.iter().flat_map(|region| region.peers.iter().map(|peer| (region.id, peer.id)));
+        let remaining: Vec<u64> = peers.filter(|peer| corrupt_peers.contains(peer)).map(|(region, _)| region).collect();
+        for region in &remaining {
+            let operator = format!(r#"{{"name":"remove-peer","region_id":{region},"store_id":{store}}}"#);
+            // The next iteration retries a rejected or lost operator.
+            drop(executor::timeout(Duration::from_secs(2), operators::post(&operator)).await);
         }
-        if left.is_empty() && !regions.is_empty() {
+        if remaining.is_empty() && !regions.is_empty() {
             return;
         }
     }

@@ -1,7 +1,7 @@
-//! A whole cluster in the simulator: a placement driver of one member or several, one node or several on the engine's twin, clients, and faults.
+//! A whole simulated cluster: PD members, nodes on the simulated engine, clients, and faults.
 //!
-//! A run is a function of its seed. It ends after at least [`Plan::operations`] operations and [`Plan::duration`] of
-//! virtual time, with a check of every key, of the histories of all hot keys, and of all replicas. Panics name what is wrong; the seed replays it.
+//! A run is a function of its seed. It lasts at least [`Plan::operations`] operations and [`Plan::duration`] of virtual
+//! time, then checks every key, the histories of the hot keys, and all replicas. A violation causes a panic.
 
 mod balance_scenario;
 mod cluster;
@@ -29,49 +29,49 @@ use std::time::Duration;
 use base::Prng;
 use shard::InjectedBug;
 
-pub use cluster::World;
-pub use engines::start_calm_node;
-pub use faults::{Fault, OLD_SEEDS};
-pub use scenarios::STORIES;
+pub use cluster::Cluster;
+pub use engines::start_fault_free_node;
+pub use faults::{Fault, LEGACY_SEED_LIMIT};
+pub use scenarios::BUGS_WITH_SCENARIO;
 
-/// What a run is about.
+/// The kind of faults and client behaviour that a run emphasizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Focus {
-    /// Everything.
+    /// All faults.
     Any,
-    /// Leaders that are cut off, stopped for a while or handed over, while clients read from all who take themselves for one.
+    /// Leaders are partitioned, paused or transferred, while clients read from current and deposed leaders.
     Leaders,
-    /// Crashes of one node, a majority or all, one soon after the other.
+    /// One node, a majority or all nodes crash in quick succession.
     Crashes,
-    /// Members that come and go, while nodes crash and are cut off.
-    Members,
-    /// Nothing: no fault, no order, and nobody who balances. See [`World::run_quietly`].
-    Quiet,
+    /// Peers are added and removed while nodes crash and are partitioned.
+    Membership,
+    /// No faults, no operators and no PD balancing. See [`Cluster::run_fault_free`].
+    FaultFree,
 }
 
-/// How long and how hard a run is.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Client operations at least.
+    /// Minimum number of client operations.
     pub operations: u64,
-    /// Virtual time at least.
+    /// Minimum virtual time.
     pub duration: Duration,
-    /// Faults at least.
+    /// Minimum number of faults.
     pub faults: u64,
-    /// Nodes.
+    /// Number of storage nodes.
     pub nodes: usize,
-    /// PD members at the start.
+    /// Initial number of PD members.
     pub pd_members: usize,
-    /// The placement driver merges small regions.
+    /// Whether PD merges small regions.
     pub merges: bool,
-    /// Clients run transactions, and nothing else.
+    /// Whether clients run transactions instead of raw operations.
     pub txn: bool,
-    /// Which faults are drawn, and what clients do most.
+    /// Selects the fault weights and the client mix.
     pub focus: Focus,
-    /// Nothing but this fault, if there is one.
-    pub only: Option<Fault>,
-    /// A mistake that the node makes on purpose, which the run must find.
-    pub planted: Option<InjectedBug>,
+    /// If set, the only fault that is injected.
+    pub only_fault: Option<Fault>,
+    /// A bug that is enabled on the nodes or PD, and that the run must detect.
+    pub injected_bug: Option<InjectedBug>,
 }
 
 impl Default for Plan {
@@ -85,33 +85,32 @@ impl Default for Plan {
             merges: false,
             txn: false,
             focus: Focus::Any,
-            only: None,
-            planted: None,
+            only_fault: None,
+            injected_bug: None,
         }
     }
 }
 
 impl Plan {
-    /// What `seed` draws: three nodes or five, one PD member or three, how long the run is, what it is about, and whether
-    /// small regions merge.
-    pub fn drawn(seed: u64) -> Plan {
+    /// Draws a plan from `seed`: three or five nodes, one or three PD members, the duration, the focus, and merges.
+    pub fn random(seed: u64) -> Plan {
         let mut prng = Prng::new(base::hash::fold(seed, 0x91A2));
         let nodes = if prng.one_in(4) { 5 } else { 3 };
-        let focus = [Focus::Any, Focus::Any, Focus::Leaders, Focus::Crashes, Focus::Members][prng.below(5) as usize];
+        let focus = [Focus::Any, Focus::Any, Focus::Leaders, Focus::Crashes, Focus::Membership][prng.below(5) as usize];
         let seconds = [15, 15, 30, 60][prng.below(4) as usize];
         let (operations, duration) = (seconds * 30, Duration::from_secs(seconds));
         let merges = prng.one_in(2);
-        let pd_members = if seed >= OLD_SEEDS && prng.one_in(2) { 3 } else { 1 };
+        let pd_members = if seed >= LEGACY_SEED_LIMIT && prng.one_in(2) { 3 } else { 1 };
         Plan { nodes, pd_members, focus, operations, duration, merges, ..Plan::default() }
     }
 
-    /// The same with transactions, each of which takes as long as ten operations.
-    pub fn of_transactions(self) -> Plan {
+    /// Switches the plan to transactions. Lowers the minimums, because a transaction takes as long as ten operations.
+    pub fn with_transactions(self) -> Plan {
         Plan { txn: true, operations: self.operations / 3, duration: self.duration / 2, ..self }
     }
 }
 
-/// What a run did.
+/// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The seed.
@@ -120,42 +119,42 @@ pub struct Report {
     pub event_hash: u64,
     /// Client operations.
     pub operations: u64,
-    /// Writes that were acknowledged.
+    /// Acknowledged writes.
     pub acknowledged: u64,
     /// Writes with an attempt whose outcome the client does not know.
     pub unknown: u64,
-    /// Orders that the placement driver took.
-    pub orders: u64,
-    /// Faults that were injected.
+    /// Operators that PD accepted.
+    pub operators: u64,
+    /// Injected faults.
     pub faults: u64,
-    /// Times that the node was killed or stopped and started again.
+    /// Node restarts.
     pub restarts: u64,
     /// Regions at the end.
     pub regions: u64,
-    /// Their replicas.
+    /// Replicas at the end.
     pub replicas: u64,
-    /// Regions that had a leader and are gone: they have merged into others.
+    /// Regions that had a leader and were later merged into others.
     pub merged: u64,
-    /// Acknowledged writes that were looked for on the disks.
-    pub looked_for: u64,
-    /// Replicas whose log was damaged.
-    pub damaged: u64,
-    /// Keys whose history was too hard to judge.
+    /// Acknowledged writes that were checked for durability.
+    pub durability_checks: u64,
+    /// Replicas that were lost to log corruption.
+    pub corrupt_replicas: u64,
+    /// Keys whose linearizability check hit the step limit.
     pub undecided: u64,
-    /// Transactions whose clients know that they have committed.
+    /// Transactions that their clients saw commit.
     pub committed: u64,
-    /// Transactions whose clients know that they never will.
+    /// Transactions that their clients saw abort.
     pub aborted: u64,
-    /// Transactions whose end their clients do not know.
+    /// Transactions whose outcome their clients do not know.
     pub in_doubt: u64,
-    /// Requests of transactions that came once more, and late.
-    pub late: u64,
-    /// Snapshots of all accounts.
+    /// Duplicates of transactional requests that were sent after a delay.
+    pub delayed_copies: u64,
+    /// Snapshot reads of all accounts.
     pub audits: u64,
-    /// Write skew that was found: snapshot isolation allows it.
-    pub skews: u64,
-    /// Times that garbage was given free while transactions ran.
-    pub collections: u64,
+    /// Instances of write skew, which snapshot isolation allows.
+    pub write_skews: u64,
+    /// Advances of the GC safe point while transactions ran.
+    pub gc_rounds: u64,
     /// Steps of the simulator.
     pub steps: u64,
 }
@@ -163,9 +162,9 @@ pub struct Report {
 /// Runs one seed.
 ///
 /// # Panics
-/// If an acknowledged write is lost, a read returns what was never written, the calls on a key have no order that explains
-/// their answers, transactions show an anomaly that snapshot isolation does not allow, two peers lead in one term or share
-/// keys of a node, replicas stay different, or the cluster does not come back.
+/// If an acknowledged write is lost, a read returns a value that was never written, a key's history is not
+/// linearizable, transactions violate snapshot isolation, a term has two leaders, two peers on a node overlap, replicas
+/// do not converge, or the cluster does not recover.
 pub fn run(seed: u64, plan: Plan) -> Report {
-    World::new(seed, plan).run()
+    Cluster::new(seed, plan).run()
 }

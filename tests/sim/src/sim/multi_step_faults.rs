@@ -1,203 +1,203 @@
-//! Faults that take several steps, each of which waits for what the one before it has brought about.
+//! Multi-step faults, in which each step waits for the effect of the previous one.
 //!
-//! A single blow at a random moment rarely meets the few milliseconds in which a wrong order of two steps shows. So these
-//! look at who leads the first hot key, and go on at the very moment that somebody else does.
+//! A single fault at a random time rarely hits the few milliseconds in which an ordering bug is visible. These faults
+//! watch the leader of the first hot key, and take their next step at the moment the leader changes.
 
 use std::time::Duration;
 
 use executor::sim::{Link, SimNode};
 
-use super::cluster::World;
-use super::workload::Hush;
+use super::cluster::Cluster;
+use super::workload::Blocked;
 
-impl World {
-    /// Lets some time pass, in percent of the shortest election.
-    pub(super) fn pass_percent(&mut self, low: u64, high: u64) {
+impl Cluster {
+    /// Runs the cluster for a random time between `low` and `high` percent of the minimum election timeout.
+    pub(super) fn wait_election_percent(&mut self, low: u64, high: u64) {
         let percent = self.prng.range(low, high) as u32;
-        self.run_for(self.election() * percent / 100);
+        self.run_for(self.election_timeout() * percent / 100);
     }
 
-    fn node_after(&self, at: usize, step: usize) -> usize {
-        (at + step) % self.nodes.len()
+    fn node_after(&self, index: usize, step: usize) -> usize {
+        (index + step) % self.nodes.len()
     }
 
-    /// All nodes but these two.
-    fn nodes_without(&self, at: usize, other: usize) -> Vec<SimNode> {
-        let but = [self.nodes[at].sim, self.nodes[other].sim];
-        self.nodes.iter().map(|node| node.sim).filter(|node| !but.contains(node)).collect()
+    fn nodes_without(&self, index: usize, other: usize) -> Vec<SimNode> {
+        let excluded = [self.nodes[index].sim, self.nodes[other].sim];
+        self.nodes.iter().map(|node| node.sim).filter(|node| !excluded.contains(node)).collect()
     }
 
-    /// A leader that is cut off from all but one holds a lease that this one has granted, and has to remember when it is
-    /// restarted: the others want to vote. Again and again, since one of them has to ask at the right moment.
-    pub(super) fn restart_behind_cut(&mut self) {
-        self.quieten();
-        let Some(lead) = self.hot_lead() else { return self.hush.set(Hush::Nothing) };
-        let (at, granting) = (lead.at, self.node_after(lead.at, 1));
-        let (node, granted) = (self.nodes[at].sim, self.nodes[granting].sim);
-        self.nodes_without(at, granting).into_iter().for_each(|other| self.sim.partition(node, other));
-        self.pass_percent(120, 300);
+    /// Partitions the leader from all followers but one, and restarts that follower. It has confirmed the leader's
+    /// lease, so it must not vote while the lease lasts. Repeats, because a vote request must arrive at the right
+    /// moment.
+    pub(super) fn restart_during_partition(&mut self) {
+        self.quiesce();
+        let Some(leader) = self.hot_key_leader() else { return self.blocked.set(Blocked::Nothing) };
+        let (index, follower_index) = (leader.node, self.node_after(leader.node, 1));
+        let (node, follower) = (self.nodes[index].sim, self.nodes[follower_index].sim);
+        self.nodes_without(index, follower_index).into_iter().for_each(|other| self.sim.partition(node, other));
+        self.wait_election_percent(120, 300);
         for _ in 0..self.prng.range(3, 12) {
-            // The lease ends, and the next read begins one that is as good as new when this one is restarted.
-            self.hush.set(Hush::All);
-            self.pass_percent(80, 120);
-            if !self.reads_at(at) {
+            // Let the lease expire, so that the next read starts a fresh one just before the follower restarts.
+            self.blocked.set(Blocked::All);
+            self.wait_election_percent(80, 120);
+            if !self.try_leader_read(index) {
                 break;
             }
-            self.hush.set(Hush::Writes);
-            self.sim.kill_process(granted);
-            self.sim.partition(node, granted);
-            self.pass(0, 20);
-            self.restart_node(granting);
-            if self.another_leads_within(&lead, self.election() * 3 / 4) {
+            self.blocked.set(Blocked::Writes);
+            self.sim.kill_process(follower);
+            self.sim.partition(node, follower);
+            self.wait_ms(0, 20);
+            self.restart_node(follower_index);
+            if self.wait_for_new_leader(&leader, self.election_timeout() * 3 / 4) {
                 break;
             }
-            self.sim.heal(node, granted);
+            self.sim.heal(node, follower);
         }
-        // Whoever leads takes writes, which the old leader must not read around.
-        self.hush.set(Hush::Nothing);
-        self.pass_percent(50, 400);
+        // The new leader accepts writes, and the old leader must not serve reads that miss them.
+        self.blocked.set(Blocked::Nothing);
+        self.wait_election_percent(50, 400);
         self.sim.heal_all();
     }
 
-    /// The leader is cut off, and all others write slowly. Once one of them is elected, those who may have voted for it lose
-    /// what they have not synced, and hear only of the old leader, who knows nothing of the term and wants to be elected again.
+    /// Isolates the leader and slows the other disks. Once a new leader is elected, its voters lose their unsynced
+    /// writes. They can then reach only the old leader, which has not seen the new term and campaigns for it.
     pub(super) fn lose_vote(&mut self) {
-        self.quieten();
-        let Some(lead) = self.hot_lead() else { return self.hush.set(Hush::Nothing) };
+        self.quiesce();
+        let Some(leader) = self.hot_key_leader() else { return self.blocked.set(Blocked::Nothing) };
         let slow = Duration::from_millis(self.prng.range(100, 1000));
-        self.cut_from_all(lead.at);
-        let others: Vec<usize> = (0..self.nodes.len()).filter(|at| *at != lead.at).collect();
+        self.isolate(leader.node);
+        let others: Vec<usize> = (0..self.nodes.len()).filter(|index| *index != leader.node).collect();
         others.iter().for_each(|other| self.sim.disk(self.nodes[*other].sim).slow(slow));
-        if self.another_leads_within(&lead, self.election() * 4 + slow * 3)
-            && let Some(elected) = self.hot_lead()
+        if self.wait_for_new_leader(&leader, self.election_timeout() * 4 + slow * 3)
+            && let Some(elected) = self.hot_key_leader()
         {
-            self.pass(0, 20);
-            let voters: Vec<usize> = others.iter().copied().filter(|at| *at != elected.at).collect();
+            self.wait_ms(0, 20);
+            let voters: Vec<usize> = others.iter().copied().filter(|index| *index != elected.node).collect();
             for voter in &voters {
-                // All of the power, since what only the process had would be there again.
+                // Cut the power, because unsynced writes survive the end of a process.
                 self.sim.kill(self.nodes[*voter].sim);
-                self.nodes[*voter].twins.kill();
+                self.nodes[*voter].engines.kill();
                 self.sim.disk(self.nodes[*voter].sim).slow(Duration::ZERO);
             }
             self.sim.heal_all();
-            self.cut_from_all(elected.at);
-            self.hush.set(Hush::Nothing);
-            // Until it has seen that it is alone.
-            self.pass_percent(0, 150);
+            self.isolate(elected.node);
+            self.blocked.set(Blocked::Nothing);
+            // Give the new leader time to notice that it is isolated.
+            self.wait_election_percent(0, 150);
             voters.into_iter().for_each(|voter| self.restart_node(voter));
-            self.pass_percent(200, 500);
+            self.wait_election_percent(200, 500);
         }
-        self.hush.set(Hush::Nothing);
+        self.blocked.set(Blocked::Nothing);
         others.iter().for_each(|other| self.sim.disk(self.nodes[*other].sim).slow(Duration::ZERO));
         self.sim.heal_all();
     }
 
-    /// The leader is cut off from all others until another one leads, and for a while more.
-    pub(super) fn cut_until_replaced(&mut self) {
-        self.quieten();
-        let Some(lead) = self.hot_lead() else { return self.hush.set(Hush::Nothing) };
-        // Long enough for any lease to end: the next one is as good as new.
-        self.hush.set(Hush::All);
-        self.pass_percent(210, 230);
-        self.reads_at(lead.at);
-        self.hush.set(Hush::Writes);
-        self.cut_from_all(lead.at);
-        self.another_leads_within(&lead, self.election() * 4);
-        self.hush.set(Hush::Nothing);
-        self.pass_percent(20, 150);
+    /// Isolates the leader until shortly after another peer is elected.
+    pub(super) fn isolate_leader(&mut self) {
+        self.quiesce();
+        let Some(leader) = self.hot_key_leader() else { return self.blocked.set(Blocked::Nothing) };
+        // Let any lease expire, so that the next read starts a fresh one.
+        self.blocked.set(Blocked::All);
+        self.wait_election_percent(210, 230);
+        self.try_leader_read(leader.node);
+        self.blocked.set(Blocked::Writes);
+        self.isolate(leader.node);
+        self.wait_for_new_leader(&leader, self.election_timeout() * 4);
+        self.blocked.set(Blocked::Nothing);
+        self.wait_election_percent(20, 150);
         self.sim.heal_all();
     }
 
-    /// The leader hears nobody. Its heartbeats keep the others from electing another one until it gives up by itself.
-    pub(super) fn deafen_the_leader(&mut self) {
-        let Some(lead) = self.hot_lead() else { return };
-        self.deafen(lead.at);
-        self.another_leads_within(&lead, self.election() * 8);
-        self.pass_percent(50, 400);
+    /// The leader receives no messages. Its heartbeats prevent an election until it steps down by itself.
+    pub(super) fn block_leader_inbound(&mut self) {
+        let Some(leader) = self.hot_key_leader() else { return };
+        self.block_inbound(leader.node);
+        self.wait_for_new_leader(&leader, self.election_timeout() * 8);
+        self.wait_election_percent(50, 400);
         self.sim.heal_all();
     }
 
-    /// One node alone answers the leader, and its answers take long. They are still on their way when the leader is cut off,
-    /// and while the others elect the next one.
-    pub(super) fn answer_late(&mut self) {
-        self.quieten();
-        let Some(lead) = self.hot_lead() else { return self.hush.set(Hush::Nothing) };
-        let (at, granting) = (lead.at, self.node_after(lead.at, 1));
-        let (node, granted) = (self.nodes[at].sim, self.nodes[granting].sim);
-        let others = self.nodes_without(at, granting);
+    /// Only one follower responds to the leader, over a slow link. Its responses are still in flight when the leader is
+    /// partitioned and the others elect a successor.
+    pub(super) fn delay_responses(&mut self) {
+        self.quiesce();
+        let Some(leader) = self.hot_key_leader() else { return self.blocked.set(Blocked::Nothing) };
+        let (index, follower_index) = (leader.node, self.node_after(leader.node, 1));
+        let (node, follower) = (self.nodes[index].sim, self.nodes[follower_index].sim);
+        let others = self.nodes_without(index, follower_index);
         others.iter().for_each(|other| self.sim.partition(node, *other));
-        // Below the time after which a leader forgets its question.
+        // Shorter than the time after which a leader abandons its ReadIndex request.
         let latency = Duration::from_millis(self.prng.range(400, 980));
-        self.sim.set_link_one_way(granted, node, Some(Link { latency, jitter: Duration::ZERO, reset_rate: 0.0 }));
+        self.sim.set_link_one_way(follower, node, Some(Link { latency, jitter: Duration::ZERO, reset_rate: 0.0 }));
         self.run_for(latency);
-        self.pass_percent(0, 200);
-        self.sim.partition_one_way(node, granted);
-        let is_replaced = self.another_leads_within(&lead, self.election() * 3);
-        self.hush.set(Hush::Nothing);
+        self.wait_election_percent(0, 200);
+        self.sim.partition_one_way(node, follower);
+        let is_replaced = self.wait_for_new_leader(&leader, self.election_timeout() * 3);
+        self.blocked.set(Blocked::Nothing);
         if is_replaced {
-            self.pass_percent(50, 200);
+            self.wait_election_percent(50, 200);
         }
-        self.sim.set_link_one_way(granted, node, None);
+        self.sim.set_link_one_way(follower, node, None);
         self.sim.heal_all();
     }
 
-    /// A leader hands over, and hears late of who leads now.
-    pub(super) fn hand_over_behind_slow_link(&mut self) {
-        let Some(lead) = self.hot_lead() else { return };
-        let link = self.draw_slow(20, 300);
-        let node = self.nodes[lead.at].sim;
+    /// A leader transfers its leadership, and learns of its successor late.
+    pub(super) fn transfer_over_slow_link(&mut self) {
+        let Some(leader) = self.hot_key_leader() else { return };
+        let link = self.draw_slow_link(20, 300);
+        let node = self.nodes[leader.node].sim;
         let others: Vec<SimNode> = self.nodes.iter().map(|other| other.sim).filter(|other| *other != node).collect();
         others.iter().for_each(|other| self.sim.set_link_one_way(*other, node, Some(link)));
         self.run_for(link.latency * 2);
         let step = 1 + self.prng.below(others.len() as u64) as usize;
-        self.hand_over(&lead, self.node_after(lead.at, step));
+        self.transfer_leader(&leader, self.node_after(leader.node, step));
         self.run_for(link.latency * 3);
         others.iter().for_each(|other| self.sim.set_link_one_way(*other, node, None));
     }
 
-    /// A leader's reads hang while another one leads, and until it leads again itself.
-    pub(super) fn lead_there_and_back(&mut self) {
-        let Some(lead) = self.hot_lead() else { return };
-        let node = self.nodes[lead.at].sim;
+    /// A leader's reads stall while the leadership moves to another peer and back.
+    pub(super) fn transfer_and_back(&mut self) {
+        let Some(leader) = self.hot_key_leader() else { return };
+        let node = self.nodes[leader.node].sim;
         let hang = Duration::from_millis(self.prng.range(1000, 4000));
         self.sim.slow_helpers(node, hang);
-        self.pass(10, 300);
+        self.wait_ms(10, 300);
         let step = 1 + self.prng.below(self.nodes.len() as u64 - 1) as usize;
-        if self.hand_over(&lead, self.node_after(lead.at, step)) {
-            self.pass(20, 200);
-            if let Some(other) = self.hot_lead() {
-                self.hand_over(&other, lead.at);
+        if self.transfer_leader(&leader, self.node_after(leader.node, step)) {
+            self.wait_ms(20, 200);
+            if let Some(other) = self.hot_key_leader() {
+                self.transfer_leader(&other, leader.node);
             }
         }
         self.sim.slow_helpers(node, Duration::ZERO);
         self.run_for(hang);
     }
 
-    /// A node crashes while all write slowly: who leads next takes long until it knows what was committed.
-    pub(super) fn kill_slowly(&mut self, at: usize) {
+    /// A node crashes while all disks are slow, so the next leader is slow to learn the commit index.
+    pub(super) fn kill_with_slow_disks(&mut self, index: usize) {
         let slow = Duration::from_millis(self.prng.range(10, 150));
         self.nodes.iter().for_each(|node| self.sim.disk(node.sim).slow(slow));
-        self.pass(200, 1000);
-        self.kill(at);
-        self.sim.disk(self.nodes[at].sim).slow(Duration::ZERO);
-        self.pass(800, 2500);
-        self.restart_node(at);
+        self.wait_ms(200, 1000);
+        self.kill(index);
+        self.sim.disk(self.nodes[index].sim).slow(Duration::ZERO);
+        self.wait_ms(800, 2500);
+        self.restart_node(index);
         self.nodes.iter().for_each(|node| self.sim.disk(node.sim).slow(Duration::ZERO));
     }
 
-    /// All nodes but one write slowly, and then lose what they have not synced, while that one is away.
-    pub(super) fn lose_slow(&mut self, at: usize) {
-        let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != at).collect();
+    /// All nodes but one have slow disks when the power fails everywhere. They must recover while that node is down.
+    pub(super) fn lose_unsynced_writes(&mut self, index: usize) {
+        let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != index).collect();
         let slow = Duration::from_millis(self.prng.range(200, 1000));
         others.iter().for_each(|other| self.sim.disk(self.nodes[*other].sim).slow(slow));
-        self.pass(100, 1500);
+        self.wait_ms(100, 1500);
         for node in &self.nodes {
             self.sim.kill(node.sim);
-            node.twins.kill();
+            node.engines.kill();
             self.sim.disk(node.sim).slow(Duration::ZERO);
         }
         others.iter().for_each(|other| self.restart_node(*other));
-        self.pass(1500, 4000);
-        self.restart_node(at);
+        self.wait_ms(1500, 4000);
+        self.restart_node(index);
     }
 }

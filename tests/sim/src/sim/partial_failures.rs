@@ -1,18 +1,18 @@
-//! Partial failures that a run draws: a part of the cluster is slow, frozen or out of reach while the rest is healthy.
+//! Partial failures: one part of the cluster is slow, paused or unreachable while the rest is healthy.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use executor::sim::SimNode;
 
-use super::cluster::World;
+use super::cluster::Cluster;
 use super::pd_group::PD_MACHINES;
 
 /// The largest step of a clock, in milliseconds.
 const STEP_MS_MAX: u64 = 3_600_000;
 
-impl World {
-    /// The machine of PD's leader, mostly, or else of any member.
+impl Cluster {
+    /// Returns the machine of PD's leader or, one time in four, of a random member.
     pub(super) fn draw_pd_member(&mut self) -> usize {
         let members = self.pd_members();
         if members.len() > 1 && self.prng.one_in(4) {
@@ -21,10 +21,10 @@ impl World {
         self.pd_leader()
     }
 
-    /// A PD member's disk hangs, or takes up to seconds for each write.
+    /// A PD member's disk stalls, or takes up to two seconds per write.
     pub(super) fn stall_pd_disk(&mut self) {
-        let at = self.draw_pd_member();
-        let (disk, duration) = (self.sim.disk(self.pd[at].sim), Duration::from_millis(self.prng.range(500, 10_000)));
+        let index = self.draw_pd_member();
+        let (disk, duration) = (self.sim.disk(self.pd[index].sim), Duration::from_millis(self.prng.range(500, 10_000)));
         match self.prng.one_in(2) {
             true => disk.stall(duration),
             false => disk.slow(Duration::from_millis(self.prng.range(50, 2000))),
@@ -50,10 +50,10 @@ impl World {
         }
     }
 
-    /// Node `at` loses one PD member or all, in one direction or both. The other nodes and the clients do not.
-    pub(super) fn cut_link_to_pd(&mut self, at: usize) {
+    /// Node `index` is partitioned from one PD member or all, in one direction or both. Other machines are unaffected.
+    pub(super) fn partition_pd_links(&mut self, index: usize) {
         let members = if self.prng.one_in(3) { self.pd_members() } else { vec![self.draw_pd_member()] };
-        let (node, direction) = (self.nodes[at].sim, self.prng.below(3));
+        let (node, direction) = (self.nodes[index].sim, self.prng.below(3));
         for member in members.into_iter().map(|member| self.pd[member].sim) {
             match direction {
                 0 => self.sim.partition_one_way(node, member),
@@ -61,48 +61,48 @@ impl World {
                 _ => self.sim.partition(node, member),
             }
         }
-        self.pass(500, 8000);
+        self.wait_ms(500, 8000);
         self.sim.heal_all();
     }
 
-    /// The links between node `at` and one other node, or all others, have little bandwidth.
-    pub(super) fn narrow_links(&mut self, at: usize) {
-        let others = if self.prng.one_in(2) { vec![self.other_node(at)] } else { self.other_nodes(at) };
+    /// The links between node `index` and one other node, or all others, have little bandwidth.
+    pub(super) fn narrow_links(&mut self, index: usize) {
+        let others = if self.prng.one_in(2) { vec![self.other_node(index)] } else { self.other_nodes(index) };
         let rate = NonZeroU64::new(10_000 << self.prng.below(6));
-        self.set_bandwidth(at, &others, rate);
-        self.pass(500, 6000);
-        self.set_bandwidth(at, &others, None);
+        self.set_bandwidth(index, &others, rate);
+        self.wait_ms(500, 6000);
+        self.set_bandwidth(index, &others, None);
     }
 
-    pub(super) fn set_bandwidth(&self, at: usize, others: &[SimNode], bytes_per_second: Option<NonZeroU64>) {
+    pub(super) fn set_bandwidth(&self, index: usize, others: &[SimNode], bytes_per_second: Option<NonZeroU64>) {
         for other in others {
-            self.sim.set_bandwidth(self.nodes[at].sim, *other, bytes_per_second);
-            self.sim.set_bandwidth(*other, self.nodes[at].sim, bytes_per_second);
+            self.sim.set_bandwidth(self.nodes[index].sim, *other, bytes_per_second);
+            self.sim.set_bandwidth(*other, self.nodes[index].sim, bytes_per_second);
         }
     }
 
-    pub(super) fn other_nodes(&self, at: usize) -> Vec<SimNode> {
-        self.nodes.iter().map(|node| node.sim).filter(|node| *node != self.nodes[at].sim).collect()
+    pub(super) fn other_nodes(&self, index: usize) -> Vec<SimNode> {
+        self.nodes.iter().map(|node| node.sim).filter(|node| *node != self.nodes[index].sim).collect()
     }
 
-    /// The wall clock of one PD member, or of all, steps back or forward by up to an hour. Half of the steps are undone.
+    /// Steps the wall clock of one PD member, or of all, by up to an hour either way. Half of the steps are undone.
     pub(super) fn step_pd_clock(&mut self) {
         let members = if self.prng.one_in(2) { self.pd_members() } else { vec![self.draw_pd_member()] };
         let nanos = (self.prng.range(1, STEP_MS_MAX) >> self.prng.below(8)) as i64 * 1_000_000;
         let nanos = if self.prng.one_in(2) { nanos } else { -nanos };
-        members.iter().for_each(|at| self.sim.step_clock(self.pd[*at].sim, nanos));
-        self.pass(100, 4000);
+        members.iter().for_each(|index| self.sim.step_clock(self.pd[*index].sim, nanos));
+        self.wait_ms(100, 4000);
         if self.prng.one_in(2) {
-            members.iter().for_each(|at| self.sim.step_clock(self.pd[*at].sim, -nanos));
+            members.iter().for_each(|index| self.sim.step_clock(self.pd[*index].sim, -nanos));
         }
     }
 
-    /// All nodes but a leader's stand still until it has stepped down. Its last entries wait in their sockets, and are committed
-    /// when they go on.
+    /// Pauses all nodes except a leader's until that leader has stepped down. Its last entries wait in the followers'
+    /// sockets, and are committed when the followers resume.
     pub(super) fn freeze_followers(&mut self) {
-        let Some(lead) = self.hot_lead() else { return };
-        let duration = self.election() * 3 + Duration::from_millis(self.prng.below(1500));
-        self.other_nodes(lead.at).into_iter().for_each(|node| self.sim.pause(node, duration));
+        let Some(leader) = self.hot_key_leader() else { return };
+        let duration = self.election_timeout() * 3 + Duration::from_millis(self.prng.below(1500));
+        self.other_nodes(leader.node).into_iter().for_each(|node| self.sim.pause(node, duration));
         self.run_for(duration);
     }
 }

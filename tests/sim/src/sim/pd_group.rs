@@ -1,4 +1,4 @@
-//! The PD group of a run: its machines, its processes, and an operator's changes of its members.
+//! The PD group of a run: its machines, its processes, and membership changes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -11,97 +11,94 @@ use pd::{PdConfig, PdError, PdServer};
 use proto::etcdserverpb;
 use shard::InjectedBug;
 
-use super::cluster::{RECOVERY_LIMIT, World};
+use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::{Focus, operators};
 use crate::client::{Client, within};
 
-/// Machines for PD members.
 pub(super) const PD_MACHINES: usize = 5;
-/// The addresses of all of them, which is what clients are configured with. Nodes know only the members of their start.
+/// The addresses of all PD machines, for clients. A node is configured with only the members at the time it starts.
 pub(super) const PD_ENDPOINTS: &str = "10.0.2.1:2379,10.0.2.2:2379,10.0.2.3:2379,10.0.2.4:2379,10.0.2.5:2379";
-/// The pause before an operator asks again.
-const PAUSE: Duration = Duration::from_millis(200);
-/// The time-out of an operator's request.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a removed member may take to exit before it is killed.
 const EXIT_LIMIT: Duration = Duration::from_secs(5);
 
-/// The address of a machine for PD.
-pub(super) fn pd_address(at: usize) -> SocketAddr {
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 2, at as u8 + 1)), 2379)
+pub(super) fn pd_address(index: usize) -> SocketAddr {
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 2, index as u8 + 1)), 2379)
 }
 
 /// One machine, which may host several members, one after the other.
 pub(super) struct PdMachine {
     pub(super) sim: SimNode,
-    /// Members that have joined on it. Each has its own name and data directory; 0 is an initial member.
+    /// Members that have joined on this machine, or 0 for an initial member. Each has its own name and directory.
     generation: u32,
     is_member: bool,
 }
 
 impl PdMachine {
-    /// All machines. The first `members` form the group.
+    /// Creates all machines. The first `members` form the group.
     pub(super) fn all(sim: &Sim, members: usize) -> Vec<PdMachine> {
-        let machine = |at| {
-            let sim = sim.add_node(&format!("pd-{at}"), pd_address(at).ip());
-            PdMachine { sim, generation: 0, is_member: at < members }
+        let machine = |index| {
+            let sim = sim.add_node(&format!("pd-{index}"), pd_address(index).ip());
+            PdMachine { sim, generation: 0, is_member: index < members }
         };
         (0..PD_MACHINES).map(machine).collect()
     }
 }
 
-fn name(at: usize, generation: u32) -> String {
-    format!("pd-{at}-{generation}")
+fn name(index: usize, generation: u32) -> String {
+    format!("pd-{index}-{generation}")
 }
 
-impl World {
-    /// The machines of the members, by their numbers.
+impl Cluster {
     pub(super) fn pd_members(&self) -> Vec<usize> {
-        (0..PD_MACHINES).filter(|at| self.pd[*at].is_member).collect()
+        (0..PD_MACHINES).filter(|index| self.pd[*index].is_member).collect()
     }
 
     pub(super) fn pd_addresses(&self) -> Vec<String> {
-        self.pd_members().into_iter().map(|at| pd_address(at).to_string()).collect()
+        self.pd_members().into_iter().map(|index| pd_address(index).to_string()).collect()
     }
 
-    /// The machine of the member that leads. Time passes until one does.
+    /// Returns the machine of PD's leader. Waits until there is a leader.
     pub(super) fn pd_leader(&self) -> usize {
         if let [only] = self.pd_members()[..] {
             return only;
         }
-        let leader = self.operate("elects a leader", async |client| client.pd.members().await.ok()?.leader);
-        let is_named = |at: &usize| name(*at, self.pd[*at].generation) == leader.name;
-        (0..PD_MACHINES).find(is_named).unwrap_or_else(|| panic!("seed {}: {} leads PD", self.seed, leader.name))
+        let leader = self.retry_until_some("elect a leader", async |client| client.pd.members().await.ok()?.leader);
+        let is_named = |index: &usize| name(*index, self.pd[*index].generation) == leader.name;
+        (0..PD_MACHINES).find(is_named).unwrap_or_else(|| panic!("seed {}: no member {}", self.seed, leader.name))
     }
 
-    /// Cuts a machine off from all PD members, in both directions.
-    pub(super) fn cut_from_pd(&self, machine: SimNode) {
+    /// Partitions a machine from all PD members, in both directions.
+    pub(super) fn partition_from_pd(&self, machine: SimNode) {
         self.pd.iter().for_each(|pd| self.sim.partition(machine, pd.sim));
     }
 
-    /// Starts the members that do not run.
+    /// Starts the members that are not running.
     pub(super) fn start_pd(&self) {
-        for at in self.pd_members().into_iter().filter(|at| !self.sim.running(self.pd[*at].sim)) {
-            let config = self.pd_config(at);
-            self.sim.start(self.pd[at].sim, 1, move |_| Box::pin(serve(config.clone())));
+        for index in self.pd_members().into_iter().filter(|index| !self.sim.running(self.pd[*index].sim)) {
+            let config = self.pd_config(index);
+            self.sim.start(self.pd[index].sim, 1, move |_| Box::pin(serve(config.clone())));
         }
     }
 
-    fn pd_config(&self, at: usize) -> PdConfig {
-        let usual = pd::schedule::ScheduleConfig::default();
-        let balancing = if self.plan.focus == Focus::Quiet { 0 } else { usual.leader_schedule_limit };
-        let generation = self.pd[at].generation;
+    fn pd_config(&self, index: usize) -> PdConfig {
+        let defaults = pd::schedule::ScheduleConfig::default();
+        let balancing = if self.plan.focus == Focus::FaultFree { 0 } else { defaults.leader_schedule_limit };
+        let generation = self.pd[index].generation;
         let initial = if generation == 0 && self.plan.pd_members > 1 { self.plan.pd_members } else { 0 };
         PdConfig {
-            listen: pd_address(at),
-            name: name(at, generation),
+            listen: pd_address(index),
+            name: name(index, generation),
             data_dir: PathBuf::from(format!("/pd-{generation}")),
-            initial_cluster: (0..initial).map(|at| (name(at, 0), format!("http://{}", pd_address(at)))).collect(),
+            initial_cluster: (0..initial)
+                .map(|index| (name(index, 0), format!("http://{}", pd_address(index))))
+                .collect(),
             join: if generation == 0 { Vec::new() } else { self.pd_addresses() },
             max_replicas: self.replicas as u32,
             faults: pd::raft::Faults {
-                bound_not_persisted: self.plan.planted == Some(InjectedBug::TimestampsFromClock),
-                leads_with_stalled_disk: self.plan.planted == Some(InjectedBug::PdLeadsWithStalledDisk),
+                bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TimestampsFromClock),
+                leads_with_stalled_disk: self.plan.injected_bug == Some(InjectedBug::PdLeadsWithStalledDisk),
                 ..Default::default()
             },
             schedule: pd::schedule::ScheduleConfig {
@@ -117,64 +114,63 @@ impl World {
         }
     }
 
-    /// Starts a member on a free machine, and waits until it votes.
+    /// Starts a member on a free machine, and waits until it is a voter.
     pub(super) fn add_pd_member(&mut self) {
-        let free: Vec<usize> = (0..PD_MACHINES).filter(|at| !self.pd[*at].is_member).collect();
-        let at = free[self.prng.below(free.len() as u64) as usize];
-        self.pd[at].generation += 1;
-        self.pd[at].is_member = true;
+        let free: Vec<usize> = (0..PD_MACHINES).filter(|index| !self.pd[*index].is_member).collect();
+        let index = free[self.prng.below(free.len() as u64) as usize];
+        self.pd[index].generation += 1;
+        self.pd[index].is_member = true;
         self.start_pd();
-        let name = name(at, self.pd[at].generation);
-        self.operate("makes a new member a voter", async move |_| {
-            let channel = net::Channel::new(pd_address(at).to_string(), net::ChannelConfig::default());
+        let name = name(index, self.pd[index].generation);
+        self.retry_until_some("promote the new member", async move |_| {
+            let channel = net::Channel::new(pd_address(index).to_string(), net::ChannelConfig::default());
             let list =
                 etcdserverpb::ClusterClient::new(channel).member_list(within(TIMEOUT), &Default::default()).await;
             list.ok()?.members.into_iter().find(|member| member.name == name && !member.is_learner)
         });
     }
 
-    /// Has a member removed, and stops its machine.
-    pub(super) fn remove_pd_member(&mut self, at: usize) {
-        // A node that knows none of the remaining members could not find them, here or in TiKV.
+    /// Removes a member and stops its machine.
+    pub(super) fn remove_pd_member(&mut self, index: usize) {
+        // Let all nodes refresh their member lists. As in TiKV, a node that knows no remaining member cannot find PD.
         let paused = self.paused_until.max(self.sim.now()).since(self.sim.now());
         self.run_for(paused + 3 * self.nodes[0].config.pd_options.update_interval);
-        let name = name(at, self.pd[at].generation);
-        self.operate("removes a member", async move |client| {
-            // The list of members tells whether it was done.
+        let name = name(index, self.pd[index].generation);
+        self.retry_until_some("remove the member", async move |client| {
+            // The member list shows whether the removal succeeded.
             drop(executor::timeout(TIMEOUT, operators::remove_pd_member(&name)).await);
             client.pd.members().await.ok()?.members.iter().all(|member| member.name != name).then_some(())
         });
-        let machine = self.pd[at].sim;
+        let machine = self.pd[index].sim;
         self.sim.run_until(EXIT_LIMIT, || !self.sim.running(machine));
         self.sim.kill(machine);
-        self.pd[at].is_member = false;
+        self.pd[index].is_member = false;
     }
 
-    /// Repeats an operator's step until it has a result. PD must do `what` for that.
-    fn operate<T: 'static>(&self, what: &str, step: impl AsyncFn(&Client) -> Option<T> + 'static) -> T {
+    /// Repeats `step` until it returns a result. `goal` describes the step in the panic message.
+    fn retry_until_some<T: 'static>(&self, goal: &str, step: impl AsyncFn(&Client) -> Option<T> + 'static) -> T {
         let steps = async move {
             let client = Client::new(PD_ENDPOINTS);
             loop {
                 match step(&client).await {
                     Some(result) => return result,
-                    None => executor::sleep(PAUSE).await,
+                    None => executor::sleep(RETRY_INTERVAL).await,
                 }
             }
         };
         let result = self.sim.block_on(self.client, steps, RECOVERY_LIMIT);
-        self.look();
-        result.unwrap_or_else(|| panic!("seed {}: PD never {what}", self.seed))
+        self.check_invariants();
+        result.unwrap_or_else(|| panic!("seed {}: PD failed to {goal}", self.seed))
     }
 }
 
-/// The process of a member.
 async fn serve(config: PdConfig) {
     let mut server = loop {
         match PdServer::start(config.clone()).await {
             Ok(server) => break server,
-            // The group may have no leader, or be in another change.
-            Err(PdError::Join(_)) => executor::sleep(PAUSE).await,
-            Err(error) => panic!("the placement driver does not start: {error}"),
+            // The group may have no leader, or another membership change may be in progress.
+            Err(PdError::Join(_)) => executor::sleep(RETRY_INTERVAL).await,
+            Err(error) => panic!("failed to start PD: {error}"),
         }
     };
     let mut stop = pin!(executor::shutdown_signal().fuse());
@@ -183,10 +179,10 @@ async fn serve(config: PdConfig) {
         error = server.failed().fuse() => Some(error),
     };
     match failure {
-        // A stop that fails is a crash, which is allowed at any time.
+        // A failed stop is equivalent to a crash, which is allowed at any time.
         None => drop(server.stop().await),
         Some(PdError::Removed) => {}
-        // Nobody restarts it, unless a fault has made it fail.
+        // Stay up without serving, so that the member is restarted only by the fault that made it fail.
         Some(_) => stop.await,
     }
 }

@@ -1,6 +1,6 @@
-//! Mistakes that chance hardly ever shows, each with the few steps that do.
+//! Scripted scenarios for bugs that random faults rarely expose.
 //!
-//! A story holds by itself, and fails if the nodes make its mistake.
+//! A scenario passes on correct nodes, and fails if its bug is injected.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -11,13 +11,13 @@ use engine::sim::SimEngineFaults;
 use proto::metapb;
 use shard::InjectedBug;
 
-use super::cluster::{RECOVERY_LIMIT, World};
-use super::leader::Lead;
+use super::cluster::{Cluster, RECOVERY_LIMIT};
+use super::leader::Leader;
 use super::{invariants, operators};
-use crate::client::Fate;
+use crate::client::CallResult;
 
-/// The mistakes that have a story.
-pub const STORIES: [InjectedBug; 20] = [
+/// The injected bugs that have a scenario.
+pub const BUGS_WITH_SCENARIO: [InjectedBug; 20] = [
     InjectedBug::LeaseByOneClock,
     InjectedBug::HardStateRecycled,
     InjectedBug::SplitBeforeRecord,
@@ -40,72 +40,71 @@ pub const STORIES: [InjectedBug; 20] = [
     InjectedBug::HeartbeatsBehindData,
 ];
 
-/// Events of one story that are cut short.
+/// Number of lifecycle events that one scenario interrupts.
 const EVENTS: usize = 10;
-/// Writes before each.
 const WRITES: usize = 5;
-/// How long the placement driver may take over one: it has few replicas made in a minute.
+/// How long PD may take for one event. Its store limit allows only a few new replicas per minute.
 const EVENT_LIMIT: Duration = Duration::from_secs(60);
-/// How long a node may take for the writes after which its power goes.
-const SOON: Duration = Duration::from_millis(100);
-/// A log that is written over soon, in bytes, and writes of 4 KiB at least that are more than twice as long.
-const SMALL_LOG: u64 = 256 << 10;
+/// Bounds the wait for the disk writes that precede a crash.
+const SHORT_DELAY: Duration = Duration::from_millis(100);
+/// A log that is recycled quickly. `MANY_WRITES` writes of at least 4 KiB each fill it more than twice.
+const SMALL_LOG_BYTES: u64 = 256 << 10;
 const MANY_WRITES: usize = 200;
 
-impl World {
-    /// Tells the story of `mistake`, one of [`STORIES`], on the cluster of its [`plan`](super::injected_bugs::plan).
+impl Cluster {
+    /// Runs the scenario for one of [`BUGS_WITH_SCENARIO`], on a cluster with its [`plan`](super::injected_bugs::plan).
     ///
     /// # Panics
-    /// If the mistake was made, or has no story.
-    pub fn tell(mut self, mistake: InjectedBug) {
+    /// If the scenario detects the bug, or the bug has no scenario.
+    pub fn run_scenario(mut self, bug: InjectedBug) {
         self.replicas = 3;
         for node in &mut self.nodes {
             node.config.shard.region_max_keys = u64::MAX;
             node.config.shard.region_max_bytes = u64::MAX;
-            // Larger ones are applied by helpers, which some stories have hang.
-            node.config.shard.entry_cut_bytes = if mistake == InjectedBug::TxnCutApart { 100 } else { 32 << 10 };
-            if mistake == InjectedBug::SafeBeforeApplied {
-                node.config.shard.advance_ts_interval = SOON;
+            // Larger entries are applied on the blocking pool, which some scenarios stall.
+            node.config.shard.entry_cut_bytes = if bug == InjectedBug::TxnCutApart { 100 } else { 32 << 10 };
+            if bug == InjectedBug::SafeBeforeApplied {
+                node.config.shard.advance_ts_interval = SHORT_DELAY;
             }
         }
-        match mistake {
-            InjectedBug::LeaseByOneClock => self.suspend_a_leader(),
-            InjectedBug::HardStateRecycled => self.recycle_a_vote(),
+        match bug {
+            InjectedBug::LeaseByOneClock => self.suspend_leader(),
+            InjectedBug::HardStateRecycled => self.recycle_hard_state(),
             InjectedBug::SplitBeforeRecord
             | InjectedBug::EngineBeforeRecord
             | InjectedBug::EndWithoutFlush
             | InjectedBug::EndKeepsData
             | InjectedBug::ReplayPastEnd
-            | InjectedBug::NoRedo => self.cut_events_short(),
-            InjectedBug::PdLeadsWithStalledDisk => self.stall_the_pd_leader(),
+            | InjectedBug::NoRedo => self.crash_during_lifecycle_events(),
+            InjectedBug::PdLeadsWithStalledDisk => self.stall_pd_leader_disk(),
             InjectedBug::HeartbeatsBehindData => self.write_over_narrow_links(),
-            _ => self.tell_of_transactions(mistake),
+            _ => self.run_txn_scenario(bug),
         }
     }
 
-    pub(super) fn have_engines(&self, change: impl Fn(SimEngineFaults) -> SimEngineFaults) {
-        self.nodes.iter().for_each(|node| node.twins.have(&change));
+    pub(super) fn set_engine_faults(&self, change: impl Fn(SimEngineFaults) -> SimEngineFaults) {
+        self.nodes.iter().for_each(|node| node.engines.update_faults(&change));
     }
 
-    fn wait_until_whole(&self) {
-        self.run_until_right(RECOVERY_LIMIT, |views| {
+    fn wait_until_replicated(&self) {
+        self.run_until_ok(RECOVERY_LIMIT, |views| {
             let regions = views.iter().flat_map(|view| view.regions());
-            match regions.into_iter().find(|region| !self.is_whole(region)) {
+            match regions.into_iter().find(|region| !self.is_replicated(region)) {
                 Some(region) => Err(format!("region {} lacks replicas", region.id)),
                 None => invariants::compare(views).map(drop),
             }
         });
     }
 
-    /// Regions split, and peers move from node to node. Each time the power of a node that takes part goes: as soon as it has other
-    /// peers than before, or some writes later. What is on its disk must lead to where the others are.
-    fn cut_events_short(&mut self) {
+    /// Splits regions and moves peers between nodes. Each time, an involved node crashes as soon as its set of peers
+    /// changes, or a few disk writes later. It must recover from its disk and converge with the other nodes.
+    fn crash_during_lifecycle_events(&mut self) {
         for node in &mut self.nodes {
             node.config.shard.flush_age = RECOVERY_LIMIT;
-            // Snapshots come as files, or in a record.
+            // Depending on the seed, snapshots arrive as SSTs or inline in a log record.
             node.config.snapshots.small_bytes *= self.seed % 2;
         }
-        let client = self.begin_story();
+        let client = self.start_scenario();
         let mut written = BTreeSet::new();
         for event in 0..EVENTS {
             let mut key = Bytes::new();
@@ -114,103 +113,109 @@ impl World {
                 self.must_put(&client, key.clone(), RECOVERY_LIMIT);
                 written.insert(key.clone());
             }
-            self.wait_until_whole();
-            // They do it when they like: what is only in memory is lost, or all of it is there.
-            self.have_engines(|faults| SimEngineFaults { flush_one_in: 2, ..faults });
-            let (order, at) = self.draw_event(&key);
-            self.begin_event(&order, at);
-            let disk = self.sim.disk(self.nodes[at].sim);
+            self.wait_until_replicated();
+            // Flush at random, so that a crash either loses the latest engine writes or keeps them all.
+            self.set_engine_faults(|faults| SimEngineFaults { flush_one_in: 2, ..faults });
+            let (operator, index) = self.draw_event(&key);
+            self.trigger_event(&operator, index);
+            let disk = self.sim.disk(self.nodes[index].sim);
             let writes = disk.counters().writes_total + self.prng.below(4);
-            self.sim.run_until(SOON, || disk.counters().writes_total >= writes);
-            self.look();
-            self.kill(at);
-            self.restart_node(at);
-            let serves = || self.nodes[at].serves.load(Ordering::Relaxed) != 0;
-            assert!(self.sim.run_until(RECOVERY_LIMIT, serves), "seed {}: after {order} node {at} is lost", self.seed);
-            self.look();
+            self.sim.run_until(SHORT_DELAY, || disk.counters().writes_total >= writes);
+            self.check_invariants();
+            self.kill(index);
+            self.restart_node(index);
+            let is_serving = || self.nodes[index].serving_store.load(Ordering::Relaxed) != 0;
+            assert!(
+                self.sim.run_until(RECOVERY_LIMIT, is_serving),
+                "seed {}: node {index} down: {operator}",
+                self.seed
+            );
+            self.check_invariants();
         }
         self.must_put(&client, "last", RECOVERY_LIMIT);
-        self.wait_until_whole();
-        let found = self.ask(RECOVERY_LIMIT, async move { client.scan(&"key-".into(), &"key~".into()).await });
-        let Fate::Done(found) = found else { panic!("seed {}: {found:?}", self.seed) };
+        self.wait_until_replicated();
+        let found = self.block_on(RECOVERY_LIMIT, async move { client.scan(&"key-".into(), &"key~".into()).await });
+        let CallResult::Done(found) = found else { panic!("seed {}: {found:?}", self.seed) };
         let found: BTreeSet<Bytes> = found.into_iter().map(|(key, _)| key).collect();
         assert_eq!(found, written, "seed {}", self.seed);
     }
 
-    /// What to order of the region of `key`, and the node that is to be cut short by it.
+    /// Draws an operator for `key`'s region, and the node that crashes while the operator runs.
     fn draw_event(&mut self, key: &[u8]) -> (String, usize) {
         let region = self.region_of(key);
-        let store = |at: &usize| self.nodes[*at].serves.load(Ordering::Relaxed);
-        let is_member = |at: &usize| region.peers.iter().any(|peer| peer.store_id == store(at));
-        let (members, others): (Vec<usize>, Vec<usize>) = (0..self.nodes.len()).partition(is_member);
-        let (from, to) = (members[self.prng.below(members.len() as u64) as usize], others[0]);
+        let store = |index: &usize| self.nodes[*index].serving_store.load(Ordering::Relaxed);
+        let has_peer = |index: &usize| region.peers.iter().any(|peer| peer.store_id == store(index));
+        let (peer_nodes, others): (Vec<usize>, Vec<usize>) = (0..self.nodes.len()).partition(has_peer);
+        let (from, to) = (peer_nodes[self.prng.below(peer_nodes.len() as u64) as usize], others[0]);
         if self.prng.one_in(3) {
             return (operators::split(region.id, key), from);
         }
-        (self.order_of_move(region.id, from, to), if self.prng.one_in(2) { from } else { to })
+        (self.transfer_peer_operator(region.id, from, to), if self.prng.one_in(2) { from } else { to })
     }
 
     pub(super) fn region_of(&self, key: &[u8]) -> metapb::Region {
         self.views().iter().find_map(|view| view.region_of(key)).expect("each key has a region")
     }
 
-    fn order_of_move(&self, region: u64, from: usize, to: usize) -> String {
-        let [from, to] = [from, to].map(|at| self.nodes[at].serves.load(Ordering::Relaxed));
+    fn transfer_peer_operator(&self, region: u64, from: usize, to: usize) -> String {
+        let [from, to] = [from, to].map(|index| self.nodes[index].serving_store.load(Ordering::Relaxed));
         format!(r#"{{"name":"transfer-peer","region_id":{region},"from_store_id":{from},"to_store_id":{to}}}"#)
     }
 
-    /// Gives an order, and goes on until the very step that gives node `at` a peer or takes one.
-    fn begin_event(&self, order: &str, at: usize) {
-        let engines = self.nodes[at].twins.engines();
-        let peers = || self.views().iter().find(|view| view.is_of(&self.nodes[at])).and_then(|view| view.peers().ok());
+    /// Submits an operator, and runs until the exact step at which node `index` gains or loses a peer.
+    fn trigger_event(&self, operator: &str, index: usize) {
+        let engines = self.nodes[index].engines.current();
+        let peers =
+            || self.views().iter().find(|view| view.belongs_to(&self.nodes[index])).and_then(|view| view.peers().ok());
         let (before, mut seen) = (peers(), 0);
-        let begins = self.order_within(EVENT_LIMIT, order, |pause| {
+        let has_started = self.submit_until(EVENT_LIMIT, operator, |pause| {
             self.sim.run_until(pause, || {
-                // Few steps write anything.
+                // Most steps write nothing, so compare the peers only after a write.
                 let written = engines.iter().map(|engine| engine.last_sequence()).sum();
                 std::mem::replace(&mut seen, written) != written && peers() != before
             })
         });
-        assert!(begins, "seed {}: nothing comes of {order}", self.seed);
+        assert!(has_started, "seed {}: {operator} had no effect", self.seed);
     }
 
-    /// A voter's last word on its region stands in the oldest file of its log, which is written over as another region is written
-    /// to. After a restart somebody asks for its vote in that term who has heard nothing of it.
-    fn recycle_a_vote(&mut self) {
+    /// A voter's latest hard state is in its oldest log file, which is recycled as another region is written. After a
+    /// restart, a peer that has not seen that term requests the voter's vote in it.
+    fn recycle_hard_state(&mut self) {
         for node in &mut self.nodes {
-            node.config.log.replay_cap_bytes = SMALL_LOG;
-            node.config.shard.replay_cap_bytes = SMALL_LOG;
-            node.config.shard.flush_at_bytes = SMALL_LOG / 4;
+            node.config.log.replay_cap_bytes = SMALL_LOG_BYTES;
+            node.config.shard.replay_cap_bytes = SMALL_LOG_BYTES;
+            node.config.shard.flush_at_bytes = SMALL_LOG_BYTES / 4;
         }
-        let client = self.begin_story();
+        let client = self.start_scenario();
         let first = self.region_of(b"first");
-        self.begin_event(&operators::split(first.id, b"other"), self.must_lead().at);
-        self.wait_until_whole();
-        let (first, lead) = (self.region_of(b"first"), self.must_lead());
-        let is_member = |at: &usize| {
-            let store = self.nodes[*at].serves.load(Ordering::Relaxed);
-            *at != lead.at && first.peers.iter().any(|peer| peer.store_id == store)
+        self.trigger_event(&operators::split(first.id, b"other"), self.must_get_leader().node);
+        self.wait_until_replicated();
+        let (first, leader) = (self.region_of(b"first"), self.must_get_leader());
+        let has_peer = |index: &usize| {
+            let store = self.nodes[*index].serving_store.load(Ordering::Relaxed);
+            *index != leader.node && first.peers.iter().any(|peer| peer.store_id == store)
         };
-        let members: Vec<usize> = (0..self.nodes.len()).filter(is_member).collect();
-        let (voter, elected, absent) = (lead.at, members[0], members[1]);
-        let outside = (0..self.nodes.len()).find(|at| *at != voter && !members.contains(at)).expect("a fourth node");
-        // The other region goes on with the voter and the fourth node.
-        self.begin_event(&self.order_of_move(self.region_of(b"other").id, elected, outside), elected);
-        self.wait_until_whole();
-        self.cut_from_all(absent);
-        assert!(self.hand_over(&lead, elected), "seed {}: nobody else leads", self.seed);
-        let lead = self.must_lead();
-        self.cut_from_all(elected);
+        let peer_nodes: Vec<usize> = (0..self.nodes.len()).filter(has_peer).collect();
+        let (voter, elected, isolated) = (leader.node, peer_nodes[0], peer_nodes[1]);
+        let spare =
+            (0..self.nodes.len()).find(|index| *index != voter && !peer_nodes.contains(index)).expect("a fourth node");
+        // The other region keeps a quorum of the voter and the fourth node.
+        self.trigger_event(&self.transfer_peer_operator(self.region_of(b"other").id, elected, spare), elected);
+        self.wait_until_replicated();
+        self.isolate(isolated);
+        assert!(self.transfer_leader(&leader, elected), "seed {}: the leader transfer failed", self.seed);
+        let leader = self.must_get_leader();
+        self.isolate(elected);
         (0..MANY_WRITES).for_each(|number| self.must_put(&client, format!("other-{number}"), RECOVERY_LIMIT));
-        // The log is maintained beside the writes.
+        // The log is purged in the background.
         self.run_for(Duration::from_secs(1));
         self.kill(voter);
         self.restart_node(voter);
-        self.sim.heal(self.nodes[voter].sim, self.nodes[absent].sim);
-        assert!(self.another_leads_within(&lead, RECOVERY_LIMIT), "seed {}: nobody is elected", self.seed);
+        self.sim.heal(self.nodes[voter].sim, self.nodes[isolated].sim);
+        assert!(self.wait_for_new_leader(&leader, RECOVERY_LIMIT), "seed {}: no leader was elected", self.seed);
     }
 
-    pub(super) fn must_lead(&self) -> Lead {
-        self.hot_lead().unwrap_or_else(|| panic!("seed {}: nobody leads", self.seed))
+    pub(super) fn must_get_leader(&self) -> Leader {
+        self.hot_key_leader().unwrap_or_else(|| panic!("seed {}: no leader", self.seed))
     }
 }

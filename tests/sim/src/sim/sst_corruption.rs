@@ -1,4 +1,4 @@
-//! Corrupt SSTs on one node after another, under writes and kills.
+//! Scenario: SST corruption on one node after another, during writes and crashes.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -8,9 +8,9 @@ use bytes::Bytes;
 use engine::Engine;
 use mvcc::Cf;
 
-use super::cluster::{RECOVERY_LIMIT, World};
+use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::invariants;
-use crate::client::Fate;
+use crate::client::CallResult;
 
 const KEYS: usize = 120;
 const ROUNDS: usize = 4;
@@ -23,34 +23,34 @@ fn value(version: u64) -> Bytes {
     format!("{version:0300}").into()
 }
 
-impl World {
-    /// Corrupts blocks while a client writes and reads. Returns how many.
+impl Cluster {
+    /// Corrupts SST blocks while a client writes and reads. Returns the number of corrupted blocks.
     ///
     /// # Panics
-    /// If a read is wrong, a node ends, a corrupt SST stays, or the replicas differ afterwards.
+    /// If a read is wrong, a node exits, a corrupt SST is not repaired, or the replicas differ afterwards.
     pub fn corrupt_ssts(mut self) -> u64 {
         for node in &mut self.nodes {
             node.config.shard.flush_age = Duration::from_millis(500);
             node.config.shard.maintenance.scrub_interval = Duration::from_secs(2);
         }
-        let (seed, client) = (self.seed, self.begin_story());
+        let (seed, client) = (self.seed, self.start_scenario());
         let (stop, versions) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(vec![0; KEYS])));
         let writer = client.clone();
-        self.ask(RECOVERY_LIMIT, async move {
+        self.block_on(RECOVERY_LIMIT, async move {
             for number in 0..KEYS {
-                while writer.put(&key(number), &value(0)).await.fate != Fate::Done(()) {}
+                while writer.put(&key(number), &value(0)).await.result != CallResult::Done(()) {}
             }
         });
         let (stopped, is_done) = (stop.clone(), Rc::new(Cell::new(false)));
-        let (worker, done, written) = (client.clone(), is_done.clone(), versions.clone());
+        let (worker, done, latest_versions) = (client.clone(), is_done.clone(), versions.clone());
         self.sim.spawn_on(self.client, async move {
             // Only a third of the keys is written, so that some regions are idle.
             for version in (1..).take_while(|_| !stopped.get()) {
                 let (target, other) = (version as usize % (KEYS / 3), version as usize * 7 % KEYS);
-                while worker.put(&key(target), &value(version)).await.fate != Fate::Done(()) {}
-                written.borrow_mut()[target] = version;
-                if let Fate::Done(found) = worker.get(&key(other), None).await {
-                    assert_eq!(found, Some(value(written.borrow()[other])), "seed {seed}: key {other}");
+                while worker.put(&key(target), &value(version)).await.result != CallResult::Done(()) {}
+                latest_versions.borrow_mut()[target] = version;
+                if let CallResult::Done(found) = worker.get(&key(other), None).await {
+                    assert_eq!(found, Some(value(latest_versions.borrow()[other])), "seed {seed}: key {other}");
                 }
                 executor::sleep(Duration::from_millis(20)).await;
             }
@@ -58,37 +58,37 @@ impl World {
         });
         let corrupted = (0..ROUNDS).map(|round| self.corrupt_one_node(round % self.nodes.len())).sum();
         stop.set(true);
-        assert!(self.sim.run_until(RECOVERY_LIMIT, || is_done.get()), "seed {seed}: a write does not end");
-        self.run_until_right(RECOVERY_LIMIT, invariants::compare);
-        self.ask(RECOVERY_LIMIT, async move {
+        assert!(self.sim.run_until(RECOVERY_LIMIT, || is_done.get()), "seed {seed}: a write did not complete");
+        self.run_until_ok(RECOVERY_LIMIT, invariants::compare);
+        self.block_on(RECOVERY_LIMIT, async move {
             for (number, version) in versions.take().into_iter().enumerate() {
-                assert_eq!(client.get(&key(number), None).await, Fate::Done(Some(value(version))), "seed {seed}");
+                assert_eq!(client.get(&key(number), None).await, CallResult::Done(Some(value(version))), "seed {seed}");
             }
         });
         corrupted
     }
 
-    fn corrupt_one_node(&mut self, at: usize) -> u64 {
+    fn corrupt_one_node(&mut self, index: usize) -> u64 {
         self.sim.run_for(Duration::from_secs(2));
-        // A start has to read the Raft CF.
+        // A node must read the Raft CF to start, so that CF stays intact if the node will be killed.
         let is_killed = self.prng.one_in(2);
         let cfs: &[Cf] = if is_killed { &[Cf::Default; 2] } else { &[Cf::Default, Cf::Raft] };
         let mut corrupted = 0;
-        for engine in self.nodes[at].twins.engines() {
-            let Engine::Sim(twin) = engine else { continue };
-            corrupted += cfs.iter().filter(|cf| twin.corrupt(**cf, &mut self.prng)).count() as u64;
+        for engine in self.nodes[index].engines.current() {
+            let Engine::Sim(sim_engine) = engine else { continue };
+            corrupted += cfs.iter().filter(|cf| sim_engine.corrupt(**cf, &mut self.prng)).count() as u64;
         }
         if is_killed {
             self.sim.run_for(Duration::from_millis(self.prng.below(3000)));
-            self.kill(at);
-            self.restart_node(at);
+            self.kill(index);
+            self.restart_node(index);
             self.sim.run_for(Duration::from_secs(2));
         }
         let is_repaired = || {
-            let engines = self.nodes[at].twins.engines();
+            let engines = self.nodes[index].engines.current();
             !engines.is_empty() && engines.iter().all(|engine| engine.sst_files().is_ok_and(|files| files.is_empty()))
         };
-        assert!(self.sim.run_until(2 * RECOVERY_LIMIT, is_repaired), "seed {}: node {at} stays corrupt", self.seed);
+        assert!(self.sim.run_until(2 * RECOVERY_LIMIT, is_repaired), "seed {}: node {index} not repaired", self.seed);
         corrupted
     }
 }

@@ -1,13 +1,12 @@
-//! A node and its placement driver over the stream of region heartbeats, in the simulator: what is told again after the
-//! placement driver was away, and what it asks of regions. Periodic heartbeats are an hour apart here, so nothing of it
-//! can come from them.
+//! The region heartbeat stream between a node and PD: reports after a PD restart, and PD's operators. The periodic
+//! heartbeat interval is an hour, so only event-driven heartbeats can satisfy these tests.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use basalt_tests::client::{Client, Fate};
-use basalt_tests::sim::start_calm_node;
+use basalt_tests::client::{CallResult, Client};
+use basalt_tests::sim::start_fault_free_node;
 use bytes::Bytes;
 use executor::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use executor::sim::{Sim, SimConfig, SimNode};
@@ -21,41 +20,40 @@ const NODE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)),
 const STATUS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), 20180);
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
 const HOUR: Duration = Duration::from_secs(3600);
-/// How long anything here may take, in virtual time: much less than an hour.
-const SOON: Duration = Duration::from_secs(30);
+/// The limit for each step in virtual time, far below the heartbeat interval.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster of one node, and a machine for clients.
-struct Scene {
+struct Fixture {
     sim: Sim,
     pd: SimNode,
     node: SimNode,
     client: SimNode,
 }
 
-impl Scene {
-    fn new(seed: u64, cores: usize) -> Scene {
+impl Fixture {
+    fn new(seed: u64, cores: usize) -> Fixture {
         let sim = Sim::new(seed, SimConfig::default());
         let pd = sim.add_node("pd", PD.ip());
         let node = sim.add_node("node", NODE.ip());
         let client = sim.add_node("client", CLIENT);
-        start_calm_node(&sim, node, config(cores));
-        let scene = Scene { sim, pd, node, client };
-        scene.start_pd();
-        scene
+        start_fault_free_node(&sim, node, config(cores));
+        let fixture = Fixture { sim, pd, node, client };
+        fixture.start_pd();
+        fixture
     }
 
     fn start_pd(&self) {
         self.sim.start(self.pd, 1, |_| {
             Box::pin(async {
                 let config = pd::PdConfig { listen: PD, data_dir: PathBuf::from("/pd"), ..Default::default() };
-                pd::run(config).await.expect("the placement driver runs until it is stopped");
+                pd::run(config).await.expect("PD runs until it is stopped");
             })
         });
     }
 
-    /// Runs `work` on the clients' machine.
-    fn run<T: 'static>(&self, what: &str, work: impl Future<Output = T> + 'static) -> T {
-        self.sim.block_on(self.client, work, SOON).unwrap_or_else(|| panic!("{what}: not within {SOON:?}"))
+    fn run<T: 'static>(&self, step: &str, future: impl Future<Output = T> + 'static) -> T {
+        self.sim.block_on(self.client, future, TIMEOUT).unwrap_or_else(|| panic!("{step}: not within {TIMEOUT:?}"))
     }
 
     fn write(&self, keys: std::ops::Range<u32>) {
@@ -63,24 +61,24 @@ impl Scene {
             let client = Client::new(&PD.to_string());
             for number in keys {
                 let value = Bytes::from(vec![b'x'; 100]);
-                assert_eq!(client.put(&key(number), &value).await.fate, Fate::Done(()), "{number}");
+                assert_eq!(client.put(&key(number), &value).await.result, CallResult::Done(()), "{number}");
             }
         });
     }
 
-    fn split_at(&self, keys: &[u32]) -> Vec<Led> {
+    fn split_at(&self, keys: &[u32]) -> Vec<RegionInfo> {
         let split_keys = keys.iter().map(|number| key(*number)).collect();
         self.run("splitting", async move {
-            let (pd, header) = placement_driver().await;
+            let (pd, header) = connect_pd().await;
             let request = pdpb::SplitRegionsRequest { header, split_keys, retry_limit: 5 };
-            let answer = pd.split_regions(cx(), &request).await.expect("answer");
-            assert_eq!(answer.finished_percentage, 100);
+            let response = pd.split_regions(cx(), &request).await.expect("a response");
+            assert_eq!(response.finished_percentage, 100);
             regions().await
         })
     }
 
     /// Waits until each of `count` regions has a leader.
-    fn until_led(&self, count: usize) -> Vec<Led> {
+    fn wait_for_leaders(&self, count: usize) -> Vec<RegionInfo> {
         self.run("leaders", async move {
             loop {
                 let found = regions().await;
@@ -97,9 +95,8 @@ impl Scene {
     }
 }
 
-/// A region as the placement driver tells it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Led {
+struct RegionInfo {
     id: u64,
     start: Bytes,
     leader_store: u64,
@@ -113,7 +110,7 @@ fn cx() -> CallContext {
     CallContext::with_deadline(executor::now() + Duration::from_secs(20))
 }
 
-async fn placement_driver() -> (pdpb::PdClient<net::Channel>, Option<pdpb::RequestHeader>) {
+async fn connect_pd() -> (pdpb::PdClient<net::Channel>, Option<pdpb::RequestHeader>) {
     let pd = pdpb::PdClient::new(net::Channel::new(PD.to_string(), net::ChannelConfig::default()));
     loop {
         if let Ok(members) = pd.get_members(cx(), &pdpb::GetMembersRequest::default()).await {
@@ -124,12 +121,14 @@ async fn placement_driver() -> (pdpb::PdClient<net::Channel>, Option<pdpb::Reque
     }
 }
 
-async fn regions() -> Vec<Led> {
-    let (pd, header) = placement_driver().await;
+async fn regions() -> Vec<RegionInfo> {
+    let (pd, header) = connect_pd().await;
     let request = pdpb::ScanRegionsRequest { header, ..Default::default() };
-    let Ok(answer) = pd.scan_regions(cx(), &request).await else { return Vec::new() };
-    let led = answer.region_metas.into_iter().zip(answer.leaders);
-    led.map(|(region, leader)| Led { id: region.id, start: region.start_key, leader_store: leader.store_id }).collect()
+    let Ok(response) = pd.scan_regions(cx(), &request).await else { return Vec::new() };
+    let infos = response.region_metas.into_iter().zip(response.leaders);
+    infos
+        .map(|(region, leader)| RegionInfo { id: region.id, start: region.start_key, leader_store: leader.store_id })
+        .collect()
 }
 
 async fn http(to: SocketAddr, method: &'static str, path: &'static str, body: String) -> String {
@@ -138,11 +137,11 @@ async fn http(to: SocketAddr, method: &'static str, path: &'static str, body: St
     let request =
         format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
     stream.write_all(request.as_bytes()).await.expect("writes");
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.expect("reads");
-    let answer = String::from_utf8(answer).expect("text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
-    assert!(head.starts_with("HTTP/1.1 200"), "{answer}");
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.expect("reads");
+    let response = String::from_utf8(response).expect("text");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
+    assert!(head.starts_with("HTTP/1.1 200"), "{response}");
     body.to_owned()
 }
 
@@ -178,34 +177,34 @@ fn config(cores: usize) -> NodeConfig {
 }
 
 #[test]
-fn a_new_cluster_knows_its_leader_at_once() {
+fn new_cluster_reports_its_leader_immediately() {
     for seed in 1..=20 {
-        let scene = Scene::new(seed, 1 + seed as usize % 3);
-        let led = scene.until_led(1);
-        assert_eq!((led[0].start.len(), led[0].leader_store), (0, 1), "seed {seed}");
+        let fixture = Fixture::new(seed, 1 + seed as usize % 3);
+        let infos = fixture.wait_for_leaders(1);
+        assert_eq!((infos[0].start.len(), infos[0].leader_store), (0, 1), "seed {seed}");
     }
 }
 
 #[test]
-fn everything_is_reported_again_when_the_placement_driver_comes_back() {
+fn node_reports_again_after_pd_restarts() {
     for (seed, cores) in [(1, 1), (2, 2), (3, 4)] {
-        let scene = Scene::new(seed, cores);
-        scene.until_led(1);
-        scene.write(0..50);
-        scene.split_at(&[10, 20, 30, 40]);
-        let before = scene.until_led(5);
+        let fixture = Fixture::new(seed, cores);
+        fixture.wait_for_leaders(1);
+        fixture.write(0..50);
+        fixture.split_at(&[10, 20, 30, 40]);
+        let before = fixture.wait_for_leaders(5);
         for power_failure in [false, true, false] {
             if power_failure {
-                scene.sim.kill(scene.pd);
+                fixture.sim.kill(fixture.pd);
             } else {
-                scene.sim.kill_process(scene.pd);
+                fixture.sim.kill_process(fixture.pd);
             }
-            scene.sim.run_for(Duration::from_secs(3));
-            scene.start_pd();
-            assert_eq!(scene.until_led(5), before, "seed {seed}");
-            // The store's numbers are kept in the placement driver's memory alone, too.
-            scene.run("the store's heartbeat", async {
-                let (pd, header) = placement_driver().await;
+            fixture.sim.run_for(Duration::from_secs(3));
+            fixture.start_pd();
+            assert_eq!(fixture.wait_for_leaders(5), before, "seed {seed}");
+            // PD keeps store stats only in memory too.
+            fixture.run("the store's heartbeat", async {
+                let (pd, header) = connect_pd().await;
                 loop {
                     let store = pd.get_store(cx(), &pdpb::GetStoreRequest { header, store_id: 1 }).await;
                     if store.is_ok_and(|store| store.stats.is_some_and(|stats| stats.region_count == 5)) {
@@ -215,22 +214,22 @@ fn everything_is_reported_again_when_the_placement_driver_comes_back() {
                 }
             });
         }
-        scene.write(50..60);
+        fixture.write(50..60);
     }
 }
 
 #[test]
-fn a_region_is_split_where_the_placement_driver_says() {
+fn region_splits_at_the_keys_pd_requests() {
     for (seed, cores) in [(5, 1), (6, 3)] {
-        let scene = Scene::new(seed, cores);
-        scene.until_led(1);
-        scene.write(0..30);
-        let led = scene.split_at(&[10, 20]);
-        let starts: Vec<Bytes> = led.iter().map(|region| region.start.clone()).collect();
+        let fixture = Fixture::new(seed, cores);
+        fixture.wait_for_leaders(1);
+        fixture.write(0..30);
+        let infos = fixture.split_at(&[10, 20]);
+        let starts: Vec<Bytes> = infos.iter().map(|region| region.start.clone()).collect();
         assert_eq!(starts, [Bytes::new(), key(10), key(20)]);
-        assert!(led.iter().all(|region| region.leader_store == 1), "{led:?}");
-        scene.write(0..30);
-        let metrics = scene.metrics();
+        assert!(infos.iter().all(|region| region.leader_store == 1), "{infos:?}");
+        fixture.write(0..30);
+        let metrics = fixture.metrics();
         let count = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
         assert!(count("basalt_pd_orders_total{core=\"0\",kind=\"split_region\"}") >= Some(1), "{metrics}");
         assert_eq!(count("basalt_pd_orders_ignored_total{core=\"0\"}"), Some(0));
@@ -239,46 +238,46 @@ fn a_region_is_split_where_the_placement_driver_says() {
 }
 
 #[test]
-fn a_region_is_halved_when_the_placement_driver_names_no_key() {
+fn region_splits_in_half_when_pd_names_no_key() {
     for (seed, policy) in [(7, "scan"), (8, "approximate")] {
-        let scene = Scene::new(seed, 2);
-        let whole = scene.until_led(1)[0].id;
-        scene.write(0..100);
-        let order = format!(r#"{{"name":"split-region","region_id":{whole},"policy":"{policy}"}}"#);
-        scene.run("the order", http(PD, "POST", "/pd/api/v1/operators", order));
-        let led = scene.until_led(2);
-        assert_eq!(led[1].start, key(50), "{policy}");
-        scene.write(0..100);
+        let fixture = Fixture::new(seed, 2);
+        let region_id = fixture.wait_for_leaders(1)[0].id;
+        fixture.write(0..100);
+        let operator = format!(r#"{{"name":"split-region","region_id":{region_id},"policy":"{policy}"}}"#);
+        fixture.run("the operator", http(PD, "POST", "/pd/api/v1/operators", operator));
+        let infos = fixture.wait_for_leaders(2);
+        assert_eq!(infos[1].start, key(50), "{policy}");
+        fixture.write(0..100);
     }
 }
 
 #[test]
-fn a_region_that_cannot_be_cut_stays_whole() {
-    let scene = Scene::new(9, 1);
-    let whole = scene.until_led(1)[0].id;
-    scene.write(0..1);
-    let order = format!(r#"{{"name":"split-region","region_id":{whole},"policy":"scan"}}"#);
-    scene.run("the order", http(PD, "POST", "/pd/api/v1/operators", order));
-    scene.sim.run_for(Duration::from_secs(5));
-    assert_eq!(scene.until_led(1).len(), 1);
-    // It is not held by the order that came to nothing.
-    scene.write(1..9);
-    let order = format!(r#"{{"name":"split-region","region_id":{whole},"policy":"scan"}}"#);
-    scene.run("the order", http(PD, "POST", "/pd/api/v1/operators", order));
-    assert_eq!(scene.until_led(2)[1].start, key(4));
+fn region_with_one_key_is_not_split() {
+    let fixture = Fixture::new(9, 1);
+    let region_id = fixture.wait_for_leaders(1)[0].id;
+    fixture.write(0..1);
+    let operator = format!(r#"{{"name":"split-region","region_id":{region_id},"policy":"scan"}}"#);
+    fixture.run("the operator", http(PD, "POST", "/pd/api/v1/operators", operator));
+    fixture.sim.run_for(Duration::from_secs(5));
+    assert_eq!(fixture.wait_for_leaders(1).len(), 1);
+    // The operator that had no effect must not block the next one.
+    fixture.write(1..9);
+    let operator = format!(r#"{{"name":"split-region","region_id":{region_id},"policy":"scan"}}"#);
+    fixture.run("the operator", http(PD, "POST", "/pd/api/v1/operators", operator));
+    assert_eq!(fixture.wait_for_leaders(2)[1].start, key(4));
 }
 
-/// Lookups wait a second and a half for the first reports; those of this node come only after it has asked.
+/// PD holds lookups for 1.5 s until the first heartbeats arrive, but this node sends its own only after its lookup.
 #[test]
-fn a_node_that_starts_with_its_placement_driver_does_not_wait_for_its_own_report() {
-    let scene = Scene::new(1, 1);
-    scene.until_led(1);
-    scene.sim.kill(scene.pd);
-    scene.sim.kill(scene.node);
-    let begun = scene.sim.now();
-    scene.start_pd();
-    start_calm_node(&scene.sim, scene.node, config(1));
-    scene.until_led(1);
-    let took = scene.sim.now().since(begun);
+fn node_starting_with_pd_does_not_wait_for_its_own_heartbeat() {
+    let fixture = Fixture::new(1, 1);
+    fixture.wait_for_leaders(1);
+    fixture.sim.kill(fixture.pd);
+    fixture.sim.kill(fixture.node);
+    let started = fixture.sim.now();
+    fixture.start_pd();
+    start_fault_free_node(&fixture.sim, fixture.node, config(1));
+    fixture.wait_for_leaders(1);
+    let took = fixture.sim.now().since(started);
     assert!(took < Duration::from_secs(1), "{took:?}");
 }

@@ -1,4 +1,4 @@
-//! Takes a run's history apart for each of the checkers.
+//! Converts a run's transaction history into the input of each checker, and runs the checkers.
 
 use std::collections::BTreeMap;
 
@@ -11,53 +11,52 @@ use checkers::keys::{self, Family};
 use checkers::snapshots;
 use checkers::txn::{Fate, Txn};
 
-use super::workload::{ACCOUNTS, BALANCE, FORK};
+use super::workload::{ACCOUNTS, BALANCE, FORK_GROUP_KEYS};
 
-/// What was found that is no anomaly.
+/// Observations that snapshot isolation allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Findings {
-    /// Whether dependencies have a cycle that snapshot isolation allows.
+    /// Whether the dependency graph has a write skew cycle.
     pub(super) has_skew: bool,
-    /// Snapshots in which both of a pair are off.
+    /// Snapshots in which both keys of a pair are off.
     pub(super) pairs_off: u64,
-    /// Snapshots of all accounts.
+    /// Snapshot reads of all accounts.
     pub(super) audits: u64,
 }
 
 type Snapshot<'a> = BTreeMap<(Family, u64), Option<&'a Bytes>>;
 
-/// Judges a history in which all fates are known. The checkers that know least come first: what they find needs no word of
-/// the cluster on when a transaction committed.
+/// Checks a history whose outcomes are all known. Checkers that do not rely on commit timestamps run first.
 ///
 /// # Errors
-/// The first anomaly.
+/// Describes the first anomaly.
 pub(super) fn check(txns: &[Txn]) -> Result<Findings, String> {
     let snapshots: Vec<(u64, Snapshot<'_>)> = txns.iter().flat_map(snapshots_of).collect();
     let audits = audits(&snapshots);
     bank::check(&audits, ACCOUNTS as i64 * BALANCE)?;
     for (number, counter) in counters(txns, &snapshots) {
-        counter::check(&counter).map_err(|wrong| format!("counter {number}: {wrong}"))?;
+        counter::check(&counter).map_err(|violation| format!("counter {number}: {violation}"))?;
     }
     for (group, seen) in forks(&snapshots) {
-        forks::check(&seen).map_err(|wrong| format!("group {group}: {wrong}"))?;
+        forks::check(&seen).map_err(|violation| format!("group {group}: {violation}"))?;
     }
     inserts(txns)?;
     let pairs_off = pairs_off(&snapshots)?;
-    // The one names the anomaly, the other its first sign.
-    let (skew, by_timestamps) = (appends::check(&appenders(txns)), snapshots::check(txns));
-    let has_skew = match (skew, by_timestamps) {
-        (Err(anomaly), Err(sign)) => return Err(format!("{anomaly}: {sign}")),
-        (skew, by_timestamps) => by_timestamps.and(skew)?,
+    // The list-append checker classifies an anomaly, and the snapshot checker finds its first evidence.
+    let (append_check, snapshot_check) = (appends::check(&appenders(txns)), snapshots::check(txns));
+    let has_skew = match (append_check, snapshot_check) {
+        (Err(anomaly), Err(evidence)) => return Err(format!("{anomaly}: {evidence}")),
+        (append_check, snapshot_check) => snapshot_check.and(append_check)?,
     };
     Ok(Findings { has_skew, pairs_off, audits: audits.len() as u64 })
 }
 
-/// All reads of a transaction at one timestamp, without those that came with locks.
+/// Groups a transaction's non-locking reads by timestamp.
 fn snapshots_of(txn: &Txn) -> Vec<(u64, Snapshot<'_>)> {
     let mut all: BTreeMap<u64, Snapshot<'_>> = BTreeMap::new();
     for read in txn.reads.iter().filter(|read| !read.is_locked && read.ts != u64::MAX) {
-        if let Some(name) = keys::parse(&read.key) {
-            all.entry(read.ts).or_default().insert(name, read.found.as_ref());
+        if let Some(parsed) = keys::parse(&read.key) {
+            all.entry(read.ts).or_default().insert(parsed, read.found.as_ref());
         }
     }
     for scan in &txn.scans {
@@ -93,12 +92,12 @@ fn counters(txns: &[Txn], snapshots: &[(u64, Snapshot<'_>)]) -> BTreeMap<u64, Co
     }
     for (ts, snapshot) in snapshots {
         for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == Family::Count) {
-            let held = keys::number(*value, 0).unsigned_abs();
-            counters.entry(*number).or_default().seen.push((*ts, held));
+            let count = keys::number(*value, 0).unsigned_abs();
+            counters.entry(*number).or_default().seen.push((*ts, count));
         }
     }
     for counter in counters.values_mut() {
-        counter.last = counter.seen.iter().max().map_or(0, |(_, held)| *held);
+        counter.last = counter.seen.iter().max().map_or(0, |(_, count)| *count);
     }
     counters
 }
@@ -108,20 +107,20 @@ fn forks(snapshots: &[(u64, Snapshot<'_>)]) -> BTreeMap<u64, Vec<Seen>> {
     for (_, snapshot) in snapshots {
         let mut seen: BTreeMap<u64, (u64, Seen)> = BTreeMap::new();
         for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == Family::Fork) {
-            let (asked, found) = seen.entry(number / FORK).or_default();
-            *asked += 1;
+            let (keys_read, found) = seen.entry(number / FORK_GROUP_KEYS).or_default();
+            *keys_read += 1;
             if value.is_some() {
-                found.insert((number % FORK) as usize);
+                found.insert((number % FORK_GROUP_KEYS) as usize);
             }
         }
-        // Only who asked for all of a group has something to say about it.
-        let whole = seen.into_iter().filter(|(_, (asked, _))| *asked == FORK);
-        whole.for_each(|(group, (_, found))| groups.entry(group).or_default().push(found));
+        // Only a snapshot that read a whole group is evidence about it.
+        let complete = seen.into_iter().filter(|(_, (keys_read, _))| *keys_read == FORK_GROUP_KEYS);
+        complete.for_each(|(group, (_, found))| groups.entry(group).or_default().push(found));
     }
     groups
 }
 
-/// Of all who insert a key, one succeeds at most.
+/// Checks that at most one insert of each key commits.
 fn inserts(txns: &[Txn]) -> Result<(), String> {
     let mut winners: BTreeMap<&Bytes, &Txn> = BTreeMap::new();
     for txn in txns.iter().filter(|txn| matches!(txn.told, Fate::Committed(_))) {
@@ -143,7 +142,7 @@ fn pairs_off(snapshots: &[(u64, Snapshot<'_>)]) -> Result<u64, String> {
             if number % 2 == 0 && is_off(*value) && is_off(other) {
                 let pair = number / 2;
                 if pair % 2 == 1 {
-                    return Err(format!("both of pair {pair} are off at {ts}, though who turns one off locks both"));
+                    return Err(format!("write skew on pair {pair} at {ts}, although writers lock both keys"));
                 }
                 off += 1;
             }
@@ -157,31 +156,31 @@ fn appenders(txns: &[Txn]) -> Vec<Appender> {
     for txn in txns {
         let is_committed = txn.commit_ts().is_some();
         let is_locking = txn.reads.iter().any(|read| read.is_locked);
-        // A pessimistic transaction sees what it locks as it commits, and everything else as it began: these are two.
-        let (mut own, mut begin) = (Appender::default(), Appender::default());
-        (own.name, begin.name) = (txn.show(), format!("the beginning of {}", txn.show()));
-        own.is_committed = is_committed;
-        begin.is_committed = true;
+        // A pessimistic transaction counts as two: locking reads are as of its commit, other reads as of its start.
+        let (mut local, mut at_start) = (Appender::default(), Appender::default());
+        (local.name, at_start.name) = (txn.show(), format!("the start of {}", txn.show()));
+        local.is_committed = is_committed;
+        at_start.is_committed = true;
         for read in &txn.reads {
             if let Some((Family::List, number)) = keys::parse(&read.key) {
-                let reads = if is_locking && !read.is_locked { &mut begin.reads } else { &mut own.reads };
+                let reads = if is_locking && !read.is_locked { &mut at_start.reads } else { &mut local.reads };
                 reads.insert(number as usize, keys::list(read.found.as_ref()));
             }
         }
         for (key, value) in &txn.writes {
             if let Some((Family::List, number)) = keys::parse(key) {
-                let seen = own.reads.get(&(number as usize)).map_or(0, Vec::len);
+                let seen = local.reads.get(&(number as usize)).map_or(0, Vec::len);
                 let all = keys::list(value.as_ref());
-                own.appends.insert(number as usize, all[seen.min(all.len())..].to_vec());
+                local.appends.insert(number as usize, all[seen.min(all.len())..].to_vec());
             }
         }
-        if !own.reads.is_empty() || !own.appends.is_empty() {
-            // What only reads sees one moment, whatever becomes of it. Locks are of one moment only if they last until a commit.
-            own.is_committed |= own.appends.is_empty() && !is_locking;
-            appenders.push(own);
+        if !local.reads.is_empty() || !local.appends.is_empty() {
+            // A read-only snapshot is always consistent. Locking reads are consistent only if the transaction commits.
+            local.is_committed |= local.appends.is_empty() && !is_locking;
+            appenders.push(local);
         }
-        if !begin.reads.is_empty() {
-            appenders.push(begin);
+        if !at_start.reads.is_empty() {
+            appenders.push(at_start);
         }
     }
     appenders

@@ -1,7 +1,7 @@
-//! A transaction's client: timestamps, reads at them, locks, and what it keeps until it commits (`commit.rs`).
+//! The client side of one transaction before its commit: timestamps, reads, pessimistic locks, and the write buffer.
 //!
-//! Its ways are drawn: optimistic or pessimistic, ordinary two-phase commit, async commit or one-phase commit, short times to
-//! live, a coordinator that is slow, or dies after any of its steps.
+//! Each transaction draws its options: optimistic or pessimistic, 2PC, async commit or 1PC, short lock TTLs, and a
+//! coordinator that is slow or dies after any step.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,120 +14,114 @@ use checkers::txn::{Fate, Read, Scan, Txn};
 use executor::Class;
 use proto::kvrpcpb as kv;
 
-use super::lock_resolver::Settled;
-use super::requests::{Lost, Requests, STALE_FROM, part_end};
+use super::lock_resolver::TxnStatus;
+use super::requests::{RpcError, STALE_READ_BASE, TxnClient, clamp_to_region};
 
-/// How long a transaction tries one thing.
+/// How long a transaction retries one step.
 const LIMIT: Duration = Duration::from_secs(4);
-/// How often a pessimistic transaction looks again because a key was written meanwhile.
-const LOOKS: u32 = 6;
-/// Pairs of one answer of a scan.
+/// How often a pessimistic transaction retries with a new `for_update_ts` after a write conflict.
+const CONFLICT_RETRIES: u32 = 6;
 const SCAN_LIMIT: u32 = 20;
 
-/// Why a transaction ends before its commit.
+/// The reason that a transaction stops before its commit.
 #[derive(Clone, Debug)]
-pub(super) enum End {
-    /// Its coordinator does nothing any more.
-    Died,
-    /// It was told no, or gave up; the text is for people.
-    Gives(#[allow(dead_code, reason = "shown by Debug")] String),
+pub(super) enum Abort {
+    CoordinatorDied,
+    /// A request failed or timed out. The text is only for diagnostics.
+    GaveUp(#[allow(dead_code, reason = "shown by Debug")] String),
 }
 
-impl From<Lost> for End {
-    fn from(lost: Lost) -> End {
-        match lost {
-            Lost::Refused(why) | Lost::Unknown(why) => End::Gives(why),
+impl From<RpcError> for Abort {
+    fn from(error: RpcError) -> Abort {
+        match error {
+            RpcError::Rejected(reason) | RpcError::Unknown(reason) => Abort::GaveUp(reason),
         }
     }
 }
 
-/// How a transaction goes about it.
+/// The protocol variant and the misbehaviour of one transaction.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ways {
+pub(super) struct TxnOptions {
     pub(super) is_pessimistic: bool,
     pub(super) uses_async_commit: bool,
     pub(super) tries_one_pc: bool,
-    /// It stores what it has so far, and later what it comes to (pipelined DML).
-    pub(super) flushes: bool,
-    /// Its locks hold so long without a heartbeat.
+    /// Flushes placeholder values first, and the final values later (pipelined DML).
+    pub(super) is_pipelined: bool,
+    /// The lock TTL without heartbeats.
     pub(super) ttl_ms: u64,
-    pub(super) heart_beats: bool,
-    /// It waits for up to so long between two steps.
-    pub(super) slow_ms: u64,
-    /// Its coordinator dies after so many steps.
+    pub(super) sends_heartbeats: bool,
+    pub(super) step_delay_ms_max: u64,
     pub(super) dies_after: Option<u32>,
-    /// A commit that picks its timestamp must not lie further in the future.
-    pub(super) bound_ms: Option<u64>,
-    /// Locks can be pushed by readers.
+    /// Sets `max_commit_ts` for async commit and 1PC, relative to the start or `for_update_ts`.
+    pub(super) max_commit_ts_offset_ms: Option<u64>,
+    /// Readers can push the locks' `min_commit_ts`.
     pub(super) can_be_pushed: bool,
-    /// Reads ask any peer of a region.
-    pub(super) reads_anywhere: bool,
-    /// Locks are granted in spite of newer commits.
+    pub(super) uses_replica_reads: bool,
+    /// Pessimistic locks are granted despite newer commits.
     pub(super) forces_locks: bool,
 }
 
-impl Ways {
-    /// Drawn ones; locks hold for `ttl_ms` at most.
-    pub(super) fn arbitrary(prng: &mut Prng, ttl_ms: u64) -> Ways {
+impl TxnOptions {
+    /// Draws options with a lock TTL of at most `ttl_ms`.
+    pub(super) fn arbitrary(prng: &mut Prng, ttl_ms: u64) -> TxnOptions {
         let ttl_ms = prng.range(ttl_ms / 4, ttl_ms + 1).max(1);
         let kind = prng.below(4);
         let is_pessimistic = prng.one_in(2);
-        Ways {
+        TxnOptions {
             is_pessimistic,
             uses_async_commit: kind == 1 || kind == 2,
             tries_one_pc: kind >= 2,
-            flushes: kind == 0 && !is_pessimistic && ttl_ms.is_multiple_of(2),
+            is_pipelined: kind == 0 && !is_pessimistic && ttl_ms.is_multiple_of(2),
             ttl_ms,
-            heart_beats: prng.one_in(4),
-            slow_ms: [0, 0, 0, 5, 50, ttl_ms][prng.below(6) as usize],
+            sends_heartbeats: prng.one_in(4),
+            step_delay_ms_max: [0, 0, 0, 5, 50, ttl_ms][prng.below(6) as usize],
             dies_after: prng.one_in(7).then(|| prng.below(12) as u32),
-            bound_ms: prng.one_in(4).then(|| prng.below(2000)),
+            max_commit_ts_offset_ms: prng.one_in(4).then(|| prng.below(2000)),
             can_be_pushed: !prng.one_in(4),
-            reads_anywhere: prng.one_in(6),
+            uses_replica_reads: prng.one_in(6),
             forces_locks: prng.one_in(3),
         }
     }
 
-    /// In a few words.
-    fn show(&self) -> String {
+    fn describe(&self) -> String {
         let locking = if self.is_pessimistic { "pessimistic" } else { "optimistic" };
         let commit = match (self.uses_async_commit, self.tries_one_pc) {
-            (false, false) if self.flushes => "flushes",
-            (false, false) => "two phases",
-            (true, false) => "async",
-            (false, true) => "one phase",
-            (true, true) => "one phase or async",
+            (false, false) if self.is_pipelined => "pipelined",
+            (false, false) => "2PC",
+            (true, false) => "async commit",
+            (false, true) => "1PC",
+            (true, true) => "1PC or async commit",
         };
         format!("{locking}, {commit}")
     }
 }
 
-/// A key's change, or only its lock.
+/// A buffered mutation of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Put(Bytes),
-    /// A put of a key that is absent.
+    /// A put of a key that must not exist.
     Insert(Bytes),
     Delete,
     Lock,
 }
 
-/// A transaction on its way.
+/// A running transaction.
 pub(super) struct Coordinator {
-    pub(super) requests: Rc<Requests>,
-    pub(super) ways: Ways,
+    pub(super) client: Rc<TxnClient>,
+    pub(super) options: TxnOptions,
     pub(super) start_ts: u64,
     pub(super) for_update_ts: u64,
-    /// If it commits by itself, at this timestamp at least: above all that was given out before.
-    pub(super) least: u64,
+    /// The lower bound for async commit and 1PC. It is above every timestamp allocated before the prewrite.
+    pub(super) min_commit_ts: u64,
     pub(super) primary: Option<Bytes>,
     pub(super) changes: BTreeMap<Bytes, Change>,
     /// Pessimistic locks, with the timestamp at which each was taken.
     pub(super) locked: BTreeMap<Bytes, u64>,
     pub(super) txn: Txn,
-    /// Whether somebody still sends heartbeats for it.
+    /// Cleared on drop, which stops the heartbeat task.
     is_alive: Rc<Cell<bool>>,
-    has_heart_beat: bool,
+    has_heartbeat: bool,
     steps_left: Option<u32>,
 }
 
@@ -142,49 +136,49 @@ fn now() -> u64 {
 }
 
 impl Coordinator {
-    /// Begins a transaction.
+    /// Starts a transaction.
     ///
     /// # Errors
-    /// Without a timestamp.
-    pub(super) async fn begin(requests: &Rc<Requests>, ways: Ways) -> Result<Coordinator, Lost> {
+    /// Fails if PD returns no timestamp.
+    pub(super) async fn begin(client: &Rc<TxnClient>, options: TxnOptions) -> Result<Coordinator, RpcError> {
         let began = now();
-        let start_ts = requests.timestamp().await?;
+        let start_ts = client.timestamp().await?;
         let mut txn = Txn::new(start_ts, began);
-        txn.mode = ways.show();
+        txn.mode = options.describe();
         Ok(Coordinator {
-            requests: requests.clone(),
-            ways,
+            client: client.clone(),
+            options,
             start_ts,
             for_update_ts: start_ts,
-            least: 0,
+            min_commit_ts: 0,
             primary: None,
             changes: BTreeMap::new(),
             locked: BTreeMap::new(),
             txn,
             is_alive: Rc::new(Cell::new(true)),
-            has_heart_beat: false,
-            steps_left: ways.dies_after,
+            has_heartbeat: false,
+            steps_left: options.dies_after,
         })
     }
 
-    /// Between two steps: the coordinator may be slow, or die.
-    pub(super) async fn step(&mut self) -> Result<(), End> {
-        if self.ways.slow_ms > 0 {
-            self.requests.pause(self.ways.slow_ms).await;
+    /// Runs between two steps, where the coordinator may be slow or die.
+    pub(super) async fn step(&mut self) -> Result<(), Abort> {
+        if self.options.step_delay_ms_max > 0 {
+            self.client.pause(self.options.step_delay_ms_max).await;
         }
         match &mut self.steps_left {
             None => Ok(()),
-            Some(0) => Err(End::Died),
-            Some(left) => {
-                *left -= 1;
+            Some(0) => Err(Abort::CoordinatorDied),
+            Some(remaining) => {
+                *remaining -= 1;
                 Ok(())
             }
         }
     }
 
-    /// Ends before the commit phase: nothing of it was prewritten.
-    pub(super) async fn give_up(mut self, end: End) -> Txn {
-        if let End::Gives(_) = end {
+    /// Aborts a transaction that has not prewritten anything.
+    pub(super) async fn give_up(mut self, reason: Abort) -> Txn {
+        if let Abort::GaveUp(_) = reason {
             self.unlock_all().await;
         }
         self.txn.end(Fate::Aborted, executor::now().0);
@@ -193,7 +187,7 @@ impl Coordinator {
 
     async fn unlock_all(&mut self) {
         let keys: Vec<Bytes> = self.locked.keys().cloned().collect();
-        let Ok(groups) = self.requests.by_region(&keys).await else { return };
+        let Ok(groups) = self.client.group_by_region(&keys).await else { return };
         for keys in groups {
             let request = kv::PessimisticRollbackRequest {
                 start_version: self.start_ts,
@@ -201,16 +195,16 @@ impl Coordinator {
                 keys: keys.clone(),
                 ..Default::default()
             };
-            // What stays locked is for others to remove.
-            drop(self.requests.once(&keys[0], &request, None, false).await);
+            // Other clients resolve any locks that remain.
+            drop(self.client.send_once(&keys[0], &request, None, false).await);
         }
     }
 
-    /// Reads keys at the beginning of the transaction, and sees its own writes.
-    pub(super) async fn read(&mut self, keys: &[Bytes]) -> Result<BTreeMap<Bytes, Option<Bytes>>, End> {
+    /// Reads keys at the start timestamp, and records the reads.
+    pub(super) async fn read(&mut self, keys: &[Bytes]) -> Result<BTreeMap<Bytes, Option<Bytes>>, Abort> {
         self.step().await?;
         let (ts, began) = (self.start_ts, now());
-        let found = self.requests.read(keys, ts, self.ways.reads_anywhere).await?;
+        let found = self.client.read(keys, ts, self.options.uses_replica_reads).await?;
         for (key, found) in &found {
             let read = Read { key: key.clone(), ts, began, found: found.clone(), is_locked: false };
             self.txn.reads.push(read);
@@ -218,61 +212,60 @@ impl Coordinator {
         Ok(found)
     }
 
-    /// Locks keys, one request a region, and answers with their newest values. What is locked cannot be written by others
-    /// until the transaction ends.
-    pub(super) async fn lock(&mut self, keys: &[Bytes]) -> Result<BTreeMap<Bytes, Option<Bytes>>, End> {
+    /// Acquires pessimistic locks, one request per region, and returns the keys' latest values.
+    pub(super) async fn lock(&mut self, keys: &[Bytes]) -> Result<BTreeMap<Bytes, Option<Bytes>>, Abort> {
         let mut found = BTreeMap::new();
         let started = executor::now();
-        let mut looks = 0;
-        let mut left: BTreeSet<Bytes> = keys.iter().cloned().collect();
-        while !left.is_empty() {
+        let mut conflicts = 0;
+        let mut remaining: BTreeSet<Bytes> = keys.iter().cloned().collect();
+        while !remaining.is_empty() {
             self.step().await?;
             if executor::now().since(started) > LIMIT {
-                return Err(End::Gives("locks take too long".into()));
+                return Err(Abort::GaveUp("locking timed out".into()));
             }
-            let keys: Vec<Bytes> = left.iter().cloned().collect();
-            let mut keys = self.requests.by_region(&keys).await?.swap_remove(0);
-            let forces = self.ways.forces_locks && self.requests.one_in(2);
-            if forces {
+            let keys: Vec<Bytes> = remaining.iter().cloned().collect();
+            let mut keys = self.client.group_by_region(&keys).await?.swap_remove(0);
+            let is_forced = self.options.forces_locks && self.client.one_in(2);
+            if is_forced {
                 keys.truncate(1);
             }
-            // From now on this is where others ask what becomes of it.
+            // From now on, other clients check the transaction's status at this key.
             self.primary.get_or_insert_with(|| keys[0].clone());
             self.txn.primary = self.primary.clone();
-            let request = self.lock_request(&keys, forces);
+            let request = self.lock_request(&keys, is_forced);
             let began = now();
-            let is_retry = looks > 0;
-            let answer = match self.requests.once(&keys[0], &request, None, is_retry).await {
-                Ok(answer) => answer,
+            let is_retry = conflicts > 0;
+            let response = match self.client.send_once(&keys[0], &request, None, is_retry).await {
+                Ok(response) => response,
                 Err(_) => {
-                    self.requests.pause(50).await;
+                    self.client.pause(50).await;
                     continue;
                 }
             };
-            if answer.errors.is_empty() {
-                self.note_locked(&keys, forces, &answer, began, &mut found);
-                left.retain(|key| !keys.contains(key));
-                self.beat_heart();
+            if response.errors.is_empty() {
+                self.record_locked(&keys, is_forced, &response, began, &mut found);
+                remaining.retain(|key| !keys.contains(key));
+                self.start_heartbeat();
                 continue;
             }
-            for error in answer.errors {
+            for error in response.errors {
                 if let Some(lock) = error.locked {
-                    if let Settled::Alive { .. } = self.requests.settle(&lock, 0, false, true).await? {
-                        self.requests.pause(30).await;
+                    if let TxnStatus::Alive { .. } = self.client.resolve_lock(&lock, 0, false, true).await? {
+                        self.client.pause(30).await;
                     }
-                } else if error.conflict.is_some() && looks < LOOKS {
-                    looks += 1;
-                    self.for_update_ts = self.requests.timestamp().await?;
+                } else if error.conflict.is_some() && conflicts < CONFLICT_RETRIES {
+                    conflicts += 1;
+                    self.for_update_ts = self.client.timestamp().await?;
                 } else {
-                    return Err(End::Gives(format!("{error:?}")));
+                    return Err(Abort::GaveUp(format!("{error:?}")));
                 }
             }
         }
         Ok(found)
     }
 
-    fn lock_request(&self, keys: &[Bytes], forces: bool) -> kv::PessimisticLockRequest {
-        let mode = match forces {
+    fn lock_request(&self, keys: &[Bytes], is_forced: bool) -> kv::PessimisticLockRequest {
+        let mode = match is_forced {
             true => kv::PessimisticLockWakeUpMode::WakeUpModeForceLock,
             false => kv::PessimisticLockWakeUpMode::WakeUpModeNormal,
         };
@@ -285,29 +278,29 @@ impl Coordinator {
             lock_ttl: self.lock_ttl(),
             for_update_ts: self.for_update_ts,
             is_first_lock: self.locked.is_empty(),
-            wait_timeout: [-1, 0, 200][self.requests.below(3) as usize],
+            wait_timeout: [-1, 0, 200][self.client.below(3) as usize],
             return_values: true,
-            min_commit_ts: if self.ways.can_be_pushed { self.for_update_ts + 1 } else { 0 },
+            min_commit_ts: if self.options.can_be_pushed { self.for_update_ts + 1 } else { 0 },
             wake_up_mode: mode as i32,
             ..Default::default()
         }
     }
 
-    fn note_locked(
+    fn record_locked(
         &mut self,
         keys: &[Bytes],
-        forces: bool,
-        answer: &kv::PessimisticLockResponse,
+        is_forced: bool,
+        response: &kv::PessimisticLockResponse,
         began: u64,
         found: &mut BTreeMap<Bytes, Option<Bytes>>,
     ) {
-        for (at, key) in keys.iter().enumerate() {
-            let (value, ts) = match forces {
+        for (index, key) in keys.iter().enumerate() {
+            let (value, ts) = match is_forced {
                 true => {
-                    let result = &answer.results[at];
+                    let result = &response.results[index];
                     (result.existence.then(|| result.value.clone()), result.locked_with_conflict_ts)
                 }
-                false => ((!answer.not_founds[at]).then(|| answer.values[at].clone()), 0),
+                false => ((!response.not_founds[index]).then(|| response.values[index].clone()), 0),
             };
             let ts = if ts == 0 { self.for_update_ts } else { ts };
             self.for_update_ts = self.for_update_ts.max(ts);
@@ -318,19 +311,20 @@ impl Coordinator {
         }
     }
 
-    /// Locks hold so long from the beginning of the transaction on, and it may have begun a while ago.
+    /// A lock's TTL counts from the start of the transaction, so this adds the elapsed time.
     pub(super) fn lock_ttl(&self) -> u64 {
-        self.ways.ttl_ms + executor::now().since(base::Instant(self.txn.began)).as_millis() as u64
+        self.options.ttl_ms + executor::now().since(base::Instant(self.txn.began)).as_millis() as u64
     }
 
-    /// From now on somebody keeps the primary's lock from expiring.
-    pub(super) fn beat_heart(&mut self) {
-        let Some(primary) = self.primary.clone().filter(|_| self.ways.heart_beats && !self.has_heart_beat) else {
+    /// Starts the task that extends the primary lock's TTL, if the options ask for it.
+    pub(super) fn start_heartbeat(&mut self) {
+        let Some(primary) = self.primary.clone().filter(|_| self.options.sends_heartbeats && !self.has_heartbeat)
+        else {
             return;
         };
-        self.has_heart_beat = true;
-        let (requests, is_alive) = (self.requests.clone(), self.is_alive.clone());
-        let (start_version, ttl_ms, began) = (self.start_ts, self.ways.ttl_ms, base::Instant(self.txn.began));
+        self.has_heartbeat = true;
+        let (client, is_alive) = (self.client.clone(), self.is_alive.clone());
+        let (start_version, ttl_ms, began) = (self.start_ts, self.options.ttl_ms, base::Instant(self.txn.began));
         executor::spawn_local(Class::Foreground, async move {
             while is_alive.get() {
                 executor::sleep(Duration::from_millis(ttl_ms / 3 + 1)).await;
@@ -341,69 +335,68 @@ impl Coordinator {
                     advise_lock_ttl: age + ttl_ms,
                     ..Default::default()
                 };
-                let answer = requests.once(&primary, &request, None, false).await;
-                if answer.is_ok_and(|answer| answer.error.is_some()) {
+                let response = client.send_once(&primary, &request, None, false).await;
+                if response.is_ok_and(|response| response.error.is_some()) {
                     return;
                 }
             }
         });
     }
 
-    /// Has a key written at the commit.
     pub(super) fn change(&mut self, key: &Bytes, change: Change) {
         self.changes.insert(key.clone(), change);
     }
 
-    /// Reads all keys of a range at the beginning of the transaction.
-    pub(super) async fn scan(&mut self, start: &Bytes, end: &Bytes) -> Result<Vec<(Bytes, Bytes)>, End> {
+    /// Scans a range at the start timestamp, and records the scan.
+    pub(super) async fn scan(&mut self, start: &Bytes, end: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Abort> {
         self.step().await?;
-        let found = self.requests.scan(start, end, self.start_ts).await?;
+        let found = self.client.scan(start, end, self.start_ts).await?;
         let (start, end) = (start.clone(), end.clone());
         self.txn.scans.push(Scan { start, end, ts: self.start_ts, found: found.clone() });
         Ok(found)
     }
 }
 
-/// Which locks a read may pass by, or see through.
+/// The locks that a read may bypass (`resolved`) or read through (`committed`).
 #[derive(Default)]
-struct Passes {
+struct Bypass {
     resolved: Vec<u64>,
     committed: Vec<u64>,
 }
 
-impl Passes {
+impl Bypass {
     fn context(&self) -> Option<kv::Context> {
         let (resolved_locks, committed_locks) = (self.resolved.clone(), self.committed.clone());
         Some(kv::Context { resolved_locks, committed_locks, ..Default::default() })
     }
 }
 
-impl Requests {
-    /// Reads keys at a timestamp, at any peer if `anywhere`.
+impl TxnClient {
+    /// Reads keys at `ts`, from any peer if `uses_replica_reads` is set.
     ///
     /// # Errors
-    /// [`Lost`], if it takes too long.
+    /// Returns [`RpcError`] on a timeout.
     pub(super) async fn read(
         &self,
         keys: &[Bytes],
         ts: u64,
-        anywhere: bool,
-    ) -> Result<BTreeMap<Bytes, Option<Bytes>>, Lost> {
+        uses_replica_reads: bool,
+    ) -> Result<BTreeMap<Bytes, Option<Bytes>>, RpcError> {
         let started = executor::now();
-        let (mut found, mut passes) = (BTreeMap::new(), Passes::default());
-        let mut left: BTreeSet<Bytes> = keys.iter().cloned().collect();
-        while !left.is_empty() {
+        let (mut found, mut bypass) = (BTreeMap::new(), Bypass::default());
+        let mut remaining: BTreeSet<Bytes> = keys.iter().cloned().collect();
+        while !remaining.is_empty() {
             if executor::now().since(started) > LIMIT {
-                return Err(Lost::Refused("reads take too long".into()));
+                return Err(RpcError::Rejected("reads timed out".into()));
             }
-            let keys: Vec<Bytes> = left.iter().cloned().collect();
-            let keys = self.by_region(&keys).await?.swap_remove(0);
-            if anywhere && ts != u64::MAX && self.one_in(10) {
-                // A client whose clock is ahead. Its read must not change what later commits and reads do.
-                self.read_ahead(&keys[0], ts + (self.below(30_000) << 18), self.below(STALE_FROM)).await;
+            let keys: Vec<Bytes> = remaining.iter().cloned().collect();
+            let keys = self.group_by_region(&keys).await?.swap_remove(0);
+            if uses_replica_reads && ts != u64::MAX && self.one_in(10) {
+                // Imitate a client whose clock is ahead. Its read must not affect later commits and reads.
+                self.read_ahead(&keys[0], ts + (self.below(30_000) << 18), self.below(STALE_READ_BASE)).await;
             }
-            let replica = anywhere.then(|| self.below(2 * STALE_FROM));
-            let locks = match self.read_once(&keys, ts, replica, &passes).await {
+            let replica = uses_replica_reads.then(|| self.below(2 * STALE_READ_BASE));
+            let locks = match self.read_once(&keys, ts, replica, &bypass).await {
                 Err(_) => {
                     self.pause(50).await;
                     continue;
@@ -412,108 +405,108 @@ impl Requests {
                     let is_locked = |key: &Bytes| locks.iter().any(|lock| lock.key == *key);
                     for key in keys.iter().filter(|key| !is_locked(key)) {
                         found.insert(key.clone(), pairs.get(key).cloned());
-                        left.remove(key);
+                        remaining.remove(key);
                     }
                     locks
                 }
             };
             for lock in locks {
-                self.pass(&lock, ts, &mut passes).await?;
+                self.unblock_read(&lock, ts, &mut bypass).await?;
             }
         }
         Ok(found)
     }
 
-    /// The values that there are, and the locks that are in the way.
+    /// Returns the values found and the locks that block the read.
     async fn read_once(
         &self,
         keys: &[Bytes],
         ts: u64,
         replica: Option<u64>,
-        passes: &Passes,
-    ) -> Result<(BTreeMap<Bytes, Bytes>, Vec<kv::LockInfo>), Lost> {
-        let refused = |error: kv::KeyError| Lost::Refused(format!("{error:?}"));
+        bypass: &Bypass,
+    ) -> Result<(BTreeMap<Bytes, Bytes>, Vec<kv::LockInfo>), RpcError> {
+        let rejected = |error: kv::KeyError| RpcError::Rejected(format!("{error:?}"));
         if let [key] = keys {
             let request =
-                kv::GetRequest { context: passes.context(), key: key.clone(), version: ts, need_commit_ts: false };
-            let answer = self.once(key, &request, replica, false).await?;
-            return match answer.error {
+                kv::GetRequest { context: bypass.context(), key: key.clone(), version: ts, need_commit_ts: false };
+            let response = self.send_once(key, &request, replica, false).await?;
+            return match response.error {
                 Some(kv::KeyError { locked: Some(lock), .. }) => Ok((BTreeMap::new(), vec![lock])),
-                Some(error) => Err(refused(error)),
-                None if answer.not_found => Ok(Default::default()),
-                None => Ok(([(key.clone(), answer.value)].into(), Vec::new())),
+                Some(error) => Err(rejected(error)),
+                None if response.not_found => Ok(Default::default()),
+                None => Ok(([(key.clone(), response.value)].into(), Vec::new())),
             };
         }
         let request =
-            kv::BatchGetRequest { context: passes.context(), keys: keys.to_vec(), version: ts, need_commit_ts: false };
-        let answer = self.once(&keys[0], &request, replica, false).await?;
-        match answer.error {
-            // A replica's leader has a lock in memory.
-            Some(kv::KeyError { locked: Some(lock), .. }) => return Err(Lost::Refused(format!("{lock:?}"))),
-            Some(error) => return Err(refused(error)),
+            kv::BatchGetRequest { context: bypass.context(), keys: keys.to_vec(), version: ts, need_commit_ts: false };
+        let response = self.send_once(&keys[0], &request, replica, false).await?;
+        match response.error {
+            // A replica read found a memory lock on the leader.
+            Some(kv::KeyError { locked: Some(lock), .. }) => return Err(RpcError::Rejected(format!("{lock:?}"))),
+            Some(error) => return Err(rejected(error)),
             None => {}
         }
         let (mut found, mut locks) = (BTreeMap::new(), Vec::new());
-        for pair in answer.pairs {
+        for pair in response.pairs {
             match pair.error.map(|error| *error) {
                 None => drop(found.insert(pair.key, pair.value)),
                 Some(kv::KeyError { locked: Some(lock), .. }) => locks.push(lock),
-                Some(error) => return Err(refused(error)),
+                Some(error) => return Err(rejected(error)),
             }
         }
         Ok((found, locks))
     }
 
-    /// Gets a lock out of the way of a read at `ts`.
-    async fn pass(&self, lock: &kv::LockInfo, ts: u64, passes: &mut Passes) -> Result<(), Lost> {
-        let carries_out = !self.one_in(3);
-        match self.settle(lock, ts, false, carries_out).await? {
-            Settled::Alive { is_pushed: true } | Settled::RolledBack => passes.resolved.push(lock.lock_version),
-            Settled::Alive { is_pushed: false } => self.pause(30).await,
-            Settled::Committed(commit_ts) if commit_ts > ts => passes.resolved.push(lock.lock_version),
-            Settled::Committed(_) => passes.committed.push(lock.lock_version),
+    /// Resolves a lock that blocks a read at `ts`, or waits for it.
+    async fn unblock_read(&self, lock: &kv::LockInfo, ts: u64, bypass: &mut Bypass) -> Result<(), RpcError> {
+        let applies_status = !self.one_in(3);
+        match self.resolve_lock(lock, ts, false, applies_status).await? {
+            TxnStatus::Alive { is_pushed: true } | TxnStatus::RolledBack => bypass.resolved.push(lock.lock_version),
+            TxnStatus::Alive { is_pushed: false } => self.pause(30).await,
+            TxnStatus::Committed(commit_ts) if commit_ts > ts => bypass.resolved.push(lock.lock_version),
+            TxnStatus::Committed(_) => bypass.committed.push(lock.lock_version),
         }
         Ok(())
     }
 
-    /// Reads all keys of a range at a timestamp, region by region.
+    /// Scans a range at `ts`, region by region.
     ///
     /// # Errors
-    /// [`Lost`], if it takes too long.
-    pub(super) async fn scan(&self, start: &Bytes, end: &Bytes, ts: u64) -> Result<Vec<(Bytes, Bytes)>, Lost> {
+    /// Returns [`RpcError`] on a timeout.
+    pub(super) async fn scan(&self, start: &Bytes, end: &Bytes, ts: u64) -> Result<Vec<(Bytes, Bytes)>, RpcError> {
         let started = executor::now();
-        let (mut found, mut passes) = (Vec::new(), Passes::default());
-        let mut at = start.clone();
-        while at < *end {
+        let (mut found, mut bypass) = (Vec::new(), Bypass::default());
+        let mut cursor = start.clone();
+        while cursor < *end {
             if executor::now().since(started) > LIMIT * 4 {
-                return Err(Lost::Refused("a scan takes too long".into()));
+                return Err(RpcError::Rejected("a scan timed out".into()));
             }
-            let place = self.locate(&at).await?;
-            let upper = part_end(&place, end)?;
+            let cached = self.locate(&cursor).await?;
+            let upper = clamp_to_region(&cached, end)?;
             let request = kv::ScanRequest {
-                context: passes.context(),
-                start_key: at.clone(),
+                context: bypass.context(),
+                start_key: cursor.clone(),
                 end_key: upper.clone(),
                 limit: SCAN_LIMIT,
                 version: ts,
                 ..Default::default()
             };
-            let Ok(answer) = self.once_in(place, &at, &request).await else {
+            let Ok(response) = self.send_to_region(cached, &cursor, &request).await else {
                 self.pause(50).await;
                 continue;
             };
-            let is_full = answer.pairs.len() == SCAN_LIMIT as usize;
-            let errors = answer.error.iter().chain(answer.pairs.iter().filter_map(|pair| pair.error.as_deref()));
+            let is_full = response.pairs.len() == SCAN_LIMIT as usize;
+            let errors = response.error.iter().chain(response.pairs.iter().filter_map(|pair| pair.error.as_deref()));
             let locks: Option<Vec<kv::LockInfo>> = errors.map(|error| error.locked.clone()).collect();
-            let Some(locks) = locks else { return Err(Lost::Refused(format!("{:?}", answer.error))) };
+            let Some(locks) = locks else { return Err(RpcError::Rejected(format!("{:?}", response.error))) };
             if !locks.is_empty() {
                 for lock in locks {
-                    self.pass(&lock, ts, &mut passes).await?;
+                    self.unblock_read(&lock, ts, &mut bypass).await?;
                 }
                 continue;
             }
-            found.extend(answer.pairs.into_iter().map(|pair| (pair.key, pair.value)));
-            at = match (is_full, found.last()) {
+            found.extend(response.pairs.into_iter().map(|pair| (pair.key, pair.value)));
+            cursor = match (is_full, found.last()) {
                 (true, Some((last, _))) => [&last[..], &[0]].concat().into(),
                 _ => upper,
             };

@@ -1,88 +1,88 @@
-//! Garbage is collected while transactions run. Either a client raises the safe point, as TiDB does, and settles first what began
-//! before it; or the nodes do so by themselves, and the client only holds them back to what it has judged.
+//! GC during transactions. Either a client resolves old locks and advances the safe point, as TiDB does, or the nodes
+//! do so themselves. In the second case a service safe point protects the transactions that the client has not
+//! verified.
 //!
-//! A command that comes once more must find what its transaction left: a server that has collected that may take it for new, as
-//! TiKV does. So nothing is collected of a transaction of which a copy is still on its way.
+//! A duplicate command must find the records of its transaction. After GC a server may treat the command as new, as
+//! TiKV does. The safe point therefore stays below every transaction that has a pending duplicate.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use super::history::TxnHistory;
-use super::requests::{Lost, Requests};
-use super::run::{resolve_all, settle_one};
-use crate::sim::workload::{History, Hush, count};
+use super::requests::{RpcError, TxnClient};
+use super::run::{resolve_all, verify_outcome};
+use crate::sim::workload::{Blocked, History, count};
 
-/// The safe point is so long ago at least: reads of the past and requests that are still under way are younger.
-pub(in crate::sim) const BEHIND: Duration = Duration::from_secs(12);
-const PAUSE: Duration = Duration::from_secs(3);
+/// The minimum age of the safe point. Historical reads and requests in flight use newer timestamps.
+pub(in crate::sim) const GC_LIFE_TIME: Duration = Duration::from_secs(12);
+const INTERVAL: Duration = Duration::from_secs(3);
 
-/// Who raises the safe point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::sim) enum RaisedBy {
+pub(in crate::sim) enum GcDriver {
     Client,
     Nodes,
 }
 
-/// Raises the safe point again and again, or lets it rise.
+/// Periodically advances the safe point, or lets the nodes advance it.
 pub(super) async fn run(
-    by: RaisedBy,
-    requests: Rc<Requests>,
+    driver: GcDriver,
+    client: Rc<TxnClient>,
     txns: Rc<TxnHistory>,
     history: Rc<History>,
     stop: Rc<Cell<bool>>,
 ) {
-    while by == RaisedBy::Nodes && hold(&requests).await.is_err() && !stop.get() {
-        executor::sleep(PAUSE / 10).await;
+    while driver == GcDriver::Nodes && hold_safe_point(&client).await.is_err() && !stop.get() {
+        executor::sleep(INTERVAL / 10).await;
     }
     while !stop.get() {
-        executor::sleep(PAUSE).await;
-        if history.hush.get() == Hush::Nothing {
-            // Whoever gets no answer goes on with the next round.
-            drop(raise(by, &requests, &txns, &stop).await);
+        executor::sleep(INTERVAL).await;
+        if history.blocked.get() == Blocked::Nothing {
+            // The next round retries after an error.
+            drop(advance(driver, &client, &txns, &stop).await);
         }
     }
     count(&history.workers_done);
 }
 
-/// Nothing that begins from now on is collected until it is judged.
-async fn hold(requests: &Requests) -> Result<(), Lost> {
-    let now = requests.timestamp().await?;
-    requests.client.pd.hold_safe_point(now).await.map_err(|status| Lost::Refused(status.message))
+/// Sets a service safe point that protects all transactions that start from now on.
+async fn hold_safe_point(client: &TxnClient) -> Result<(), RpcError> {
+    let now = client.timestamp().await?;
+    client.inner.pd.set_service_safe_point(now).await.map_err(|status| RpcError::Rejected(status.message))
 }
 
-async fn raise(by: RaisedBy, requests: &Requests, txns: &TxnHistory, stop: &Cell<bool>) -> Result<(), Lost> {
-    let behind = requests.timestamp().await?.saturating_sub((BEHIND.as_millis() as u64) << 18);
+async fn advance(driver: GcDriver, client: &TxnClient, txns: &TxnHistory, stop: &Cell<bool>) -> Result<(), RpcError> {
+    let lagged_ts = client.timestamp().await?.saturating_sub((GC_LIFE_TIME.as_millis() as u64) << 18);
     let oldest = txns.open.borrow().values().copied().min().unwrap_or(u64::MAX);
-    let safe_point = behind.min(oldest.min(requests.late.oldest()) - 1);
-    if by == RaisedBy::Client {
-        resolve_all(requests, safe_point).await?;
+    let safe_point = lagged_ts.min(oldest.min(client.delayed.oldest()) - 1);
+    if driver == GcDriver::Client {
+        resolve_all(client, safe_point).await?;
     }
     let count = txns.txns.borrow().len();
-    for at in 0..count {
+    for index in 0..count {
         let is_due = {
-            let txn = &txns.txns.borrow()[at];
+            let txn = &txns.txns.borrow()[index];
             txn.start_ts <= safe_point && !txn.is_collected
         };
         if is_due {
-            // What is wrong with it now is so at the end.
-            if stop.get() || settle_one(requests, txns, at, false).await.is_err() {
+            // The final check reports any violation found here.
+            if stop.get() || verify_outcome(client, txns, index, false).await.is_err() {
                 return Ok(());
             }
-            txns.txns.borrow_mut()[at].is_collected = true;
+            txns.txns.borrow_mut()[index].is_collected = true;
         }
     }
-    let pd = &requests.client.pd;
-    let has_risen = match by {
-        RaisedBy::Client => pd.raise_safe_point(safe_point).await.is_ok(),
-        RaisedBy::Nodes => {
-            drop(pd.hold_safe_point(safe_point).await);
-            let risen = pd.safe_point().await.unwrap_or(0);
-            txns.safe_point.replace(risen.max(txns.safe_point.get())) < risen
+    let pd = &client.inner.pd;
+    let has_advanced = match driver {
+        GcDriver::Client => pd.advance_safe_point(safe_point).await.is_ok(),
+        GcDriver::Nodes => {
+            drop(pd.set_service_safe_point(safe_point).await);
+            let current = pd.safe_point().await.unwrap_or(0);
+            txns.safe_point.replace(current.max(txns.safe_point.get())) < current
         }
     };
-    if has_risen {
-        txns.collections.set(txns.collections.get() + 1);
+    if has_advanced {
+        txns.gc_rounds.set(txns.gc_rounds.get() + 1);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! All transactions of a run, and what its clients share.
+//! The transaction history of a run, and the state that its workers share.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,38 +9,33 @@ use checkers::txn::{Fate, Txn};
 #[derive(Default)]
 pub(super) struct TxnHistory {
     pub(super) txns: RefCell<Vec<Txn>>,
-    /// The number of the next value.
-    pub(super) values: Cell<u64>,
-    /// When the transaction of each client began that is on its way.
+    pub(super) last_value_id: Cell<u64>,
+    /// The start timestamp of each worker's running transaction.
     pub(super) open: RefCell<BTreeMap<u64, u64>>,
-    /// Times that the safe point rose.
-    pub(super) collections: Cell<u64>,
-    /// Up to where garbage was collected when that was last asked for.
+    pub(super) gc_rounds: Cell<u64>,
+    /// The highest safe point that PD has reported.
     pub(super) safe_point: Cell<u64>,
-    /// Keys of which one group is written and read at a time.
     pub(super) groups: RefCell<Groups>,
 }
 
-/// How far groups of keys have been used up.
+/// Counters that select the next keys of each workload.
 #[derive(Debug, Default)]
 pub(super) struct Groups {
-    /// The group of keys that are written once each, and how many of them somebody has begun to write.
+    /// The current long fork group, and how many of its keys have been claimed.
     pub(super) fork: (u64, u64),
-    /// Appends that somebody has begun, by list.
+    /// Appends started, by list slot.
     pub(super) appends: BTreeMap<u64, u64>,
-    /// Inserts that somebody has begun.
     pub(super) inserts: u64,
 }
 
 impl TxnHistory {
-    /// What it was told to by clients.
-    pub(super) fn count(&self, fate: impl Fn(Fate) -> bool) -> u64 {
-        self.txns.borrow().iter().filter(|txn| fate(txn.told)).count() as u64
+    pub(super) fn count(&self, predicate: impl Fn(Fate) -> bool) -> u64 {
+        self.txns.borrow().iter().filter(|txn| predicate(txn.told)).count() as u64
     }
 
-    /// A number that no other value of the run has.
-    pub(super) fn number(&self) -> u64 {
-        self.values.set(self.values.get() + 1);
-        self.values.get()
+    /// Returns a number that is unique within the run.
+    pub(super) fn next_value_id(&self) -> u64 {
+        self.last_value_id.set(self.last_value_id.get() + 1);
+        self.last_value_id.get()
     }
 }

@@ -1,39 +1,38 @@
-//! What a client does about another transaction's lock: it asks the primary what has become of that transaction, has it
-//! rolled back once it was silent for too long, and carries the decision to the key.
+//! Resolves other transactions' locks. The resolver checks the status at the primary, which rolls back an expired
+//! transaction, and then applies the status to the locked key.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
-use super::requests::{Lost, Requests};
+use super::requests::{RpcError, TxnClient};
 
-/// How often a transaction of which nothing is stored yet is asked for.
-const LOOKS: u32 = 5;
+/// Maximum status checks of one transaction, for example while its primary is not written yet.
+const STATUS_CHECKS: u32 = 5;
 
-/// What has become of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Settled {
-    /// It may yet commit; beyond the caller's timestamp if it `is_pushed`.
+pub(super) enum TxnStatus {
+    /// The transaction may still commit. If `is_pushed`, it commits above the caller's timestamp.
     Alive {
         is_pushed: bool,
     },
-    /// At this timestamp.
+    /// Committed at this timestamp.
     Committed(u64),
     RolledBack,
 }
 
-/// What a primary says.
-enum Told {
-    Settled(Settled),
-    /// Its secondaries decide.
+/// The result of a status check at the primary.
+enum Checked {
+    Known(TxnStatus),
+    /// An expired async commit, whose secondaries determine the status.
     Async(Box<kv::LockInfo>),
-    /// The lock that was met names a primary that is none.
+    /// The lock names a key as its primary that is not the primary.
     NoPrimary,
 }
 
-/// Why secondaries do not decide.
+/// The transaction fell back from async commit, so its secondaries do not determine the status.
 struct NotAsync;
 
-/// Whether a transaction that began at `start_ts` has been silent for too long at `now`.
+/// Returns whether the TTL of a transaction that started at `start_ts` has expired at `now`.
 fn has_expired(start_ts: u64, ttl_ms: u64, now: u64) -> bool {
     now == u64::MAX || (start_ts >> 18) + ttl_ms < now >> 18
 }
@@ -42,57 +41,63 @@ fn is_pessimistic(lock: &kv::LockInfo) -> bool {
     lock.lock_type() == kv::Op::PessimisticLock
 }
 
-impl Requests {
-    /// Settles the transaction of `lock` as far as it can be, and carries a decision out on the lock if `carries_out`. With
-    /// `at_once` the transaction is taken for silent.
+impl TxnClient {
+    /// Determines the status of `lock`'s transaction, and applies a final status to the lock if `applies_status` is
+    /// set. With `force_expiry`, the transaction is treated as expired.
     ///
     /// # Errors
-    /// [`Lost`], if nobody answers.
-    pub(super) async fn settle(
+    /// Returns [`RpcError`] if a request fails.
+    pub(super) async fn resolve_lock(
         &self,
         lock: &kv::LockInfo,
         caller_ts: u64,
-        at_once: bool,
-        carries_out: bool,
-    ) -> Result<Settled, Lost> {
-        let now = if at_once || lock.lock_ttl == 0 { u64::MAX } else { self.timestamp().await? };
+        force_expiry: bool,
+        applies_status: bool,
+    ) -> Result<TxnStatus, RpcError> {
+        let now = if force_expiry || lock.lock_ttl == 0 { u64::MAX } else { self.timestamp().await? };
         let is_plain = !lock.use_async_commit && !is_pessimistic(lock);
-        let told = match is_plain && !at_once && self.one_in(8) {
-            true => Told::Settled(self.clean_up(lock, now).await?),
-            false => self.ask(lock, caller_ts, now, false).await?,
+        let primary_status = match is_plain && !force_expiry && self.one_in(8) {
+            true => Checked::Known(self.clean_up(lock, now).await?),
+            false => self.check_txn_status(lock, caller_ts, now, false).await?,
         };
-        let settled = match told {
-            Told::Settled(settled) => settled,
-            Told::NoPrimary => match is_pessimistic(lock) {
-                true => Settled::RolledBack,
-                false => return Ok(Settled::Alive { is_pushed: false }),
+        let status = match primary_status {
+            Checked::Known(status) => status,
+            Checked::NoPrimary => match is_pessimistic(lock) {
+                true => TxnStatus::RolledBack,
+                false => return Ok(TxnStatus::Alive { is_pushed: false }),
             },
-            Told::Async(primary) => match self.ask_secondaries(&primary).await? {
-                Ok(settled) => {
+            Checked::Async(primary) => match self.check_secondary_locks(&primary).await? {
+                Ok(status) => {
                     let keys: Vec<Bytes> = primary.secondaries.iter().chain([&lock.primary_lock]).cloned().collect();
-                    self.carry_out(&keys, lock.lock_version, settled).await?;
-                    return Ok(settled);
+                    self.resolve_keys(&keys, lock.lock_version, status).await?;
+                    return Ok(status);
                 }
-                Err(NotAsync) => match self.ask(lock, caller_ts, now, true).await? {
-                    Told::Settled(settled) => settled,
-                    _ => return Ok(Settled::Alive { is_pushed: false }),
+                Err(NotAsync) => match self.check_txn_status(lock, caller_ts, now, true).await? {
+                    Checked::Known(status) => status,
+                    _ => return Ok(TxnStatus::Alive { is_pushed: false }),
                 },
             },
         };
-        if carries_out && !matches!(settled, Settled::Alive { .. }) {
+        if applies_status && !matches!(status, TxnStatus::Alive { .. }) {
             if is_pessimistic(lock) {
-                self.unlock(lock).await?;
+                self.pessimistic_rollback(lock).await?;
             } else if self.one_in(3) {
-                self.carry_out_in_region(lock, settled).await?;
+                self.resolve_region(lock, status).await?;
             } else {
-                self.carry_out(std::slice::from_ref(&lock.key), lock.lock_version, settled).await?;
+                self.resolve_keys(std::slice::from_ref(&lock.key), lock.lock_version, status).await?;
             }
         }
-        Ok(settled)
+        Ok(status)
     }
 
-    /// Asks the primary of `lock`.
-    async fn ask(&self, lock: &kv::LockInfo, caller_ts: u64, now: u64, force_sync: bool) -> Result<Told, Lost> {
+    /// Checks the status at `lock`'s primary.
+    async fn check_txn_status(
+        &self,
+        lock: &kv::LockInfo,
+        caller_ts: u64,
+        now: u64,
+        force_sync: bool,
+    ) -> Result<Checked, RpcError> {
         let mut request = kv::CheckTxnStatusRequest {
             primary_key: lock.primary_lock.clone(),
             lock_ts: lock.lock_version,
@@ -103,16 +108,16 @@ impl Requests {
             verify_is_primary: true,
             ..Default::default()
         };
-        for _ in 0..LOOKS {
-            let answer = self.call(&lock.primary_lock, &request).await?;
-            let Some(error) = answer.error else { return Ok(read_status(lock, answer, now, force_sync)) };
+        for _ in 0..STATUS_CHECKS {
+            let response = self.call(&lock.primary_lock, &request).await?;
+            let Some(error) = response.error else { return Ok(parse_status(lock, response, now, force_sync)) };
             if error.primary_mismatch.is_some() {
-                return Ok(Told::NoPrimary);
+                return Ok(Checked::NoPrimary);
             }
             if error.txn_not_found.is_none() {
-                return Err(Lost::Refused(format!("{error:?}")));
+                return Err(RpcError::Rejected(format!("{error:?}")));
             }
-            // Its primary may still be on its way.
+            // The primary's prewrite may still be in flight.
             if has_expired(lock.lock_version, lock.lock_ttl, request.current_ts) {
                 request.rollback_if_not_exist = true;
             } else if is_pessimistic(lock) {
@@ -122,90 +127,90 @@ impl Requests {
                 request.current_ts = self.timestamp().await?;
             }
         }
-        Ok(Told::Settled(Settled::Alive { is_pushed: false }))
+        Ok(Checked::Known(TxnStatus::Alive { is_pushed: false }))
     }
 
-    /// What old clients do instead, who know of no async commit.
-    async fn clean_up(&self, lock: &kv::LockInfo, now: u64) -> Result<Settled, Lost> {
+    /// Uses the Cleanup RPC, like clients that predate async commit.
+    async fn clean_up(&self, lock: &kv::LockInfo, now: u64) -> Result<TxnStatus, RpcError> {
         let request = kv::CleanupRequest {
             key: lock.primary_lock.clone(),
             start_version: lock.lock_version,
             current_ts: now,
             ..Default::default()
         };
-        let answer = self.call(&lock.primary_lock, &request).await?;
-        match answer.error {
-            Some(error) if error.locked.is_some() => Ok(Settled::Alive { is_pushed: false }),
-            Some(error) => Err(Lost::Refused(format!("{error:?}"))),
-            None if answer.commit_version > 0 => Ok(Settled::Committed(answer.commit_version)),
-            None => Ok(Settled::RolledBack),
+        let response = self.call(&lock.primary_lock, &request).await?;
+        match response.error {
+            Some(error) if error.locked.is_some() => Ok(TxnStatus::Alive { is_pushed: false }),
+            Some(error) => Err(RpcError::Rejected(format!("{error:?}"))),
+            None if response.commit_version > 0 => Ok(TxnStatus::Committed(response.commit_version)),
+            None => Ok(TxnStatus::RolledBack),
         }
     }
 
-    /// Asks the secondaries of an async commit whose coordinator is silent, all of them: missing ones cannot come any more.
-    async fn ask_secondaries(&self, primary: &kv::LockInfo) -> Result<Result<Settled, NotAsync>, Lost> {
-        let mut left = primary.secondaries.clone();
+    /// Checks all secondaries of an expired async commit. The check prevents missing ones from being prewritten later.
+    async fn check_secondary_locks(&self, primary: &kv::LockInfo) -> Result<Result<TxnStatus, NotAsync>, RpcError> {
+        let mut remaining = primary.secondaries.clone();
         let mut commit_ts = primary.min_commit_ts;
         let mut decided = None;
-        while !left.is_empty() {
-            let keys = self.by_region(&left).await?.swap_remove(0);
+        while !remaining.is_empty() {
+            let keys = self.group_by_region(&remaining).await?.swap_remove(0);
             let request = kv::CheckSecondaryLocksRequest {
                 keys: keys.clone(),
                 start_version: primary.lock_version,
                 ..Default::default()
             };
-            let answer = match self.once(&keys[0], &request, None, false).await {
-                Ok(answer) => answer,
+            let response = match self.send_once(&keys[0], &request, None, false).await {
+                Ok(response) => response,
                 Err(_) => {
                     self.pause(100).await;
                     continue;
                 }
             };
-            if let Some(error) = answer.error {
-                return Err(Lost::Refused(format!("{error:?}")));
+            if let Some(error) = response.error {
+                return Err(RpcError::Rejected(format!("{error:?}")));
             }
-            left.retain(|key| !keys.contains(key));
-            if answer.locks.len() < keys.len() {
-                let found = match answer.commit_ts {
-                    0 => Settled::RolledBack,
-                    ts => Settled::Committed(ts),
+            remaining.retain(|key| !keys.contains(key));
+            if response.locks.len() < keys.len() {
+                let found = match response.commit_ts {
+                    0 => TxnStatus::RolledBack,
+                    ts => TxnStatus::Committed(ts),
                 };
                 let known = *decided.get_or_insert(found);
-                assert_eq!(known, found, "secondaries of transaction {} tell different ends", primary.lock_version);
-            } else if answer.locks.iter().any(|lock| !lock.use_async_commit) {
+                assert_eq!(known, found, "secondaries of transaction {} disagree on its status", primary.lock_version);
+            } else if response.locks.iter().any(|lock| !lock.use_async_commit) {
                 return Ok(Err(NotAsync));
             }
-            commit_ts = answer.locks.iter().map(|lock| lock.min_commit_ts).fold(commit_ts, u64::max);
+            commit_ts = response.locks.iter().map(|lock| lock.min_commit_ts).fold(commit_ts, u64::max);
         }
-        Ok(Ok(decided.unwrap_or(Settled::Committed(commit_ts))))
+        Ok(Ok(decided.unwrap_or(TxnStatus::Committed(commit_ts))))
     }
 
-    /// Carries a decision to keys of a transaction.
-    pub(super) async fn carry_out(&self, keys: &[Bytes], start_ts: u64, settled: Settled) -> Result<(), Lost> {
-        let mut left = keys.to_vec();
+    /// Applies a final status to keys of a transaction.
+    pub(super) async fn resolve_keys(&self, keys: &[Bytes], start_ts: u64, status: TxnStatus) -> Result<(), RpcError> {
+        let mut remaining = keys.to_vec();
         for _ in 0..20 {
-            if left.is_empty() {
+            if remaining.is_empty() {
                 return Ok(());
             }
-            let keys = self.by_region(&left).await?.swap_remove(0);
+            let keys = self.group_by_region(&remaining).await?.swap_remove(0);
             let request = kv::ResolveLockRequest {
                 start_version: start_ts,
-                commit_version: commit_version(settled),
+                commit_version: commit_version(status),
                 keys: keys.clone(),
                 ..Default::default()
             };
-            match self.once(&keys[0], &request, None, false).await {
-                // Whoever came first has carried it out: then there is no lock, which is no mistake.
-                Ok(_) => left.retain(|key| !keys.contains(key)),
+            match self.send_once(&keys[0], &request, None, false).await {
+                // A lock may be missing because another resolver was first, which is not an error.
+                Ok(_) => remaining.retain(|key| !keys.contains(key)),
                 Err(_) => self.pause(100).await,
             }
         }
-        Err(Lost::Unknown("the decision could not be carried out".into()))
+        Err(RpcError::Unknown("failed to resolve the locks".into()))
     }
 
-    /// Carries a decision to all locks of the transaction in the region of `lock`.
-    async fn carry_out_in_region(&self, lock: &kv::LockInfo, settled: Settled) -> Result<(), Lost> {
-        let (start_version, commit_version) = (lock.lock_version, commit_version(settled));
+    /// Applies a final status to all of the transaction's locks in `lock`'s region.
+    async fn resolve_region(&self, lock: &kv::LockInfo, status: TxnStatus) -> Result<(), RpcError> {
+        let (start_version, commit_version) = (lock.lock_version, commit_version(status));
         let request = match self.one_in(2) {
             true => kv::ResolveLockRequest { start_version, commit_version, ..Default::default() },
             false => kv::ResolveLockRequest {
@@ -216,8 +221,8 @@ impl Requests {
         self.call(&lock.key, &request).await.map(drop)
     }
 
-    /// Removes a pessimistic lock that nobody needs any more.
-    async fn unlock(&self, lock: &kv::LockInfo) -> Result<(), Lost> {
+    /// Removes the pessimistic lock of a finished transaction.
+    async fn pessimistic_rollback(&self, lock: &kv::LockInfo) -> Result<(), RpcError> {
         let for_update_ts = if lock.lock_for_update_ts == 0 { u64::MAX } else { lock.lock_for_update_ts };
         let request = kv::PessimisticRollbackRequest {
             start_version: lock.lock_version,
@@ -228,12 +233,12 @@ impl Requests {
         self.call(&lock.key, &request).await.map(drop)
     }
 
-    /// What became of a transaction, for whoever has no lock of it: it ends here if it has not ended yet.
+    /// Returns a transaction's final status, given only its primary. Resolves the transaction if it is running.
     ///
     /// # Errors
-    /// [`Lost`].
-    pub(super) async fn fate_of(&self, primary: &Bytes, start_ts: u64) -> Result<Settled, Lost> {
-        for _ in 0..LOOKS {
+    /// Returns [`RpcError`] if a request fails or the transaction stays unresolved.
+    pub(super) async fn final_status(&self, primary: &Bytes, start_ts: u64) -> Result<TxnStatus, RpcError> {
+        for _ in 0..STATUS_CHECKS {
             let request = kv::CheckTxnStatusRequest {
                 primary_key: primary.clone(),
                 lock_ts: start_ts,
@@ -241,39 +246,39 @@ impl Requests {
                 rollback_if_not_exist: true,
                 ..Default::default()
             };
-            let answer = self.call(primary, &request).await?;
-            if let Some(error) = answer.error {
-                return Err(Lost::Refused(format!("{error:?}")));
+            let response = self.call(primary, &request).await?;
+            if let Some(error) = response.error {
+                return Err(RpcError::Rejected(format!("{error:?}")));
             }
-            match answer.lock_info {
-                Some(lock) => drop(self.settle(&lock, 0, true, true).await?),
-                None if answer.commit_version > 0 => return Ok(Settled::Committed(answer.commit_version)),
-                None => return Ok(Settled::RolledBack),
+            match response.lock_info {
+                Some(lock) => drop(self.resolve_lock(&lock, 0, true, true).await?),
+                None if response.commit_version > 0 => return Ok(TxnStatus::Committed(response.commit_version)),
+                None => return Ok(TxnStatus::RolledBack),
             }
         }
-        Err(Lost::Unknown(format!("transaction {start_ts} does not end")))
+        Err(RpcError::Unknown(format!("transaction {start_ts} stays unresolved")))
     }
 }
 
-fn commit_version(settled: Settled) -> u64 {
-    match settled {
-        Settled::Committed(ts) => ts,
+fn commit_version(status: TxnStatus) -> u64 {
+    match status {
+        TxnStatus::Committed(ts) => ts,
         _ => 0,
     }
 }
 
-fn read_status(lock: &kv::LockInfo, answer: kv::CheckTxnStatusResponse, now: u64, force_sync: bool) -> Told {
-    let is_pushed = answer.action() == kv::Action::MinCommitTsPushed;
-    let settled = match answer.lock_info {
+fn parse_status(lock: &kv::LockInfo, response: kv::CheckTxnStatusResponse, now: u64, force_sync: bool) -> Checked {
+    let is_pushed = response.action() == kv::Action::MinCommitTsPushed;
+    let status = match response.lock_info {
         Some(primary) if primary.use_async_commit && !force_sync => {
-            if has_expired(lock.lock_version, answer.lock_ttl, now) {
-                return Told::Async(Box::new(primary));
+            if has_expired(lock.lock_version, response.lock_ttl, now) {
+                return Checked::Async(Box::new(primary));
             }
-            Settled::Alive { is_pushed: false }
+            TxnStatus::Alive { is_pushed: false }
         }
-        _ if answer.lock_ttl > 0 => Settled::Alive { is_pushed },
-        _ if answer.commit_version > 0 => Settled::Committed(answer.commit_version),
-        _ => Settled::RolledBack,
+        _ if response.lock_ttl > 0 => TxnStatus::Alive { is_pushed },
+        _ if response.commit_version > 0 => TxnStatus::Committed(response.commit_version),
+        _ => TxnStatus::RolledBack,
     };
-    Told::Settled(settled)
+    Checked::Known(status)
 }

@@ -1,17 +1,16 @@
-//! Transactions of clients in the simulator, over the protocol's own messages, and what must hold of them.
+//! A transactional workload over TiKV's protocol, and its checks.
 //!
 //! ```text
-//!  workload ─▶ coordinator ─▶ commit        one transaction, by ways that are drawn
+//!  workload ─▶ coordinator ─▶ commit     one transaction with random options
 //!                  └────┬───────┘
-//!              requests, resolve            to the leader of a region; what to do about others' locks
-//!  collect                              garbage, up to a safe point
-//!  ranges                               that are removed as a whole, past all transactions
-//!  stories, max_ts                      a few requests each, that show a mistake
-//!  history ─▶ judge ─▶ `checkers`           pure
+//!            requests, lock_resolver     RPCs with duplicates; other transactions' locks
+//!  gc, delete_range                      safe point advances and range deletes during the run
+//!  scenarios, max_ts                     scripted scenarios for injected bugs
+//!  history ─▶ checks ─▶ `checkers`       the final verdict
 //! ```
 //!
-//! A transaction's fate may be unknown to its client. In the end all are settled, at their primaries, so that each read of the
-//! run has one right answer.
+//! A client may not know its transaction's outcome. At the end of a run every transaction is resolved at its primary,
+//! so each read has exactly one correct result.
 
 mod checks;
 mod commit;
@@ -26,5 +25,5 @@ mod run;
 mod scenarios;
 mod workload;
 
-pub(super) use gc::{BEHIND, RaisedBy};
-pub(super) use run::{CLIENTS, TxnRun, TxnSums};
+pub(super) use gc::{GC_LIFE_TIME, GcDriver};
+pub(super) use run::{CLIENTS, TxnRun, TxnStats};

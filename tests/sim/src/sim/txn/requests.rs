@@ -1,7 +1,7 @@
-//! Commands of transactions on their way to the leader of their region: retried as client-go retries them, now and then sent
-//! twice, or sent once more long after their transaction has ended.
+//! Sends transactional commands to their regions with client-go's retries. Some commands are duplicated, either at once
+//! or long after their transaction has finished.
 //!
-//! Each command names its transaction, so that a server must bear it at any time and any number of times.
+//! Each command identifies its transaction, so a server must tolerate it at any time and any number of times.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -15,83 +15,78 @@ use executor::Class;
 use proto::command::RegionCommand;
 use proto::kvrpcpb as kv;
 
-use crate::client::{Backoff, CachedRegion, Call, Client, Failure, Next, Route, Wait};
+use crate::client::{Backoff, CachedRegion, Call, Client, Failure, NextStep, Route, Wait};
 
 /// How long PD is asked for a timestamp or a region.
-const PD_LIMIT: Duration = Duration::from_secs(5);
-/// How often a late copy looks whether it is its time.
-const LATE_LOOK: Duration = Duration::from_millis(50);
+const PD_TIMEOUT: Duration = Duration::from_secs(5);
+const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why there is no answer.
+/// The reason that a request has no usable response.
 #[derive(Clone, Debug)]
-pub(super) enum Lost {
-    /// The region did not do it.
-    Refused(String),
-    /// It may have been done, and may yet be.
+pub(super) enum RpcError {
+    /// The request was not applied.
+    Rejected(String),
+    /// The request may have been applied, or may still be.
     Unknown(String),
 }
 
-/// What misfortunes a run's requests meet: one in so many, never if 0.
+/// The rates at which requests are duplicated. Zero means never.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Mishaps {
-    /// Sent twice, at about the same time.
-    pub(super) twice_one_in: u64,
-    /// Sent once more within seconds, or after the transactions of the run are over.
-    pub(super) late_one_in: u64,
-    /// No copy waits longer, in milliseconds.
-    pub(super) late_ms_max: u64,
+pub(super) struct RpcFaults {
+    /// The request is sent twice at about the same time.
+    pub(super) duplicate_one_in: u64,
+    /// The request is sent again within seconds, or after the run's transactions have finished.
+    pub(super) delay_one_in: u64,
+    pub(super) delay_ms_max: u64,
 }
 
-impl Mishaps {
-    pub(super) fn arbitrary(prng: &mut Prng) -> Mishaps {
+impl RpcFaults {
+    pub(super) fn arbitrary(prng: &mut Prng) -> RpcFaults {
         let mut rate = || [0, 5, 20, 100][prng.below(4) as usize];
-        Mishaps { twice_one_in: rate(), late_one_in: rate(), late_ms_max: u64::MAX }
+        RpcFaults { duplicate_one_in: rate(), delay_one_in: rate(), delay_ms_max: u64::MAX }
     }
 }
 
-/// Copies of requests that are still to be sent.
+/// Tracks the copies of requests that have not been sent yet.
 #[derive(Debug, Default)]
-pub(super) struct Late {
-    /// The highest timestamp that any client has got.
+pub(super) struct Duplicates {
+    /// The highest timestamp that any client has received.
     newest_ts: Cell<u64>,
-    /// How far the run is: copies of this phase and those before it go out at once.
+    /// The run's phase. Copies of this phase and earlier ones are sent at once.
     phase: Cell<u8>,
-    /// How many wait, by their phase and the beginning of the transaction that they are about.
+    /// Number of pending copies, by phase and by the start timestamp of their transaction.
     waiting: RefCell<BTreeMap<(u8, u64), u64>>,
-    /// How many were sent.
     pub(super) sent: Cell<u64>,
 }
 
-impl Late {
-    /// Has all copies up to a phase go out.
+impl Duplicates {
     pub(super) fn release(&self, phase: u8) {
         self.phase.set(self.phase.get().max(phase));
     }
 
-    /// How many copies up to a phase are still there.
     pub(super) fn waiting(&self, phase: u8) -> u64 {
         self.waiting.borrow().range(..=(phase, u64::MAX)).map(|(_, count)| count).sum()
     }
 
-    /// When the oldest transaction began of which a copy is still to come; `u64::MAX` if there is none.
+    /// Returns the lowest start timestamp with a pending copy, or `u64::MAX` if there is none.
     pub(super) fn oldest(&self) -> u64 {
         self.waiting.borrow().keys().map(|(_, start_ts)| *start_ts).min().unwrap_or(u64::MAX)
     }
 }
 
-/// One client's way to the cluster.
-pub(super) struct Requests {
-    pub(super) client: Rc<Client>,
+/// A client for transactional commands that injects duplicates.
+pub(super) struct TxnClient {
+    pub(super) inner: Rc<Client>,
     pub(super) prng: RefCell<Prng>,
-    pub(super) mishaps: Mishaps,
-    pub(super) late: Rc<Late>,
+    pub(super) faults: RpcFaults,
+    pub(super) delayed: Rc<Duplicates>,
 }
 
-impl Requests {
-    pub(super) fn new(pd: &str, seed: u64, mishaps: Mishaps, late: &Rc<Late>) -> Rc<Requests> {
+impl TxnClient {
+    pub(super) fn new(pd: &str, seed: u64, faults: RpcFaults, delayed: &Rc<Duplicates>) -> Rc<TxnClient> {
         let mut prng = Prng::new(seed);
         let client = Rc::new(Client::arbitrary(pd, &mut prng));
-        Rc::new(Requests { client, prng: RefCell::new(prng), mishaps, late: late.clone() })
+        Rc::new(TxnClient { inner: client, prng: RefCell::new(prng), faults, delayed: delayed.clone() })
     }
 
     pub(super) fn below(&self, bound: u64) -> u64 {
@@ -102,48 +97,48 @@ impl Requests {
         self.prng.borrow_mut().one_in(n)
     }
 
-    /// Waits for up to so many milliseconds.
+    /// Sleeps for a random time of up to `millis` milliseconds.
     pub(super) async fn pause(&self, millis: u64) {
         executor::sleep(Duration::from_micros(self.below(millis * 1000 + 1))).await;
     }
 
-    /// A fresh timestamp.
+    /// Returns a fresh timestamp.
     ///
     /// # Errors
-    /// If the placement driver gives none for some seconds.
-    pub(super) async fn timestamp(&self) -> Result<u64, Lost> {
-        let (mut backoff, before) = (Backoff::new(PD_LIMIT), self.late.newest_ts.get());
+    /// Fails if PD returns none within [`PD_TIMEOUT`].
+    pub(super) async fn timestamp(&self) -> Result<u64, RpcError> {
+        let (mut backoff, before) = (Backoff::new(PD_TIMEOUT), self.delayed.newest_ts.get());
         loop {
-            match self.client.pd.timestamp().await {
+            match self.inner.pd.timestamp().await {
                 Ok(ts) => {
-                    assert!(ts > before, "timestamp {ts} was given out after {before}");
-                    self.late.newest_ts.set(ts.max(self.late.newest_ts.get()));
+                    assert!(ts > before, "timestamp {ts} was allocated after {before}");
+                    self.delayed.newest_ts.set(ts.max(self.delayed.newest_ts.get()));
                     return Ok(ts);
                 }
                 Err(_) if backoff.wait(Wait::PdRpc).await => {}
-                Err(status) => return Err(Lost::Refused(status.message)),
+                Err(status) => return Err(RpcError::Rejected(status.message)),
             }
         }
     }
 
-    /// The region of a key, as far as this client knows.
+    /// Returns the region of a key, which may be stale.
     ///
     /// # Errors
-    /// If the placement driver does not know.
-    pub(super) async fn locate(&self, key: &[u8]) -> Result<Rc<CachedRegion>, Lost> {
-        let place = self.client.locate(&encode(key), &mut Backoff::new(PD_LIMIT)).await;
-        place.map_err(|failure| Lost::Refused(failure.why))
+    /// Fails if PD does not return the region.
+    pub(super) async fn locate(&self, key: &[u8]) -> Result<Rc<CachedRegion>, RpcError> {
+        let cached = self.inner.locate(&encode(key), &mut Backoff::new(PD_TIMEOUT)).await;
+        cached.map_err(|failure| RpcError::Rejected(failure.reason))
     }
 
-    /// Keys by the region that holds them, as far as this client knows.
+    /// Groups keys by their cached regions.
     ///
     /// # Errors
-    /// If the placement driver does not know.
-    pub(super) async fn by_region(&self, keys: &[Bytes]) -> Result<Vec<Vec<Bytes>>, Lost> {
+    /// Fails if PD does not return a region.
+    pub(super) async fn group_by_region(&self, keys: &[Bytes]) -> Result<Vec<Vec<Bytes>>, RpcError> {
         let mut groups: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
-            let place = self.locate(key).await?;
-            groups.entry(place.region.id).or_default().push(key.clone());
+            let cached = self.locate(key).await?;
+            groups.entry(cached.region.id).or_default().push(key.clone());
         }
         Ok(groups.into_values().collect())
     }
@@ -151,140 +146,139 @@ impl Requests {
     /// Sends a command to the region of `key`, as part of `call`. Copies of it count as attempts of unknown outcome.
     ///
     /// # Errors
-    /// Unless that says to give up, the caller groups its keys again and retries: the wait for that is over.
+    /// Unless the failure says to give up, the caller regroups its keys and retries. The backoff has already elapsed.
     pub(super) async fn send<C: RegionCommand>(
         &self,
         call: &mut Call,
         key: &Bytes,
         command: &C,
     ) -> Result<C::Answer, Failure> {
-        let place = self.client.locate(&encode(key), &mut call.backoff).await?;
-        self.send_in(call, &place, key, command).await
+        let cached = self.inner.locate(&encode(key), &mut call.backoff).await?;
+        self.send_in(call, &cached, key, command).await
     }
 
     async fn send_in<C: RegionCommand>(
         &self,
         call: &mut Call,
-        place: &Rc<CachedRegion>,
+        cached: &Rc<CachedRegion>,
         key: &Bytes,
         command: &C,
     ) -> Result<C::Answer, Failure> {
-        call.unknown_attempts += self.copy_sometimes(key, command);
-        match send(&self.client, call, place, command).await {
-            Err(failure) if failure.next == Next::Relocate && !call.backoff.wait(Wait::RegionMiss).await => {
-                Err(Failure { next: Next::GiveUp, ..failure })
+        call.unknown_attempts += self.maybe_send_copies(key, command);
+        match send(&self.inner, call, cached, command).await {
+            Err(failure) if failure.next == NextStep::Relocate && !call.backoff.wait(Wait::RegionMiss).await => {
+                Err(Failure { next: NextStep::GiveUp, ..failure })
             }
             result => result,
         }
     }
 
-    /// Sends a command to `key`'s region as it is known now: to its leader or, with a `replica`, first to that peer.
+    /// Sends a command to `key`'s cached region: to its leader or, if `replica` is set, first to that peer.
     ///
     /// # Errors
-    /// [`Lost`].
-    pub(super) async fn once<C: RegionCommand>(
+    /// Returns [`RpcError`] if the region fails the request. The key is not located again.
+    pub(super) async fn send_once<C: RegionCommand>(
         &self,
         key: &Bytes,
         command: &C,
         replica: Option<u64>,
         is_retry: bool,
-    ) -> Result<C::Answer, Lost> {
-        let mut call = Call { is_retry, ..self.client.write_call(route(replica)) };
-        self.send(&mut call, key, command).await.map_err(|failure| lost(&call, failure))
+    ) -> Result<C::Answer, RpcError> {
+        let mut call = Call { is_retry, ..self.inner.write_call(route(replica)) };
+        self.send(&mut call, key, command).await.map_err(|failure| rpc_error(&call, failure))
     }
 
-    /// The same for the leader of a region that holds `key`. Who goes on where a region ends must ask this way: the next look
-    /// may find another one.
+    /// Sends a command to the leader of `cached`, which contains `key`. A caller that continues at the region's end key
+    /// must use this method, because another lookup could return a different region.
     ///
     /// # Errors
-    /// [`Lost`].
-    pub(super) async fn once_in<C: RegionCommand>(
+    /// Returns [`RpcError`] if the region fails the request.
+    pub(super) async fn send_to_region<C: RegionCommand>(
         &self,
-        place: Rc<CachedRegion>,
+        cached: Rc<CachedRegion>,
         key: &Bytes,
         command: &C,
-    ) -> Result<C::Answer, Lost> {
-        let mut call = self.client.write_call(Route::Leader);
-        self.send_in(&mut call, &place, key, command).await.map_err(|failure| lost(&call, failure))
+    ) -> Result<C::Answer, RpcError> {
+        let mut call = self.inner.write_call(Route::Leader);
+        self.send_in(&mut call, &cached, key, command).await.map_err(|failure| rpc_error(&call, failure))
     }
 
-    /// A single attempt, which tells what one peer says.
+    /// Makes a single attempt, to observe the response of one peer.
     ///
     /// # Errors
-    /// [`Lost`].
+    /// Returns [`RpcError`] if the attempt fails.
     pub(super) async fn probe<C: RegionCommand>(
         &self,
         key: &Bytes,
         command: &C,
         replica: Option<u64>,
-    ) -> Result<C::Answer, Lost> {
-        let mut call = self.client.call(route(replica)).once();
-        self.send(&mut call, key, command).await.map_err(|failure| lost(&call, failure))
+    ) -> Result<C::Answer, RpcError> {
+        let mut call = self.inner.call(route(replica)).once();
+        self.send(&mut call, key, command).await.map_err(|failure| rpc_error(&call, failure))
     }
 
-    /// Sends a read at `ts`, which PD has not given out yet, as a stale read to the peer with this number. Returns whether it
-    /// was served.
+    /// Sends a stale read ahead of PD's timestamps to peer number `peer`. Returns whether it was served.
     pub(super) async fn read_ahead(&self, key: &Bytes, ts: u64, peer: u64) -> bool {
-        let Ok(place) = self.locate(key).await else { return false };
+        let Ok(cached) = self.locate(key).await else { return false };
         // One attempt: client-go would retry it as an ordinary read at the leader, which raises `max_ts` in TiKV, too.
-        let mut call = self.client.call(Route::StaleRead(peer as usize)).once();
+        let mut call = self.inner.call(Route::StaleRead(peer as usize)).once();
         let request = kv::GetRequest { key: key.clone(), version: ts, ..Default::default() };
-        send(&self.client, &mut call, &place, &request).await.is_ok()
+        send(&self.inner, &mut call, &cached, &request).await.is_ok()
     }
 
     /// Returns the number of copies.
-    fn copy_sometimes<C: RegionCommand>(&self, key: &Bytes, command: &C) -> u32 {
-        let twice = self.one_in(self.mishaps.twice_one_in);
-        let late = self.one_in(self.mishaps.late_one_in);
-        if twice {
+    fn maybe_send_copies<C: RegionCommand>(&self, key: &Bytes, command: &C) -> u32 {
+        let is_duplicated = self.one_in(self.faults.duplicate_one_in);
+        let is_delayed = self.one_in(self.faults.delay_one_in);
+        if is_duplicated {
             let wait = Duration::from_micros(self.below(20_000));
-            self.copy(key, command, wait, 0);
+            self.send_copy(key, command, wait, 0);
         }
-        if late {
+        if is_delayed {
             let wait = self.below([500, 5000, 30_000][self.below(3) as usize]);
-            let wait = Duration::from_millis(wait.min(self.mishaps.late_ms_max));
+            let wait = Duration::from_millis(wait.min(self.faults.delay_ms_max));
             let phase = 1 + self.below(2) as u8;
-            self.copy(key, command, wait, phase);
+            self.send_copy(key, command, wait, phase);
         }
-        u32::from(twice) + u32::from(late)
+        u32::from(is_duplicated) + u32::from(is_delayed)
     }
 
-    /// Tries until there is an answer or the budget is used up, whichever region has `key`.
+    /// Retries, across region changes, until there is a response or the budget is exhausted.
     ///
     /// # Errors
-    /// [`Lost::Unknown`] if any attempt may have been done.
-    pub(super) async fn call<C: RegionCommand>(&self, key: &Bytes, command: &C) -> Result<C::Answer, Lost> {
-        let mut call = self.client.write_call(Route::Leader);
+    /// Returns [`RpcError::Unknown`] if any attempt may have been applied.
+    pub(super) async fn call<C: RegionCommand>(&self, key: &Bytes, command: &C) -> Result<C::Answer, RpcError> {
+        let mut call = self.inner.write_call(Route::Leader);
         loop {
             match self.send(&mut call, key, command).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) if failure.next == Next::GiveUp => return Err(lost(&call, failure)),
+                Ok(response) => return Ok(response),
+                Err(failure) if failure.next == NextStep::GiveUp => return Err(rpc_error(&call, failure)),
                 Err(_) => {}
             }
         }
     }
 
-    /// Sends the command once more, after `wait` or once its phase has come.
-    fn copy<C: RegionCommand>(&self, key: &Bytes, command: &C, wait: Duration, phase: u8) {
-        let (client, late, key, command) = (self.client.clone(), self.late.clone(), key.clone(), command.clone());
-        let waits = (phase, start_ts(&command));
-        *late.waiting.borrow_mut().entry(waits).or_default() += 1;
+    /// Sends the command again after `wait`, or once its phase is released.
+    fn send_copy<C: RegionCommand>(&self, key: &Bytes, command: &C, wait: Duration, phase: u8) {
+        let (client, delayed, key, command) = (self.inner.clone(), self.delayed.clone(), key.clone(), command.clone());
+        let waiting_key = (phase, start_ts(&command));
+        *delayed.waiting.borrow_mut().entry(waiting_key).or_default() += 1;
         executor::spawn_local(Class::Foreground, async move {
             let due = executor::now() + wait;
-            while executor::now() < due && (phase == 0 || late.phase.get() < phase) {
-                executor::sleep(LATE_LOOK.min(due.since(executor::now()))).await;
+            while executor::now() < due && (phase == 0 || delayed.phase.get() < phase) {
+                executor::sleep(DELAY_POLL_INTERVAL.min(due.since(executor::now()))).await;
             }
-            // What the cache knows may be old by now: a second attempt asks anew.
+            // The cached region may be stale by now. A failed attempt invalidates it for the next one.
             for _ in 0..3 {
                 let mut call = client.call(Route::Leader).once();
-                let Ok(place) = client.locate(&encode(&key), &mut call.backoff).await else { continue };
-                if send(&client, &mut call, &place, &command).await.is_ok() || call.unknown_attempts > 0 {
+                let Ok(cached) = client.locate(&encode(&key), &mut call.backoff).await else { continue };
+                if send(&client, &mut call, &cached, &command).await.is_ok() || call.unknown_attempts > 0 {
                     break;
                 }
             }
-            late.sent.set(late.sent.get() + 1);
-            let mut waiting = late.waiting.borrow_mut();
-            if let Some(count) = waiting.get_mut(&waits) {
+            delayed.sent.set(delayed.sent.get() + 1);
+            let mut waiting = delayed.waiting.borrow_mut();
+            if let Some(count) = waiting.get_mut(&waiting_key) {
                 *count -= 1;
             }
             waiting.retain(|_, count| *count > 0);
@@ -292,17 +286,17 @@ impl Requests {
     }
 }
 
-/// When the transaction began that a command is about; `u64::MAX` for one that is about none.
+/// Returns the start timestamp of a command's transaction, or `u64::MAX` if it has none.
 fn start_ts(command: &dyn Any) -> u64 {
-    macro_rules! began {
+    macro_rules! match_requests {
         ($($request:ident: $field:ident,)+) => {
             $(if let Some(request) = command.downcast_ref::<kv::$request>() {
-                // A decision on all locks of a region names its transaction elsewhere. It changes nothing once they are gone.
+                // A batch ResolveLock lists its transactions elsewhere. It has no effect once their locks are gone.
                 return if request.$field == 0 { u64::MAX } else { request.$field };
             })+
         };
     }
-    began! {
+    match_requests! {
         PrewriteRequest: start_version,
         FlushRequest: start_ts,
         CommitRequest: start_version,
@@ -318,17 +312,17 @@ fn start_ts(command: &dyn Any) -> u64 {
     u64::MAX
 }
 
-fn lost(call: &Call, failure: Failure) -> Lost {
-    if call.unknown_attempts > 0 { Lost::Unknown(failure.why) } else { Lost::Refused(failure.why) }
+fn rpc_error(call: &Call, failure: Failure) -> RpcError {
+    if call.unknown_attempts > 0 { RpcError::Unknown(failure.reason) } else { RpcError::Rejected(failure.reason) }
 }
 
-/// Replicas of this number or a higher one are asked for a stale read. Every count of peers divides it.
-pub(super) const STALE_FROM: u64 = 60;
+/// Replica numbers from this one on select a stale read. It is a multiple of every peer count.
+pub(super) const STALE_READ_BASE: u64 = 60;
 
 fn route(replica: Option<u64>) -> Route {
     match replica {
         None => Route::Leader,
-        Some(number @ ..STALE_FROM) => Route::ReplicaRead(number as usize),
+        Some(number @ ..STALE_READ_BASE) => Route::ReplicaRead(number as usize),
         Some(number) => Route::StaleRead(number as usize),
     }
 }
@@ -336,34 +330,34 @@ fn route(replica: Option<u64>) -> Route {
 async fn send<C: RegionCommand>(
     client: &Client,
     call: &mut Call,
-    place: &Rc<CachedRegion>,
+    cached: &Rc<CachedRegion>,
     command: &C,
 ) -> Result<C::Answer, Failure> {
-    let response = client.send(call, place, async |stub, context, cx| {
+    let response = client.send(call, cached, async |stub, context, cx| {
         let mut command = command.clone();
         let kv::Context { resolved_locks, committed_locks, .. } = command.context().take().unwrap_or_default();
         *command.context() = Some(kv::Context { resolved_locks, committed_locks, ..context });
-        let mut answer = command.send(&stub, cx).await?;
-        Ok((C::region_error(&mut answer), answer))
+        let mut response = command.send(&stub, cx).await?;
+        Ok((C::region_error(&mut response), response))
     });
     Box::pin(response).await
 }
 
-/// Where the part that `place` has of a range up to `end` ends.
+/// Returns the smaller of `end` and the region's decoded end key.
 ///
 /// # Errors
-/// If the region ends within a key.
-pub(super) fn part_end(place: &CachedRegion, end: &Bytes) -> Result<Bytes, Lost> {
-    if place.region.end_key.is_empty() {
+/// Fails if the region's end key is not a valid encoded key.
+pub(super) fn clamp_to_region(cached: &CachedRegion, end: &Bytes) -> Result<Bytes, RpcError> {
+    if cached.region.end_key.is_empty() {
         return Ok(end.clone());
     }
-    match base::codec::decode_memcomparable(&place.region.end_key) {
+    match base::codec::decode_memcomparable(&cached.region.end_key) {
         Ok((key, _)) => Ok(Bytes::from(key).min(end.clone())),
-        Err(_) => Err(Lost::Refused("a region ends within a key".into())),
+        Err(_) => Err(RpcError::Rejected("the region's end key is not a valid encoded key".into())),
     }
 }
 
-/// A client's key as it is stored, by which regions are cut.
+/// Encodes a user key in the memcomparable format that region boundaries use.
 pub(super) fn encode(key: &[u8]) -> Vec<u8> {
     base::codec::memcomparable(key)
 }

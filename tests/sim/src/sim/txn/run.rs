@@ -1,4 +1,4 @@
-//! The transactions of one run, from its clients to its verdict.
+//! The transactional part of a run: creates its workers, resolves all transactions at the end, and checks the history.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,75 +11,69 @@ use checkers::txn::{Fate, Scan, Txn};
 use proto::kvrpcpb as kv;
 
 use super::checks;
-use super::delete_range::Ranges;
-use super::gc::{self, RaisedBy};
+use super::delete_range::DeleteRangeWorkload;
+use super::gc::{self, GcDriver};
 use super::history::TxnHistory;
-use super::lock_resolver::Settled;
-use super::requests::{Late, Lost, Mishaps, Requests, encode};
-use super::workload::Client;
+use super::lock_resolver::TxnStatus;
+use super::requests::{Duplicates, RpcError, RpcFaults, TxnClient, encode};
+use super::workload::Worker;
 use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::workload::History;
 
-/// Clients that run transactions.
 pub(in crate::sim) const CLIENTS: u64 = 7;
-/// How often something is asked for that must be answered in the end.
-const TRIES: u32 = 20;
-/// Locks of one answer.
-const LOCKS: u32 = 256;
-/// While garbage is collected copies come within so many milliseconds: they hold it up.
-const LATE_MS_MAX: u64 = 3000;
-/// Copies that come before all transactions are settled, and those that come afterwards.
-const BEFORE: u8 = 1;
-const AFTER: u8 = 2;
+/// Maximum attempts of a request that must eventually succeed.
+const ATTEMPTS: u32 = 20;
+const SCAN_LIMIT: u32 = 256;
+/// Maximum delay of a copy in runs with GC, because pending copies hold the safe point back.
+const DELAY_MS_MAX: u64 = 3000;
+/// The phases of delayed copies: before all transactions are resolved, and afterwards.
+const PHASE_BEFORE_RESOLVE: u8 = 1;
+const PHASE_AFTER_RESOLVE: u8 = 2;
 
-/// What is known of the transactions of a run.
+/// The shared state of a run's transactions.
 pub(in crate::sim) struct TxnRun {
     history: Rc<TxnHistory>,
-    late: Rc<Late>,
-    mishaps: Mishaps,
+    delayed: Rc<Duplicates>,
+    faults: RpcFaults,
     ttl_ms: u64,
     pause_ms: u64,
-    /// Garbage is collected meanwhile.
-    collects: Option<RaisedBy>,
-    /// Ranges are removed meanwhile.
-    ranges: Option<Rc<Ranges>>,
+    gc_driver: Option<GcDriver>,
+    ranges: Option<Rc<DeleteRangeWorkload>>,
 }
 
-/// What a run's transactions came to.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::sim) struct TxnSums {
+pub(in crate::sim) struct TxnStats {
     pub(in crate::sim) committed: u64,
     pub(in crate::sim) aborted: u64,
     pub(in crate::sim) unknown: u64,
-    pub(in crate::sim) late: u64,
+    pub(in crate::sim) delayed_copies: u64,
     pub(in crate::sim) audits: u64,
-    pub(in crate::sim) skews: u64,
-    pub(in crate::sim) collections: u64,
+    pub(in crate::sim) write_skews: u64,
+    pub(in crate::sim) gc_rounds: u64,
 }
 
 impl TxnRun {
-    /// What the clients of a run do and meet; with `removes` one of them removes whole ranges.
-    pub(in crate::sim) fn new(prng: &mut Prng, is_quiet: bool, collects: Option<RaisedBy>, removes: bool) -> TxnRun {
-        let mishaps = Mishaps::arbitrary(prng);
-        let mishaps = if collects.is_some() { Mishaps { late_ms_max: LATE_MS_MAX, ..mishaps } } else { mishaps };
+    /// Draws the workload's parameters. With `deletes`, an extra worker deletes whole ranges.
+    pub(in crate::sim) fn new(prng: &mut Prng, no_faults: bool, gc_driver: Option<GcDriver>, deletes: bool) -> TxnRun {
+        let faults = RpcFaults::arbitrary(prng);
+        let faults = if gc_driver.is_some() { RpcFaults { delay_ms_max: DELAY_MS_MAX, ..faults } } else { faults };
         TxnRun {
             history: Rc::default(),
-            late: Rc::default(),
-            mishaps: if is_quiet { Mishaps::default() } else { mishaps },
+            delayed: Rc::default(),
+            faults: if no_faults { RpcFaults::default() } else { faults },
             ttl_ms: [100, 400, 1500, 5000][prng.below(4) as usize],
             pause_ms: [5, 30, 150][prng.below(3) as usize],
-            collects,
-            ranges: removes.then(Rc::default),
+            gc_driver,
+            ranges: deletes.then(Rc::default),
         }
     }
 
-    /// The key that faults of several steps are about, as it is stored.
-    pub(in crate::sim) fn hot() -> Vec<u8> {
+    /// Returns the encoded key whose region multi-step faults target.
+    pub(in crate::sim) fn hot_key() -> Vec<u8> {
         encode(&keys::hot())
     }
 
-    /// A client's whole life.
-    pub(in crate::sim) fn client(
+    pub(in crate::sim) fn worker(
         &self,
         number: u64,
         pd: &str,
@@ -87,10 +81,10 @@ impl TxnRun {
         history: &Rc<History>,
         stop: &Rc<Cell<bool>>,
     ) -> impl Future<Output = ()> + 'static {
-        let requests = Requests::new(pd, prng.next_u64(), self.mishaps, &self.late);
-        let client = Client {
+        let client = TxnClient::new(pd, prng.next_u64(), self.faults, &self.delayed);
+        let worker = Worker {
             number,
-            requests,
+            client,
             prng: prng.fork(),
             history: history.clone(),
             txns: self.history.clone(),
@@ -98,147 +92,146 @@ impl TxnRun {
             ttl_ms: self.ttl_ms,
             pause_ms: self.pause_ms,
         };
-        client.run()
+        worker.run()
     }
 
-    /// Who collects garbage, if anybody does.
-    pub(in crate::sim) fn collector(
+    pub(in crate::sim) fn gc_task(
         &self,
         pd: &str,
         history: &Rc<History>,
         stop: &Rc<Cell<bool>>,
     ) -> Option<impl Future<Output = ()> + 'static> {
-        let requests = Requests::new(pd, 2, Mishaps::default(), &self.late);
+        let client = TxnClient::new(pd, 2, RpcFaults::default(), &self.delayed);
         let (txns, history, stop) = (self.history.clone(), history.clone(), stop.clone());
-        self.collects.map(|by| gc::run(by, requests, txns, history, stop))
+        self.gc_driver.map(|driver| gc::run(driver, client, txns, history, stop))
     }
 
-    /// Who removes whole ranges, if anybody does.
-    pub(in crate::sim) fn remover(
+    pub(in crate::sim) fn delete_range_task(
         &self,
         pd: &str,
         history: &Rc<History>,
         stop: &Rc<Cell<bool>>,
     ) -> Option<impl Future<Output = ()> + 'static> {
-        let (pd, late, history, stop) = (pd.to_owned(), self.late.clone(), history.clone(), stop.clone());
-        self.ranges.clone().map(|ranges| ranges.run(pd, late, history, stop))
+        let (pd, delayed, history, stop) = (pd.to_owned(), self.delayed.clone(), history.clone(), stop.clone());
+        self.ranges.clone().map(|ranges| ranges.run(pd, delayed, history, stop))
     }
 
-    /// Settles all transactions, and reads everything back; again, it must be the same. Copies that are late come before
-    /// this or, the last ones, after the first time.
-    pub(in crate::sim) fn settle(
+    /// Resolves all transactions and reads all keys. With `is_recheck`, the outcomes must match those of the first
+    /// call. Each call first sends the delayed copies of its phase.
+    pub(in crate::sim) fn resolve_and_verify(
         &self,
         pd: &str,
-        is_again: bool,
+        is_recheck: bool,
     ) -> impl Future<Output = Result<(), String>> + 'static {
-        let (history, late) = (self.history.clone(), self.late.clone());
-        let requests = Requests::new(pd, 1, Mishaps::default(), &late);
+        let (history, delayed) = (self.history.clone(), self.delayed.clone());
+        let client = TxnClient::new(pd, 1, RpcFaults::default(), &delayed);
         let ranges = self.ranges.clone();
         async move {
-            let phase = if is_again { AFTER } else { BEFORE };
-            late.release(phase);
-            while late.waiting(phase) > 0 {
+            let phase = if is_recheck { PHASE_AFTER_RESOLVE } else { PHASE_BEFORE_RESOLVE };
+            delayed.release(phase);
+            while delayed.waiting(phase) > 0 {
                 executor::sleep(Duration::from_millis(20)).await;
             }
-            let lost = |lost: Lost| format!("nobody answers: {lost:?}");
-            resolve_all(&requests, requests.timestamp().await.map_err(lost)?).await.map_err(lost)?;
+            let describe = |error: RpcError| format!("a request failed: {error:?}");
+            resolve_all(&client, client.timestamp().await.map_err(describe)?).await.map_err(describe)?;
             let count = history.txns.borrow().len();
-            for at in 0..count {
-                if !history.txns.borrow()[at].is_collected {
-                    settle_one(&requests, &history, at, is_again).await?;
+            for index in 0..count {
+                if !history.txns.borrow()[index].is_collected {
+                    verify_outcome(&client, &history, index, is_recheck).await?;
                 }
             }
-            let mut last = Txn::new(requests.timestamp().await.map_err(lost)?, executor::now().0);
-            last.mode = "the end".into();
+            let mut last = Txn::new(client.timestamp().await.map_err(describe)?, executor::now().0);
+            last.mode = "final scan".into();
             let (start, end) = (Bytes::from(FIRST), Bytes::from(LAST));
-            let found = scan(&requests, &start, &end, last.start_ts).await.map_err(lost)?;
+            let found = scan(&client, &start, &end, last.start_ts).await.map_err(describe)?;
             last.scans.push(Scan { start, end, ts: last.start_ts, found });
             if let Some(ranges) = ranges {
-                let (start, end) = Ranges::bounds();
-                ranges.check(&scan(&requests, &start, &end, last.start_ts).await.map_err(lost)?)?;
+                let (start, end) = DeleteRangeWorkload::bounds();
+                ranges.check(&scan(&client, &start, &end, last.start_ts).await.map_err(describe)?)?;
             }
             history.txns.borrow_mut().push(last);
             Ok(())
         }
     }
 
-    /// Judges the history of a run whose transactions are settled.
+    /// Checks the history after all transactions are resolved.
     ///
     /// # Errors
-    /// An anomaly.
-    pub(in crate::sim) fn check(&self) -> Result<TxnSums, String> {
+    /// Describes the first anomaly.
+    pub(in crate::sim) fn check(&self) -> Result<TxnStats, String> {
         let findings = checks::check(&self.history.txns.borrow())?;
-        let count = |fate| self.history.count(|told| told == fate);
-        Ok(TxnSums {
-            committed: self.history.count(|told| matches!(told, Fate::Committed(_))),
+        let count = |outcome| self.history.count(|reported| reported == outcome);
+        Ok(TxnStats {
+            committed: self.history.count(|reported| matches!(reported, Fate::Committed(_))),
             aborted: count(Fate::Aborted),
             unknown: count(Fate::Unknown),
-            late: self.late.sent.get(),
+            delayed_copies: self.delayed.sent.get(),
             audits: findings.audits,
-            skews: findings.pairs_off + u64::from(findings.has_skew),
-            collections: self.history.collections.get(),
+            write_skews: findings.pairs_off + u64::from(findings.has_skew),
+            gc_rounds: self.history.gc_rounds.get(),
         })
     }
 }
 
-/// Resolves all locks of transactions that began up to `max_ts`, until there are none.
-pub(super) async fn resolve_all(requests: &Requests, max_ts: u64) -> Result<(), Lost> {
+/// Resolves all locks with a start timestamp of at most `max_ts`.
+pub(super) async fn resolve_all(client: &TxnClient, max_ts: u64) -> Result<(), RpcError> {
     let mut last = None;
-    for _ in 0..TRIES {
-        let locks = all_locks(requests, max_ts).await?;
+    for _ in 0..ATTEMPTS {
+        let locks = all_locks(client, max_ts).await?;
         if locks.is_empty() {
             return Ok(());
         }
         for lock in locks {
-            // Whoever is refused tries again with the next look.
-            let settled = requests.settle(&lock, 0, true, true).await;
-            last = Some((lock, settled));
+            // The next scan retries any lock that fails to resolve.
+            let status = client.resolve_lock(&lock, 0, true, true).await;
+            last = Some((lock, status));
         }
     }
-    Err(Lost::Refused(format!("a lock cannot be resolved: {last:?}")))
+    Err(RpcError::Rejected(format!("failed to resolve a lock: {last:?}")))
 }
 
-async fn all_locks(requests: &Requests, max_version: u64) -> Result<Vec<kv::LockInfo>, Lost> {
-    let (mut locks, mut at) = (Vec::new(), Bytes::from(FIRST));
-    let mut answered = executor::now();
+async fn all_locks(client: &TxnClient, max_version: u64) -> Result<Vec<kv::LockInfo>, RpcError> {
+    let (mut locks, mut cursor) = (Vec::new(), Bytes::from(FIRST));
+    let mut last_response = executor::now();
     loop {
-        let (end, found) = match some_locks(requests, max_version, &at).await {
+        let (end, found) = match scan_locks_in_region(client, max_version, &cursor).await {
             Ok(found) => found,
-            Err(lost) if executor::now().since(answered) > RECOVERY_LIMIT => return Err(lost),
-            // A region may have no leader yet, or merge.
+            Err(error) if executor::now().since(last_response) > RECOVERY_LIMIT => return Err(error),
+            // A region may have no leader yet, or may be merging.
             Err(_) => {
-                requests.pause(100).await;
+                client.pause(100).await;
                 continue;
             }
         };
-        answered = executor::now();
+        last_response = executor::now();
         locks.extend(found);
         let Some(end) = end else { return Ok(locks) };
-        at = end;
+        cursor = end;
     }
 }
 
-/// The locks from `at` on in its region, and where the next one begins.
-async fn some_locks(
-    requests: &Requests,
+/// Returns the start of the next region, and the locks from `cursor` to the end of its region.
+async fn scan_locks_in_region(
+    client: &TxnClient,
     max_version: u64,
-    at: &Bytes,
-) -> Result<(Option<Bytes>, Vec<kv::LockInfo>), Lost> {
-    let place = requests.locate(at).await?;
-    let request = kv::ScanLockRequest { max_version, start_key: at.clone(), limit: LOCKS, ..Default::default() };
-    let end = base::codec::decode_memcomparable(&place.region.end_key).ok().map(|(end, _)| end.into());
-    let answer = requests.once_in(place, at, &request).await?;
-    match answer.error {
-        None => Ok((end, answer.locks)),
-        Some(error) => Err(Lost::Refused(format!("{error:?}"))),
+    cursor: &Bytes,
+) -> Result<(Option<Bytes>, Vec<kv::LockInfo>), RpcError> {
+    let cached = client.locate(cursor).await?;
+    let request =
+        kv::ScanLockRequest { max_version, start_key: cursor.clone(), limit: SCAN_LIMIT, ..Default::default() };
+    let end = base::codec::decode_memcomparable(&cached.region.end_key).ok().map(|(end, _)| end.into());
+    let response = client.send_to_region(cached, cursor, &request).await?;
+    match response.error {
+        None => Ok((end, response.locks)),
+        Some(error) => Err(RpcError::Rejected(format!("{error:?}"))),
     }
 }
 
-/// All that is stored of a key, for people.
-async fn stored(requests: &Requests, key: &Bytes) -> String {
+/// Formats a key's lock and write records for diagnostics.
+async fn describe_mvcc(client: &TxnClient, key: &Bytes) -> String {
     let request = kv::MvccGetByKeyRequest { key: key.clone(), ..Default::default() };
-    let Ok(answer) = requests.call(key, &request).await else { return "no answer".into() };
-    let info = answer.info.unwrap_or_default();
+    let Ok(response) = client.call(key, &request).await else { return "no response".into() };
+    let info = response.info.unwrap_or_default();
     let lines = info.writes.iter().map(|write| {
         format!(
             "\n  {} {:?} of {}{}",
@@ -251,47 +244,49 @@ async fn stored(requests: &Requests, key: &Bytes) -> String {
     format!("lock {:?}{}", info.lock, lines.collect::<String>())
 }
 
-async fn scan(requests: &Requests, start: &Bytes, end: &Bytes, ts: u64) -> Result<Vec<(Bytes, Bytes)>, Lost> {
-    let mut tries = 0;
+async fn scan(client: &TxnClient, start: &Bytes, end: &Bytes, ts: u64) -> Result<Vec<(Bytes, Bytes)>, RpcError> {
+    let mut attempts = 0;
     loop {
-        match requests.scan(start, end, ts).await {
-            Err(lost) if tries == TRIES => return Err(lost),
-            Err(_) => tries += 1,
+        match client.scan(start, end, ts).await {
+            Err(error) if attempts == ATTEMPTS => return Err(error),
+            Err(_) => attempts += 1,
             found => return found,
         }
     }
 }
 
-/// Finds out what has become of a transaction, and compares that with what its client was told.
-pub(super) async fn settle_one(
-    requests: &Requests,
+/// Determines a transaction's final status, and compares it with the outcome that its client saw.
+pub(super) async fn verify_outcome(
+    client: &TxnClient,
     history: &TxnHistory,
-    at: usize,
-    is_again: bool,
+    index: usize,
+    is_recheck: bool,
 ) -> Result<(), String> {
-    let (primary, start_ts, told, fate, show) = {
-        let txn = &history.txns.borrow()[at];
+    let (primary, start_ts, reported, outcome, description) = {
+        let txn = &history.txns.borrow()[index];
         let Some(primary) = txn.primary.clone() else { return Ok(()) };
         (primary, txn.start_ts, txn.told, txn.fate, txn.show())
     };
-    let mut settled = requests.fate_of(&primary, start_ts).await;
-    for _ in 0..TRIES {
-        if settled.is_ok() {
+    let mut status = client.final_status(&primary, start_ts).await;
+    for _ in 0..ATTEMPTS {
+        if status.is_ok() {
             break;
         }
-        requests.pause(200).await;
-        settled = requests.fate_of(&primary, start_ts).await;
+        client.pause(200).await;
+        status = client.final_status(&primary, start_ts).await;
     }
-    let found = match settled {
-        Ok(Settled::Committed(ts)) => Fate::Committed(ts),
-        Ok(Settled::RolledBack) => Fate::Aborted,
-        Ok(Settled::Alive { .. }) | Err(_) => return Err(format!("it does not end, {settled:?}: {show}")),
+    let found = match status {
+        Ok(TxnStatus::Committed(ts)) => Fate::Committed(ts),
+        Ok(TxnStatus::RolledBack) => Fate::Aborted,
+        Ok(TxnStatus::Alive { .. }) | Err(_) => {
+            return Err(format!("unresolved, {status:?}: {description}"));
+        }
     };
-    let known = if is_again { fate } else { told };
+    let known = if is_recheck { outcome } else { reported };
     if known != Fate::Unknown && known != found {
-        let stored = stored(requests, &primary).await;
-        return Err(format!("it has come to {found:?}: {show}; stored of {primary:?}: {stored}"));
+        let stored = describe_mvcc(client, &primary).await;
+        return Err(format!("unexpected outcome {found:?}: {description}; MVCC records of {primary:?}: {stored}"));
     }
-    history.txns.borrow_mut()[at].fate = found;
+    history.txns.borrow_mut()[index].fate = found;
     Ok(())
 }

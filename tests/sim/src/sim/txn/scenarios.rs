@@ -1,4 +1,4 @@
-//! Stories of mistakes with transactions, each with the few requests that show it.
+//! Scripted scenarios for injected transaction bugs.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,217 +12,216 @@ use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::PessimisticAction;
 use shard::InjectedBug;
 
-use super::requests::{Lost, Mishaps, Requests, STALE_FROM};
-use crate::sim::cluster::{RECOVERY_LIMIT, World};
+use super::requests::{RpcError, RpcFaults, STALE_READ_BASE, TxnClient};
+use crate::sim::cluster::{Cluster, RECOVERY_LIMIT};
 use crate::sim::pd_group::PD_ENDPOINTS;
 
-/// How often a story is told that waits for the right moment.
-const TIMES: u64 = 12;
-/// Longer than two changes of the leader take, and shorter than clients wait.
-const HANG: Duration = Duration::from_millis(1800);
-/// Until nodes have heard of a safe point, and gone through what they have.
-const COLLECTED: Duration = Duration::from_secs(20);
-/// Keys of a transaction whose changes would not fit into one turn if each were proposed by itself.
-const MANY: u64 = 6000;
+/// Repetitions of a scenario that depends on timing.
+const ROUNDS: u64 = 12;
+/// Longer than two leader changes, and shorter than the client's timeout.
+const STALL: Duration = Duration::from_millis(1800);
+/// Time for the nodes to learn of a safe point and collect their garbage.
+const GC_DELAY: Duration = Duration::from_secs(20);
+/// So many keys that their writes would not fit into one turn if each were proposed separately.
+const MANY_KEYS: u64 = 6000;
 
-/// What has come of a request that was sent a while ago.
-type Pending<T> = Rc<RefCell<Option<Result<T, Lost>>>>;
+/// The slot for the result of a request in flight.
+type Pending<T> = Rc<RefCell<Option<Result<T, RpcError>>>>;
 
-impl World {
-    /// See [`World::tell`].
-    pub(in crate::sim) fn tell_of_transactions(&mut self, mistake: InjectedBug) {
-        self.begin_story();
-        let requests = Requests::new(PD_ENDPOINTS, self.seed, Mishaps::default(), &Rc::default());
-        match mistake {
-            InjectedBug::GcDropsLive => self.read_at_the_safe_point(&requests),
-            InjectedBug::MaxTsNotSynced => self.commit_behind_readers(&requests),
-            InjectedBug::TxnAcrossTerms => self.prewrite_across_terms(&requests),
-            InjectedBug::TxnCutApart => self.commit_much_at_once(&requests),
-            InjectedBug::MissingSecondaryMayCome => self.look_for_a_secondary(&requests),
-            InjectedBug::ReadBeforeWritten => self.read_at_replicas(&requests),
-            InjectedBug::ReplacedLockRemembered => self.lock_twice(&requests),
-            InjectedBug::SafeBeforeApplied => self.read_the_past_behind_a_slow_disk(&requests),
-            InjectedBug::StaleReadRaisesMaxTs => self.read_ahead_of_pd(&requests),
-            InjectedBug::MaxTsInvalidatedPerCore => self.elect_a_node_without_pd(&requests),
-            _ => panic!("{mistake:?} has no story"),
+impl Cluster {
+    pub(in crate::sim) fn run_txn_scenario(&mut self, bug: InjectedBug) {
+        self.start_scenario();
+        let client = TxnClient::new(PD_ENDPOINTS, self.seed, RpcFaults::default(), &Rc::default());
+        match bug {
+            InjectedBug::GcDropsLive => self.read_at_safe_point(&client),
+            InjectedBug::MaxTsNotSynced => self.commit_after_leader_change(&client),
+            InjectedBug::TxnAcrossTerms => self.prewrite_across_terms(&client),
+            InjectedBug::TxnCutApart => self.crash_during_large_commit(&client),
+            InjectedBug::MissingSecondaryMayCome => self.prewrite_missing_secondary(&client),
+            InjectedBug::ReadBeforeWritten => self.read_at_replicas(&client),
+            InjectedBug::ReplacedLockRemembered => self.relock_after_commit(&client),
+            InjectedBug::SafeBeforeApplied => self.stale_read_on_slow_follower(&client),
+            InjectedBug::StaleReadRaisesMaxTs => self.read_ahead_of_pd(&client),
+            InjectedBug::MaxTsInvalidatedPerCore => self.elect_without_pd(&client),
+            _ => panic!("{bug:?} has no scenario"),
         }
     }
 
-    /// Waits for what must be answered in the end.
-    pub(super) fn told<T: 'static>(&self, story: impl Future<Output = Result<T, Lost>> + 'static) -> T {
-        self.ask(RECOVERY_LIMIT, story).unwrap_or_else(|lost| panic!("seed {}: {lost:?}", self.seed))
+    /// Runs `future` on the client machine, and panics if it fails.
+    pub(super) fn must_succeed<T: 'static>(&self, future: impl Future<Output = Result<T, RpcError>> + 'static) -> T {
+        self.block_on(RECOVERY_LIMIT, future).unwrap_or_else(|lost| panic!("seed {}: {lost:?}", self.seed))
     }
 
-    fn timestamp(&self, requests: &Rc<Requests>) -> u64 {
-        let requests = requests.clone();
-        self.told(async move { requests.timestamp().await })
+    fn timestamp(&self, client: &Rc<TxnClient>) -> u64 {
+        let client = client.clone();
+        self.must_succeed(async move { client.timestamp().await })
     }
 
-    /// Sends a command and does not wait for its answer.
-    fn send<C: RegionCommand>(&self, requests: &Rc<Requests>, key: &Bytes, command: C) -> Pending<C::Answer> {
+    /// Sends a command without waiting for its response.
+    fn send<C: RegionCommand>(&self, client: &Rc<TxnClient>, key: &Bytes, command: C) -> Pending<C::Answer> {
         let pending = Pending::default();
-        let (requests, key, slot) = (requests.clone(), key.clone(), pending.clone());
+        let (client, key, slot) = (client.clone(), key.clone(), pending.clone());
         self.sim.spawn_on(self.client, async move {
-            let answer = requests.probe(&key, &command, None).await;
-            *slot.borrow_mut() = Some(answer);
+            let response = client.probe(&key, &command, None).await;
+            *slot.borrow_mut() = Some(response);
         });
         pending
     }
 
-    /// Has another node lead; answers with the one that led.
+    /// Transfers the leadership to the next node. Returns the old leader's node.
     pub(in crate::sim) fn change_leader(&mut self) -> usize {
-        let lead = self.must_lead();
-        let next = (lead.at + 1) % self.nodes.len();
-        assert!(self.hand_over(&lead, next), "seed {}: node {next} does not lead", self.seed);
-        lead.at
+        let leader = self.must_get_leader();
+        let next = (leader.node + 1) % self.nodes.len();
+        assert!(self.transfer_leader(&leader, next), "seed {}: the transfer to node {next} failed", self.seed);
+        leader.node
     }
 
-    /// Garbage is collected up to a moment between two writes of a key: who reads at that moment sees the first one.
-    fn read_at_the_safe_point(&mut self, requests: &Rc<Requests>) {
-        let (key, writer) = (key(0), requests.clone());
-        let get = self.told(async move {
+    /// The safe point is between two writes of a key. After GC, a read at the safe point must see the first write.
+    fn read_at_safe_point(&mut self, client: &Rc<TxnClient>) {
+        let (key, writer) = (key(0), client.clone());
+        let get = self.must_succeed(async move {
             let key = slice::from_ref(&key);
-            commit(&writer, &at_once(key, writer.timestamp().await?)).await?;
+            commit(&writer, &one_pc_prewrite(key, writer.timestamp().await?)).await?;
             let version = writer.timestamp().await?;
-            commit(&writer, &at_once(key, writer.timestamp().await?)).await?;
-            let raised = writer.client.pd.raise_safe_point(version).await;
-            raised.map_err(|status| Lost::Refused(status.message))?;
+            commit(&writer, &one_pc_prewrite(key, writer.timestamp().await?)).await?;
+            let raised = writer.inner.pd.advance_safe_point(version).await;
+            raised.map_err(|status| RpcError::Rejected(status.message))?;
             Ok(kv::GetRequest { key: key[0].clone(), version, ..Default::default() })
         });
-        self.sim.run_for(COLLECTED);
-        let reader = requests.clone();
-        let answer = self.told(async move { reader.call(&get.key, &get).await });
-        assert!(!answer.not_found, "seed {}: a version was collected that is not garbage", self.seed);
+        self.sim.run_for(GC_DELAY);
+        let reader = client.clone();
+        let response = self.must_succeed(async move { reader.call(&get.key, &get).await });
+        assert!(!response.not_found, "seed {}: GC removed a live version", self.seed);
     }
 
-    /// A key is read, another node leads, and a transaction commits that began before: behind the reader.
-    fn commit_behind_readers(&mut self, requests: &Rc<Requests>) {
-        for number in 0..TIMES {
-            let (key, start_ts) = (key(number), self.timestamp(requests));
-            let version = self.timestamp(requests);
+    /// A key is read, the leader changes, and an older transaction commits the key. It must commit above the read.
+    fn commit_after_leader_change(&mut self, client: &Rc<TxnClient>) {
+        for number in 0..ROUNDS {
+            let (key, start_ts) = (key(number), self.timestamp(client));
+            let version = self.timestamp(client);
             let get = kv::GetRequest { key: key.clone(), version, ..Default::default() };
-            let reader = requests.clone();
-            self.told(async move { reader.call(&get.key, &get).await });
+            let reader = client.clone();
+            self.must_succeed(async move { reader.call(&get.key, &get).await });
             self.change_leader();
-            let (writer, request) = (requests.clone(), at_once(&[key], start_ts));
-            let commit_ts = self.told(async move { commit(&writer, &request).await });
+            let (writer, request) = (client.clone(), one_pc_prewrite(&[key], start_ts));
+            let commit_ts = self.must_succeed(async move { commit(&writer, &request).await });
             assert!(commit_ts > version, "seed {}: read at {version}, written at {commit_ts}", self.seed);
         }
     }
 
-    /// A prewrite looks at its key; before it writes, another node leads, takes a later transaction, and hands back.
-    fn prewrite_across_terms(&mut self, requests: &Rc<Requests>) {
-        self.have_engines(|faults| SimEngineFaults { not_cached_one_in: 1, ..faults });
-        for number in 0..TIMES {
-            let (key, start_ts) = (key(number), self.timestamp(requests));
-            let leader = self.hot_lead().map_or(0, |lead| lead.at);
-            let node = self.nodes[leader].sim;
-            self.sim.slow_helpers(node, HANG);
-            let pending = self.send(requests, &key, prewrite(slice::from_ref(&key), start_ts));
+    /// A prewrite reads its key and stalls. Meanwhile another leader commits a later transaction and transfers back.
+    fn prewrite_across_terms(&mut self, client: &Rc<TxnClient>) {
+        self.set_engine_faults(|faults| SimEngineFaults { not_cached_one_in: 1, ..faults });
+        for number in 0..ROUNDS {
+            let (key, start_ts) = (key(number), self.timestamp(client));
+            let old_leader = self.hot_key_leader().map_or(0, |leader| leader.node);
+            let node = self.nodes[old_leader].sim;
+            self.sim.slow_helpers(node, STALL);
+            let pending = self.send(client, &key, prewrite(slice::from_ref(&key), start_ts));
             self.sim.run_for(Duration::from_millis(10));
             self.change_leader();
-            let (writer, request) = (requests.clone(), at_once(&[key], self.timestamp(requests)));
-            self.told(async move { commit(&writer, &request).await });
-            if let Some(lead) = self.hot_lead() {
-                self.hand_over(&lead, leader);
+            let (writer, request) = (client.clone(), one_pc_prewrite(&[key], self.timestamp(client)));
+            self.must_succeed(async move { commit(&writer, &request).await });
+            if let Some(leader) = self.hot_key_leader() {
+                self.transfer_leader(&leader, old_leader);
             }
             self.sim.slow_helpers(node, Duration::ZERO);
             assert!(self.sim.run_until(RECOVERY_LIMIT, || pending.borrow().is_some()), "seed {}", self.seed);
-            let is_granted = matches!(&*pending.borrow(), Some(Ok(answer)) if answer.errors.is_empty());
-            assert!(!is_granted, "seed {}: a prewrite did not see what was committed since", self.seed);
+            let is_granted = matches!(&*pending.borrow(), Some(Ok(response)) if response.errors.is_empty());
+            assert!(!is_granted, "seed {}: a prewrite missed a newer commit", self.seed);
         }
     }
 
-    /// A leader crashes while a large transaction commits at once: all of it is there, or nothing.
-    fn commit_much_at_once(&mut self, requests: &Rc<Requests>) {
-        let keys: Vec<Bytes> = (0..MANY).map(key).collect();
-        let mut most = 0;
-        for _ in 0..TIMES {
-            let start_ts = self.timestamp(requests);
-            let lead = self.must_lead();
+    /// A leader crashes during a large 1PC transaction, which must stay atomic.
+    fn crash_during_large_commit(&mut self, client: &Rc<TxnClient>) {
+        let keys: Vec<Bytes> = (0..MANY_KEYS).map(key).collect();
+        let mut max_written = 0;
+        for _ in 0..ROUNDS {
+            let start_ts = self.timestamp(client);
+            let leader = self.must_get_leader();
             let value = Bytes::from(start_ts.to_string());
-            let mut request = at_once(&keys, start_ts);
+            let mut request = one_pc_prewrite(&keys, start_ts);
             request.mutations.iter_mut().for_each(|mutation| mutation.value = value.clone());
             self.nodes.iter().for_each(|node| self.sim.disk(node.sim).slow(Duration::from_millis(20)));
-            let _pending = self.send(requests, &keys[0], request);
-            self.pass(10, 150);
-            self.kill(lead.at);
+            let _pending = self.send(client, &keys[0], request);
+            self.wait_ms(10, 150);
+            self.kill(leader.node);
             self.nodes.iter().for_each(|node| self.sim.disk(node.sim).slow(Duration::ZERO));
-            self.restart_node(lead.at);
-            let (reader, first) = (requests.clone(), keys[0].clone());
-            let found = self.told(async move {
+            self.restart_node(leader.node);
+            let (reader, first) = (client.clone(), keys[0].clone());
+            let found = self.must_succeed(async move {
                 let ts = reader.timestamp().await?;
-                reader.scan(&first, &key(MANY), ts).await
+                reader.scan(&first, &key(MANY_KEYS), ts).await
             });
             let new = found.iter().filter(|(_, found)| *found == value).count() as u64;
-            assert!(new == 0 || new == MANY, "seed {}: {new} of {MANY} keys were written", self.seed);
-            most = most.max(new);
+            assert!(new == 0 || new == MANY_KEYS, "seed {}: {new} of {MANY_KEYS} keys were written", self.seed);
+            max_written = max_written.max(new);
         }
-        assert!(most == MANY, "seed {}: no transaction committed", self.seed);
+        assert!(max_written == MANY_KEYS, "seed {}: no transaction committed", self.seed);
     }
 
-    /// Who looks for a secondary and finds none has to be right for ever.
-    fn look_for_a_secondary(&mut self, requests: &Rc<Requests>) {
-        let (key, start_ts, requests) = (key(0), self.timestamp(requests), requests.clone());
-        let errors = self.told(async move {
-            let look = kv::CheckSecondaryLocksRequest {
+    /// A secondary that CheckSecondaryLocks found missing must never be prewritten.
+    fn prewrite_missing_secondary(&mut self, client: &Rc<TxnClient>) {
+        let (key, start_ts, client) = (key(0), self.timestamp(client), client.clone());
+        let errors = self.must_succeed(async move {
+            let check = kv::CheckSecondaryLocksRequest {
                 keys: vec![key.clone()],
                 start_version: start_ts,
                 ..Default::default()
             };
-            requests.call(&key, &look).await?;
-            Ok(requests.call(&key, &prewrite(slice::from_ref(&key), start_ts)).await?.errors)
+            client.call(&key, &check).await?;
+            Ok(client.call(&key, &prewrite(slice::from_ref(&key), start_ts)).await?.errors)
         });
-        assert!(!errors.is_empty(), "seed {}: a secondary that was found missing has come", self.seed);
+        assert!(!errors.is_empty(), "seed {}: a secondary was prewritten after it was found missing", self.seed);
     }
 
-    /// Followers have applied what was committed, and their engines have yet to make room for it.
-    fn read_at_replicas(&mut self, requests: &Rc<Requests>) {
-        self.have_engines(|faults| SimEngineFaults { incomplete_one_in: 2, ..faults });
-        for number in 0..TIMES * 10 {
-            let (key, start_ts, requests) = (key(number), self.timestamp(requests), requests.clone());
-            let answers = self.told(async move {
-                commit(&requests, &at_once(slice::from_ref(&key), start_ts)).await?;
-                let get = kv::GetRequest { key, version: requests.timestamp().await?, ..Default::default() };
-                let mut answers = Vec::new();
+    /// Replica reads must see entries that a follower has applied while its engine still rejects the writes.
+    fn read_at_replicas(&mut self, client: &Rc<TxnClient>) {
+        self.set_engine_faults(|faults| SimEngineFaults { incomplete_one_in: 2, ..faults });
+        for number in 0..ROUNDS * 10 {
+            let (key, start_ts, client) = (key(number), self.timestamp(client), client.clone());
+            let responses = self.must_succeed(async move {
+                commit(&client, &one_pc_prewrite(slice::from_ref(&key), start_ts)).await?;
+                let get = kv::GetRequest { key, version: client.timestamp().await?, ..Default::default() };
+                let mut responses = Vec::new();
                 for replica in 0..3 {
-                    answers.extend(requests.probe(&get.key, &get, Some(replica)).await);
+                    responses.extend(client.probe(&get.key, &get, Some(replica)).await);
                 }
-                Ok(answers)
+                Ok(responses)
             });
-            let missing = answers.iter().any(|answer| answer.not_found);
-            assert!(!missing, "seed {}: a replica does not read what was written before", self.seed);
+            let missing = responses.iter().any(|response| response.not_found);
+            assert!(!missing, "seed {}: a replica read missed an earlier commit", self.seed);
         }
     }
 
-    /// A follower hears up to when its region is resolved while its disk keeps it from applying what has committed before.
-    fn read_the_past_behind_a_slow_disk(&mut self, requests: &Rc<Requests>) {
-        for number in 0..TIMES {
-            let follower = (self.must_lead().at + 1) % self.nodes.len();
+    /// A follower receives a resolved ts while its slow disk keeps it from applying the earlier commits.
+    fn stale_read_on_slow_follower(&mut self, client: &Rc<TxnClient>) {
+        for number in 0..ROUNDS {
+            let follower = (self.must_get_leader().node + 1) % self.nodes.len();
             let follower = self.nodes[follower].sim;
-            self.sim.disk(follower).slow(HANG);
-            let (key, start_ts, requests) = (key(number), self.timestamp(requests), requests.clone());
-            let answers = self.told(async move {
-                commit(&requests, &at_once(slice::from_ref(&key), start_ts)).await?;
-                let get = kv::GetRequest { key, version: requests.timestamp().await?, ..Default::default() };
-                executor::sleep(HANG / 4).await;
-                let mut answers = Vec::new();
-                for replica in STALE_FROM..STALE_FROM + 3 {
-                    answers.extend(requests.probe(&get.key, &get, Some(replica)).await);
+            self.sim.disk(follower).slow(STALL);
+            let (key, start_ts, client) = (key(number), self.timestamp(client), client.clone());
+            let responses = self.must_succeed(async move {
+                commit(&client, &one_pc_prewrite(slice::from_ref(&key), start_ts)).await?;
+                let get = kv::GetRequest { key, version: client.timestamp().await?, ..Default::default() };
+                executor::sleep(STALL / 4).await;
+                let mut responses = Vec::new();
+                for replica in STALE_READ_BASE..STALE_READ_BASE + 3 {
+                    responses.extend(client.probe(&get.key, &get, Some(replica)).await);
                 }
-                Ok(answers)
+                Ok(responses)
             });
-            let missing = answers.iter().any(|answer| answer.not_found);
-            assert!(!missing, "seed {}: a stale read does not find what was written before", self.seed);
+            let missing = responses.iter().any(|response| response.not_found);
+            assert!(!missing, "seed {}: a stale read missed an earlier commit", self.seed);
             self.sim.disk(follower).slow(Duration::ZERO);
-            self.sim.run_for(2 * HANG);
+            self.sim.run_for(2 * STALL);
         }
     }
 
-    /// A pessimistic lock is taken, prewritten and committed; then the key is free.
-    fn lock_twice(&mut self, requests: &Rc<Requests>) {
-        let (key, start_ts, requests) = (key(0), self.timestamp(requests), requests.clone());
-        let errors = self.told(async move {
+    /// A pessimistic lock is acquired, prewritten and committed. The key must then be unlocked.
+    fn relock_after_commit(&mut self, client: &Rc<TxnClient>) {
+        let (key, start_ts, client) = (key(0), self.timestamp(client), client.clone());
+        let errors = self.must_succeed(async move {
             let lock = kv::PessimisticLockRequest {
                 mutations: vec![kv::Mutation {
                     op: kv::Op::PessimisticLock as i32,
@@ -236,7 +235,7 @@ impl World {
                 is_first_lock: true,
                 ..Default::default()
             };
-            let locked = requests.call(&key, &lock).await?;
+            let locked = client.call(&key, &lock).await?;
             assert!(locked.errors.is_empty(), "{locked:?}");
             let keys = [key.clone()];
             let prewrite = kv::PrewriteRequest {
@@ -244,20 +243,20 @@ impl World {
                 pessimistic_actions: vec![PessimisticAction::DoPessimisticCheck as i32],
                 ..prewrite(&keys, start_ts)
             };
-            let prewritten = requests.call(&key, &prewrite).await?;
+            let prewritten = client.call(&key, &prewrite).await?;
             assert!(prewritten.errors.is_empty(), "{prewritten:?}");
             let commit = kv::CommitRequest {
                 start_version: start_ts,
                 keys: keys.to_vec(),
-                commit_version: requests.timestamp().await?,
+                commit_version: client.timestamp().await?,
                 ..Default::default()
             };
-            let committed = requests.call(&key, &commit).await?;
+            let committed = client.call(&key, &commit).await?;
             assert!(committed.error.is_none(), "{committed:?}");
-            let next = requests.timestamp().await?;
-            Ok(requests.call(&key, &self::prewrite(&keys, next)).await?.errors)
+            let next = client.timestamp().await?;
+            Ok(client.call(&key, &self::prewrite(&keys, next)).await?.errors)
         });
-        assert!(errors.is_empty(), "seed {}: a transaction that has committed holds its key: {errors:?}", self.seed);
+        assert!(errors.is_empty(), "seed {}: a committed transaction still locks its key: {errors:?}", self.seed);
     }
 }
 
@@ -282,15 +281,14 @@ fn prewrite(keys: &[Bytes], start_ts: u64) -> kv::PrewriteRequest {
     }
 }
 
-/// A transaction that commits in one phase.
-pub(super) fn at_once(keys: &[Bytes], start_ts: u64) -> kv::PrewriteRequest {
+pub(super) fn one_pc_prewrite(keys: &[Bytes], start_ts: u64) -> kv::PrewriteRequest {
     kv::PrewriteRequest { try_one_pc: true, ..prewrite(keys, start_ts) }
 }
 
-/// Answers with the timestamp at which `request` has committed.
-pub(super) async fn commit(requests: &Requests, request: &kv::PrewriteRequest) -> Result<u64, Lost> {
-    match requests.call(&request.primary_lock, request).await? {
-        answer if answer.one_pc_commit_ts > 0 => Ok(answer.one_pc_commit_ts),
-        answer => Err(Lost::Refused(format!("{:?}", answer.errors))),
+/// Sends a 1PC prewrite and returns its commit timestamp.
+pub(super) async fn commit(client: &TxnClient, request: &kv::PrewriteRequest) -> Result<u64, RpcError> {
+    match client.call(&request.primary_lock, request).await? {
+        response if response.one_pc_commit_ts > 0 => Ok(response.one_pc_commit_ts),
+        response => Err(RpcError::Rejected(format!("{:?}", response.errors))),
     }
 }

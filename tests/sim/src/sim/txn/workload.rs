@@ -1,5 +1,5 @@
-//! What transactions do in a run: transfers and audits, appends to lists, raises of counters, inserts, pairs for write skew,
-//! groups for long forks, many keys at once, reads of the newest and of the past.
+//! The transactions of a run: bank transfers and audits, list appends, counter increments, inserts, write skew pairs,
+//! long fork groups, bulk writes, and reads of the latest and of past versions.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,106 +10,100 @@ use bytes::Bytes;
 use checkers::keys::{self, FIRST, Family, LAST, key};
 use checkers::txn::{Fate, Read, Txn};
 
-use super::coordinator::{Change, Coordinator, End, Ways};
+use super::coordinator::{Abort, Change, Coordinator, TxnOptions};
 use super::history::TxnHistory;
-use super::requests::{Lost, Requests};
-use crate::sim::workload::{History, Hush, count};
+use super::requests::{RpcError, TxnClient};
+use crate::sim::workload::{Blocked, History, count};
 
-/// Accounts, and what each begins with.
+/// The number of accounts, and the initial balance of each.
 pub(super) const ACCOUNTS: u64 = 8;
 pub(super) const BALANCE: i64 = 100;
-/// Lists at a time, and appends after which another one takes a list's place.
+/// The number of active lists, and the appends after which a new list takes over a list's slot.
 const LISTS: u64 = 5;
 const APPENDS_MAX: u64 = 25;
 const GENERATIONS: u64 = 1000;
-/// Keys of a group that are written once each.
-pub(super) const FORK: u64 = 3;
+/// Keys per long fork group. Each key is written once.
+pub(super) const FORK_GROUP_KEYS: u64 = 3;
 const COUNTERS: u64 = 2;
-/// Pairs; those with an odd number are guarded against write skew.
+/// Key pairs for write skew. Writers of odd pairs lock both keys, which prevents it.
 const PAIRS: u64 = 4;
-/// Keys of one client.
-const OWN: u64 = 60;
-/// Values above this stand apart from their records.
-const LONG: u64 = 400;
+const KEYS_PER_WORKER: u64 = 60;
+/// Long enough that the value is stored in the default CF instead of its write record.
+const LONG_VALUE_BYTES: u64 = 400;
 
 type Found = BTreeMap<Bytes, Option<Bytes>>;
 
-/// One client.
-pub(super) struct Client {
+pub(super) struct Worker {
     pub(super) number: u64,
-    pub(super) requests: Rc<Requests>,
+    pub(super) client: Rc<TxnClient>,
     pub(super) prng: Prng,
     pub(super) history: Rc<History>,
     pub(super) txns: Rc<TxnHistory>,
     pub(super) stop: Rc<Cell<bool>>,
-    /// See [`Ways::arbitrary`].
     pub(super) ttl_ms: u64,
-    /// Pause between two transactions at most.
     pub(super) pause_ms: u64,
 }
 
-/// What one transaction is about.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Transfer,
     Append,
-    Raise,
+    Increment,
     Insert,
     Fork,
     Skew { pair: u64 },
-    Own,
-    Look,
+    Bulk,
+    ReadOnly,
 }
 
-impl Client {
+impl Worker {
     pub(super) async fn run(mut self) {
         while !self.stop.get() {
-            let hush = self.history.hush.get();
-            if hush != Hush::All {
-                self.one(hush == Hush::Nothing).await;
+            let blocked = self.history.blocked.get();
+            if blocked != Blocked::All {
+                self.run_one(blocked == Blocked::Nothing).await;
                 count(&self.history.operations);
             }
-            self.requests.pause(self.pause_ms).await;
+            self.client.pause(self.pause_ms).await;
         }
         count(&self.history.workers_done);
     }
 
-    /// One transaction or read.
-    async fn one(&mut self, may_write: bool) {
+    async fn run_one(&mut self, may_write: bool) {
         let kind = match self.prng.below(if may_write { 20 } else { 4 }) {
             0 => return drop(self.read_newest().await),
             1 => return drop(self.read_past().await),
-            2 | 3 => Kind::Look,
+            2 | 3 => Kind::ReadOnly,
             4..=8 => Kind::Transfer,
             9..=12 => Kind::Append,
-            13 => Kind::Raise,
+            13 => Kind::Increment,
             14 => Kind::Insert,
             15 | 16 => Kind::Fork,
             17 => Kind::Skew { pair: self.prng.below(PAIRS) },
-            _ => Kind::Own,
+            _ => Kind::Bulk,
         };
-        let mut ways = Ways::arbitrary(&mut self.prng, self.ttl_ms);
+        let mut options = TxnOptions::arbitrary(&mut self.prng, self.ttl_ms);
         if let Kind::Skew { pair } = kind {
-            ways.is_pessimistic &= pair % 2 == 1;
+            options.is_pessimistic &= pair % 2 == 1;
         }
         if matches!(kind, Kind::Insert) {
-            ways.is_pessimistic = false;
+            options.is_pessimistic = false;
         }
-        let Ok(mut txn) = Coordinator::begin(&self.requests, ways).await else { return };
+        let Ok(mut txn) = Coordinator::begin(&self.client, options).await else { return };
         self.txns.open.borrow_mut().insert(self.number, txn.start_ts);
         let done = match kind {
             Kind::Transfer => self.transfer(&mut txn).await,
             Kind::Append => self.append(&mut txn).await,
-            Kind::Raise => self.raise(&mut txn).await,
+            Kind::Increment => self.increment(&mut txn).await,
             Kind::Insert => self.insert(&mut txn),
             Kind::Fork => self.fork(&mut txn).await,
             Kind::Skew { pair } => self.skew(&mut txn, pair).await,
-            Kind::Own => self.own(&mut txn).await,
-            Kind::Look => self.look(&mut txn).await,
+            Kind::Bulk => self.bulk(&mut txn).await,
+            Kind::ReadOnly => self.read_only(&mut txn).await,
         };
         let txn = match done {
             Ok(()) => Box::pin(txn.commit()).await,
-            Err(end) => txn.give_up(end).await,
+            Err(reason) => txn.give_up(reason).await,
         };
         match txn.told {
             Fate::Committed(_) => count(&self.history.acknowledged),
@@ -120,19 +114,19 @@ impl Client {
         self.txns.open.borrow_mut().remove(&self.number);
     }
 
-    fn value(&mut self, says: &str) -> Bytes {
-        let filling = if self.prng.one_in(6) { LONG } else { self.prng.below(30) };
-        keys::value(self.txns.number(), says, filling)
+    fn value(&mut self, payload: &str) -> Bytes {
+        let padding = if self.prng.one_in(6) { LONG_VALUE_BYTES } else { self.prng.below(30) };
+        keys::value(self.txns.next_value_id(), payload, padding)
     }
 
-    fn put(&mut self, txn: &mut Coordinator, key: &Bytes, says: &str) {
-        let value = self.value(says);
+    fn put(&mut self, txn: &mut Coordinator, key: &Bytes, payload: &str) {
+        let value = self.value(payload);
         txn.change(key, Change::Put(value));
     }
 
-    /// Keys as they are when the transaction commits: it locks them, or fails if they change.
-    async fn view(&mut self, txn: &mut Coordinator, keys: &[Bytes]) -> Result<Found, End> {
-        if !txn.ways.is_pessimistic {
+    /// Reads keys that must not change before the commit. The transaction either locks them or fails on a conflict.
+    async fn read_for_update(&mut self, txn: &mut Coordinator, keys: &[Bytes]) -> Result<Found, Abort> {
+        if !txn.options.is_pessimistic {
             return txn.read(keys).await;
         }
         if self.prng.one_in(4) {
@@ -141,14 +135,14 @@ impl Client {
         txn.lock(keys).await
     }
 
-    async fn transfer(&mut self, txn: &mut Coordinator) -> Result<(), End> {
+    async fn transfer(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
         let mut accounts: Vec<Bytes> = (0..ACCOUNTS).map(|number| key(Family::Bank, number)).collect();
         self.prng.shuffle(&mut accounts);
         accounts.truncate(self.prng.range(2, 5) as usize);
-        let found = self.view(txn, &accounts).await?;
+        let found = self.read_for_update(txn, &accounts).await?;
         let amount = self.prng.range(1, 20) as i64;
-        for (at, account) in accounts.iter().enumerate() {
-            let gain = match at {
+        for (index, account) in accounts.iter().enumerate() {
+            let gain = match index {
                 0 => -amount * (accounts.len() as i64 - 1),
                 _ => amount,
             };
@@ -158,47 +152,47 @@ impl Client {
         Ok(())
     }
 
-    async fn append(&mut self, txn: &mut Coordinator) -> Result<(), End> {
+    async fn append(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
         let mut lists: Vec<u64> = (0..LISTS).collect();
         self.prng.shuffle(&mut lists);
         lists.truncate(self.prng.range(1, 4) as usize);
         let lists: Vec<Bytes> = lists.into_iter().map(|list| self.list(list)).collect();
         let appended = self.prng.range(1, lists.len() as u64 + 1) as usize;
         let (to, others) = lists.split_at(appended);
-        let mut found = self.view(txn, to).await?;
+        let mut found = self.read_for_update(txn, to).await?;
         if !others.is_empty() {
-            // What is only read may change meanwhile.
+            // Keys that are only read may change before the commit.
             found.extend(txn.read(others).await?);
         }
         for list in to {
             let mut all = keys::list(found[list].as_ref());
             for _ in 0..self.prng.range(1, 3) {
-                all.push(self.txns.number());
+                all.push(self.txns.next_value_id());
             }
-            let says = all.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
-            self.put(txn, list, &says);
+            let payload = all.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+            self.put(txn, list, &payload);
         }
         Ok(())
     }
 
-    /// The list that has this place at present.
-    fn list(&self, place: u64) -> Bytes {
+    /// Returns the list that currently occupies `slot`.
+    fn list(&self, slot: u64) -> Bytes {
         let mut groups = self.txns.groups.borrow_mut();
-        let appends = groups.appends.entry(place).or_default();
+        let appends = groups.appends.entry(slot).or_default();
         *appends += 1;
-        key(Family::List, place * GENERATIONS + *appends / APPENDS_MAX % GENERATIONS)
+        key(Family::List, slot * GENERATIONS + *appends / APPENDS_MAX % GENERATIONS)
     }
 
-    async fn raise(&mut self, txn: &mut Coordinator) -> Result<(), End> {
+    async fn increment(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
         let counter = key(Family::Count, self.prng.below(COUNTERS));
-        let found = self.view(txn, std::slice::from_ref(&counter)).await?;
+        let found = self.read_for_update(txn, std::slice::from_ref(&counter)).await?;
         let next = keys::number(found[&counter].as_ref(), 0) + 1;
         self.put(txn, &counter, &next.to_string());
         Ok(())
     }
 
-    /// Several clients insert each key, and something else with it.
-    fn insert(&mut self, txn: &mut Coordinator) -> Result<(), End> {
+    /// Inserts a key. Three consecutive inserts compete for each key.
+    fn insert(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
         let number = {
             let mut groups = self.txns.groups.borrow_mut();
             groups.inserts += 1;
@@ -209,33 +203,33 @@ impl Client {
         Ok(())
     }
 
-    /// One key of a group, each of which is written once, by transactions that have nothing else in common.
-    async fn fork(&mut self, txn: &mut Coordinator) -> Result<(), End> {
+    /// Writes one key of a long fork group. The writers of a group share no other keys.
+    async fn fork(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
         let number = {
             let mut groups = self.txns.groups.borrow_mut();
-            let (group, begun) = groups.fork;
-            groups.fork = if begun + 1 == FORK { (group + 1, 0) } else { (group, begun + 1) };
-            group * FORK + begun
+            let (group, started) = groups.fork;
+            groups.fork = if started + 1 == FORK_GROUP_KEYS { (group + 1, 0) } else { (group, started + 1) };
+            group * FORK_GROUP_KEYS + started
         };
-        let own = key(Family::Fork, number);
-        if txn.ways.is_pessimistic {
-            // The primary of a pessimistic transaction is locked.
-            txn.lock(std::slice::from_ref(&own)).await?;
+        let chosen = key(Family::Fork, number);
+        if txn.options.is_pessimistic {
+            // A pessimistic transaction must lock its primary.
+            txn.lock(std::slice::from_ref(&chosen)).await?;
         }
-        self.put(txn, &own, "written");
+        self.put(txn, &chosen, "written");
         Ok(())
     }
 
-    /// Turns one of two off if the other is on, else both on.
-    async fn skew(&mut self, txn: &mut Coordinator, pair: u64) -> Result<(), End> {
+    /// Turns one key of a pair off if both are on, and otherwise turns both on.
+    async fn skew(&mut self, txn: &mut Coordinator, pair: u64) -> Result<(), Abort> {
         let both = [key(Family::Skew, pair * 2), key(Family::Skew, pair * 2 + 1)];
-        let found = self.view(txn, &both).await?;
+        let found = self.read_for_update(txn, &both).await?;
         let is_on = |key: &Bytes| keys::says(found[key].as_ref()) != Some("off");
         if both.iter().all(is_on) {
-            let own = self.prng.below(2) as usize;
-            self.put(txn, &both[own], "off");
+            let chosen = self.prng.below(2) as usize;
+            self.put(txn, &both[chosen], "off");
             if pair % 2 == 1 {
-                txn.change(&both[1 - own], Change::Lock);
+                txn.change(&both[1 - chosen], Change::Lock);
             }
         } else {
             both.iter().for_each(|key| self.put(txn, key, "on"));
@@ -243,16 +237,15 @@ impl Client {
         Ok(())
     }
 
-    /// Many keys that no other client writes. A pessimistic transaction locks the first of them, and writes the others
-    /// without a lock, as indexes are written beside their row.
-    async fn own(&mut self, txn: &mut Coordinator) -> Result<(), End> {
+    /// Writes many keys private to this worker. A pessimistic transaction locks only the first, like a row in TiDB.
+    async fn bulk(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
         let first = key(Family::Own, self.number * 1000);
-        if txn.ways.is_pessimistic {
+        if txn.options.is_pessimistic {
             txn.lock(std::slice::from_ref(&first)).await?;
         }
         self.put(txn, &first, "first");
         for _ in 0..self.prng.below(25) {
-            let key = key(Family::Own, self.number * 1000 + 1 + self.prng.below(OWN));
+            let key = key(Family::Own, self.number * 1000 + 1 + self.prng.below(KEYS_PER_WORKER));
             match self.prng.one_in(4) {
                 true => txn.change(&key, Change::Delete),
                 false => self.put(txn, &key, "own"),
@@ -261,21 +254,20 @@ impl Client {
         Ok(())
     }
 
-    /// Reads only, all at one timestamp.
-    async fn look(&mut self, txn: &mut Coordinator) -> Result<(), End> {
+    async fn read_only(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
         let keys: Vec<Bytes> = match self.prng.below(5) {
             0 => return txn.scan(&FIRST.into(), &LAST.into()).await.map(drop),
             1 => {
                 let groups = self.txns.groups.borrow();
                 let group = groups.fork.0.saturating_sub(self.prng.below(2));
-                (0..FORK).map(|number| key(Family::Fork, group * FORK + number)).collect()
+                (0..FORK_GROUP_KEYS).map(|number| key(Family::Fork, group * FORK_GROUP_KEYS + number)).collect()
             }
             2 => {
                 let mut keys: Vec<Bytes> = (0..COUNTERS).map(|number| key(Family::Count, number)).collect();
                 keys.extend((0..PAIRS * 2).map(|number| key(Family::Skew, number)));
                 keys
             }
-            3 => (0..LISTS).map(|place| self.list(place)).collect(),
+            3 => (0..LISTS).map(|slot| self.list(slot)).collect(),
             _ => (0..ACCOUNTS).map(|number| key(Family::Bank, number)).collect(),
         };
         let parts = if self.prng.one_in(2) { 1 } else { keys.len() };
@@ -285,11 +277,11 @@ impl Client {
         Ok(())
     }
 
-    /// Reads what is newest, at no timestamp.
-    async fn read_newest(&mut self) -> Result<(), Lost> {
+    /// Reads the latest version of a key, at the maximum timestamp.
+    async fn read_newest(&mut self) -> Result<(), RpcError> {
         let key = key(Family::Bank, self.prng.below(ACCOUNTS));
         let began = executor::now().0;
-        let found = self.requests.read(std::slice::from_ref(&key), u64::MAX, false).await?;
+        let found = self.client.read(std::slice::from_ref(&key), u64::MAX, false).await?;
         let mut txn = Txn::new(u64::MAX, began);
         txn.mode = "newest".into();
         for (key, found) in found {
@@ -299,11 +291,11 @@ impl Client {
         Ok(())
     }
 
-    /// Reads all accounts as they were some seconds ago.
-    async fn read_past(&mut self) -> Result<(), Lost> {
+    /// Reads all accounts as of up to five seconds ago.
+    async fn read_past(&mut self) -> Result<(), RpcError> {
         let keys: Vec<Bytes> = (0..ACCOUNTS).map(|number| key(Family::Bank, number)).collect();
-        let ts = self.requests.timestamp().await?.saturating_sub(self.prng.below(5000) << 18);
-        let found = self.requests.read(&keys, ts, self.prng.one_in(3)).await?;
+        let ts = self.client.timestamp().await?.saturating_sub(self.prng.below(5000) << 18);
+        let found = self.client.read(&keys, ts, self.prng.one_in(3)).await?;
         let mut txn = Txn::new(ts, 0);
         txn.mode = "past".into();
         txn.reads.extend(found.into_iter().map(|(key, found)| Read { key, ts, began: 0, found, is_locked: false }));
